@@ -43,6 +43,7 @@ from falconq_cluster.node.history import History
 from falconq_cluster.node.metrics import NodeMetrics
 from falconq_cluster.node.node import MakeNetwork, Node, NodeParts, NodeSettings
 from falconq_cluster.node.open_files import OpenFiles, raise_limit
+from falconq_cluster.node.pauses import PauseWatch
 from falconq_cluster.node.readiness import ReadinessLog
 from falconq_cluster.node.status import NodeReport
 from falconq_cluster.raft.core import RaftTimes
@@ -133,7 +134,6 @@ class _Process:
         limits = {"topics_max": settings.metrics_topics_max, "consumers_max": settings.metrics_consumers_max}
         NodeMetrics(self._node, self._service, self._metrics, **limits)
         report = NodeReport(self._node, self._raft_addresses, self._history, started_ms=self._clock.wall_ms())
-        readiness = ReadinessLog(report.ready, self._clock, self._history.log)
         monotonic_ms = self._clock.monotonic_ms
         self._tracing = open_tracing(settings, self._clock)
         self._gateway = Gateway(
@@ -163,13 +163,21 @@ class _Process:
         self._history.log(
             "node_started", version=__version__, http=url, data_dir=str(settings.data_dir), access=access, **operators
         )
+        await self._watch_until(stop, report)
+        await self._stop()
+
+    async def _watch_until(self, stop: asyncio.Event, report: NodeReport) -> None:
+        """Runs what observes the node while it serves."""
+        readiness = ReadinessLog(report.ready, self._clock, self._history.log)
+        pauses = PauseWatch(self._clock, self._metrics)
         readiness.start()
+        pauses.start()
         self._history.watch(self._node.raft)
         spare_collections()
         await stop.wait()
         readiness.stop()
+        pauses.stop()
         self._history.stop()
-        await self._stop()
 
     async def _stop(self) -> None:
         """Transfers leadership first, so that the others can take writes before this node's clients are sent away."""

@@ -52,7 +52,13 @@ def open_tracing(settings: Settings, clock: Clock) -> RequestTracing | None:
     except ImportError as error:
         text = "traces_url is set, and traces need the library OpenTelemetry: pip install 'falconq-cluster[otel]'"
         raise ConfigurationError(text) from error
-    return Tracing(exporter_to(settings.traces_url), ratio=settings.traces_ratio, node=settings.node_id, clock=clock)
+    return Tracing(
+        exporter_to(settings.traces_url),
+        ratio=settings.traces_ratio,
+        per_second_max=settings.traces_per_second_max,
+        node=settings.node_id,
+        clock=clock,
+    )
 
 
 def page_rules(settings: Settings) -> PageRules:

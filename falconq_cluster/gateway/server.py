@@ -44,7 +44,7 @@ from falconq_cluster.gateway.routes.basic import PUBLISH
 from falconq_cluster.gateway.routes.messages import PUBLISH as CREATE
 from falconq_cluster.gateway.routes.plain_publish import PlainPublishes
 from falconq_cluster.gateway.routes.routes import all_routes
-from falconq_cluster.gateway.telemetry.requests import AnsweredRequests, RequestTracing
+from falconq_cluster.gateway.telemetry.requests import GENERAL, AnsweredRequests, RequestTracing
 from falconq_cluster.machine.operations.quotas import QUOTA_EXCEEDED
 from falconq_cluster.telemetry import Metrics
 
@@ -219,7 +219,7 @@ class Gateway:
         with self._in_progress(connection):
             route, variables, answer = await self._answer(request, connection, started_ns // 1_000_000)
             usage = connection.usage
-        self._answered.add(route, request.method, answer, started_ns, request.headers, variables)
+        self._answered.add(route, request.method, answer, started_ns, request.headers, variables, lane=GENERAL)
         if len(answer.body) >= COMPRESSED_BYTES_MIN:
             answer = await compressed(answer, request.headers.get("Accept-Encoding"))
         head = self._head(answer) + self._origins.head(request.headers)
@@ -372,7 +372,7 @@ class Gateway:
         else:
             error = FalconQError("bad_request", f"the request is not valid HTTP: {reason[:200]}")
         answer = problem(error)
-        self._answered.add(None, NO_ROUTE, answer, self._clock.monotonic_ns())
+        self._answered.add(None, NO_ROUTE, answer, self._clock.monotonic_ns(), lane=GENERAL)
         return WireAnswer(request, answer, self._head(answer), self._sender, closes=True)
 
     def _refusal(self, error: FalconQError) -> Answer:

@@ -16,15 +16,16 @@ from falconq_cluster.broker.topic_counts import OTHER_PRIORITIES, OTHER_TOPICS, 
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.views.consumers import ConsumerView
 from falconq_cluster.node.node import Node
-from falconq_cluster.telemetry import Metrics, Rows
+from falconq_cluster.telemetry import Metrics
+from falconq_cluster.telemetry.collectors import Rows
 
-STEP_LEVELS = 100
+STEP_LEVELS = 50
 """Levels of partitions that one loop iteration reads for consumers: a lookup for each takes 10 us."""
 CONSUMER_LEVELS_MAX = 500
 """A consumer with more levels of partitions would hold up the loop for more than 5 ms."""
 LEVELS_MAX = 20_000
 """Levels of partitions that one scrape reads for consumers: at most 0.2 s of work."""
-STEP_TOPICS = 100
+STEP_TOPICS = 50
 """Topics whose rows one loop iteration writes."""
 
 
@@ -59,7 +60,7 @@ class TopicMetrics:
         topics = self._node.machine.state.topics
         self._counts.keep(topics)
         self._metrics.summed_topics.set(max(len(topics) - self._topics_max, 0))
-        for number, (name, count) in enumerate(list(self._counts.named.items())):
+        for number, (name, count) in enumerate(self._counts.named.copy().items()):
             if number % STEP_TOPICS == 0:
                 yield
             self._show_count(name, count)

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import re
+import socket
 from collections.abc import Callable
+from importlib.resources import files
 
 from tests.cluster.clients import Http
 from tests.cluster.harness import Cluster
+from tests.cluster.processes import free_ports
 from tests.cluster.waiting import until
 from tests.collector import running_collector
+from tests.deploy.tools import running
 
 TRACE, SPAN = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"
 
@@ -49,3 +54,36 @@ async def test_the_trace_of_a_publisher_tells_what_became_of_its_message_on_ever
         assert entry.trace != TRACE
         for span in collector.spans:
             print(span.node, span.name, (span.ended_ns - span.began_ns) / 1e6, span.attributes)
+
+
+async def test_the_trace_of_an_exemplar_is_among_the_spans_that_a_collector_of_others_received(
+    make_cluster: Callable[..., Cluster], http: Http
+) -> None:
+    """Rotel decodes the spans, and passes them on to where the test can read them."""
+    port, unused = free_ports(2)
+
+    async def listens() -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
+
+    async with running_collector() as behind:
+        rotel = [
+            str(files("rotel") / "rotel-agent"),
+            "start",
+            f"--otlp-http-endpoint=127.0.0.1:{port}",
+            f"--otlp-grpc-endpoint=127.0.0.1:{unused}",
+            f"--otlp-exporter-endpoint={behind.url.removesuffix('/v1/traces')}",
+            "--otlp-exporter-protocol=http",
+        ]
+        with running(rotel):
+            await until("the collector listens", listens)
+            sampling = {"traces_ratio": 1, "traces_per_second_max": 10_000}
+            cluster = make_cluster(count=1, traces_url=f"http://127.0.0.1:{port}/v1/traces", **sampling)
+            node = cluster["n1"]
+            node.start(OTEL_BSP_SCHEDULE_DELAY="100")
+            await cluster.wait_ready()
+            assert (await http.publish(node, "orders", "a")).kind == "acknowledged"
+            shown = await http.call("GET", f"{node.url}/metrics", headers={"Accept": "application/openmetrics-text"})
+            [trace] = re.findall(r'/publish"\} \S+ # \{trace_id="(\w+)"', shown.body["text"])
+            await until("the spans arrived", lambda: behind.has("apply"))
+            assert behind.tree(trace, "")[:3] == ["POST /topic/{topic}/publish", "  queue", "  replicate"]

@@ -34,7 +34,7 @@ def exported() -> set[str]:
     """Names of all samples that a node shows."""
     registry = CollectorRegistry()
     metrics = Metrics(registry)
-    metrics.http_requests.labels("GET", "/", "200").inc()
+    metrics.http_requests.labels("GET", "/", "200", "fast").value += 1
     metrics.http_latency.labels("GET", "/").observe(1)
     metrics.consumer_lag.add("t", "c", "low", value=1)
     metrics.consumer_oldest_age.add("t", "c", "low", value=1)

@@ -8,10 +8,13 @@ from collections.abc import Iterator
 
 import pytest
 import structlog
-from prometheus_client import CollectorRegistry, generate_latest
+from prometheus_client import CollectorRegistry, Histogram, generate_latest
 
 from falconq_cluster.app import COLLECTIONS, spare_collections
-from falconq_cluster.telemetry import ROWS_MAX, Metrics, configure_logging
+from falconq_cluster.node.pauses import PERIOD_MS, PauseWatch
+from falconq_cluster.telemetry import Metrics, configure_logging
+from falconq_cluster.telemetry.collectors import ROWS_MAX, Histograms
+from tests.unit.broker.manual_clock import ManualClock
 
 
 def lasting(shown: bytes) -> list[bytes]:
@@ -81,3 +84,27 @@ def test_what_lives_at_the_start_is_never_looked_at_again_by_the_collector() -> 
     finally:
         gc.unfreeze()
         gc.set_threshold(*before)
+
+
+def test_a_histogram_has_the_samples_that_the_library_would_give() -> None:
+    ours = Histograms("took_seconds", "", ("a",), (0.001, 1.0))
+    theirs = Histogram("took_seconds", "", ("a",), buckets=(0.001, 1.0), registry=None)
+    for label, seconds in (("x", 0), ("x", 0.5), ("x", 1.0), ("x", 7), ("y", 0.001)):
+        ours.labels(label).observe(seconds)
+        theirs.labels(label).observe(seconds)
+    [found], [wanted] = ours.collect(), theirs.collect()
+    assert found.samples == [sample for sample in wanted.samples if not sample.name.endswith("_created")]
+
+
+def test_stalls_of_the_loop_and_collections_of_garbage_are_counted() -> None:
+    registry, clock = CollectorRegistry(), ManualClock()
+    watch = PauseWatch(clock, Metrics(registry))
+    watch.start()
+    for late_ms in (0, 300):
+        clock.now_ms += PERIOD_MS + late_ms
+        clock.run_due()
+    gc.collect()
+    watch.stop()
+    assert registry.get_sample_value("falconq_loop_delay_seconds_count") == 2
+    assert registry.get_sample_value("falconq_loop_delay_seconds_sum") == 0.3
+    assert registry.get_sample_value("falconq_gc_pause_seconds_count", {"generation": "2"})

@@ -43,6 +43,20 @@ STATE = [
 ]
 CLIENTS = [
     Panel(
+        "Where the time of a publish goes, 99 %",
+        {"{{stage}}": quantile(0.99, "falconq_publish_stage_seconds", "stage, ", THIS)},
+        "Most is `sync`, this node's disk, and `replication`, the other disks and the network. `queue` is overload.",
+        "s",
+        alerts=("FalconQOverloaded",),
+    ),
+    Panel(
+        "Requests, by lane",
+        {"{{lane}}": rate("falconq_http_requests_total", "lane", THIS)},
+        "Publishes, pulls and acks should take the fast lane; the general one costs more processor time.",
+        "reqps",
+        alerts=("FalconQOverloaded",),
+    ),
+    Panel(
         "Requests, by route",
         {"{{method}} {{route}}": rate("falconq_http_requests_total", "method, route", THIS)},
         "About the same on all nodes, if clients are spread well.",
@@ -73,6 +87,20 @@ CLIENTS = [
     ),
 ]
 MACHINE = [
+    Panel(
+        "Stalls of the event loop, 99 %",
+        {"{{instance}}": quantile(0.99, "falconq_loop_delay_seconds", "instance, ", THIS)},
+        "A few milliseconds. Every request waits as long; from 300 ms on, the others elect a new leader.",
+        "s",
+        alerts=("FalconQOverloaded",),
+    ),
+    Panel(
+        "Time in the garbage collector",
+        {"{{instance}}": rate("falconq_gc_pause_seconds_sum", "instance", THIS)},
+        "Near 0. If the loop stalls and this does not rise, the node lacks processor time.",
+        "percentunit",
+        alerts=("FalconQOverloaded",),
+    ),
     Panel(
         "Processor",
         {"{{instance}}": rate("process_cpu_seconds_total", "instance", THIS)},

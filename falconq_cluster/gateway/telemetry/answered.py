@@ -58,3 +58,20 @@ class AnsweredRequest:
         if not self.may_have_waited:
             return self.ended_ns - self.started_ns
         return 0 if self.entry is None else self.ended_ns - self.entry.made_ns
+
+    def stages_ns(self) -> dict[str, int]:
+        """Where the time went; nothing for a request that no log entry carried."""
+        entry = self.entry
+        if entry is None:
+            return {}
+        sync_ns = entry.sync_ended_ns - max(entry.sync_began_ns, entry.made_ns) if entry.sync_ended_ns else 0
+        stages = {
+            "queue": entry.made_ns - self.started_ns,
+            "sync": sync_ns,
+            "replication": entry.apply_began_ns - entry.made_ns - sync_ns,
+            "apply": entry.applied_ns - entry.apply_began_ns,
+            "answer": self.ended_ns - entry.applied_ns,
+        }
+        if self.may_have_waited:
+            del stages["queue"]  # Most of it is the wait for messages.
+        return {stage: max(stage_ns, 0) for stage, stage_ns in stages.items()}

@@ -1,7 +1,7 @@
 """Answered requests: each is counted, the slow ones are logged, and some are traced.
 
 Rules:
-- A request that is neither slow nor traced costs one comparison beyond its count.
+- A request that is neither slow nor traced costs a few comparisons beyond its count.
 
 Must not know: aiohttp, how requests are answered.
 """
@@ -17,19 +17,33 @@ from multidict import MultiMapping
 
 from falconq_cluster.broker.api.entry_times import EntryTimes
 from falconq_cluster.clock import Clock
+from falconq_cluster.gateway.declarations import Role
 from falconq_cluster.gateway.http.routing import NO_VARIABLES, Answer, Route
 from falconq_cluster.gateway.rendering.problems import NO_ROUTE
 from falconq_cluster.gateway.telemetry.answered import AnsweredRequest, messages_in, taken_of
 from falconq_cluster.gateway.telemetry.slow_log import SlowLog
-from falconq_cluster.telemetry import Counter, Histogram, Metrics
+from falconq_cluster.telemetry import Metrics
+from falconq_cluster.telemetry.collectors import Durations, Tally
 
 log = structlog.get_logger(__name__)
 
 NEVER_NS = 1 << 62
+TIMED_EVERY_NS = 10_000_000
+"""The stages of one publish in this time are counted: doing it for each would cost a tenth of a publish."""
+FAST, GENERAL = "fast", "general"
+"""Who read a request: the lane, or aiohttp."""
+
+_Key = tuple[str, str, int, str]
+"""(method, route, status, lane)."""
+_Counted = tuple[Tally, Durations, bool]
+"""(requests, their latency, whether they publish)."""
 
 
 class RequestTracing(Protocol):
     """Traces requests; implemented by `tracing.Tracing`."""
+
+    def may_trace(self, headers: MultiMapping[str], answer: Answer, now_ns: int) -> bool:
+        """False if `answered` would do nothing, as for most requests of a busy node."""
 
     def answered(
         self, headers: MultiMapping[str], answer: Answer, described: Callable[[], AnsweredRequest]
@@ -59,7 +73,8 @@ class AnsweredRequests:
         self._slow_log = SlowLog(clock, slow_ms) if slow_ms else None
         self._tracing = tracing
         self._slow_ns = slow_ms * 1_000_000 or NEVER_NS
-        self._counted: dict[tuple[str, str, int], tuple[Counter, Histogram]] = {}
+        self._counted: dict[_Key, _Counted] = {}
+        self._next_timed_ns = 0
 
     def add(
         self,
@@ -69,31 +84,45 @@ class AnsweredRequests:
         started_ns: int,
         headers: MultiMapping[str] | None = None,
         variables: Mapping[str, str] = NO_VARIABLES,
+        *,
+        lane: str = FAST,
     ) -> None:
         """The request has its answer, which is about to be sent; the route is None if there is none."""
         ended_ns = self._clock.monotonic_ns()
-        exemplar: dict[str, str] | None = None
-        is_slow = ended_ns - started_ns >= self._slow_ns
-        if (is_slow or self._tracing is not None) and route is not None and headers is not None:
-            described = partial(self._describe, route, method, variables, answer, started_ns, ended_ns)
-            trace_id = self._trace(headers, answer, described)
-            exemplar = None if trace_id is None else {"trace_id": trace_id}
-            if is_slow and self._slow_log is not None:
-                self._slow_log.answered(described(), trace_id)
+        took_ns = ended_ns - started_ns
         # Only a route bounds what is a method.
-        pattern, method = (NO_ROUTE, NO_ROUTE) if route is None else (route.pattern, method)
-        counted = self._counted.get((pattern, method, answer.status))
-        if counted is None:
-            # Cached: the lookup of a labelled metric costs more than the count, and there are few routes and statuses.
-            metrics = self._metrics
-            counted = (
-                metrics.http_requests.labels(method, pattern, str(answer.status)),
-                metrics.http_latency.labels(method, pattern),
-            )
-            self._counted[pattern, method, answer.status] = counted
-        requests, latency = counted
-        requests.inc()
-        latency.observe((ended_ns - started_ns) / 1e9, exemplar)
+        key = (
+            (NO_ROUTE, NO_ROUTE, answer.status, lane) if route is None else (method, route.pattern, answer.status, lane)
+        )
+        requests, latency, is_publish = self._counted.get(key) or self._begin_to_count(key, route)
+        requests.value += 1
+        latency.add(took_ns)
+        is_timed = is_publish and ended_ns >= self._next_timed_ns
+        is_of_note = is_timed or took_ns >= self._slow_ns
+        if route is None or headers is None:
+            return
+        if not is_of_note and (self._tracing is None or not self._tracing.may_trace(headers, answer, ended_ns)):
+            return
+        described = partial(self._describe, route, method, variables, answer, started_ns, ended_ns)
+        trace_id = self._trace(headers, answer, described)
+        if trace_id is not None:
+            latency.set_exemplar(took_ns, trace_id, at_ms=self._clock.wall_ms())
+        if is_timed:
+            self._next_timed_ns = ended_ns + TIMED_EVERY_NS
+            for stage, stage_ns in described().stages_ns().items():
+                self._metrics.publish_stages.labels(stage).add(stage_ns)
+        if took_ns >= self._slow_ns and self._slow_log is not None:
+            self._slow_log.answered(described(), trace_id)
+
+    def _begin_to_count(self, key: _Key, route: Route | None) -> _Counted:
+        method, pattern, status, lane = key
+        is_publish = route is not None and method in route.methods and route.operation(method).role == Role.PUBLISH
+        counted = self._counted[key] = (
+            self._metrics.http_requests.labels(method, pattern, str(status), lane),
+            self._metrics.http_latency.labels(method, pattern),
+            is_publish and method == "POST",
+        )
+        return counted
 
     def _trace(
         self, headers: MultiMapping[str], answer: Answer, described: Callable[[], AnsweredRequest]

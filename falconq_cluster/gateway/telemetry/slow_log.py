@@ -52,27 +52,9 @@ class SlowLog:
             request=request.operation.id,
             status=request.answer.status,
             took_ms=_ms(request.took_ns),
-            **parts_of(request),
+            **{f"{stage}_ms": _ms(stage_ns) for stage, stage_ns in request.stages_ns().items()},
             **fields,
         )
-
-
-def parts_of(request: AnsweredRequest) -> dict[str, float]:
-    """Where the time went, in ms; nothing for a request that no log entry carried."""
-    entry = request.entry
-    if entry is None:
-        return {}
-    sync_ns = entry.sync_ended_ns - max(entry.sync_began_ns, entry.made_ns) if entry.sync_ended_ns else 0
-    parts = {
-        "queue_ms": entry.made_ns - request.started_ns,
-        "sync_ms": sync_ns,
-        "replication_ms": entry.apply_began_ns - entry.made_ns - sync_ns,
-        "apply_ms": entry.applied_ns - entry.apply_began_ns,
-        "answer_ms": request.ended_ns - entry.applied_ns,
-    }
-    if request.may_have_waited:
-        del parts["queue_ms"]  # Most of it is the wait for messages.
-    return {name: _ms(value) for name, value in parts.items()}
 
 
 def _ms(ns: int) -> float:

@@ -85,8 +85,8 @@ def exporter_to(url: str) -> SpanExporter:
 class Tracing:
     """The spans of one node; implements `requests.RequestTracing`."""
 
-    def __init__(self, exporter: SpanExporter, *, ratio: float, node: str, clock: Clock) -> None:
-        """`ratio` is the share of requests to trace among those that name no trace."""
+    def __init__(self, exporter: SpanExporter, *, ratio: float, per_second_max: int, node: str, clock: Clock) -> None:
+        """`ratio` is the share of requests to trace among those that name no trace, up to `per_second_max`."""
         resource = Resource.create(
             {"service.name": SYSTEM, "service.instance.id": node, "service.version": __version__}
         )
@@ -95,6 +95,8 @@ class Tracing:
         self._provider.add_span_processor(BatchSpanProcessor(exporter))
         self._tracer = self._provider.get_tracer("falconq_cluster", __version__)
         self._ratio = ratio
+        self._per_second_max = per_second_max
+        self._second_ends_ns = self._sampled_count = self._rests_until_ns = 0
         self._clock = clock
         self._since_1970_ns = 0
         """What turns a reading of the monotonic clock into wall time."""
@@ -112,6 +114,10 @@ class Tracing:
         sending.start()
         sending.join(within_s)
 
+    def may_trace(self, headers: MultiMapping[str], answer: Answer, now_ns: int) -> bool:
+        """False for a publish without a trace while the samples of this second are used up."""
+        return now_ns >= self._rests_until_ns or type(answer.about) is not Published or TRACEPARENT.name in headers
+
     def answered(
         self, headers: MultiMapping[str], answer: Answer, described: Callable[[], AnsweredRequest]
     ) -> str | None:
@@ -119,7 +125,7 @@ class Tracing:
         parent: SpanContext | None = None
         if TRACEPARENT.name in headers:
             parent = context_of(read_traceparent(headers.getall(TRACEPARENT.name)))
-        is_traced = parent.trace_flags.sampled if parent else random.random() < self._ratio  # noqa: S311 (no secret)  # nosec B311
+        is_traced = parent.trace_flags.sampled if parent else self._sample()
         about = answer.about
         taken = taken_of(about)
         if not is_traced and taken is None and not (self._leased and isinstance(about, tuple)):
@@ -132,6 +138,18 @@ class Tracing:
         if isinstance(about, tuple):
             self._settle(request, about, span)
         return None if span is None else format_trace_id(span.trace_id)
+
+    def _sample(self) -> bool:
+        """Whether to trace a request that names no trace."""
+        if random.random() >= self._ratio:  # noqa: S311 (no secret)  # nosec B311
+            return False
+        now_ns = self._clock.monotonic_ns()
+        if now_ns >= self._second_ends_ns:
+            self._second_ends_ns, self._sampled_count = now_ns + 1_000_000_000, 0
+        self._sampled_count += 1
+        if self._sampled_count >= self._per_second_max:
+            self._rests_until_ns = self._second_ends_ns
+        return self._sampled_count <= self._per_second_max
 
     # The request.
 

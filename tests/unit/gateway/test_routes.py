@@ -365,8 +365,8 @@ async def test_the_cluster_and_the_metrics_are_shown(rig: Rig) -> None:
     async with rig.session.get(f"{rig.url}/metrics") as response:
         assert response.content_type == "text/plain"
         text = await response.text()
-    assert 'falconq_http_requests_total{method="GET",route="/v1/cluster",status="200"} 1.0' in text
-    assert 'falconq_http_requests_total{method="none",route="none",status="404"} 1.0' in text
+    assert 'falconq_http_requests_total{lane="general",method="GET",route="/v1/cluster",status="200"} 1.0' in text
+    assert 'falconq_http_requests_total{lane="general",method="none",route="none",status="404"} 1.0' in text
     assert f'falconq_build_info{{version="{__version__}"}} 1.0' in text
     assert {"process_resident_memory_bytes", "process_open_fds", "process_cpu_seconds_total"} <= set(text.split())
     assert "falconq_http_open_connections 1.0" in text

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from msgspec.structs import replace
 from prometheus_client.samples import Sample
 
-from falconq_cluster.telemetry import Counter
+from falconq_cluster.telemetry.collectors import Tallies
 from tests.unit.gateway.recording_service import MESSAGE
 from tests.unit.gateway.rig import Rig, exchange, running_gateway, until
 
@@ -46,7 +46,7 @@ async def all_answered(rig: Rig, count: int) -> None:
     await until(lambda: sum(sample.value for sample in answered(counted)) >= count)
 
 
-def answered(counter: Counter) -> list[Sample]:
+def answered(counter: Tallies) -> list[Sample]:
     return [sample for metric in counter.collect() for sample in metric.samples if sample.name.endswith("_total")]
 
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 from multidict import CIMultiDict
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 
@@ -17,6 +18,7 @@ from falconq_cluster.gateway.routes.basic import PUBLISH
 from falconq_cluster.gateway.routes.leases import PULL
 from falconq_cluster.gateway.telemetry.requests import AnsweredRequests
 from falconq_cluster.gateway.telemetry.slow_log import LINES_MAX
+from falconq_cluster.gateway.telemetry.tracing import Tracing
 from falconq_cluster.telemetry import Metrics
 from tests.unit.broker.manual_clock import ManualClock
 from tests.unit.gateway.recording_service import MESSAGE
@@ -42,8 +44,9 @@ class Rig:
     def __init__(self, slow_ms: int = SLOW_MS) -> None:
         self.clock = ManualClock()
         self.entries: dict[int, EntryTimes] = {}
+        self.registry = CollectorRegistry()
         self.requests = AnsweredRequests(
-            metrics=Metrics(CollectorRegistry()),
+            metrics=Metrics(self.registry),
             clock=self.clock,
             entry_times=self.entries.get,
             slow_ms=slow_ms,
@@ -111,3 +114,29 @@ def test_of_many_slow_requests_some_are_logged_and_the_rest_is_counted():
     [line] = rig.answer(PUBLISHING, PUBLISHED, took_ms=1_600)
     assert line["unlogged_count"] == 5
     assert "unlogged_count" not in rig.answer(PUBLISHING, PUBLISHED, took_ms=1_601)[0]
+
+
+def test_the_stages_of_one_of_the_publishes_that_end_together_are_counted():
+    rig = Rig()
+    rig.entry(9, 1, 2, 4, 10, 13)
+    for _ in range(3):
+        rig.answer(PUBLISHING, PUBLISHED, took_ms=17)
+    wanted = {"queue": 0.001, "sync": 0.002, "replication": 0.007, "apply": 0.003, "answer": 0.004}
+    value = rig.registry.get_sample_value
+    assert {stage: value("falconq_publish_stage_seconds_sum", {"stage": stage}) for stage in wanted} == wanted
+    labels = {"method": "POST", "route": PUBLISHING.pattern, "status": "200", "lane": "fast"}
+    assert value("falconq_http_requests_total", labels) == 3
+
+
+def test_a_node_samples_a_bounded_number_of_requests_a_second_and_all_that_name_a_recorded_trace():
+    clock, exporter = ManualClock(), InMemorySpanExporter()
+    tracing = Tracing(exporter, ratio=1, per_second_max=3, node="n1", clock=clock)
+    metrics = Metrics(CollectorRegistry())
+    requests = AnsweredRequests(metrics=metrics, clock=clock, entry_times=lambda _: None, slow_ms=0, tracing=tracing)
+    named = CIMultiDict(traceparent=f"00-{'a' * 32}-{'b' * 16}-01")
+    for _second in range(2):
+        clock.now_ms += 1000
+        for headers in [*[CIMultiDict[str]()] * 20, named]:
+            requests.add(PUBLISHING, "POST", PUBLISHED, clock.monotonic_ns(), headers)
+    tracing.stop(60)
+    assert [span.parent is not None for span in exporter.get_finished_spans()] == [False, False, False, True] * 2

@@ -1,7 +1,6 @@
-"""Telemetry: log format and metrics.
+"""The metrics of a node.
 
 Rules:
-- A log event is a stable name in the past tense with fields, on stderr; never a body, key or token.
 - A metric is `falconq_<noun>_<unit>[_total]`, with labels of few values and a row in docs/metrics.md. Metrics of
   consensus and storage have the label `shard`.
 
@@ -10,137 +9,87 @@ Must not know: who counts.
 
 from __future__ import annotations
 
-import logging
-import sys
 from collections.abc import Callable, Iterable, Iterator
-from copy import copy
-from functools import partial
-from typing import Any, TextIO, cast
+from typing import TypeVar
 
-import structlog
-from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, Metric, ProcessCollector, generate_latest
+from prometheus_client import CollectorRegistry, Counter, Gauge, ProcessCollector, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 from prometheus_client.openmetrics import exposition as openmetrics
-from prometheus_client.registry import Collector
 
 from falconq_cluster import __version__
-
-__all__ = (
-    "METRICS_CONTENT_TYPE",
-    "OPEN_METRICS_CONTENT_TYPE",
-    "SHARD",
-    "Counter",
-    "Histogram",
-    "Metrics",
-    "configure_logging",
+from falconq_cluster.telemetry.collectors import (
+    END_OF_OPEN_METRICS,
+    Histograms,
+    PartedMetric,
+    Rows,
+    RowsKind,
+    Tallies,
+    text_of,
 )
 
 METRICS_CONTENT_TYPE = CONTENT_TYPE_PLAIN_0_0_4
 OPEN_METRICS_CONTENT_TYPE = openmetrics.CONTENT_TYPE_LATEST
-END_OF_OPEN_METRICS = b"# EOF\n"
 SHARD = "shard-0"
 """The only Raft group."""
 
 LATENCY_BUCKETS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
 """Seconds: a local sync is about 1 ms, a client gives up after 10 s, a long poll ends after 20 s."""
-ROWS_MAX = 200
-"""Rows that are written as text in one loop iteration: about 2 ms."""
-RowsKind = type[CounterMetricFamily] | type[GaugeMetricFamily]
 SYNC_BUCKETS = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.4, 0.8, 1.6)
 """Seconds: from a fast SSD to the point where a leader steps down (sync_stall_ms)."""
 
 
-def configure_logging(*, level: str, log_format: str, stream: TextIO | None = None, **fields: str) -> None:
-    """Sets the format of all log lines of the process, each with `fields`."""
-    stream = stream or sys.stderr
-    threshold = logging.getLevelNamesMapping()[level.upper()]
-    renderer: Any = structlog.processors.JSONRenderer()
-    if log_format == "console" or (log_format == "auto" and stream.isatty()):
-        renderer = structlog.dev.ConsoleRenderer(colors=stream.isatty())
-    shared: list[Any] = [
-        structlog.contextvars.merge_contextvars,
-        structlog.processors.add_log_level,
-        structlog.processors.TimeStamper(fmt="iso", utc=True),
-        structlog.processors.format_exc_info,
-    ]
-    structlog.configure(
-        processors=[*shared, renderer],
-        wrapper_class=structlog.make_filtering_bound_logger(threshold),
-        logger_factory=structlog.PrintLoggerFactory(stream),
-        cache_logger_on_first_use=True,
-    )
-    structlog.contextvars.clear_contextvars()
-    structlog.contextvars.bind_contextvars(**fields)
-    # Libraries log through the standard library; their lines get the same format.
-    handler = logging.StreamHandler(stream)
-    handler.setFormatter(structlog.stdlib.ProcessorFormatter(processor=renderer, foreign_pre_chain=shared))
-    logging.basicConfig(handlers=[handler], level=max(threshold, logging.WARNING), force=True)
-
-
-def json_log(stream: TextIO) -> structlog.typing.FilteringBoundLogger:
-    """A JSON logger of the same format, for a process that has not configured logging."""
-    stamp = structlog.processors.TimeStamper(fmt="iso", utc=True)
-    processors: list[Any] = [structlog.processors.add_log_level, stamp, structlog.processors.JSONRenderer()]
-    wrapper = structlog.make_filtering_bound_logger(logging.INFO)
-    log: structlog.typing.FilteringBoundLogger = structlog.wrap_logger(
-        structlog.PrintLogger(stream), processors=processors, wrapper_class=wrapper
-    )
-    return log
-
-
-class Rows(Collector):
-    """A metric of many rows, all of which are given anew for each scrape."""
-
-    def __init__(self, kind: RowsKind, name: str, meaning: str, labels: tuple[str, ...], shard: str) -> None:
-        self._empty = partial(kind, name, meaning, labels=["shard", *labels])
-        self._shard = shard
-        self._family = self._empty()
-
-    def clear(self) -> None:
-        self._family = self._empty()
-
-    def add(self, *labels: str, value: float) -> None:
-        self._family.add_metric([self._shard, *labels], value)
-
-    def collect(self) -> Iterator[Metric]:
-        yield self._family
+Parted = TypeVar("Parted", bound=PartedMetric)
 
 
 class Metrics:
     """Every metric of a node, in the given registry."""
 
     def __init__(self, registry: CollectorRegistry, *, shard: str = SHARD) -> None:
-        self._registry = registry
+        self._registry = CollectorRegistry()
+        """Metrics of few rows, each of which is written at once."""
+        self._parted: list[PartedMetric] = []
         self._shard = shard
         self._before_scrape: list[Callable[[], Iterable[None] | None]] = []
-        self._process(registry)
-        self._http(registry)
+        self._process(self._registry)
+        self._http(self._registry)
         self._messages()
         self._broker()
         self._topics()
         self._consumers()
         self._raft()
         self._disk()
+        for collector in (self._registry, *self._parted):
+            registry.register(collector)
 
-    @staticmethod
-    def _process(registry: CollectorRegistry) -> None:
+    def _process(self, registry: CollectorRegistry) -> None:
         build = Gauge(
             "falconq_build_info", "Always 1; the label has the node's version.", ["version"], registry=registry
         )
         build.labels(__version__).set(1)
         ProcessCollector(registry=registry)
+        self.loop_delay = self._histograms(
+            "falconq_loop_delay_seconds", "How late a timer ran that is due every 50 ms: stalls of the event loop."
+        ).labels()
+        self.gc_pauses = self._histograms(
+            "falconq_gc_pause_seconds",
+            "Collections of Python's garbage, during which the node stands still.",
+            "generation",
+        )
 
     def _http(self, registry: CollectorRegistry) -> None:
-        self.http_requests = Counter(
-            "falconq_http_requests_total", "Answered requests.", ["method", "route", "status"], registry=registry
+        self.http_requests = self._in_parts(
+            Tallies("falconq_http_requests_total", "Answered requests.", ("method", "route", "status", "lane"))
         )
-        self.http_latency = Histogram(
+        self.http_latency = self._histograms(
             "falconq_http_latency_seconds",
             "From the request's headers to its answer.",
-            ["method", "route"],
-            buckets=LATENCY_BUCKETS,
-            registry=registry,
+            "method",
+            "route",
+            bounds_s=LATENCY_BUCKETS,
+        )
+        self.publish_stages = self._histograms(
+            "falconq_publish_stage_seconds", "Where the time of publishes went, of at most 100 a second.", "stage"
         )
         self.quota_refusals = self._by("quota", "falconq_quota_refusals_total", "Requests refused for a quota.")
         self.http_inflight = Gauge("falconq_http_inflight_requests", "Requests in progress.", registry=registry)
@@ -326,12 +275,8 @@ class Metrics:
 
     def _disk(self) -> None:
         self.journal_syncs = self._counter("falconq_journal_syncs_total", "Journal groups synced (fdatasync).")
-        self.journal_sync_latency = Histogram(
-            "falconq_journal_sync_seconds",
-            "Time to write and sync a group.",
-            ["shard"],
-            buckets=SYNC_BUCKETS,
-            registry=self._registry,
+        self.journal_sync_latency = self._histograms(
+            "falconq_journal_sync_seconds", "Time to write and sync a group.", "shard"
         ).labels(self._shard)
         self.journal_bytes = self._gauge("falconq_journal_size_bytes", "Journal files on disk.")
         self.store_bytes = self._gauge("falconq_store_size_bytes", "Store files on disk.")
@@ -348,9 +293,16 @@ class Metrics:
         return lambda value: counter.labels(self._shard, value)
 
     def _rows(self, kind: RowsKind, name: str, meaning: str, labels: tuple[str, ...]) -> Rows:
-        rows = Rows(kind, name, meaning, labels, self._shard)
-        self._registry.register(rows)
-        return rows
+        return self._in_parts(Rows(kind, name, meaning, labels, self._shard))
+
+    def _histograms(
+        self, name: str, meaning: str, *labels: str, bounds_s: tuple[float, ...] = SYNC_BUCKETS
+    ) -> Histograms:
+        return self._in_parts(Histograms(name, meaning, labels, bounds_s))
+
+    def _in_parts(self, metric: Parted) -> Parted:
+        self._parted.append(metric)
+        return metric
 
     def _counter(self, name: str, meaning: str) -> Counter:
         return Counter(name, meaning, ["shard"], registry=self._registry).labels(self._shard)
@@ -373,28 +325,10 @@ class Metrics:
         for update in self._before_scrape:
             for _ in update() or ():
                 yield b""
+        write = openmetrics.generate_latest if is_open else generate_latest
         for family in self._registry.collect():
-            yield from _texts(family, openmetrics.generate_latest if is_open else generate_latest)
+            yield text_of(family, write)
+        for metric in self._parted:
+            yield from metric.texts(write)
         if is_open:
             yield END_OF_OPEN_METRICS
-
-
-def _texts(family: Metric, write: Callable[[CollectorRegistry], bytes]) -> Iterator[bytes]:
-    """The metric in one part, or in several if it has many rows."""
-    # The library's own metrics have samples that belong together, and few of them.
-    count = ROWS_MAX if isinstance(family, CounterMetricFamily | GaugeMetricFamily) else len(family.samples)
-    for start in range(0, max(len(family.samples), 1), max(count, 1)):
-        part = copy(family)
-        part.samples = family.samples[start : start + count]
-        text = write(cast(CollectorRegistry, _Family(part))).removesuffix(END_OF_OPEN_METRICS)
-        yield text.split(b"\n", 2)[2] if start else text  # Its help and type are said once.
-
-
-class _Family:
-    """One metric, as a registry."""
-
-    def __init__(self, metric: Metric) -> None:
-        self._metric = metric
-
-    def collect(self) -> Iterator[Metric]:
-        yield self._metric

@@ -1,0 +1,53 @@
+"""The format of the log.
+
+Rules:
+- A log event is a stable name in the past tense with fields, on stderr; never a body, key or token.
+
+Must not know: who logs.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from typing import Any, TextIO
+
+import structlog
+
+
+def configure_logging(*, level: str, log_format: str, stream: TextIO | None = None, **fields: str) -> None:
+    """Sets the format of all log lines of the process, each with `fields`."""
+    stream = stream or sys.stderr
+    threshold = logging.getLevelNamesMapping()[level.upper()]
+    renderer: Any = structlog.processors.JSONRenderer()
+    if log_format == "console" or (log_format == "auto" and stream.isatty()):
+        renderer = structlog.dev.ConsoleRenderer(colors=stream.isatty())
+    shared: list[Any] = [
+        structlog.contextvars.merge_contextvars,
+        structlog.processors.add_log_level,
+        structlog.processors.TimeStamper(fmt="iso", utc=True),
+        structlog.processors.format_exc_info,
+    ]
+    structlog.configure(
+        processors=[*shared, renderer],
+        wrapper_class=structlog.make_filtering_bound_logger(threshold),
+        logger_factory=structlog.PrintLoggerFactory(stream),
+        cache_logger_on_first_use=True,
+    )
+    structlog.contextvars.clear_contextvars()
+    structlog.contextvars.bind_contextvars(**fields)
+    # Libraries log through the standard library; their lines get the same format.
+    handler = logging.StreamHandler(stream)
+    handler.setFormatter(structlog.stdlib.ProcessorFormatter(processor=renderer, foreign_pre_chain=shared))
+    logging.basicConfig(handlers=[handler], level=max(threshold, logging.WARNING), force=True)
+
+
+def json_log(stream: TextIO) -> structlog.typing.FilteringBoundLogger:
+    """A JSON logger of the same format, for a process that has not configured logging."""
+    stamp = structlog.processors.TimeStamper(fmt="iso", utc=True)
+    processors: list[Any] = [structlog.processors.add_log_level, stamp, structlog.processors.JSONRenderer()]
+    wrapper = structlog.make_filtering_bound_logger(logging.INFO)
+    log: structlog.typing.FilteringBoundLogger = structlog.wrap_logger(
+        structlog.PrintLogger(stream), processors=processors, wrapper_class=wrapper
+    )
+    return log
