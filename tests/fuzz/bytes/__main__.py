@@ -12,16 +12,18 @@ import sys
 
 import structlog
 
+from falconq_cluster.app import spare_collections
 from tests.fuzz.bytes.doors import DOORS
 from tests.fuzz.bytes.running import Pass, run
 from tests.fuzz.page import commit, put
 
 TEXT = """Valid bytes of each kind are changed in one to three places: bits, bytes, slices, words of their
-own language, or the end of another one. Whatever reads such bytes then has to keep its promise.
+own language, or the end of another one. Whatever reads such bytes then has to keep its promise. Signatures are
+slow, so 98 of 100 TLS handshakes end once the hello is parsed; one goes on, and in one the second message is damaged.
 
 The last run: commit {commit}, seed {seed}. **{findings} findings.**
 
-| bytes | what must hold | cases | a second |
+| bytes | what must hold | cases | a second of CPU |
 |---|---|---|---|
 {table}
 """
@@ -31,13 +33,15 @@ def main() -> int:
     """Run it, and the exit code."""
     parser = argparse.ArgumentParser(prog="python -m tests.fuzz.bytes", description="Damage what a node reads.")
     parser.add_argument("--cases", type=int, default=1_000_000, help="for each door")
-    parser.add_argument("--seconds", type=float, default=float("inf"), help="for each door, at most")
+    parser.add_argument("--seconds", type=float, default=float("inf"), help="of CPU for each door, at most")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--write", action="store_true", help="write docs/fuzz.md")
+    parser.add_argument("--only", choices=DOORS, nargs="+", default=list(DOORS), help="these doors alone")
     arguments = parser.parse_args()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
     passes: dict[str, Pass] = {}
-    for name in DOORS:
+    spare_collections()
+    for name in arguments.only:
         done = asyncio.run(run(name, cases=arguments.cases, seed=arguments.seed, seconds=arguments.seconds))
         passes[name] = done
         print(f"{name}: {done.cases:,} cases in {done.seconds:.0f} s, {len(done.findings)} findings", flush=True)

@@ -154,8 +154,9 @@ async def tokens() -> AsyncIterator[Opened]:
         yield Opened(golden, (b".", b"=", b" ", b",", b"Bearer ", b"eyJ", b"\xff", b"\0"), try_one)
 
 
-SECOND_EVERY = 20
-"""The second message of a caller costs signatures."""
+SIGNED_EVERY = 100
+"""Signing an answer costs fifty times as much as reading a hello. Of this many cases, one hello is answered and one
+second message is damaged; the other hellos are refused once they are parsed."""
 
 
 @asynccontextmanager
@@ -163,14 +164,15 @@ async def tls() -> AsyncIterator[Opened]:
     """Handshakes between nodes with certificates, of which the first or the second message of the caller is damaged."""
     with TemporaryDirectory() as directory:
         authority = Authority()
-        ours, theirs = (Tls(authority.write(Path(directory) / name, name), lambda: 0) for name in "ab")
-
+        ours, theirs, reading = (Tls(authority.write(Path(directory) / name, name), lambda: 0) for name in "abc")
+        reading.server().sni_callback = lambda *_: ssl.ALERT_DESCRIPTION_HANDSHAKE_FAILURE
         hello = _Caller(theirs.client()).say()
 
         async def try_one(mutator: Mutator) -> None:
             heard, written = ssl.MemoryBIO(), ssl.MemoryBIO()
-            node = ours.server().wrap_bio(heard, written, server_side=True)
-            if mutator.below(SECOND_EVERY):
+            kind = mutator.below(SIGNED_EVERY)
+            node = (reading if kind > 1 else ours).server().wrap_bio(heard, written, server_side=True)
+            if kind:
                 heard.write(mutator.made())
                 assert not _advance(node), "connected by one message"
                 return

@@ -23,6 +23,7 @@ class Pass:
 
     cases: int = 0
     seconds: float = 0
+    """Of processor time."""
     findings: list[str] = field(default_factory=list)
 
 
@@ -34,7 +35,7 @@ async def run(name: str, *, cases: int, seed: int, seconds: float = float("inf")
     loop.set_exception_handler(lambda _, context: problems.append(repr(context)))
     async with DOORS[name].open() as door:
         mutator = Mutator(door.golden, door.words, seed)
-        began = time.perf_counter()
+        began = time.process_time()
         while done.cases < cases and len(done.findings) < FINDINGS_MAX:
             done.cases += 1
             try:
@@ -44,8 +45,8 @@ async def run(name: str, *, cases: int, seed: int, seconds: float = float("inf")
                 done.findings.append(f"{mutator.last!r}\n    {type(error).__name__}: {error}")
             if done.cases % TURN_CASES == 0:
                 await asyncio.sleep(0)
-                done.seconds = time.perf_counter() - began
+                done.seconds = time.process_time() - began
                 if done.seconds > seconds:
                     break
-        done.seconds = time.perf_counter() - began
+        done.seconds = time.process_time() - began
     return done
