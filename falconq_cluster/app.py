@@ -110,7 +110,8 @@ class _Process:
         self._settings = settings
         self._connections_max = open_files.connections(settings.connections_max)
         log.info("files_counted", was=open_files.was, limit=open_files.limit, connections_max=self._connections_max)
-        self._raft_addresses = {name: str(address) for name, address in settings.peers.items()}
+        peers = settings.peers if settings.is_cluster else {}
+        self._raft_addresses = {name: str(address) for name, address in peers.items()}
         self._damage = DamageGuard(RealFileSystem(), str(settings.data_dir), _end_process)
 
     async def run(self) -> None:
@@ -309,7 +310,7 @@ class _Process:
                     idle_timeout_ms=settings.peer_idle_timeout_ms,
                 ),
             )
-            if others:
+            if settings.is_cluster:
                 self._transport = transport
             return transport
 

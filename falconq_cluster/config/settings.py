@@ -18,6 +18,7 @@ from typing import Literal, Self
 from pydantic import Field, SecretStr, model_validator
 
 from falconq_cluster.config.addresses import Address
+from falconq_cluster.config.exposure import check_for_clients, check_for_nodes
 from falconq_cluster.config.problems import doubts_of_size, unknown_variables
 from falconq_cluster.config.secret import read_secrets
 from falconq_cluster.config.sources import (
@@ -296,8 +297,7 @@ class Settings(FromAllSources):
                 f"admin_address is {self.admin_address}, which another address is, too: choose another port"
             )
         self._check_files()
-        self._check_clients()
-        self._check_nodes()
+        self._check_exposure()
         _ = self.secrets, self.admin_tokens, self.web_tokens  # They raise a sentence.
         return self
 
@@ -351,37 +351,20 @@ class Settings(FromAllSources):
         if self.raft_tls is None and (self.raft_cert_file or self.raft_key_file or self.raft_ca_file):
             raise ValueError("raft_cert_file, raft_key_file and raft_ca_file belong together: set all, or none of them")
 
-    def _check_clients(self) -> None:
-        if self.insecure:
-            return
-        missing = [] if self.http_cert_file else ["TLS (http_cert_file, http_key_file)"]
-        missing += [] if self.admin_tokens or self.jwt_issuer else ["access control (admin_token_file)"]
-        for name, address in (("http_address", self.http_address), ("admin_address", self.admin_address)):
-            if missing and address is not None and not address.is_loopback:
-                raise ValueError(
-                    f"{name} is {address}, which other machines can reach, and there is no {' and no '.join(missing)}: "
-                    "set that, bind to 127.0.0.1, or say --insecure when the network is trusted"
-                )
-
-    def _check_nodes(self) -> None:
-        if not self.is_cluster or self.raft_bind.is_loopback or self.raft_tls is not None:
-            return
+    def _check_exposure(self) -> None:
         if not self.insecure:
-            raise ValueError(
-                f"raft_address is {self.raft_bind}, which other machines can reach, and there is no TLS between nodes "
-                "(raft_cert_file, raft_key_file, raft_ca_file): set that, bind to 127.0.0.1, or say --insecure when "
-                "the network is trusted"
-            )
-        if not self.secrets:
-            raise ValueError(
-                f"raft_address is {self.raft_bind}, which other machines can reach: set FALCONQ_CLUSTER_SECRET or "
-                "FALCONQ_CLUSTER_SECRET_FILE to the same secret on all nodes, so that only they can join"
-            )
+            has_tls, has_tokens = self.http_tls is not None, bool(self.admin_tokens or self.jwt_issuer)
+            check_for_clients("http_address", self.http_address, has_tls=has_tls, has_tokens=has_tokens)
+            check_for_clients("admin_address", self.admin_address, has_tls=has_tls, has_tokens=has_tokens)
+        if self.is_cluster and self.raft_tls is None:
+            check_for_nodes(self.raft_bind, is_trusted=self.insecure, has_secret=bool(self.secrets))
 
     @property
     def is_cluster(self) -> bool:
-        """Whether there are other members."""
-        return len(self.peers) > 1
+        """Whether it listens for other members; a node that is alone in `peers` does if it can keep strangers out."""
+        if len(self.peers) == 1:
+            return bool(self.raft_bind.is_loopback or self.raft_tls or (self.insecure and self.secrets))
+        return bool(self.peers)
 
     @property
     def raft_bind(self) -> Address:

@@ -26,15 +26,17 @@ from falconq_cluster.node.node import Node
 from falconq_cluster.raft.snapshots.backup import write_backup
 from falconq_cluster.raft.view import NodeView
 
-MEMBERS_WITH_LISTENER = 2
-"""With fewer members in its settings, a node has no listener for others."""
+NOT_LISTENING = (
+    "this node does not listen for others: restart it with its own name and address in peers, and with TLS between "
+    "nodes or a cluster secret (docs/operating.md)"
+)
 
 
 class NodeReport:
     """Reports on a node; implements `gateway.ports.NodeStatus`."""
 
     def __init__(self, node: Node, raft_addresses: dict[str, str], history: History, *, started_ms: int) -> None:
-        """`started_ms` is this process's start, by its wall clock."""
+        """`started_ms` is this process's start, by its wall clock. Without `raft_addresses` it listens for nobody."""
         self._started_at = rfc3339(started_ms)
         self._node = node
         self._history = history
@@ -106,6 +108,8 @@ class NodeReport:
     def ready(self) -> tuple[bool, list[str]]:
         """Whether the node is ready, and the reasons if it is not."""
         reasons = self._raft.readiness()
+        if reasons and not self._raft_addresses and len(self._raft.members) > 1:
+            reasons = [NOT_LISTENING, *reasons]
         return not reasons, reasons
 
     async def move_leader(self, to: str) -> bool:
@@ -120,12 +124,8 @@ class NodeReport:
 
     async def add_member(self, name: str, address: str, *, replaced: str | None, deadline_ms: int) -> None:
         """Asks for a member, then for the removal of the one that it replaces."""
-        if len(self._raft_addresses) < MEMBERS_WITH_LISTENER:
-            text = (
-                "this node was started as a cluster of its own and does not listen for others: stop it, and start it "
-                "with two members or more in peers (docs/operating.md)"
-            )
-            raise FalconQError("precondition_failed", text)
+        if not self._raft_addresses:
+            raise FalconQError("precondition_failed", NOT_LISTENING)
         if replaced is not None and replaced not in self._raft.members:
             raise FalconQError("member_not_found", f"there is no member {replaced!r} to replace")
         await self._ask(AddMember(NO_DEADLINE, name, address), deadline_ms)

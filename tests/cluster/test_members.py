@@ -56,3 +56,35 @@ async def test_a_new_node_replaces_a_member_while_clients_publish_and_the_old_on
     asked.start()
     await cluster.wait_ready()
     await cluster.verify(ledger, "t")
+
+
+async def test_a_node_that_began_alone_grows_to_three_which_then_survive_its_loss(
+    make_cluster: Callable[..., Cluster], http: Http, ledger: Ledger
+) -> None:
+    cluster = make_cluster(count=1, spare=2)
+    first = cluster["n1"]
+    url = f"{first.url}/v1/cluster/members"
+    added = [{"id": name, "address": f"127.0.0.1:{cluster[name].raft_port}"} for name in ("n2", "n3")]
+    first.peers = {}
+    first.start()
+    await cluster.wait_ready()
+    assert (await http.publish(first, "t", "alone", ledger=ledger)).kind == "acknowledged"
+    refused = await http.call("POST", url, json=added[0])
+    assert (refused.status, "its own name and address in peers" in refused.body["detail"]) == (412, True)
+    assert await asyncio.to_thread(first.terminate) == 0
+
+    cluster.set_members(["n1"])
+    first.start()
+    await cluster.wait_ready()
+    async with Publishers(http, [first], ledger, topic="t", count=2, pace_seconds=0.02) as publishers:
+        for member in added:
+            answer = await http.call("POST", url, json=member)
+            assert answer.status == 200, answer
+        cluster.set_members(["n1", "n2", "n3"])
+        cluster.start("n2", "n3")
+        await cluster.wait_ready()
+        await publishers.acknowledged_after(time.monotonic())
+    first.kill()
+    async with Publishers(http, [cluster["n3"]], ledger, topic="t", count=1, pace_seconds=0.02) as publishers:
+        await publishers.acknowledged_after(time.monotonic())
+    await cluster.verify(ledger, "t")
