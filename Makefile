@@ -9,7 +9,7 @@ ARGS ?=
 JOBS ?= $(shell expr $$(nproc) + 1)
 
 .DEFAULT_GOAL := help
-.PHONY: help run test prove fuzz chaos power-loss soak stress bench bench-compare growth lint format site audit clean
+.PHONY: help run test prove fuzz chaos power-loss soak stress overload bench bench-compare growth lint format site audit clean
 
 help: ## What can be made
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST)
@@ -63,6 +63,10 @@ soak: $(VENV)/.installed ## A mixed load of all features for SECONDS (default 60
 
 stress: $(VENV)/.installed ## 80 % of the highest rate for SECONDS (default an hour) while leaders are killed, into docs/stress.md
 	$(BIN)/python -m tests.stress --seconds $(or $(SECONDS),3600) --write $(ARGS)
+
+overload: $(VENV)/.installed ## Four times the saturating load beside 3,000 slow clients, for docs/overload.md; four minutes
+	$(BIN)/python -m bench.overload batches --write $(ARGS)
+	$(BIN)/python -m bench.overload singles --write $(ARGS)
 
 bench: $(VENV)/.installed ## Three nodes in turns with other servers, if installed, into docs/performance.md; six minutes, needs wrk
 	$(BIN)/python -m bench.peers --write $(ARGS)

@@ -328,6 +328,7 @@ class _Process:
             long_poll_ms_max=settings.long_poll_ms_max,
             connections_max=self._connections_max,
             requests_max=settings.requests_max,
+            publishes_max=settings.publishes_max,
             heavy_requests_max=settings.heavy_requests_max,
             unread_bytes_max=settings.unread_bytes_max,
             keepalive_ms=settings.keepalive_ms,

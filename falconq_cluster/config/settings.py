@@ -247,6 +247,9 @@ class Settings(FromAllSources):
         10_000, ge=1, description="Open client connections; beyond them only probes are answered, others get 503."
     )
     requests_max: int = Field(10_000, ge=1, description="Requests in progress; then 429. Probes are always answered.")
+    publishes_max: int = Field(
+        0, ge=0, description="Publishes in progress, counted once for each KiB; then 429. 0: no limit."
+    )
     heavy_requests_max: int = Field(
         8,
         ge=1,

@@ -23,6 +23,7 @@ class GatewayLimits:
     long_poll_ms_max: int
     connections_max: int
     requests_max: int
+    publishes_max: int
     heavy_requests_max: int
     unread_bytes_max: int
     keepalive_ms: int

@@ -24,6 +24,7 @@ from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import Role
 from falconq_cluster.gateway.http.callers import ANYONE, Caller
 from falconq_cluster.gateway.http.heads import Head
+from falconq_cluster.gateway.http.intake import Intake
 from falconq_cluster.gateway.http.routing import Answer, Call
 from falconq_cluster.gateway.http.usage import Counted, Usages
 from falconq_cluster.gateway.ports import TokenService
@@ -147,7 +148,10 @@ class Access:
             self.usages.begin(connection, caller.usage)
         except FalconQError:
             return None
-        return caller
+        intake = self.usages.intake
+        if intake is None or head.operation.role != Role.PUBLISH:
+            return caller
+        return caller if intake.enter(connection, caller.usage, head.body_bytes) else None
 
     async def admit_and_handle(self, call: Call, headers: Mapping[str, str], connection: Connection) -> Answer:
         """Runs the route's handler for a caller who may ask.
@@ -162,6 +166,8 @@ class Access:
             caller = await self._admit(call, caller, headers, connection.address)
         self.usages.begin(connection, caller.usage)
         call.caller = caller
+        if self.usages.intake is not None and operation.role == Role.PUBLISH and call.method == "POST":
+            return await _publish_within(self.usages.intake, call, connection)
         if operation.role not in (Role.MANAGE, Role.ADMIN):
             return await call.route.handler(call)
         status = 0
@@ -210,6 +216,16 @@ class Access:
                 caller=caller,
                 address=address,
             )
+
+
+async def _publish_within(intake: Intake, call: Call, connection: Connection) -> Answer:
+    """Runs the handler of a publish. Raises: overloaded if it gets no place."""
+    if not intake.enter(connection, call.caller.usage, len(await call.body())):
+        raise await intake.refusal()
+    try:
+        return await call.route.handler(call)
+    finally:
+        intake.leave(connection)
 
 
 def _secret_in(value: str) -> str:

@@ -16,7 +16,10 @@ from typing import Protocol
 import msgspec
 
 from falconq_cluster.broker.rates import Rates, refusal
+from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError
+from falconq_cluster.gateway.http.intake import Intake
+from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.machine.operations.quotas import STORED_BYTES, no_room
 from falconq_cluster.machine.settings import NO_QUOTAS, Quotas
 
@@ -89,8 +92,11 @@ class Usages:
         requests_max: int,
         now_ms: Callable[[], int],
         stored_bytes: Callable[[Sequence[str]], int],
+        *,
+        intake: Intake | None = None,
     ) -> None:
         """`defaults` hold for tokens that have no others."""
+        self.intake = intake
         self._defaults = defaults
         self._requests_max = requests_max
         self._now_ms = now_ms
@@ -98,6 +104,12 @@ class Usages:
         self._usages: dict[str, Usage] = {}
         self._requests = 0
         """In progress, of all tokens."""
+
+    @classmethod
+    def within(cls, limits: GatewayLimits, clock: Clock, stored_bytes: Callable[[Sequence[str]], int]) -> Usages:
+        """The usages of a node with these limits."""
+        intake = Intake(clock, places_max=limits.publishes_max) if limits.publishes_max else None
+        return cls(limits.token_quotas, limits.requests_max, clock.monotonic_ms, stored_bytes, intake=intake)
 
     def of(self, whose: str, quotas: Quotas | None, topics: Sequence[str]) -> Usage:
         """The token's usage, with these quotas from now on; None: no limits, not even the defaults."""
@@ -129,6 +141,8 @@ class Usages:
 
     def end(self, connection: Counted) -> None:
         """The connection's request is over, if it had one."""
+        if self.intake is not None:
+            self.intake.leave(connection)
         if connection.usage is not None:
             connection.usage.requests -= 1
             self._requests -= 1
