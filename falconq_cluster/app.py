@@ -174,6 +174,7 @@ class _Process:
         readiness.start()
         pauses.start()
         self._history.watch(self._node.raft)
+        self._node.driver.core.on_change = self._history.look_soon
         spare_collections()
         await stop.wait()
         readiness.stop()

@@ -22,7 +22,8 @@ from falconq_cluster.machine.events import ConsumerExpired, TopicDeleted, TopicP
 from falconq_cluster.raft.ports import EventLog
 
 EVENTS_MAX = 500
-PERIOD_MS = 100
+PERIOD_MS = 500
+SETTLE_MS = 10
 """An election takes longer."""
 
 TEXTS: Mapping[str, str] = {
@@ -76,6 +77,7 @@ class History:
         self._cause_ms = 0
         self._has_leader = False
         self._connected: dict[str, bool] = {}
+        self._cluster: Cluster | None = None
         self._timer: Timer | None = None
 
     def latest(self, limit: int, sees: Callable[[str], bool]) -> list[ClusterEvent]:
@@ -116,9 +118,18 @@ class History:
         """Looks at the cluster now, and again and again until `stop`."""
         self._see_members(cluster)
         self._see_leader(cluster)
+        self._cluster = cluster
         self._timer = self._clock.call_later(PERIOD_MS, lambda: self.watch(cluster))
 
+    def look_soon(self) -> None:
+        """Leadership or a connection has changed; what belongs to the same change is seen with it."""
+        cluster, self._cluster = self._cluster, None
+        if cluster is not None:
+            self.stop()
+            self._timer = self._clock.call_later(SETTLE_MS, lambda: self.watch(cluster))
+
     def stop(self) -> None:
+        self._cluster = None
         if self._timer is not None:
             self._timer.cancel()
 

@@ -148,7 +148,7 @@ class Node:
     def _make_core(self, disk_id: str) -> Core:
         settings, parts, times = self.settings, self._parts, self.settings.times
         clock = parts.clock
-        own_record = AppliedRecord(lambda: self.machine.cluster)
+        own_record = AppliedRecord(lambda: self.replica.machine.cluster).read
         membership = Membership(
             node_id=settings.node_id,
             configuration=Configuration(
@@ -163,7 +163,7 @@ class Node:
             logged_disk=self._logged_disk,
             now_ms=clock.monotonic_ms,
             versions=Versions(
-                node_id=settings.node_id, reads=settings.reads_version, own=lambda: self.machine.cluster.version
+                node_id=settings.node_id, reads=settings.reads_version, own=lambda: self.replica.machine.cluster.version
             ),
             http_address=settings.http_address,
             started_ms=clock.wall_ms(),
@@ -194,6 +194,7 @@ class Node:
     def _disk_space_changed(self, is_low: bool) -> None:  # noqa: FBT001  # a callback's only argument
         """Tells the other members with the next heartbeat, and gives back what the journal no longer needs."""
         self.driver.core.membership.is_disk_low = is_low
+        self.driver.beat_timer.wake()
         if is_low:
             self.driver.guarded(lambda: self.driver.installing.flush(is_urgent=True))
 

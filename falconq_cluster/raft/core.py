@@ -87,6 +87,8 @@ class Core:
     replica: Replica
     log: EventLog
     request_step: Callable[[], None]
+    on_change: Callable[[], None] = lambda: None
+    """Called when leadership or a connection has changed."""
     counters: RaftCounters = field(default_factory=RaftCounters)
     promises: list[tuple[str, Frame]] = field(default_factory=list)
     library: RaftLibrary = field(init=False)
@@ -103,6 +105,10 @@ class Core:
     def others(self) -> tuple[str, ...]:
         """All that belong to the cluster but this node, sorted; not all of them vote."""
         return self.membership.others
+
+    def turn_after(self, leader: str) -> int:
+        """How many voters campaign before this node when the leader's connection drops: those named before it."""
+        return sum(name < self.node_id for name in self.membership.voters if name != leader)
 
     def sync_began(self, job: SyncJob) -> list[Callable[[], None]]:
         """The job's steps, which are timed."""

@@ -17,13 +17,13 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+
+import msgspec
 
 FAST_SYNC_MS = 100
 
 
-@dataclass(frozen=True, slots=True)
-class _Job:
+class _Job(msgspec.Struct, frozen=True):
     steps: tuple[Callable[[], None], ...]
     done: Callable[[BaseException | None], None]
 

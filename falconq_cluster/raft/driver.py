@@ -21,7 +21,7 @@ from falconq_cluster.raft.core import Core
 from falconq_cluster.raft.divergence.reaction import DivergenceReaction
 from falconq_cluster.raft.elections.handover import Handover
 from falconq_cluster.raft.elections.voting import Voting
-from falconq_cluster.raft.leadership.heartbeats import Heartbeats
+from falconq_cluster.raft.leadership.heartbeats import BeatTimer, Heartbeats
 from falconq_cluster.raft.leadership.leader import LeaderDuties
 from falconq_cluster.raft.leadership.read_index import Told
 from falconq_cluster.raft.library import Message, RaftLibrary
@@ -30,13 +30,13 @@ from falconq_cluster.raft.replication import Replication
 from falconq_cluster.raft.snapshots.install import SnapshotInstall
 from falconq_cluster.storage.disk_errors import stop_for
 
-_BROKER_FRAMES = (
+_BROKER_FRAMES = frozenset((
     f.Forward, f.Expected, f.Propose, f.FreshIndexQuery, f.FreshIndex, f.ReadIndexQuery, f.ReadIndex,
-)  # fmt: skip
-_LOG_FRAMES = (
+))  # fmt: skip
+_LOG_FRAMES = frozenset((
     f.AppendEntries, f.AppendReply, f.RequestVote, f.Vote, f.PreVoteReply, f.StaleTerm, f.TimeoutNow,
     f.SnapshotInstalled,
-)  # fmt: skip
+))  # fmt: skip
 
 
 class RaftDriver:
@@ -55,14 +55,13 @@ class RaftDriver:
         self._disk = disk
         self._report_fatal = fatal
         self._inbox: collections.deque[tuple[str, f.Frame]] = collections.deque()
-        self._handlers: dict[type, Callable[..., None]] = {}
         self._is_scheduled = False
         self._is_busy = False
         self._is_round_due = False
         self._exclusive_work: tuple[Callable[[], None], Callable[[], None]] | None = None
         self._sent_until = (0, 0)
         self._seen_leadership: tuple[object, ...] = ()
-        self._seen_members: tuple[tuple[str, ...], tuple[str, ...]] = core.membership.voters, core.membership.members
+        self._seen_stamp, self._seen_members = core.membership.stamp, core.membership.members
         self.is_stopped = False
         self.replication = Replication(core)
         self.voting = Voting(core)
@@ -89,6 +88,7 @@ class RaftDriver:
         self.leading = LeaderDuties(core, self.replication)
         self.comparing = DivergenceReaction(core, self.leading)
         self.heartbeats = Heartbeats(core, self.leading, stepped_down=self._leadership_given_up)
+        self.beat_timer = BeatTimer(core, self._beat)
         self.handover = Handover(core, self.leading, self.voting, lambda: self.live_leader, lambda: self.is_stopped)
         self._handlers = self._make_handlers()
 
@@ -116,7 +116,7 @@ class RaftDriver:
 
     def start(self) -> None:
         """Start the heartbeat and the first step."""
-        self.core.clock.call_later(self.core.times.heartbeat_ms, self._beat)
+        self.beat_timer.set()
         if self.core.membership.record().changes:
             self._tell_network()
         self.request_step()
@@ -171,7 +171,7 @@ class RaftDriver:
             self.installing.peer_lost(peer)
             self._inbox = collections.deque(item for item in self._inbox if item[0] != peer)
             if self.core.library.leader == peer:
-                self.core.election.leader_lost()
+                self.core.election.leader_lost(self.core.turn_after(peer))
                 self._step_when_due()
             self._tell_leadership(is_forced=True)
             self.request_step()
@@ -186,18 +186,18 @@ class RaftDriver:
         """Log frames wait for the next step, broker frames go to the broker, all others are handled at once."""
         if self.is_stopped:
             return
-        if isinstance(frame, _LOG_FRAMES):
+        if type(frame) in _LOG_FRAMES:
             self._inbox.append((peer, frame))
             self.request_step()
-        elif isinstance(frame, _BROKER_FRAMES):
+        elif type(frame) in _BROKER_FRAMES:
             self.guarded(lambda: self.core.upcalls.broker_frame(peer, frame))
         else:
             self.guarded(lambda: self._handle(peer, frame))
 
     def _handle(self, peer: str, frame: f.Frame) -> None:
-        if self.installing.frame_received(peer, frame):
-            return
         handler = self._handlers.get(type(frame))
+        if handler is None or type(frame) is f.HashReply:
+            self.installing.frame_received(peer, frame)
         if handler is not None:
             handler(peer, frame)
 
@@ -232,7 +232,7 @@ class RaftDriver:
         core = self.core
         while self._inbox:
             peer, frame = self._inbox.popleft()
-            self._handle(peer, frame)
+            self._handlers[type(frame)](peer, frame)
             self._observe()
         self.replication.raise_commit()
         self.voting.consider(is_installing=self.installing.is_installing)
@@ -311,15 +311,16 @@ class RaftDriver:
     def _follow_members(self) -> None:
         """Let library and network go by the present members: those of the log count at once."""
         core, membership = self.core, self.core.membership
-        before, now = self._seen_members, (membership.voters, membership.members)
-        if now[0] is before[0] and now[1] is before[1]:
+        if membership.stamp is self._seen_stamp:
             return
-        self._seen_members = now
-        core.library.set_members([name for name in now[0] if name != core.node_id], membership.audience())
-        if now[1] == before[1]:
+        before, now = self._seen_members, membership.members
+        self._seen_stamp, self._seen_members = membership.stamp, now
+        core.library.set_members([name for name in membership.voters if name != core.node_id], membership.audience())
+        self.beat_timer.wake()
+        if now == before:
             return
-        for name in before[1]:
-            if name not in now[1]:
+        for name in before:
+            if name not in now:
                 # Its last frame: it learns that it was removed.
                 core.network.send(name, membership.status(core.clock.wall_ms()))
         self._tell_network()
@@ -335,6 +336,7 @@ class RaftDriver:
                 self._sent_until = (0, 0)
                 self.replication.has_heard_commit = True
                 self.leading.began()
+                self.beat_timer.wake()
             else:
                 self.leading.ended()
 
@@ -364,6 +366,7 @@ class RaftDriver:
         if seen != self._seen_leadership or is_forced:
             self._seen_leadership = seen
             self.core.upcalls.leadership_changed()
+            self.core.on_change()
 
     def _reply_received(self, peer: str, frame: f.AppendReply) -> None:
         self.replication.reply_received(peer, frame)
@@ -373,14 +376,15 @@ class RaftDriver:
         if self.is_stopped:
             return
         self.guarded(self._do_beat)
-        self.core.clock.call_later(self.core.times.heartbeat_ms, self._beat)
+        self.beat_timer.set()
 
     def _do_beat(self) -> None:
         self.heartbeats.beat(is_syncing=self._is_busy)
         self.replication.offer_again()
         self.installing.beat()
         self.handover.make_way()
-        self.request_step()
+        if self.core.journal.is_dirty or not self.beat_timer.may_rest:
+            self.request_step()
 
     def _step_when_due(self) -> None:
         delay_ms = max(0, self.core.election.deadline_ms - self.core.clock.monotonic_ms())

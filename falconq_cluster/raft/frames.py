@@ -306,6 +306,20 @@ def encode_frame(frame: Frame) -> bytes:
     return _encoder.encode(frame)
 
 
+class SharedEntries:
+    """Encodes the entries that a leader sends to one follower after the other only once."""
+
+    def __init__(self) -> None:
+        self._entries: list[tuple[bytes, int, int]] = []
+        self._none = self._encoded = _encoder.encode([])
+
+    def encode(self, frame: AppendEntries) -> tuple[bytes, bytes]:
+        """The bytes of `encode_frame` in two parts: the follower's own fields, and the entries, which come last."""
+        if frame.entries != self._entries:
+            self._entries, self._encoded = frame.entries, _encoder.encode(frame.entries)
+        return _encoder.encode(msgspec.structs.replace(frame, entries=[])).removesuffix(self._none), self._encoded
+
+
 def decode_frame(data: bytes | memoryview) -> AnyFrame:
     """The frame in `data`. Raises: FrameError."""
     try:

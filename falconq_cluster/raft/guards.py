@@ -11,8 +11,9 @@ Must not know: PySyncObj's objects, sockets, time.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Protocol
+
+import msgspec
 
 from falconq_cluster.raft.frames import AppendEntries, AppendReply
 
@@ -32,8 +33,7 @@ class LogView(Protocol):
         """Term of the entry, or None when the log does not hold it."""
 
 
-@dataclass(frozen=True, slots=True)
-class StrippedAppend:
+class StrippedAppend(msgspec.Struct, frozen=True):
     """An AppendEntries without the entries that the log already holds."""
 
     previous_index: int

@@ -94,13 +94,11 @@ class _SnapshotTrigger:
 class _Outlet(Transport):
     """Passes every message of the library to `send`."""
 
+    ready = True
+
     def __init__(self, send: Callable[[str, Message], None]) -> None:
         super().__init__(None, None, [])
         self._send = send
-
-    @property
-    def ready(self) -> bool:
-        return True
 
     def send(self, node: Node, message: Message) -> None:
         self._send(node.id, message)
@@ -111,6 +109,7 @@ class RaftLibrary(SyncObj):
 
     _SyncObj__raftCommitIndex: int
     _SyncObj__raftCurrentTerm: int
+    _SyncObj__raftElectionDeadline: float
     _SyncObj__raftLastApplied: int
     _SyncObj__raftState: int
     _SyncObj__otherNodes: set[Member]
@@ -152,7 +151,7 @@ class RaftLibrary(SyncObj):
     # Overrides that stop the library from acting by itself.
 
     def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802  # replaces the library's loop (S14, S15)
-        self.commit_index = min(self.commit_index, self._journal.synced_index)
+        self._SyncObj__raftCommitIndex = min(self._SyncObj__raftCommitIndex, self._journal.synced_index)
         self._apply_committed()
         return False
 
@@ -193,7 +192,7 @@ class RaftLibrary(SyncObj):
     def tick(self) -> None:
         """Let the library campaign if requested, advance the commit index, apply, and as leader check its quorum."""
         self.doTick(0)
-        if self.__dict__["_SyncObj__raftElectionDeadline"] == 0:
+        if self._SyncObj__raftElectionDeadline == 0:
             # A campaign was requested, but no peer is connected. The next connection must not start it: its pre-vote
             # is outdated by then.
             self._SyncObj__raftElectionDeadline = pysyncobj.syncobj.monotonicTime() + NEVER_S
@@ -217,7 +216,7 @@ class RaftLibrary(SyncObj):
         self._SyncObj__otherNodes, self._SyncObj__readonlyNodes = others, listeners
 
     def _member(self, name: str) -> Member:
-        return self._members.setdefault(name, Member(name))
+        return self._members.get(name) or self._members.setdefault(name, Member(name))
 
     def connect(self, peer: str) -> None:
         """Start sending log entries to the peer."""

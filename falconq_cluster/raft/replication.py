@@ -41,6 +41,10 @@ class Replication:
         """For the answer that the library gives while it takes the message at hand."""
         self._answer_next_index: int | None = None
         """The same; None leaves it to the library."""
+        self._is_commit_notice = False
+        """Whether the message at hand has no entries, and raises the commit index."""
+        self._confirmed: tuple[str, int, int, int] | None = None
+        """(leader, term, epoch, next index) of the last answer, if it was a success."""
 
     # Messages of the library.
 
@@ -63,9 +67,21 @@ class Replication:
         )
 
     def library_answers(self, peer: str, message: Message) -> None:
-        """Send the library's answer after the next sync; it covers verified entries, not the whole log."""
+        """Send the library's answer after the next sync; it covers verified entries, not the whole log.
+
+        A notice of a commit gets none that would only repeat the last one: it would cost the leader a step for each
+        commit. Heartbeats are always answered.
+        """
         core = self._core
         next_index = message["next_node_idx"] if self._answer_next_index is None else self._answer_next_index
+        before = self._confirmed
+        self._confirmed = (peer, core.library.term, self._answer_epoch, next_index) if message["success"] else None
+        if before is not None and self._confirmed is not None:
+            if self._is_commit_notice and before == self._confirmed:
+                return
+            is_waiting = bool(core.promises) and isinstance(core.promises[-1][1], AppendReply)
+            if is_waiting and before[:-1] == self._confirmed[:-1] and before[-1] <= next_index:
+                core.promises.pop()  # It waits for the same sync as this answer, which says all that it says.
         machine = core.replica.machine
         core.promise(
             peer,
@@ -99,6 +115,7 @@ class Replication:
             "commit_index": 0,
         }
         self._answer_epoch = frame.epoch
+        self._is_commit_notice = not frame.entries and self._pending_commit < frame.commit_index <= frame.previous_index
         if stripped.joins:
             if stripped.entries and stripped.previous_index < library.commit_index:
                 reason = f"{peer} would overwrite entry {stripped.previous_index + 1}, committed here"

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from falconq_cluster.raft.driver import RaftDriver
+from falconq_cluster.raft.membership.explanation import explain
 from falconq_cluster.raft.progress import EntryProgress
 
 LAG_ENTRIES_MAX = 2000
@@ -120,7 +121,7 @@ class NodeView:
         """Why this node is not ready, each reason with what to do; empty when it is."""
         if self._driver.is_stopped or self.is_stopping or self.is_draining:
             return ["the node is stopping"]
-        reasons = self._core.membership.explain()
+        reasons = explain(self._core.membership)
         if not reasons and self.leader is None:
             reasons.append("no leader is known: an election is under way, or too few members are connected")
         if not reasons and self._driver.installing.is_installing:

@@ -11,8 +11,6 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Protocol
 
 
@@ -72,29 +70,43 @@ class FileSystem(Protocol):
         """Make created, renamed and removed names in this directory durable."""
 
 
+class _Named:
+    """Adds the path to an OSError: errors of a descriptor do not name the file."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+
+    def __enter__(self) -> None:
+        return
+
+    def __exit__(self, _kind: object, error: object, _traceback: object) -> None:
+        if isinstance(error, OSError):
+            error.filename = self._path
+
+
 class RealFile:
     def __init__(self, descriptor: int, path: str) -> None:
         self._descriptor = descriptor
-        self._path = path
+        self._named = _Named(path)
 
     def read_at(self, position: int, size: int) -> bytes:
-        with self._named():
+        with self._named:
             return os.pread(self._descriptor, size, position)
 
     def write_at(self, position: int, data: bytes) -> None:
         view = memoryview(data)
-        with self._named():
+        with self._named:
             while view:
                 written = os.pwrite(self._descriptor, view, position)
                 view = view[written:]
                 position += written
 
     def sync(self) -> None:
-        with self._named():
+        with self._named:
             os.fdatasync(self._descriptor)
 
     def truncate(self, size: int) -> None:
-        with self._named():
+        with self._named:
             os.ftruncate(self._descriptor, size)
 
     def size(self) -> int:
@@ -104,15 +116,6 @@ class RealFile:
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
-
-    @contextmanager
-    def _named(self) -> Iterator[None]:
-        """Add the path to an OSError: errors of a descriptor do not name the file."""
-        try:
-            yield
-        except OSError as error:
-            error.filename = self._path
-            raise
 
 
 class RealFileSystem:

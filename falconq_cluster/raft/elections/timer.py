@@ -19,6 +19,8 @@ LATE_MS = 60
 LATE_GRACE_MS = 40
 LOST_LEADER_MS = (20, 120)
 """Range of the timeout after the leader's connection drops: a killed leader is replaced fast, with few split votes."""
+TURN_MS = 25
+"""The voters take turns in that range, each in the first third of its own: so one asks early, and no two at once."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,10 +59,13 @@ class Election:
         self._leader_heard_ms = self._now_ms()
         self.postpone()
 
-    def leader_lost(self) -> None:
-        """The connection to the leader dropped: campaign soon."""
+    def leader_lost(self, turn: int | None = None) -> None:
+        """The connection to the leader dropped: campaign soon, in this turn (from 0) or at any time."""
         self._leader_heard_ms = None
         low, high = LOST_LEADER_MS
+        if turn is not None:
+            low += turn * TURN_MS
+            high = low + TURN_MS // 3
         soon_ms = self._now_ms() + low + int(self._rng.random() * (high - low))
         if soon_ms < self.deadline_ms:
             self._set_deadline(soon_ms)

@@ -13,7 +13,7 @@ Must not know: when to sync, who leads, what a command means.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import overload
 
 from pysyncobj.journal import Journal as JournalInterface
@@ -38,8 +38,6 @@ class SyncJob:
     """Run in order, in a worker thread; after an OSError the process must stop."""
     last_index: int
     """The last index that the sync makes durable; lowered when the log is truncated meanwhile."""
-    written_bytes: int = field(default=0)
-    """Bytes of record bodies, for metrics."""
 
 
 class Journal(JournalInterface):
@@ -58,6 +56,7 @@ class Journal(JournalInterface):
         self._job: SyncJob | None = None
         self._written = (self._term, self._vote, self._table.first_index)
         """Term, vote and first index after all groups written so far."""
+        self._first: Entry | None = None
         self._readers: dict[int, File] = {}
         """Segment number -> file, least recently used first; the worker has its own, so no file is shared."""
 
@@ -108,7 +107,7 @@ class Journal(JournalInterface):
 
     @property
     def last_term(self) -> int:
-        return self.term_at(self.last_index) or 0
+        return self._table.term_if_held(self._table.last_index) or 0
 
     @property
     def synced_index(self) -> int:
@@ -137,8 +136,10 @@ class Journal(JournalInterface):
 
         Raises: CorruptionError, OSError.
         """
-        held = self._indexes()
-        wanted = range(max(first, held.start), min(last + 1, held.stop))
+        table = self._table
+        if first == last:
+            return [] if table.term_if_held(first) is None else [self._entry(first)]
+        wanted = range(max(first, table.first_index), min(last + 1, table.first_index + len(table)))
         if bytes_max is None:
             return [self._entry(index) for index in wanted]
         found, size = [], 0
@@ -184,7 +185,7 @@ class Journal(JournalInterface):
         removal, removed = self._writer.remove_before(oldest)
         for number in removed:
             self._close_reader(number)
-        self._job = SyncJob(steps + removal, self.last_index, sum(len(record.body) for record in records))
+        self._job = SyncJob(steps + removal, self.last_index)
         return self._job
 
     def end_sync(self, job: SyncJob) -> None:
@@ -221,6 +222,11 @@ class Journal(JournalInterface):
     def __getitem__(self, item: slice) -> list[Entry]: ...
 
     def __getitem__(self, item: int | slice) -> Entry | list[Entry]:
+        if item == 0 and self._table.first_index:
+            # PySyncObj asks for it before each message to a follower, and the cache drops it first.
+            if self._first is None or self._first[1] != self._table.first_index:
+                self._first = self._entry(self._table.first_index)
+            return self._first
         held = self._indexes()[item]
         if isinstance(held, int):
             return self._entry(held)
@@ -270,6 +276,8 @@ class Journal(JournalInterface):
         self._limit_synced(index - 1 if position else 0)
 
     def _limit_synced(self, index: int) -> None:
+        """Entries after the index were dropped, and others may take their place."""
+        self._first = None
         self._synced_index = min(self._synced_index, index)
         if self._job is not None:
             self._job.last_index = min(self._job.last_index, index)

@@ -328,9 +328,9 @@ class JournalWriter:
     def remove_before(self, number: int | None) -> tuple[list[Step], list[int]]:
         """The steps that remove the segments below `number` (None: all but the newest), and their numbers."""
         limit = self._segments[-1].number if number is None else number
-        removed = [segment for segment in self._segments if segment.number < limit]
-        if not removed:
+        if self._segments[0].number >= limit:
             return [], []
+        removed = [segment for segment in self._segments if segment.number < limit]
         self._segments = [segment for segment in self._segments if segment.number >= limit]
         spare: str | None = None
         for segment in removed:

@@ -12,12 +12,54 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from falconq_cluster.clock import Timer
 from falconq_cluster.raft.core import Core
 from falconq_cluster.raft.frames import Keepalive, KeepaliveReply, StaleTerm, Status
 from falconq_cluster.raft.leadership.leader import LeaderDuties
 from falconq_cluster.raft.membership.membership import FORMING_STATUS_MS
 
 DISK_PROBE_MS = 500
+RESTING_BEATS = 5
+"""A follower at rest wakes once in this many heartbeats: waking is most of what an idle node costs."""
+
+
+class BeatTimer:
+    """Calls `beat` every heartbeat_ms, and less often on a follower that hears its leader."""
+
+    def __init__(self, core: Core, beat: Callable[[], None]) -> None:
+        self._core = core
+        self._beat = beat
+        self._rest: Timer | None = None
+
+    @property
+    def may_rest(self) -> bool:
+        """Whether the leader's frames cause all steps that this node needs."""
+        core = self._core
+        return (
+            not core.library.leads
+            and core.election.hears_live_leader()
+            and not (core.membership.is_forming or core.disk_health.is_suspect)
+        )
+
+    def _fire(self) -> None:
+        self._rest = None
+        self._beat()
+
+    def set(self) -> None:
+        """Schedule the next beat; a rest ends at the election timeout at the latest."""
+        core, interval_ms = self._core, self._core.times.heartbeat_ms
+        if self.may_rest:
+            left_ms = core.election.deadline_ms - core.clock.monotonic_ms()
+            self._rest = core.clock.call_later(max(1, min(left_ms, RESTING_BEATS * interval_ms)), self._fire)
+        else:
+            core.clock.call_later(interval_ms, self._beat)
+
+    def wake(self) -> None:
+        """End a rest: this node leads, or what it knows of the members has changed."""
+        if self._rest is not None:
+            self._rest.cancel()
+            self._rest = None
+            self._core.clock.call_later(0, self._beat)
 
 
 class Heartbeats:
@@ -29,10 +71,11 @@ class Heartbeats:
         self._stepped_down = stepped_down
         self._last_status: Status | None = None
         self._last_status_ms = 0
+        self._stamp: object = None
         self._probed_ms = 0
 
     def beat(self, *, is_syncing: bool) -> None:
-        """Called every heartbeat_ms."""
+        """Called at each beat of `BeatTimer`."""
         core = self._core
         if core.disk_health.is_stalled() and core.library.leads:
             core.log("leader_stepped_down", reason="its disk stalls", term=core.library.term)
@@ -52,6 +95,11 @@ class Heartbeats:
 
     def _send_status(self) -> None:
         core = self._core
+        stamp, is_low, last = core.membership.stamp, core.membership.is_disk_low, self._last_status
+        # Only what concerns forming depends on the time.
+        if stamp is self._stamp and last and last.is_disk_low == is_low and not (last.forming or last.heard_all):
+            return
+        self._stamp = stamp
         status = core.membership.status(0)
         now = core.clock.monotonic_ms()
         is_repeat = status.forming and now - self._last_status_ms >= FORMING_STATUS_MS

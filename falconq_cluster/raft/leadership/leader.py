@@ -36,6 +36,8 @@ class LeaderDuties:
         self._has_proposed_to_form = False
         self._raised = 0
         """The cluster version that this leader has proposed."""
+        self._all_recorded_at: object = None
+        """The membership's stamp when no disk was waiting to go on record."""
         self.is_active = False
         self.is_handing_over = False
         self._is_paused = False
@@ -151,8 +153,11 @@ class LeaderDuties:
     def _disks_to_record(self) -> list[SetDisk]:
         """Disks to propose. Proposals are not remembered: a disk can lose its place on record and come back."""
         core = self._core
+        if core.membership.stamp is self._all_recorded_at:
+            return []
         disks = core.membership.disks_to_record()
         if not disks:
+            self._all_recorded_at = core.membership.stamp
             return []
         operations = [SetDisk(name, disks[name]) for name in self._replication.caught_up_learners() if name in disks]
         for operation in operations:

@@ -33,17 +33,13 @@ class Configuration:
         self.is_about_to_change = False
         """Whether the log, as it was at the start, asks for other members: the settings may name them already."""
         self._own_record = own_record
-        self._logged = logged
-        self._applied_index = applied_index
-        self._read_of: tuple[MembersRecord, MembersRecord] | None = None
-        self._read_at = (-1, -1)
-        """The records, version of the log's changes and applied index to which `_voters` belong."""
-        self._voters = settings
+        self.logged = logged
+        self.applied_index = applied_index
 
     @property
     def has_changed(self) -> bool:
         """Whether members have changed while the cluster served, as far as this node's store or log say so."""
-        return self._own_record().changes is not None or self._logged.has_member_changes
+        return self._own_record().changes is not None or self.logged.has_member_changes
 
     def is_set_by_settings(self, newest: MembersRecord) -> bool:
         """Whether the settings must name the members."""
@@ -52,41 +48,29 @@ class Configuration:
     def voters(self, newest: MembersRecord) -> tuple[str, ...]:
         """The members, sorted; a node that has neither record nor log takes those of the newest record."""
         own = self._own_record()
-        at = self._logged.version, self._applied_index() if self.has_changed else 0
-        if (
-            self._read_of is None
-            or self._read_of[0] is not own
-            or self._read_of[1] is not newest
-            or self._read_at != at
-        ):
-            self._read_of, self._read_at = (own, newest), at
-            self._voters = self._read(own, newest)
-        return self._voters
-
-    def _read(self, own: MembersRecord, newest: MembersRecord) -> tuple[str, ...]:
         if not self.has_changed and newest.changes is None:
             return tuple(sorted(own.members)) if own.cluster_id else self.settings
-        after = self._applied_index()
-        names = own.members if own.cluster_id else self._logged.formed_with(after)
+        after = self.applied_index()
+        names = own.members if own.cluster_id else self.logged.formed_with(after)
         if names is None:
             return tuple(sorted(newest.members))
-        return tuple(sorted(self._logged.members_after(after, names)))
+        return tuple(sorted(self.logged.members_after(after, names)))
 
     def is_voter(self, node: str, newest: MembersRecord) -> bool:
         """Whether this node may vote and lead as `node`: not while it only heard from others who the members are."""
         if not self.has_changed and newest.changes is None:
             return True
-        knows = self._own_record().cluster_id or self._logged.formed_with(self._applied_index()) is not None
+        knows = self._own_record().cluster_id or self.logged.formed_with(self.applied_index()) is not None
         return bool(knows) and node in self.voters(newest)
 
     def is_new(self, node: str, record: MembersRecord) -> bool:
         """Whether the log makes the node a member after the record was written."""
-        return self._logged.counts_since(node, after=max(record.index, self._applied_index()))
+        return self.logged.counts_since(node, after=max(record.index, self.applied_index()))
 
     def has_pending_change(self) -> bool:
         """Whether an entry after the applied ones counts or drops a member."""
-        return self._logged.has_member_changes and not self.is_settled()
+        return self.logged.has_member_changes and not self.is_settled()
 
     def is_settled(self) -> bool:
         """Whether no entry after the applied ones changes a member or a disk."""
-        return not self._logged.names_any(self._applied_index())
+        return not self.logged.names_any(self.applied_index())

@@ -56,6 +56,7 @@ class LoggedDisks:
         for operation in _operations_in(entry):
             if isinstance(operation, SetDisk | CountMember):
                 self._named.append(_Named(index, operation.node, operation.disk_id))
+                self.version += 1
             if isinstance(operation, Form | CountMember | DropMember):
                 self._changes.append(_Change(index, operation))
                 self.version += 1
@@ -64,6 +65,7 @@ class LoggedDisks:
         """Forget the entries from `index` on."""
         while self._named and self._named[-1].at >= index:
             self._named.pop()
+            self.version += 1
         while self._changes and self._changes[-1].at >= index:
             self._changes.pop()
             self.version += 1

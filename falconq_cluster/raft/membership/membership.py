@@ -14,7 +14,7 @@ Must not know: how frames travel, PySyncObj, the machine's keys.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from falconq_cluster.raft.frames import Hello, Status
 from falconq_cluster.raft.membership.configuration import Configuration
@@ -38,6 +38,23 @@ class _Peer:
     wall_ms: int
     heard_all: bool
     is_disk_low: bool
+
+
+@dataclass(slots=True)
+class _Roster:
+    """What follows from the records, the log and the peers' reports; each step asks for it many times."""
+
+    own: MembersRecord
+    log_version: int
+    applied_index: int | None
+    """None if no unapplied entry names a member: then applying changes nothing."""
+    newest: MembersRecord
+    voters: tuple[str, ...]
+    members: tuple[str, ...]
+    others: tuple[str, ...]
+    counted: dict[str, bool] = field(default_factory=dict)
+    """Whether a peer counts, for those that were asked about."""
+    is_self_counted: bool | None = None
 
 
 class Membership:
@@ -77,27 +94,52 @@ class Membership:
         self.is_disk_low = False
         """Whether this node has no room for new messages."""
         self._peers: dict[str, _Peer] = {}
-        self._newest: tuple[MembersRecord, MembersRecord] | None = None
-        """(own record, newest record), until something else is heard."""
+        self._known: _Roster | None = None
+        """None after a report or a proposal."""
         self._proposed: Mapping[str, str] | None = None
-        self._members: tuple[str, ...] = ()
-        self._others_of: tuple[tuple[str, ...], tuple[str, ...]] = (), ()
+
+    def _roster(self) -> _Roster:
+        known, own, configuration = self._known, self.own_record(), self.configuration
+        if (
+            known is not None
+            and known.own is own
+            and known.log_version == configuration.logged.version
+            and (known.applied_index is None or known.applied_index == configuration.applied_index())
+        ):
+            return known
+        newest = own
+        for name in sorted(self._peers):
+            if self._peers[name].record.is_newer_than(newest):
+                newest = self._peers[name].record
+        voters = configuration.voters(newest)
+        members = self._list_members(voters, newest)
+        others = tuple(name for name in members if name != self.node_id)
+        logged, index = configuration.logged, configuration.applied_index()
+        self._known = _Roster(
+            own, logged.version, index if logged.names_any(index) else None, newest, voters, members, others
+        )
+        return self._known
+
+    def _list_members(self, voters: tuple[str, ...], newest: MembersRecord) -> tuple[str, ...]:
+        if newest.changes is None and not self.configuration.has_changed:
+            return voters
+        own = self.own_record()
+        return tuple(sorted({*voters, *newest.names, *(own.names if own.changes else ())}))
+
+    @property
+    def stamp(self) -> object:
+        """Another object whenever the members, or who of them counts, may have changed."""
+        return self._roster()
 
     @property
     def voters(self) -> tuple[str, ...]:
         """The members that make up majorities, sorted."""
-        return self.configuration.voters(self.record())
+        return self._roster().voters
 
     @property
     def members(self) -> tuple[str, ...]:
         """All that belong to the cluster, sorted: the voters, learners, and members that are being dropped."""
-        record, own = self.record(), self.own_record()
-        if record.changes is None and not self.configuration.has_changed:
-            return self.voters
-        names = tuple(sorted({*self.voters, *record.names, *(own.names if own.changes else ())}))
-        if names != self._members:
-            self._members = names
-        return self._members
+        return self._roster().members
 
     def audience(self) -> list[str]:
         """The others that get a leader's entries without a vote; a member that is being dropped gets none."""
@@ -107,10 +149,7 @@ class Membership:
     @property
     def others(self) -> tuple[str, ...]:
         """All of them but this node."""
-        members = self.members
-        if self._others_of[0] is not members:
-            self._others_of = members, tuple(name for name in members if name != self.node_id)
-        return self._others_of[1]
+        return self._roster().others
 
     # Reports of peers.
 
@@ -127,7 +166,7 @@ class Membership:
             self._heard(peer, (known.disk_id, known.started_ms), status, heard_all=status.heard_all)
 
     def _heard(self, peer: str, process: tuple[str, int], report: Hello | Status, *, heard_all: bool) -> None:
-        self._newest = None
+        self._known = None
         self.obstacles.refused(peer, "")
         self._peers[peer] = _Peer(
             disk_id=process[0],
@@ -143,7 +182,7 @@ class Membership:
 
     def lost(self, peer: str) -> None:
         """Forget the reports of a peer whose connection is gone."""
-        self._newest = None
+        self._known = None
         self._peers.pop(peer, None)
         self.versions.lost(peer)
 
@@ -167,14 +206,7 @@ class Membership:
 
     def record(self) -> MembersRecord:
         """The newest record that this node has applied or heard of; while forming, one without a cluster id."""
-        own = self.own_record()
-        if self._newest is None or self._newest[0] is not own:
-            newest = own
-            for name in sorted(self._peers):
-                if self._peers[name].record.is_newer_than(newest):
-                    newest = self._peers[name].record
-            self._newest = own, newest
-        return self._newest[1]
+        return self._roster().newest
 
     def identity(self) -> tuple[str, str]:
         """(cluster id, id of the restored data) of this node; the cluster id is empty while it forms."""
@@ -187,11 +219,15 @@ class Membership:
 
     def proposes(self, members: Mapping[str, str]) -> None:
         """Count only these disks until the leader's proposal to form with them is applied."""
-        self._proposed = members
+        self._proposed, self._known = members, None
 
     def leadership_ended(self) -> None:
         """Drop the proposal that this node made as a leader."""
-        self._proposed = None
+        self._proposed = self._known = None
+
+    def has_heard(self, peer: str) -> bool:
+        """Whether the peer has said hello on its present connection."""
+        return peer in self._peers
 
     def disk_of(self, peer: str) -> str:
         """The disk id of the connected peer, "" when it is not connected."""
@@ -205,6 +241,12 @@ class Membership:
 
     def counts(self, peer: str) -> bool:
         """Whether the peer's votes and acknowledgements count now."""
+        counted = self._roster().counted
+        if peer not in counted:
+            counted[peer] = self._counts(peer)
+        return counted[peer]
+
+    def _counts(self, peer: str) -> bool:
         known = self._peers.get(peer)
         if known is None or not known.disk_id:
             return False
@@ -217,11 +259,14 @@ class Membership:
 
     def self_counts(self) -> bool:
         """Whether this node's own votes and acknowledgements count: a learner's do not."""
-        record = self.record()
-        return not record.cluster_id or (
-            self._has_disk_on_record(record, self.node_id, self.disk_id)
-            and self.configuration.is_voter(self.node_id, record)
-        )
+        roster = self._roster()
+        if roster.is_self_counted is None:
+            record = roster.newest
+            roster.is_self_counted = not record.cluster_id or (
+                self._has_disk_on_record(record, self.node_id, self.disk_id)
+                and self.configuration.is_voter(self.node_id, record)
+            )
+        return roster.is_self_counted
 
     def _has_disk_on_record(self, record: MembersRecord, member: str, disk_id: str) -> bool:
         """Whether record and log agree on this disk.
@@ -338,53 +383,6 @@ class Membership:
     def http_address_of(self, member: str) -> str:
         """The member's last reported address for clients, "" when it was never heard."""
         return self._http_addresses.get(member, "")
-
-    def explain(self) -> list[str]:
-        """The membership's reasons why this node can't serve yet, each with what to do; empty when it can."""
-        reasons = self._explain()
-        return reasons and reasons + self.obstacles.sentences()
-
-    def _explain(self) -> list[str]:
-        record = self.record()
-        missing = [name for name in self.others if name not in self._peers]
-        if not record.cluster_id:
-            if missing:
-                silent = [name for name in missing if not self.obstacles.are_known_of(name)]
-                text = f"the cluster is forming and has not heard {', '.join(missing)}"
-                return [f"{text}: start {'them' if silent == missing else ', '.join(silent)}" if silent else text]
-            if not self.heard_all_forming():
-                return ["the cluster is forming: members bring different recovered data; wipe all but one of them"]
-            return ["the cluster is forming: a first leader is being elected"]
-        if self.self_counts():
-            return self._explain_quorum(record)
-        counted = [name for name in self.others if self.counts(name)]
-        needed = len(self.voters) // 2 + 1
-        if record.is_learner(self.node_id):
-            return [f"{self.node_id} is a learner: it becomes a member once it has the log"]
-        text = f"the disk of {self.node_id} is not on record: it counts again once {needed} other members confirm it"
-        if len(counted) < needed:
-            text += f" (connected with a disk on record: {', '.join(counted) or 'none'}; {self._way_out()})"
-        return [text]
-
-    def _explain_quorum(self, record: MembersRecord) -> list[str]:
-        counted = 1 + sum(1 for name in self.others if self.counts(name))
-        needed = len(self.voters) // 2 + 1
-        if counted >= needed:
-            # A record that was only heard may be lost with its sender, so this node must have applied it.
-            is_own = self.own_record().members.get(self.node_id) == self.disk_id
-            return [] if is_own else ["this node has not applied the record of the members yet: catching up"]
-        strangers = [name for name in self.learners() if record.members.get(name)]
-        text = f"only {counted} of {len(self.voters)} members are connected with a disk on record, {needed} are needed"
-        if strangers:
-            text += f"; {', '.join(strangers)} came back with another disk: {self._way_out()}"
-        return [text]
-
-    @staticmethod
-    def _way_out() -> str:
-        return (
-            "bring back a member with its data, or stop all nodes and run "
-            "'falconq node recover --sole-survivor' on the one that has it"
-        )
 
     def _restore_ids(self) -> dict[str, str]:
         ids = {name: self._peers[name].restore_id for name in self.others if name in self._peers}

@@ -59,7 +59,7 @@ class AppliedRecord:
         self._read: ClusterRow | None = None
         self._record = MembersRecord("")
 
-    def __call__(self) -> MembersRecord:
+    def read(self) -> MembersRecord:
         row = self._row()
         if row is not self._read:
             self._read = row

@@ -91,8 +91,8 @@ class SnapshotInstall:
         """Whether a snapshot is being pulled or installed."""
         return self.puller.pull is not None
 
-    def frame_received(self, peer: str, frame: Frame) -> bool:
-        """Handle a snapshot frame; False when the frame is for another handler too."""
+    def frame_received(self, peer: str, frame: Frame) -> None:
+        """Handle a frame of a transfer, or a witness's hash."""
         if isinstance(frame, SnapshotFetch):
             self.server.fetch_received(peer, frame)
         elif isinstance(frame, SnapshotChunk):
@@ -105,10 +105,6 @@ class SnapshotInstall:
             self._offered(peer, frame)
         elif isinstance(frame, HashReply):
             self._witness_spoke(peer, frame)
-            return False
-        else:
-            return False
-        return True
 
     def beat(self) -> None:
         """End idle transfers, and those of a former leader, which must not be installed (S22)."""

@@ -24,7 +24,7 @@ from falconq_cluster.raft.transport.handshake import HANDSHAKE_BYTES_MAX, Handsh
 _LENGTH_BYTES = 4
 _KEEPALIVE = bytes(_LENGTH_BYTES)
 _JOIN_BYTES_MAX = 64 * 1024
-"""Up to this size, copying header and body into one write is cheaper than two writes."""
+"""Up to this size, joining the parts of a message is cheaper than a write of several buffers."""
 _SILENT_TICKS_MAX = 3
 """Ticks per idle timeout, and the number of ticks without a byte after which the connection ends."""
 
@@ -113,14 +113,14 @@ class PeerConnection(asyncio.Protocol):
         """Bytes that the peer has not read yet, as far as they are queued in this process."""
         return 0 if self._transport is None or self.is_over else self._transport.get_write_buffer_size()
 
-    def send_encoded(self, body: bytes) -> None:
-        """Queue an encoded frame; dropped after the end. Too many waiting bytes end the connection."""
+    def send_encoded(self, body: bytes, rest: bytes = b"") -> None:
+        """Queue a frame in one or two parts; dropped after the end. Too many waiting bytes end the connection."""
         if self.is_over or self._transport is None:
             return
-        if self.pending_bytes + len(body) > self._limits.outbound_bytes_max:
+        if self.pending_bytes + len(body) + len(rest) > self._limits.outbound_bytes_max:
             self.end(f"more than {self._limits.outbound_bytes_max} bytes wait for the peer to read", is_abrupt=True)
             return
-        self._write(body)
+        self._write(body, rest)
 
     def end(self, reason: str, *, is_abrupt: bool = False) -> None:
         """Close the connection; the first reason is kept. Unless abrupt, queued frames are still sent if possible."""
@@ -287,18 +287,18 @@ class PeerConnection(asyncio.Protocol):
 
     # Writing and timers
 
-    def _write(self, body: bytes) -> None:
+    def _write(self, body: bytes, rest: bytes = b"") -> None:
         if self._transport is None:
             return
         self._has_sent = True
         if self.handshake.channel == "bulk":
             self._silent_ticks = 0
-        header = len(body).to_bytes(_LENGTH_BYTES, "big")
-        if len(body) <= _JOIN_BYTES_MAX:
-            self._transport.write(header + body)
+        size = len(body) + len(rest)
+        header = size.to_bytes(_LENGTH_BYTES, "big")
+        if size <= _JOIN_BYTES_MAX:
+            self._transport.write(header + body + rest)
         else:
-            self._transport.write(header)
-            self._transport.write(body)
+            self._transport.writelines((header, body, rest) if rest else (header, body))
 
     def _set_timer(self, delay_ms: int, callback: Callable[[], None]) -> None:
         self._timer = self._loop.call_later(delay_ms / 1000, callback)
@@ -324,9 +324,14 @@ def certified_names(transport: asyncio.BaseTransport | None) -> set[str] | None:
 def encode_checked(frame: Frame, limits: TransportLimits) -> bytes:
     """The encoded frame. Raises: ValueError when it is too large for any peer, which is a bug in the caller."""
     body = encode_frame(frame)
-    if len(body) > limits.frame_bytes_max:
-        raise ValueError(f"a {type(frame).__name__} of {len(body)} bytes is over the limit of {limits.frame_bytes_max}")
+    check_size(frame, len(body), limits)
     return body
+
+
+def check_size(frame: Frame, size: int, limits: TransportLimits) -> None:
+    """Raises: ValueError, as `encode_checked` does."""
+    if size > limits.frame_bytes_max:
+        raise ValueError(f"a {type(frame).__name__} of {size} bytes is over the limit of {limits.frame_bytes_max}")
 
 
 def _finish(future: asyncio.Future[None]) -> None:

@@ -22,9 +22,9 @@ from dataclasses import dataclass, field
 import structlog
 
 from falconq_cluster.config.tls import Tls
-from falconq_cluster.raft.frames import Frame, Hello
+from falconq_cluster.raft.frames import AppendEntries, Frame, Hello, SharedEntries
 from falconq_cluster.raft.ports import PeerEvents
-from falconq_cluster.raft.transport.connection import PeerConnection, TransportLimits, encode_checked
+from falconq_cluster.raft.transport.connection import PeerConnection, TransportLimits, check_size, encode_checked
 from falconq_cluster.raft.transport.handshake import AcceptorHandshake, Channel, PeerIdentity
 from falconq_cluster.raft.transport.link import PeerLink, Resolve, is_yielded
 from falconq_cluster.raft.transport.listener import PeerListener
@@ -94,6 +94,7 @@ class PeerTransport:
         """Accepted connections in their handshake, oldest first."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._is_stopping = False
+        self._entries = SharedEntries()
         self._refusals_logged: dict[tuple[str, str], float] = {}
         """(member, reason) -> loop time of its last log line."""
         self._log_second = 0
@@ -144,7 +145,13 @@ class PeerTransport:
         """Queue the frame to the peer; without a connection it is dropped. Raises: ValueError when it is too large."""
         # Others may have said of a new member before `set_peers` did.
         connection = self._peers[peer].main.current if peer in self._peers else None
-        if connection is not None and not connection.is_over and not self._is_stopping:
+        if connection is None or connection.is_over or self._is_stopping:
+            return
+        if isinstance(frame, AppendEntries) and frame.entries:
+            own, shared = self._entries.encode(frame)
+            check_size(frame, len(own) + len(shared), self._limits)
+            connection.send_encoded(own, shared)
+        else:
             connection.send_encoded(encode_checked(frame, self._limits))
 
     def send_bulk(self, peer: str, frame: Frame) -> None:

@@ -7,8 +7,9 @@ Must not know: seeds.
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
+
+from msgspec.structs import replace
 
 from falconq_cluster.broker.proposals.queue import ProposalQueue
 from falconq_cluster.machine.machine import Machine

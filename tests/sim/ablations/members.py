@@ -82,7 +82,7 @@ def counts_removed_members() -> Patches:
 
     return [
         (Voting, "library_asks", asks_all),
-        (Membership, "members", property(lambda self: self.configuration.settings)),
+        (Membership, "_list_members", lambda self, voters, newest: self.configuration.settings),
         (Membership, "counts", lambda self, peer: bool(self.disk_of(peer))),
         (Membership, "self_counts", lambda self: True),
         (Admission, "_objection", lambda self, record: None),

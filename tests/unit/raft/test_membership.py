@@ -9,6 +9,7 @@ from falconq_cluster.machine.commands.cluster import Form, SetDisk
 from falconq_cluster.machine.commands.codec import decode_command, decode_entry
 from falconq_cluster.machine.commands.topics import DeleteTopic
 from falconq_cluster.raft import frames as f
+from falconq_cluster.raft.membership.explanation import explain
 from falconq_cluster.raft.membership.membership import FRESH_MS, Membership
 from falconq_cluster.raft.membership.record import MembersRecord
 from falconq_cluster.raft.replication import Replication
@@ -57,13 +58,13 @@ def test_one_formed_peer_makes_a_forming_node_a_learner(forming: Hand):
     assert not who.self_counts()
     assert not who.may_campaign()
     assert not who.may_vote_for("n2")
-    assert any("not on record" in reason for reason in who.explain())
+    assert any("not on record" in reason for reason in explain(who))
 
 
 def test_two_wiped_nodes_and_one_with_data_say_what_to_do(formed: Hand):
     formed.hear("n2", "new")
     formed.hear("n3", "new too")
-    (reason,) = formed.membership.explain()
+    (reason,) = explain(formed.membership)
     assert "only 1 of 3 members are connected with a disk on record, 2 are needed" in reason
     assert "n2, n3 came back with another disk" in reason
     assert "falconq node recover --sole-survivor" in reason
@@ -76,7 +77,7 @@ def test_a_forming_node_votes_only_after_all_are_heard_lately_and_all_are_formin
     who = forming.membership
     forming.hear("n2", "d2")
     assert not who.may_vote_for("n2")
-    assert who.explain() == ["the cluster is forming and has not heard n3: start them"]
+    assert explain(who) == ["the cluster is forming and has not heard n3: start them"]
     forming.hear("n3", "d3")
     assert who.may_vote_for("n2")
     assert who.may_campaign()
@@ -109,21 +110,21 @@ def test_recovered_data_wins_over_empty_disks(forming: Hand):
 def test_a_forming_node_says_why_a_member_can_not_connect_and_whom_to_start(forming: Hand):
     who = forming.membership
     who.obstacles.refused("n2", "the shared secret differs")
-    first, second = who.explain()
+    first, second = explain(who)
     assert first == "the cluster is forming and has not heard n2, n3: start n3"
     assert second == "n2 can't connect: the shared secret differs"
     forming.hear("n3", "d3")
-    assert who.explain()[0] == "the cluster is forming and has not heard n2"
+    assert explain(who)[0] == "the cluster is forming and has not heard n2"
     forming.hear("n2", "d2")
-    assert who.explain() == ["the cluster is forming: a first leader is being elected"]
+    assert explain(who) == ["the cluster is forming: a first leader is being elected"]
 
 
 def test_two_processes_of_one_name_are_told_while_both_run(forming: Hand):
     forming.hear("n2", "d2")
     assert forming.admission.judge(forming.hello("n2", "other"))
-    assert "two processes say that they are n2, with the disks d2 and other" in forming.membership.explain()[1]
+    assert "two processes say that they are n2, with the disks d2 and other" in explain(forming.membership)[1]
     forming.now_ms += 10_000
-    assert len(forming.membership.explain()) == 1
+    assert len(explain(forming.membership)) == 1
 
 
 def test_members_that_bring_different_data_do_not_form(forming: Hand):
@@ -131,7 +132,7 @@ def test_members_that_bring_different_data_do_not_form(forming: Hand):
     forming.hear("n2", "d2", restore_id="r1")
     forming.hear("n3", "d3", restore_id="r2")
     assert not who.may_vote_for("n2")
-    assert who.explain() == ["the cluster is forming: members bring different recovered data; wipe all but one of them"]
+    assert explain(who) == ["the cluster is forming: members bring different recovered data; wipe all but one of them"]
 
 
 def test_once_a_leader_proposed_the_disks_only_they_count(forming: Hand):
@@ -324,9 +325,9 @@ def test_a_record_that_was_only_heard_counts_but_makes_nobody_ready():
     newer = MembersRecord("c", FORMED, 9)
     hand.hear("n2", "d2", newer)
     assert hand.membership.self_counts()
-    assert hand.membership.explain() == ["this node has not applied the record of the members yet: catching up"]
+    assert explain(hand.membership) == ["this node has not applied the record of the members yet: catching up"]
     hand.record = newer
-    assert hand.membership.explain() == []
+    assert explain(hand.membership) == []
 
 
 def test_a_member_is_not_ready_before_its_record_would_survive_a_power_loss(bench: Bench):
