@@ -1,28 +1,20 @@
 """The `falconq` command: subcommands, flags and prompts.
 
 Rules:
-- Every setting is a flag of `serve`, generated from its declaration. Secrets are not: other users can read command
-  lines.
 - A change of the cluster's members or identity needs a typed confirmation.
-- An error is one sentence on stderr and exit code 78. `serve` writes it as a log line unless a person is watching.
+- An error is one sentence on stderr and exit code 78.
 
 Must not know: how anything is done.
 """
 
 from __future__ import annotations
 
-import inspect
-import os
 import secrets
-import sys
-from collections.abc import Callable
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
-from pydantic.fields import FieldInfo
 from rich.console import Console
-from rich.markup import escape
 
 from falconq_cluster import __version__
 from falconq_cluster.commands import (
@@ -40,15 +32,9 @@ from falconq_cluster.commands import (
     topics,
     verifying,
 )
-from falconq_cluster.config.problems import SECRETS, expected_value
-from falconq_cluster.config.settings import Settings, load_settings
-from falconq_cluster.config.sources import ENVIRONMENT_PREFIX
+from falconq_cluster.commands.serving import refuse, serve
 from falconq_cluster.config.whereabouts import Whereabouts, load_whereabouts
-from falconq_cluster.errors import EXIT_CONFIGURATION, ConfigurationError, CorruptionError
-
-EXIT_USAGE = 2
-NODE_PANEL_END = "log_format"
-"""Last setting of the "Node" help panel; those after it are limits."""
+from falconq_cluster.errors import ConfigurationError, CorruptionError
 
 app = typer.Typer(name="falconq", help="A replicated message broker behind plain HTTP.", no_args_is_help=True)
 dev_app = typer.Typer(help="A cluster on this machine, to try and to develop.", no_args_is_help=True)
@@ -65,6 +51,7 @@ app.add_typer(tokens.app, name="token")
 app.add_typer(certs.app, name="certs")
 app.add_typer(contexts.app, name="context")
 for command in (
+    serve,
     publishing.publish,
     consuming.consume,
     consuming.pull,
@@ -101,88 +88,6 @@ def _main(
     ] = None,
 ) -> None:
     """A replicated message broker behind plain HTTP."""
-
-
-def _refuse(error: Exception) -> typer.Exit:
-    """Prints the reason on stderr."""
-    Console(stderr=True, soft_wrap=True).print(f"[red]falconq:[/] {escape(str(error))}", highlight=False)
-    return typer.Exit(EXIT_CONFIGURATION)
-
-
-def _refuse_start(reason: str, *, node: str, code: int = EXIT_CONFIGURATION) -> typer.Exit:
-    """Writes the reason as a log line."""
-    from falconq_cluster.telemetry import json_log  # noqa: PLC0415 (the other commands start faster without it)
-
-    json_log(sys.stderr).error("start_refused", reason=reason, node=node)
-    return typer.Exit(code)
-
-
-def _raw_setting(name: str, flag: object) -> str | None:
-    """One setting's value, before all settings are validated."""
-    return str(flag) if flag else os.environ.get(f"{ENVIRONMENT_PREFIX}{name.upper()}")
-
-
-def _is_read_by_programs(log_format: object = None) -> bool:
-    """Whether a failed start reports as JSON, for programs, or as text for a person at a terminal."""
-    chosen = _raw_setting("log_format", log_format) or "auto"
-    return chosen == "json" or (chosen == "auto" and not sys.stderr.isatty())
-
-
-def main() -> None:
-    """Runs the command in the arguments; an unknown flag of `serve` is reported like other start errors."""
-    if sys.argv[1:2] != ["serve"] or not _is_read_by_programs():
-        app()
-    usage_error = typer.BadParameter.__mro__[1]
-    assert issubclass(usage_error, Exception)
-    try:
-        sys.exit(app(standalone_mode=False) or 0)
-    except usage_error as error:
-        exited = _refuse_start(str(error), node=_raw_setting("node_id", None) or "n1", code=EXIT_USAGE)
-        sys.exit(exited.exit_code)
-
-
-def _flag(name: str, field: FieldInfo, *, panel: str) -> inspect.Parameter:
-    """A setting as a parameter of `serve`; Settings validates the values, alike for all sources."""
-    flag = "--" + name.replace("_", "-")
-    default = field.get_default(call_default_factory=True, validated_data={})
-    shown = "" if default in (None, {}, ()) else f" (default: {default})"
-    expected = expected_value(field) if field.annotation is int else ""
-    text = f"{field.description}{f' Write {expected}.' if expected else ''}{shown}"
-    option = typer.Option(help=text, rich_help_panel=panel, show_default=False)
-    kind: Any = str | None
-    if field.annotation is bool:
-        option = typer.Option(f"{flag}/--no-{flag[2:]}", help=text, rich_help_panel=panel, show_default=False)
-        kind = bool | None
-    return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=Annotated[kind, option])
-
-
-def _with_settings_as_flags(command: Callable[..., None]) -> Callable[..., None]:
-    """The command with a flag for each setting."""
-    panel, parameters = "Node", []
-    for name, field in Settings.model_fields.items():
-        if name not in SECRETS:
-            parameters.append(_flag(name, field, panel=panel))
-        if name == NODE_PANEL_END:
-            panel = "Limits and times"
-    command.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
-    command.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
-    return command
-
-
-@app.command()
-@_with_settings_as_flags
-def serve(**flags: object) -> None:
-    """Run a node. Each flag is also FALCONQ_… in the environment and a key of the --config file."""
-    try:
-        settings = load_settings(flags)
-    except ConfigurationError as error:
-        if _is_read_by_programs(flags["log_format"]):
-            node = _raw_setting("node_id", flags["node_id"]) or "n1"
-            raise _refuse_start(str(error), node=node) from error
-        raise _refuse(error) from error
-    from falconq_cluster.app import run  # noqa: PLC0415 (the other commands start faster without the whole node)
-
-    raise typer.Exit(run(settings))
 
 
 HttpAddress = Annotated[str | None, typer.Option(help="Where the node serves clients; the same as for serve.")]
@@ -224,7 +129,7 @@ def _whereabouts(http_address: str | None) -> Whereabouts:
     try:
         return load_whereabouts({"http_address": http_address})
     except ConfigurationError as error:
-        raise _refuse(error) from error
+        raise refuse(error) from error
 
 
 @dev_app.command()
@@ -263,7 +168,7 @@ def reconfigure(
             _confirm(node.node_id)
             report = node.reconfigure(names)
     except (ConfigurationError, CorruptionError) as error:
-        raise _refuse(error) from error
+        raise refuse(error) from error
     typer.echo(f"Done: node {report.node_id} of cluster {report.cluster_id} now has {', '.join(report.members)}.")
 
 
@@ -279,7 +184,7 @@ def recover(
     from falconq_cluster.node import offline as maintenance  # noqa: PLC0415 (as above)
 
     if not sole_survivor:
-        raise _refuse(ConfigurationError("say --sole-survivor when no other node's data is left; else start that node"))
+        raise refuse(ConfigurationError("say --sole-survivor when no other node's data is left; else start that node"))
     try:
         with maintenance.stopped_node(data_dir) as node:
             typer.echo(f"{data_dir} holds node {node.node_id}. It becomes the start of a new cluster.")
@@ -288,7 +193,7 @@ def recover(
             _confirm(node.node_id)
             report = node.recover(secrets.token_hex(16))
     except (ConfigurationError, CorruptionError) as error:
-        raise _refuse(error) from error
+        raise refuse(error) from error
     typer.echo(
         f"Done: kept everything up to index {report.applied_index}, of which {report.replayed_count} entries may not "
         f"have been acknowledged. Start all members, the others empty: they form a new cluster."
@@ -310,7 +215,7 @@ def restore(
     try:
         checked = maintenance.restore_backup(file, data_dir)
     except (ConfigurationError, CorruptionError) as error:
-        raise _refuse(error) from error
+        raise refuse(error) from error
     typer.echo(
         f"Done: {data_dir} holds everything up to index {checked.head.index} of cluster {checked.head.cluster_id}. "
         f"Start all members, the others empty or restored from the same file: they form a new cluster."
@@ -325,7 +230,7 @@ def check(file: BackupFile) -> None:
     try:
         checked = maintenance.check_backup(file)
     except CorruptionError as error:
-        raise _refuse(error) from error
+        raise refuse(error) from error
     head = checked.head
     typer.echo(
         f"{file} is whole: cluster {head.cluster_id} up to index {head.index}, written by {head.node}, "

@@ -1,4 +1,4 @@
-"""The entry point of the `falconq` command: signal handling before the slow imports, which take half a second.
+"""The entry point of the `falconq` command: signal handling before the slow imports.
 
 Rules:
 - SIGTERM ends a starting node at once, with exit code 0. Without a handler, process 1 of a container would ignore it
@@ -10,6 +10,8 @@ Must not know: commands.
 
 from __future__ import annotations
 
+import gc
+import importlib
 import os
 import signal
 import sys
@@ -17,10 +19,39 @@ import sys
 
 def main() -> None:
     """Runs the command in the arguments."""
-    if sys.argv[1:2] == ["serve"]:
+    is_node = sys.argv[1:2] == ["serve"]
+    if is_node:
         # No data is open yet; the running node installs its own handler.
         signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
-    from falconq_cluster import cli  # noqa: PLC0415 (see above)
+    if is_node:
+        import_node()
+        importlib.import_module("falconq_cluster.commands.serving").main()
+    else:
+        importlib.import_module("falconq_cluster.cli").app()
 
-    cli.main()
+
+def import_node() -> None:
+    """Imports all that a node needs, and spares its libraries the preparations that a node has no use for."""
+    gc.disable()  # Modules are no garbage.
+    _import_without("structlog", "rich")  # For coloured tracebacks; ours are text by then.
+    _import_without("pysyncobj", "cryptography")  # For its own transport.
+    # aiohttp reads all of the system's authorities, twice, for its client. Without them that client trusts nobody.
+    authorities = os.environ.get("SSL_CERT_FILE")
+    os.environ["SSL_CERT_FILE"] = os.devnull
+    importlib.import_module("aiohttp")
+    del os.environ["SSL_CERT_FILE"]
+    if authorities is not None:
+        os.environ["SSL_CERT_FILE"] = authorities
+    importlib.import_module("falconq_cluster.app")
+    importlib.import_module("falconq_cluster.commands.serving")
+    gc.freeze()
+    gc.enable()
+
+
+def _import_without(library: str, optional: str) -> None:
+    """Imports a library as if one that it can do without were not installed; others may import that one later."""
+    if optional not in sys.modules:
+        sys.modules[optional] = None  # type: ignore[assignment]  # makes its import fail
+        importlib.import_module(library)
+        del sys.modules[optional]

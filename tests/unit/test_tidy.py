@@ -66,7 +66,7 @@ ONLY_IN: dict[str, tuple[str, ...]] = {
     "prometheus_client": ("telemetry", "app"),
     "typer": ("cli", "commands"),
     "rich": ("cli", "commands", "dev"),
-    "pydantic": ("config", "cli"),
+    "pydantic": ("config", "commands/serving"),
     "pydantic_settings": ("config",),
     "uvloop": ("app", "bench/load"),
     "yaml": ("commands/applying",),
