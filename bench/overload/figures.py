@@ -78,7 +78,8 @@ class Run:
         rates = " | ".join(f"{sum(each) / len(each) / SLICE_SECONDS:,.0f}" for each in zip(*counts, strict=True))
         return (
             f"| {self.publishes_max} | {p99_ms(self.calm):.1f} ms | {p99_ms(self.overload):,.1f} ms "
-            f"| {self.factor:.1f} | {rates} | {self.elections_count} | {self.memory_mb:.0f} MB | {self.recovery_s:g} s |"
+            f"| {self.factor:.1f} | {rates} | {self.elections_count} "
+            f"| {self.memory_mb:.0f} MB | {self.recovery_s:g} s |"
         )
 
 
