@@ -23,6 +23,7 @@ from functools import partial
 
 import structlog
 import uvloop
+from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
 from falconq_cluster import __version__
@@ -37,6 +38,7 @@ from falconq_cluster.config.settings import Settings
 from falconq_cluster.errors import EXIT_CONFIGURATION, EXIT_DISK, ConfigurationError, CorruptionError, StopProcess
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.server import Gateway
+from falconq_cluster.node.bulletins import Bulletins
 from falconq_cluster.node.damage import DamageGuard
 from falconq_cluster.node.disk_space import space_of
 from falconq_cluster.node.history import History
@@ -46,6 +48,7 @@ from falconq_cluster.node.open_files import OpenFiles, raise_limit
 from falconq_cluster.node.pauses import PauseWatch
 from falconq_cluster.node.readiness import ReadinessLog
 from falconq_cluster.node.status import NodeReport
+from falconq_cluster.node.vitals import Vitals
 from falconq_cluster.raft.core import RaftTimes
 from falconq_cluster.raft.disk_worker import ThreadDiskWorker
 from falconq_cluster.raft.frames import Hello
@@ -128,13 +131,17 @@ class _Process:
         self._disk = ThreadDiskWorker(loop, name="falconq-sync", observe=self._metrics.journal_sync_latency.observe)
         self._background = ThreadDiskWorker(loop, name="falconq-flush")
         self._transport: PeerTransport | None = None
-        self._history = History(settings.node_id, self._clock, log.info)
+        self._history = History(settings.node_id, self._clock, log.info, self._last_entry)
         self._node = Node(self._node_settings(), self._node_parts())
-        self._node.proposals.upkeep.noticed = lambda event: self._history.applied(event, self._node.machine.log_time_ms)
+        self._node.proposals.upkeep.noticed = self._history.applied
         self._service = Broker(self._node.proposals, loop)
         limits = {"topics_max": settings.metrics_topics_max, "consumers_max": settings.metrics_consumers_max}
         NodeMetrics(self._node, self._service, self._metrics, **limits)
-        report = NodeReport(self._node, self._raft_addresses, self._history, started_ms=self._clock.wall_ms())
+        mailbox, vitals = self._node.driver.core.mailbox, Vitals(self._node, self._metrics, self._clock)
+        self._bulletins = Bulletins(
+            self._history, mailbox, send=self._node.raft.send, report=vitals.report, clock=self._clock
+        )
+        report = NodeReport(self._node, self._raft_addresses, self._history, self._bulletins)
         monotonic_ms = self._clock.monotonic_ms
         self._tracing = open_tracing(settings, self._clock)
         self._gateway = Gateway(
@@ -167,6 +174,9 @@ class _Process:
         await self._watch_until(stop, report)
         await self._stop()
 
+    def _last_entry(self) -> tuple[int, int]:
+        return self._node.machine.applied_index, self._node.machine.log_time_ms
+
     async def _watch_until(self, stop: asyncio.Event, report: NodeReport) -> None:
         """Runs what observes the node while it serves."""
         readiness = ReadinessLog(report.ready, self._clock, self._history.log)
@@ -175,6 +185,7 @@ class _Process:
         pauses.start()
         self._history.watch(self._node.raft)
         self._node.driver.core.on_change = self._history.look_soon
+        self._bulletins.start()
         spare_collections()
         await stop.wait()
         readiness.stop()
@@ -185,6 +196,7 @@ class _Process:
         """Transfers leadership first, so that the others can take writes before this node's clients are sent away."""
         self._history.log("node_stopping")
         self._node.raft.is_draining = True
+        self._bulletins.stop()
         await self._transfer_leadership()
         await self._gateway.drain(self._settings.drain_ms)
         closed: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
@@ -299,7 +311,7 @@ class _Process:
                 bind_address=str(settings.raft_bind),
                 peers=others,
                 secrets=[secret.encode() for secret in settings.secrets] or [b""],
-                hello=hello,
+                hello=lambda: replace(hello(), takes_bulletins=True),
                 judge=judge,
                 events=events,
                 tls=tls,
@@ -334,6 +346,7 @@ class _Process:
             unread_bytes_max=settings.unread_bytes_max,
             keepalive_ms=settings.keepalive_ms,
             slow_request_ms=settings.slow_request_ms,
+            watchers_max=settings.watchers_max,
             token_publishes_per_second=settings.token_publishes_per_second,
             token_bytes_per_second=settings.token_bytes_per_second,
             token_requests_max=settings.token_requests_max,

@@ -66,6 +66,7 @@ from falconq_cluster.machine.commands.consumers import (
 )
 from falconq_cluster.machine.commands.deliver import AckAndAppend, LeaseSettled
 from falconq_cluster.machine.commands.topics import DeleteTopic, Purge, Purged, SetLimitedTopic, SetTopic, TopicSet
+from falconq_cluster.machine.views.leases import LeasesView
 
 T = TypeVar("T")
 
@@ -279,6 +280,11 @@ class Broker(Appends):
         views, raft = self._proposals.views(), self._proposals.raft
         page = consumers_page(views, topic, after, limit, log_time_ms=raft.log_time_ms(), index=raft.applied_index)
         return page, bool(page) and views.consumers.more_after(topic, page[-1].view.name)
+
+    async def leases(self, topic: str, consumer: str) -> LeasesView:
+        """What the consumer's workers hold. Raises: FalconQError (topic_not_found, consumer_not_found)."""
+        await self.consumer(topic, consumer)
+        return self._proposals.views().consumers.leases(topic, consumer, self._proposals.raft.elapsed_ms())
 
     async def dead_letters(self, request: DeadLettersRequest) -> DeadLetterPage:
         """Reads one page of the topic's dead letters on this node."""

@@ -156,6 +156,7 @@ def partition_statuses(views: Views, name: str, leader: str | None) -> Sequence[
             next_offset=status.next_offset,
             bytes=status.size_bytes,
             depth=dict(zip(levels, status.depth, strict=True)),
+            appended=dict(zip(levels, status.appended, strict=True)),
         )
         for status in views.partition_status(name)
     ]

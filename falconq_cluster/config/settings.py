@@ -270,6 +270,7 @@ class Settings(FromAllSources):
         500, ge=0, le=100_000, description="Topics with metrics of their own; the others are added up."
     )
     metrics_consumers_max: int = Field(500, ge=0, le=100_000, description="The same for consumers.")
+    watchers_max: int = Field(64, ge=0, description="Open streams of dashboards and of cluster events on a node.")
     slow_request_ms: int = Field(
         1000, ge=0, description="Requests that take longer are logged with where the time went; 0: none."
     )

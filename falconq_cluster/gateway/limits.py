@@ -28,6 +28,7 @@ class GatewayLimits:
     unread_bytes_max: int
     keepalive_ms: int
     slow_request_ms: int
+    watchers_max: int
     token_publishes_per_second: int
     token_bytes_per_second: int
     token_requests_max: int

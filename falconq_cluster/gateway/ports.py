@@ -41,6 +41,7 @@ from falconq_cluster.broker.api.reading import PeekRequest, ReplayPage, ReplayRe
 from falconq_cluster.broker.api.streams import StreamPart, StreamRequest
 from falconq_cluster.broker.plain_batches import PlainMessage
 from falconq_cluster.errors import FalconQError
+from falconq_cluster.machine.views.leases import LeasesView
 
 
 class Proposed(Protocol):
@@ -204,6 +205,9 @@ class Service(Protocol):
     async def consumers_after(self, topic: str, after: str, limit: int) -> tuple[Sequence[ConsumerInfo], bool]:
         """Up to `limit` consumers after this name, and whether more follow. Raises: topic_not_found."""
 
+    async def leases(self, topic: str, consumer: str) -> LeasesView:
+        """What the consumer's workers hold. Raises: topic_not_found, consumer_not_found."""
+
     async def dead_letters(self, request: DeadLettersRequest) -> DeadLetterPage:
         """One page of the topic's dead letters. Raises: topic_not_found."""
 
@@ -242,17 +246,20 @@ class TokenService(Protocol):
         """The log index from which on the token is refused. Raises: token_not_found."""
 
 
-class ClusterEvent(msgspec.Struct, frozen=True):
-    """Something that happened to the cluster, as one node saw it."""
+class ClusterEvent(msgspec.Struct, frozen=True, order=True, gc=False):
+    """Something that happened to the cluster; every node has the same fields for it, and sorts by them."""
 
-    number: int
-    """Counts the node's events since it started."""
     at_ms: int
+    node: str
+    """The member that saw it; empty for what a log entry did."""
+    number: int
+    """Orders events of the same millisecond: that member's count, or the index of the entry."""
+    id: str
     event: str
     """Its stable name."""
     text: str
     """A sentence for people."""
-    topic: str | None = None
+    topic: str = ""
     """Only who may see this topic may see the event."""
 
 
@@ -276,6 +283,13 @@ class NodeStatus(Protocol):
 
     def events(self, limit: int, sees: Callable[[str], bool]) -> Sequence[ClusterEvent]:
         """The latest events of the cluster, the newest first, of topics that `sees` admits."""
+
+    @property
+    def events_count(self) -> int:
+        """Rises with each event that this node learns of."""
+
+    def quota_refused(self, quota: str) -> None:
+        """Notes that a request was refused for this quota."""
 
     def ready(self) -> tuple[bool, list[str]]:
         """Whether the node accepts requests, and if not, the reasons, one sentence each."""

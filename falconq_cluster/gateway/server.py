@@ -377,7 +377,8 @@ class Gateway:
 
     def _refusal(self, error: FalconQError) -> Answer:
         if error.code.code == QUOTA_EXCEEDED:
-            self._metrics.quota_refusals(next(iter(error.details))).inc()  # The quota's name comes first.
+            self._metrics.quota_refusals(quota := next(iter(error.details))).inc()  # The quota's name comes first.
+            self._node.quota_refused(quota)
         return problem(error)
 
     def _head(self, answer: Answer) -> str:

@@ -1,10 +1,11 @@
-"""The latest events of the cluster, as this node saw them since it started.
+"""What this node sees happen to the cluster, as events.
 
 Rules:
-- An event is one sentence; those about a topic name it, so that only callers who may see the topic are shown it.
-- Leaders and connections are looked at, because followers log nothing about them; a change that is undone between two
-  looks is missed, unless the term rose.
-- The number of events is bounded: the oldest go first.
+- An event has one author: the member that it happened to, or the leader. What a log entry did is worded alike by all.
+- An event is one sentence, and a line in its author's log; those about a topic name it, so that only callers who may
+  see the topic are shown it.
+- Leaders and connections are looked at; a connection that is lost and back between two looks is missed.
+- Of dead letters and refusals only the beginning is an event.
 
 Must not know: HTTP.
 """
@@ -18,10 +19,12 @@ from typing import Protocol, assert_never
 from falconq_cluster.broker.upkeep.upkeep import Notable
 from falconq_cluster.clock import Clock, Timer
 from falconq_cluster.gateway.ports import ClusterEvent
-from falconq_cluster.machine.events import ConsumerExpired, TopicDeleted, TopicPurged
+from falconq_cluster.machine.events import ConsumerExpired, DeadLettered, TopicDeleted, TopicPurged
+from falconq_cluster.node.events import EVENTS_MAX, EventSet, new_event
 from falconq_cluster.raft.ports import EventLog
 
-EVENTS_MAX = 500
+QUIET_MS = 60_000
+"""After this long without them, dead letters and refusals begin anew."""
 PERIOD_MS = 500
 SETTLE_MS = 10
 """An election takes longer."""
@@ -29,8 +32,7 @@ SETTLE_MS = 10
 TEXTS: Mapping[str, str] = {
     "node_started": "{node} started with release {version}",
     "node_stopping": "{node} is stopping",
-    "version_raised": "the cluster's version is {version} now: all members can read it",
-    "members_recorded": "the disks of all members are on record",
+    "leader_stepped_down": "{node} stepped down: {reason}",
     "snapshot_installed": "{node} took over a snapshot from {source}, up to index {index}",
     "snapshot_given_up": "{node} gave up a snapshot: {reason}",
     "disk_low": "the disk of {node} is low: {free_bytes} bytes are free",
@@ -38,6 +40,11 @@ TEXTS: Mapping[str, str] = {
     "replicas_differ": "{node} and {peer} differ at index {index}",
 }
 """Logged events that are kept -> their sentences."""
+TEXTS_OF_ENTRIES: Mapping[str, str] = {
+    "version_raised": "the cluster's version is {version} now: all members can read it",
+    "members_recorded": "the disks of all members are on record",
+}
+"""The same for those that every member logs when it applies an entry."""
 CAUSES: Mapping[str, str] = {
     "leader_stepped_down": "{reason}",
     "leadership_transferred": "{leader} handed over",
@@ -65,25 +72,29 @@ class Cluster(Protocol):
 class History:
     """Keeps events in memory, from the node's log, from applied entries and from looking at the cluster."""
 
-    def __init__(self, node_id: str, clock: Clock, log: EventLog) -> None:
+    def __init__(self, node_id: str, clock: Clock, log: EventLog, last_entry: Callable[[], tuple[int, int]]) -> None:
+        """`last_entry` gives the index and the log time of the entry that was applied last."""
         self._node_id = node_id
         self._clock = clock
         self._log = log
-        self._events: deque[ClusterEvent] = deque(maxlen=EVENTS_MAX)
-        self._count = 0
+        self._last_entry = last_entry
+        self.events = EventSet()
+        self.unsent: deque[ClusterEvent] = deque(maxlen=EVENTS_MAX)
+        """Own events that no bulletin has carried yet."""
+        self.on_event: Callable[[], None] = lambda: None
+        """Called with each of them."""
         self._leader: tuple[str, int] | None = None
         """(last leader, its term)."""
         self._cause = ""
         self._cause_ms = 0
-        self._has_leader = False
+        self._has_leader = self._was_ready = False
+        self._members: tuple[str, ...] = ()
         self._connected: dict[str, bool] = {}
+        """Of the members that were connected once."""
+        self._recurred_ms: dict[tuple[str, str], int] = {}
+        """(event, subject) -> when it last happened, the longest ago first."""
         self._cluster: Cluster | None = None
         self._timer: Timer | None = None
-
-    def latest(self, limit: int, sees: Callable[[str], bool]) -> list[ClusterEvent]:
-        """Up to `limit` events, the newest first, without those about topics that `sees` refuses."""
-        found = [event for event in reversed(self._events) if event.topic is None or sees(event.topic)]
-        return found[:limit]
 
     def log(self, event: str, **fields: object) -> None:
         """Logs an event, and keeps it if it is one for operators."""
@@ -91,28 +102,47 @@ class History:
         named = {"node": self._node_id} | fields
         if event in CAUSES:
             self._cause, self._cause_ms = CAUSES[event].format_map(named), self._clock.monotonic_ms()
+        if event in TEXTS:
+            self._keep(event, TEXTS[event].format_map(named))
+        elif event in TEXTS_OF_ENTRIES:
+            self._keep_of_entry(event, TEXTS_OF_ENTRIES[event].format_map(fields))
         elif event == "readiness_changed":
             reasons = fields["reasons"]
             assert isinstance(reasons, list)
-            self._keep(
-                event, f"{self._node_id} is not ready: {'; '.join(reasons)}" if reasons else f"{self._node_id} is ready"
-            )
-        elif event in TEXTS:
-            self._keep(event, TEXTS[event].format_map(named))
+            self._was_ready |= not reasons
+            if self._was_ready:  # That a node which starts is not ready yet is no news.
+                self._keep(event, f"{self._node_id} is " + (f"not ready: {'; '.join(reasons)}" if reasons else "ready"))
 
-    def applied(self, event: Notable, at_ms: int) -> None:
-        """Keeps what an entry of this log time did; a node that starts applies its last entries again."""
+    def applied(self, event: Notable) -> None:
+        """Keeps what the last entry did; only a leader passes dead letters."""
         topic = event.topic
         match event:
             case ConsumerExpired():
                 text = f"the consumer {event.consumer} of {topic} expired: nobody had used it"
-                self._keep("consumer_expired", text, topic, at_ms)
+                self._keep_of_entry("consumer_expired", text, topic)
             case TopicDeleted():
-                self._keep("topic_deleted", f"the topic {topic} was deleted", topic, at_ms)
+                self._log("topic_deleted", topic=topic)
+                self._keep_of_entry("topic_deleted", f"the topic {topic} was deleted", topic)
             case TopicPurged():
-                self._keep("topic_purged", f"all {event.count} messages of {topic} were removed", topic, at_ms)
+                self._log("topic_purged", topic=topic, count=event.count)
+                self._keep_of_entry("topic_purged", f"all {event.count} messages of {topic} were removed", topic)
+            case DeadLettered():
+                if self._begins("dead_letters_begun", topic):
+                    self._tell("dead_letters_begun", f"{topic} has new dead letters, from {event.consumer}", topic)
             case _:
                 assert_never(event)
+
+    def quota_refused(self, quota: str) -> None:
+        if self._begins("quota_refusals_begun", quota):
+            self._tell("quota_refusals_begun", f"{self._node_id} refuses requests beyond the quota {quota}")
+
+    def _begins(self, event: str, subject: str) -> bool:
+        """Whether this happens for the first time after a quiet while."""
+        last_ms = self._recurred_ms.pop((event, subject), None)
+        now_ms = self._recurred_ms[event, subject] = self._clock.monotonic_ms()
+        while now_ms - self._recurred_ms[oldest := next(iter(self._recurred_ms))] >= QUIET_MS:
+            del self._recurred_ms[oldest]
+        return last_ms is None or now_ms - last_ms >= QUIET_MS
 
     def watch(self, cluster: Cluster) -> None:
         """Looks at the cluster now, and again and again until `stop`."""
@@ -141,10 +171,11 @@ class History:
             self._cause = self._why_lost(cluster, before[0])
         if leader is None:
             if self._has_leader and before is not None:
-                self._keep("leader_lost", f"{before[0]} is not the leader any more: {self._cause}")
+                self._tell("leader_lost", f"{self._node_id} has no leader: {self._cause}")
         elif before != (leader, cluster.term):
             why = f": {self._cause}" if before is not None and self._cause else ""
-            self._keep("leader_changed", f"{leader} is the leader, in term {cluster.term}{why}")
+            if leader == self._node_id:
+                self._tell("leader_changed", f"{leader} is the leader, in term {cluster.term}{why}")
             self._leader, self._cause = (leader, cluster.term), ""
         self._has_leader = leader is not None
 
@@ -156,13 +187,29 @@ class History:
         return f"a majority had not heard {leader} in time"
 
     def _see_members(self, cluster: Cluster) -> None:
-        for member in cluster.members:
-            is_connected = cluster.is_connected(member)
-            if is_connected != self._connected.get(member, member == self._node_id):
-                name = "member_connected" if is_connected else "member_lost"
-                self._keep(name, f"{member} is {'connected' if is_connected else 'unreachable'}")
-            self._connected[member] = is_connected
+        before, self._members = self._members, cluster.members
+        if before and before != self._members and cluster.leader == self._node_id:
+            self._tell("members_changed", f"the members are {', '.join(self._members)}; they were {', '.join(before)}")
+        for member in self._members:
+            is_connected, was_connected = cluster.is_connected(member), self._connected.get(member)
+            if is_connected and was_connected is False:
+                self._tell("member_connected", f"{self._node_id} reaches {member} again")
+            elif was_connected and not is_connected:
+                self._tell("member_lost", f"{self._node_id} can't reach {member}")
+            if is_connected or was_connected:
+                self._connected[member] = is_connected
 
-    def _keep(self, event: str, text: str, topic: str | None = None, at_ms: int = 0) -> None:
-        self._count += 1
-        self._events.append(ClusterEvent(self._count, at_ms or self._clock.wall_ms(), event, text, topic))
+    def _tell(self, event: str, text: str, topic: str = "") -> None:
+        self._log(event, text=text)
+        self._keep(event, text, topic)
+
+    def _keep(self, event: str, text: str, topic: str = "") -> None:
+        at_ms, number = self._clock.wall_ms(), self.events.added_count
+        own = new_event(event, text, at_ms=at_ms, node=self._node_id, number=number, topic=topic)
+        self.events.add(own)
+        self.unsent.append(own)
+        self.on_event()
+
+    def _keep_of_entry(self, event: str, text: str, topic: str = "") -> None:
+        index, at_ms = self._last_entry()
+        self.events.add(new_event(event, text, at_ms=at_ms, node="", number=index, topic=topic))

@@ -17,10 +17,10 @@ from falconq_cluster.broker.awaited import AwaitedProposals
 from falconq_cluster.broker.waiting import accepted
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.ports import ClusterEvent
-from falconq_cluster.gateway.rendering.answers import rfc3339
+from falconq_cluster.gateway.rendering.cluster_shapes import ReportAnswer
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
 from falconq_cluster.machine.commands.cluster import AddMember, RemoveMember
-from falconq_cluster.node.disk_space import space_of
+from falconq_cluster.node.bulletins import Bulletins
 from falconq_cluster.node.history import History
 from falconq_cluster.node.node import Node
 from falconq_cluster.raft.snapshots.backup import write_backup
@@ -35,9 +35,9 @@ NOT_LISTENING = (
 class NodeReport:
     """Reports on a node; implements `gateway.ports.NodeStatus`."""
 
-    def __init__(self, node: Node, raft_addresses: dict[str, str], history: History, *, started_ms: int) -> None:
-        """`started_ms` is this process's start, by its wall clock. Without `raft_addresses` it listens for nobody."""
-        self._started_at = rfc3339(started_ms)
+    def __init__(self, node: Node, raft_addresses: dict[str, str], history: History, bulletins: Bulletins) -> None:
+        """Without `raft_addresses` the node listens for nobody."""
+        self._bulletins = bulletins
         self._node = node
         self._history = history
         self._raft_addresses = raft_addresses
@@ -61,7 +61,7 @@ class NodeReport:
     def status(self) -> dict[str, object]:
         """The body of /v1/cluster."""
         raft = self._raft
-        is_ready, reasons = self.ready()
+        own = self._bulletins.own_report()
         return {
             "clusterID": self._node.machine.cluster_id or None,
             "node": raft.node_id,
@@ -70,24 +70,27 @@ class NodeReport:
             "term": raft.term,
             "commitIndex": raft.commit_index,
             "appliedIndex": raft.applied_index,
-            "nodes": [self._member(name) for name in raft.members],
+            "nodes": [self._member(name, own) for name in raft.members],
             "version": __version__,
             "clusterVersion": self._node.machine.cluster.version,
             "awaitedUpgrades": raft.awaited_upgrades(),
-            "startedAt": self._started_at,
-            "ready": is_ready,
-            "reasons": reasons,
-            "disk": self._disk(),
+            "startedAt": own.started_at,
+            "ready": not own.reasons,
+            "reasons": own.reasons,
+            "disk": own.disk,
         }
 
     def events(self, limit: int, sees: Callable[[str], bool]) -> list[ClusterEvent]:
-        return self._history.latest(limit, sees)
+        return self._history.events.latest(limit, sees)
 
-    def _disk(self) -> dict[str, int]:
-        space = space_of(self._node.settings.data_dir)
-        return {"freeBytes": space.free, "sizeBytes": space.size}
+    @property
+    def events_count(self) -> int:
+        return self._history.events.added_count
 
-    def _member(self, name: str) -> dict[str, object]:
+    def quota_refused(self, quota: str) -> None:
+        self._history.quota_refused(quota)
+
+    def _member(self, name: str, own: ReportAnswer) -> dict[str, object]:
         raft = self._raft
         is_self = name == raft.node_id
         match_index = raft.match_index(name)
@@ -103,6 +106,7 @@ class NodeReport:
             "lagMs": raft.lag_ms(name),
             "diskLow": raft.has_low_disk(name),
             "leaving": raft.is_leaving(name),
+            "report": own if is_self else self._bulletins.report_of(name),
         }
 
     def ready(self) -> tuple[bool, list[str]]:

@@ -19,6 +19,7 @@ from falconq_cluster.raft.disk_worker import DiskHealth
 from falconq_cluster.raft.elections.timer import Election
 from falconq_cluster.raft.frames import Frame, Hello, PreVoteReply, Vote
 from falconq_cluster.raft.log_time import LogTime
+from falconq_cluster.raft.mailbox import Mailbox
 from falconq_cluster.raft.membership.logged_disks import LoggedDisks
 from falconq_cluster.raft.membership.membership import Membership
 from falconq_cluster.raft.ports import EventLog, Network, Upcalls
@@ -91,6 +92,7 @@ class Core:
     """Called when leadership or a connection has changed."""
     counters: RaftCounters = field(default_factory=RaftCounters)
     promises: list[tuple[str, Frame]] = field(default_factory=list)
+    mailbox: Mailbox = field(default_factory=Mailbox)
     library: RaftLibrary = field(init=False)
     disk_health: DiskHealth = field(init=False)
     progress: Progress = field(init=False)
@@ -124,6 +126,7 @@ class Core:
     def heard_hello(self, peer: str, hello: Hello) -> None:
         """A connection to the peer began."""
         self.membership.heard_hello(peer, hello)
+        self.mailbox.takers[peer] = hello.takes_bulletins
         self.learn_time(hello)
 
     def learn_time(self, frame: Hello | PreVoteReply | Vote) -> None:

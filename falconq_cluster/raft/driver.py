@@ -110,6 +110,7 @@ class RaftDriver:
             f.HashReply: self.comparing.reply_received,
             f.Diverged: self.comparing.diverged_received,
             f.TransferWanted: self.handover.wanted,
+            f.Bulletin: self.core.mailbox.received,
         }
 
     # Start and stop.

@@ -3,7 +3,7 @@
 Rules:
 - A frame is a MessagePack array whose first element is its tag.
 - Tags and the order of fields are never reused or changed; new fields go to the end, with a default. A new frame is
-  sent only from the cluster version on in which every member knows it (P18).
+  sent only from the cluster version on in which every member knows it (P18), or to members whose Hello asks for it.
 - `changes` is left out while members have never changed.
 - A frame that cannot be decoded raises `FrameError`, which closes the connection.
 
@@ -62,6 +62,8 @@ class Hello(Frame, frozen=True, tag=1):
     """Wall clock of the sender when its process started; differs between processes on copies of one disk."""
     changes: MemberChanges | None = None
     """Belongs to `members`."""
+    takes_bulletins: bool = False
+    """Whether the sender knows the frame `Bulletin`."""
 
 
 class AppendEntries(Frame, frozen=True, tag=2):
@@ -287,12 +289,18 @@ class TransferWanted(Frame, frozen=True, tag=28):
     to: str
 
 
+class Bulletin(Frame, frozen=True, tag=29):
+    """What the sender has to tell operators (node/bulletins.py); consensus only carries it."""
+
+    content: bytes
+
+
 AnyFrame = (
     Hello | AppendEntries | AppendReply | RequestVote | Vote | PreVote | PreVoteReply | Keepalive | KeepaliveReply |
     StaleTerm
     | TimeoutNow | Status | Forward | Expected | Propose | FreshIndexQuery | FreshIndex | SnapshotOffer | SnapshotFetch
     | SnapshotChunk | SnapshotFailed | SnapshotInstalled | HashQuery | HashReply | Diverged
-    | ReadIndexQuery | ReadIndex | TransferWanted
+    | ReadIndexQuery | ReadIndex | TransferWanted | Bulletin
 )  # fmt: skip
 
 _encoder = msgspec.msgpack.Encoder()
@@ -301,8 +309,9 @@ _decoder: msgspec.msgpack.Decoder[AnyFrame] = msgspec.msgpack.Decoder(AnyFrame)
 
 def encode_frame(frame: Frame) -> bytes:
     """The frame's bytes, without a length prefix."""
-    if isinstance(frame, Hello | Status) and frame.changes is None:
-        return _encoder.encode((frame.__struct_config__.tag, *msgspec.structs.astuple(frame)[:-1]))
+    if isinstance(frame, Status) or (isinstance(frame, Hello) and not frame.takes_bulletins):
+        count = frame.__struct_fields__.index("changes") + (frame.changes is not None)
+        return _encoder.encode((frame.__struct_config__.tag, *msgspec.structs.astuple(frame)[:count]))
     return _encoder.encode(frame)
 
 

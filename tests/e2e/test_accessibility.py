@@ -54,6 +54,10 @@ async def test_the_dashboard_has_no_barriers(tmp_path: Path) -> None:
         await opened(page, feed.node.url)
         await page.locator("section[aria-label=Consumers] tr[data-key='feed worker']").wait_for()
         found = await findings(page, "first page")
+        for view, part in (("raft", "Elections"), (f"nodes/{feed.node.name}", "Facts")):
+            await opened(page, feed.node.url, f"#/{view}")
+            await page.locator(f"section[aria-label={part}] svg").first.wait_for()
+            found += await findings(page, view)
         await opened(page, feed.node.url, "#/topics/feed")
         await page.locator("section[aria-label='Dead letters']", has_text="no such customer").wait_for()
         await page.locator("section[aria-label=Messages] tbody button").last.click()

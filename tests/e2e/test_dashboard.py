@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Literal
 
 import pytest
-from playwright.async_api import Page
+from playwright.async_api import Page, expect
 
 from tests.cluster.clients import Http
 from tests.cluster.harness import Cluster
@@ -58,8 +58,7 @@ async def test_the_page_shows_what_the_api_answers_and_is_readable(
         assert await page.evaluate("document.documentElement.scrollWidth") <= width
         await page.screenshot(path=Path(os.environ.get("FALCONQ_SHOTS", tmp_path)) / f"dashboard-{scheme}.png")
     assert complaints.elsewhere == []
-    # The service of these tests knows partitions of one topic alone.
-    assert {text for text in complaints.console if "404" not in text} == set()
+    assert complaints.console == []
 
 
 async def test_with_access_control_the_page_asks_for_a_token_and_shows_what_it_may_see() -> None:
@@ -85,17 +84,46 @@ async def test_with_access_control_the_page_asks_for_a_token_and_shows_what_it_m
 
 async def test_a_new_leader_is_seen_and_the_page_moves_on_when_its_own_node_dies(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as cluster, visiting() as page:
+        errors: list[object] = []
+        page.on("console", lambda message: errors.append(message.text))
+        page.on("pageerror", lambda error: errors.append(error.stack))
         first = await cluster.leader()
         watched = (await cluster.followers())[0]
         await opened(page, watched.url)
         await page.locator(f".node.leads[data-key={first.name}]").wait_for()
+        await page.locator(f".node[data-key={first.name}]", has_text="free of").wait_for()
         first.kill()
         await page.locator(f".node.gone[data-key={first.name}]").wait_for()
         second = await cluster.leader()
         await page.locator(f".node.leads[data-key={second.name}]").wait_for()
         await page.locator("ol.events", has_text=f"{second.name} is the leader, in term").first.wait_for()
         await page.locator("ol.events", has_text=f": {first.name} is unreachable").wait_for()
+        await page.get_by_role("link", name=first.name, exact=True).click()
+        await page.locator(".note", has_text="This is its last report").wait_for()
+        await page.locator("ol.events", has_text=f"can't reach {first.name}").wait_for()
+        [third] = await cluster.followers()
+        await page.get_by_role("link", name="Raft").click()
+        await expect(page.locator("section[aria-label=Logs] .track")).to_have_count(3, timeout=WAIT_MS)
+        await page.click(f"section[aria-label=Logs] tr[data-key={third.name}] a")
+        await page.get_by_role("button", name=f"Make it the leader {third.name}").click()
+        await page.click("dialog button.main")
+        await page.get_by_role("link", name="Raft").click()
+        await page.locator("section[aria-label=Elections] tr", has_text=f"{second.name} handed over").wait_for()
+        assert errors == []
         watched.kill()
         await page.wait_for_url(lambda url: not url.startswith(watched.url), timeout=WAIT_MS)
         await page.locator(".moved", has_text=f"{watched.name} stopped answering").wait_for()
         await page.locator(".pill.bad", has_text="No leader").wait_for()
+
+
+@pytest.mark.parametrize(("watchers_max", "asked_as"), [(1, {"text/event-stream"}), (0, {"text/event-stream", "*/*"})])
+async def test_the_page_follows_a_stream_and_asks_again_and_again_only_where_it_gets_none(
+    watchers_max: int, asked_as: set[str]
+) -> None:
+    async with running_gateway(watchers_max=watchers_max) as rig, browsing(rig.url) as (page, _):
+        asked: list[tuple[str, str]] = []
+        page.on("request", lambda request: asked.append((request.url, request.headers.get("accept", "*/*"))))
+        await opened(page, rig.url)
+        rig.node.leader = None
+        await page.locator(".pill.bad", has_text="No leader").wait_for()
+        assert {kind for url, kind in asked if "cluster/overview" in url} == asked_as

@@ -59,6 +59,9 @@ async def test_a_topic_is_looked_at_and_changed(tmp_path: Path) -> None:
         pulled = await feed.ask("POST", "/v1/topics/feed/consumers/worker/pull", json={"max": 1})
         lease = pulled["deliveries"][0]["lease"]["id"]
         await explained(page, identifier, "A worker has it")
+        await expect(page.locator("section[aria-label=Workers] td")).to_contain_text(
+            ["worker", "1", "0", "0 / 3", "in "]
+        )
         rejected = {"reject": [{"id": lease, "reason": "no such customer"}]}
         await feed.ask("POST", "/v1/topics/feed/consumers/worker/ack", json=rejected)
         letters = page.locator("section[aria-label='Dead letters']")
@@ -101,3 +104,18 @@ async def test_a_deed_that_the_token_does_not_allow_says_so_and_changes_nothing(
         await page.keyboard.press("Escape")
         await expect(page.locator("dialog[open]")).to_have_count(0)
         assert ("pause", "orders", "billing") not in rig.service.asked
+
+
+async def test_messages_are_shown_from_a_time_on(tmp_path: Path) -> None:
+    async with feeding(tmp_path) as feed, browsing(feed.node.url) as (page, complaints):
+        await opened(page, feed.node.url, "#/topics/feed")
+        messages = page.locator("section[aria-label=Messages] tbody tr")
+        await expect(messages).to_have_count(3)
+        await page.select_option("select[name=order]", "time")
+        for time, count in (("2200-01-01T00:00", 0), ("2020-01-01T00:00", 3)):
+            await page.fill("input[name=at]", time)
+            await page.get_by_role("button", name="Show").click()
+            await expect(messages).to_have_count(count)
+        await opened(page, feed.node.url, "#/topics/food")
+        await expect(page.locator("main")).to_contain_text("There is no topic food")
+    assert complaints.console == []

@@ -42,6 +42,8 @@ NODES_OWN = frozenset(
     ("getCluster", "listClusterEvents", "getLiveness", "getReadiness", "getQuorumCritical", "getMetrics")
 )
 """What a node says about itself: another node says another thing, and a 503 is not about the request."""
+OF_THE_MOMENT = frozenset(("getOverview", "listLeases"))
+"""They change with the time of asking, at the same index."""
 LOCK_OUT = frozenset(("createToken", "revokeToken", "addMember", "removeMember"))
 """Sent only as the document forbids: with a token in the cluster, every other request would be refused; and without its
 nodes there would be nobody to answer."""
@@ -195,7 +197,7 @@ class Fuzzer:
         head = self._send(case, self._urls[place], method="HEAD")
         if head is not None and head.content:
             self.findings.note(f"HEAD {case.path}: it has a body", case.as_curl_command())
-        if operation not in NODES_OWN and response.status_code not in TROUBLE:
+        if operation not in NODES_OWN | OF_THE_MOMENT and response.status_code not in TROUBLE:
             is_waiting = any(each["name"] == MIN_INDEX for each in case.operation.definition.raw["parameters"])
             least = {MIN_INDEX: response.headers["falconq-index"][0]} if is_waiting else None
             for step in range(1, len(self._urls)):

@@ -353,3 +353,5 @@ class PartitionInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     bytes: int
     depth: dict[str, int] = msgspec.field(default_factory=dict)
     """Level name -> messages retained."""
+    appended: dict[str, int] = msgspec.field(default_factory=dict)
+    """Level name -> messages ever appended."""

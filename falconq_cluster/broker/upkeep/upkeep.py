@@ -37,8 +37,8 @@ from falconq_cluster.raft.ports import RaftView
 
 UPKEEP_EVENTS: frozenset[type[Event]] = frozenset(get_args(Event)) - {LevelGrew, InFlightChanged}
 """Most publishes and pulls have none of them."""
-Notable = ConsumerExpired | TopicDeleted | TopicPurged
-"""What operators want to know of, on every node."""
+Notable = ConsumerExpired | TopicDeleted | TopicPurged | DeadLettered
+"""What operators want to know of: dead letters on the leader, the others on every node."""
 
 
 class Upkeep:
@@ -91,6 +91,7 @@ class Upkeep:
                 case DeadLettered() if self._raft.is_leader:
                     self._metrics.dead_letter_count += event.count
                     self._metrics.topics.of(event.topic).dead_lettered += event.count
+                    self.noticed(event)
                 case ConsumerExpired():
                     self._count_expired(event)
                     self.noticed(event)

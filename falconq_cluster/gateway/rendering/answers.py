@@ -192,11 +192,11 @@ def topic_version(topic: TopicInfo) -> str:
 
 
 def encode_topic(topic: TopicInfo) -> bytes:
-    return encode(_topic(topic))
+    return encode(shown_topic(topic))
 
 
 def encode_topic_page(topics: Sequence[TopicInfo], following: str | None) -> bytes:
-    return encode(TopicPageAnswer([_topic(topic) for topic in topics], following))
+    return encode(TopicPageAnswer([shown_topic(topic) for topic in topics], following))
 
 
 def encode_topic_deleted(topic: str) -> bytes:
@@ -207,7 +207,7 @@ def encode_topic_purged(topic: str, count: int) -> bytes:
     return encode(TopicPurgedAnswer(PURGED, topic, count))
 
 
-def _topic(topic: TopicInfo) -> TopicAnswer:
+def shown_topic(topic: TopicInfo) -> TopicAnswer:
     created = rfc3339(topic.created_ms)
     return TopicAnswer(
         topic.topic,

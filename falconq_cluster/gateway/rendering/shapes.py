@@ -17,6 +17,7 @@ import msgspec
 from falconq_cluster.broker.api.messages import EMPTY, IN_FLIGHT_FULL, PAUSED
 from falconq_cluster.gateway.declarations import describe, reference
 from falconq_cluster.gateway.parsing.quotas import TopicQuotas
+from falconq_cluster.gateway.rendering.cluster_shapes import DiskAnswer, ReportAnswer
 
 REASONS = (EMPTY, PAUSED, IN_FLIGHT_FULL)
 COMMITTED = "message committed"
@@ -329,13 +330,7 @@ class MemberAnswer(msgspec.Struct, frozen=True):
         bool | None, describe("Whether it has no room for new messages; null while it is not connected.")
     ] = msgspec.field(name="diskLow", default=None)
     leaving: Annotated[bool, describe("Whether it is to be removed.")] = False
-
-
-class DiskAnswer(msgspec.Struct, frozen=True):
-    """The file system of a node's data."""
-
-    free_bytes: Annotated[int, describe("Free space, in bytes.")] = msgspec.field(name="freeBytes")
-    size_bytes: Annotated[int, describe("Size, in bytes.")] = msgspec.field(name="sizeBytes")
+    report: Annotated[ReportAnswer | None, describe("What it last said of itself; null if it has said nothing.")] = None
 
 
 class ClusterAnswer(msgspec.Struct, frozen=True):
@@ -368,20 +363,3 @@ class ClusterAnswer(msgspec.Struct, frozen=True):
     ready: Annotated[bool, describe("Whether the answering node accepts requests.")]
     reasons: Annotated[list[str], describe("Reasons why not, one sentence each.")]
     disk: Annotated[DiskAnswer, describe("File system of the node's data.")]
-
-
-class EventAnswer(msgspec.Struct, frozen=True):
-    """Something that happened to the cluster."""
-
-    number: Annotated[int, describe("Counts the node's events since it started.")]
-    at: Annotated[str, describe("When the node saw it, by the node's clock.", format="date-time")]
-    event: Annotated[str, describe("Stable name, such as `leader_changed`.")]
-    text: Annotated[str, describe("What happened, as a sentence.")]
-    topic: Annotated[str | None, describe("Topic that it is about; null: none.")]
-
-
-class EventsAnswer(msgspec.Struct, frozen=True):
-    """The latest events of the cluster as the answering node saw them, the newest first."""
-
-    node: Annotated[str, describe("Id of the answering node.")]
-    events: Annotated[list[EventAnswer], describe("Events since the node started, at most 500.")]

@@ -24,7 +24,6 @@ from falconq_cluster.gateway.declarations import (
     Body,
     HttpOperation,
     HttpReply,
-    Number,
     Role,
     Text,
     describe,
@@ -37,8 +36,6 @@ from falconq_cluster.gateway.ports import NodeStatus, Service
 from falconq_cluster.gateway.rendering import answers
 from falconq_cluster.gateway.rendering.shapes import (
     ClusterAnswer,
-    EventAnswer,
-    EventsAnswer,
     LiveAnswer,
     QuorumAnswer,
     ReadyAnswer,
@@ -91,21 +88,6 @@ CLUSTER = HttpOperation(
     role=Role.ANY,
     is_probe=True,
     replies=(HttpReply(text="The cluster's state; answered even without a leader.", body=ClusterAnswer),),
-)
-EVENTS_SHOWN = Number(name="max", text="Maximum number of events in the answer.", least=1, most=500, default=100)
-EVENTS = HttpOperation(
-    id="listClusterEvents",
-    summary="What happened to the cluster",
-    tag="Operations",
-    role=Role.ANY,
-    is_probe=True,
-    text=(
-        "New leaders with the reason, members that come and go, versions, snapshots, low disks, expired consumers, "
-        "deleted and purged topics: as the answering node saw them since it started. Events about a topic are shown to "
-        "tokens that have a role for it."
-    ),
-    parameters=(EVENTS_SHOWN,),
-    replies=(HttpReply(text="The latest events, the newest first.", body=EventsAnswer),),
 )
 _LEADER_EXAMPLE = '{"to": "n2"}'
 
@@ -167,7 +149,6 @@ class ClusterRoutes:
             Route(READ, "/readyz", self.readyz, READY),
             Route(READ, "/v1/health/quorum-critical", self.quorum_critical, QUORUM),
             Route(READ, "/v1/cluster", self.cluster, CLUSTER),
-            Route(READ, "/v1/cluster/events", self.events, EVENTS),
             Route(("POST",), "/v1/cluster/leader", self.move_leader, MOVE),
             Route(READ, "/metrics", self.scrape, METRICS),
         ]
@@ -195,14 +176,6 @@ class ClusterRoutes:
     async def cluster(self, call: Call) -> Answer:
         Query(call.query, call.operation.parameters)
         return Answer(answers.encode_cluster(self._node.status()))
-
-    async def events(self, call: Call) -> Answer:
-        limit = Query(call.query, call.operation.parameters).number_or_default(EVENTS_SHOWN)
-        found = [
-            EventAnswer(each.number, answers.rfc3339(each.at_ms), each.event, each.text, each.topic)
-            for each in self._node.events(limit, call.caller.sees)
-        ]
-        return Answer(answers.encode(EventsAnswer(self._node.node_id, found)))
 
     async def move_leader(self, call: Call) -> Answer:
         """Answers once the member leads. Raises: leader_not_moved when it does not in time."""

@@ -21,6 +21,7 @@ from falconq_cluster.gateway.routes.dead_letters import DeadLetterRoutes
 from falconq_cluster.gateway.routes.docs import DocsRoutes
 from falconq_cluster.gateway.routes.events import EventRoutes
 from falconq_cluster.gateway.routes.forward import ForwardRoutes
+from falconq_cluster.gateway.routes.held_leases import HeldLeaseRoutes
 from falconq_cluster.gateway.routes.leases import LeaseRoutes
 from falconq_cluster.gateway.routes.members import MembersRoutes
 from falconq_cluster.gateway.routes.message import SingleMessageRoutes
@@ -28,6 +29,7 @@ from falconq_cluster.gateway.routes.messages import MessageRoutes
 from falconq_cluster.gateway.routes.tokens import TokenRoutes
 from falconq_cluster.gateway.routes.topic_pulls import TopicPullRoutes
 from falconq_cluster.gateway.routes.topics import TopicRoutes
+from falconq_cluster.gateway.routes.watching import WatchRoutes
 from falconq_cluster.telemetry import Metrics
 
 
@@ -58,7 +60,8 @@ def all_routes(
         json_depth_max=limits.json_depth_max,
         batch_bytes_max=limits.batch_bytes_max,
     )
-    pages = (DashboardRoutes(node), DocsRoutes(lambda: routes))
+    watching = WatchRoutes(service, node, clock, is_draining, limits.watchers_max)
+    pages = (watching, DashboardRoutes(node), DocsRoutes(lambda: routes))
     events = EventRoutes(service)
     leases = LeaseRoutes(service, long_poll_ms_max=limits.long_poll_ms_max, json_depth_max=limits.json_depth_max)
     topic_pulls = TopicPullRoutes(
@@ -67,7 +70,7 @@ def all_routes(
     forward = ForwardRoutes(service, json_depth_max=limits.json_depth_max)
     consumers = ConsumerRoutes(service, gate, json_depth_max=limits.json_depth_max)
     dead_letters = DeadLetterRoutes(service, gate, json_depth_max=limits.json_depth_max)
-    queues = (consumers, dead_letters, leases, topic_pulls, forward, events)
+    queues = (consumers, HeldLeaseRoutes(service), dead_letters, leases, topic_pulls, forward, events)
     tokens = TokenRoutes(tokens_service, service, json_depth_max=limits.json_depth_max)
     groups = (basic, topics, messages, message, batches, *queues, backups, operations, members, tokens, *pages)
     routes += [route for group in groups for route in group.routes()]

@@ -16,6 +16,7 @@ from falconq_cluster.machine.commands.consumers import ConsumerConfig
 from falconq_cluster.machine.delivery.consumers import USED_GRAIN_MS, in_flight_max_of, lease_ms_of
 from falconq_cluster.machine.state.levels import offset_at
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
+from falconq_cluster.machine.views.leases import LeasesView, leases_view
 from falconq_cluster.storage.store import Reader
 
 LOOKUPS_MAX = 1_000
@@ -60,6 +61,13 @@ class ConsumerViews:
         found = self._state.topics.get(topic)
         consumer = None if found is None else found.consumers.get(name)
         return None if found is None or consumer is None else self._view(found, consumer)
+
+    def leases(self, topic: str, name: str, elapsed_ms: int) -> LeasesView:
+        """The consumer's leases that last beyond this elapsed time; none for an unknown consumer."""
+        consumer = self._find(topic, name)
+        if consumer is None:
+            return LeasesView([], is_complete=True)
+        return leases_view(consumer.in_flight, elapsed_ms=elapsed_ms, ahead_ms=self._ahead_ms)
 
     def stream_of(self, topic: str, name: str) -> bytes | None:
         """Nonce of the consumer's last exclusive event stream; empty without one, None for an unknown consumer."""

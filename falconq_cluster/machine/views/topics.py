@@ -56,6 +56,8 @@ class PartitionView(msgspec.Struct, frozen=True, gc=False):
     """Retained messages, by level."""
     size_bytes: int
     """Size of the retained packed records."""
+    appended: list[int]
+    """Messages ever appended, by level."""
 
 
 class Views(StoredMessages):
@@ -237,6 +239,7 @@ def _status(partition: PartitionState) -> PartitionView:
         partition=partition.number,
         first_offset=partition.first_offset,
         next_offset=partition.next_offset,
+        appended=[level.appended_count for level in partition.levels],
         depth=[level.retained_count for level in partition.levels],
         size_bytes=sum(level.retained_bytes for level in partition.levels),
     )

@@ -22,6 +22,7 @@ from falconq_cluster.broker.api.dead_letters import (
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.consumers import ConsumerConfig, with_consumer_settings
 from falconq_cluster.machine.views.consumers import ConsumerView
+from falconq_cluster.machine.views.leases import HolderView, LeasesView
 
 TIME_MS = 1_767_225_600_123
 VIEW = ConsumerView(
@@ -90,6 +91,10 @@ class RecordingConsumers:
     async def delete_consumer(self, topic: str, consumer: str, *, deadline_ms: int) -> int:
         self._take("delete", topic, consumer)
         return 22
+
+    async def leases(self, topic: str, consumer: str) -> LeasesView:
+        self._take("leases", topic, consumer)
+        return LeasesView([HolderView("0a1b2c3d", False, 0, 4, TIME_MS, 2, 1)], is_complete=True)
 
     async def seek_consumer(self, request: SeekRequest) -> ConsumerInfo:
         self._take(request)

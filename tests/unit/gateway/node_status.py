@@ -33,8 +33,8 @@ class SetStatus:
     """Members to add, with address and the one that they replace, and members to remove."""
     seen: list[ClusterEvent] = field(
         default_factory=lambda: [
-            ClusterEvent(2, TIME_MS, "topic_deleted", "the topic b was deleted", "b"),
-            ClusterEvent(1, TIME_MS, "leader_changed", "n2 is the leader, in term 3"),
+            ClusterEvent(TIME_MS, "", 2, "e2", "topic_deleted", "the topic b was deleted", "b"),
+            ClusterEvent(TIME_MS, "n2", 1, "e1", "leader_changed", "n2 is the leader, in term 3"),
         ]
     )
 
@@ -58,7 +58,14 @@ class SetStatus:
         }
 
     def events(self, limit: int, sees: Callable[[str], bool]) -> list[ClusterEvent]:
-        return [event for event in self.seen if event.topic is None or sees(event.topic)][:limit]
+        return [event for event in self.seen if not event.topic or sees(event.topic)][:limit]
+
+    @property
+    def events_count(self) -> int:
+        return len(self.seen)
+
+    def quota_refused(self, quota: str) -> None:
+        pass
 
     def ready(self) -> tuple[bool, list[str]]:
         return not self.reasons, self.reasons

@@ -100,6 +100,7 @@ GOLDEN: list[tuple[Frame, str]] = [
     (ReadIndexQuery(7), "921a07"),
     (ReadIndex(7, 9), "931b0709"),
     (TransferWanted("n2"), "921ca26e32"),
+    (frames.Bulletin(b"news"), "921dc4046e657773"),
 ]
 """A frame of each kind and its bytes. A line never changes while `PROTOCOL_VERSION` is 1: fields are only added."""
 

@@ -51,6 +51,38 @@ export async function ask(path, { method = "GET", body, headers = {} } = {}) {
   return answer;
 }
 
+// Calls `take` with the JSON of each Server-Sent Event, until the stream ends or `signal` aborts it. Throws: Problem, Silence.
+// EventSource can't send a token, and does not notice a node that hangs.
+export async function follow(path, signal, take) {
+  const stop = new AbortController();
+  const abort = () => stop.abort();
+  const headers = { Accept: "text/event-stream", ...(token.value && { Authorization: `Bearer ${token.value}` }) };
+  const inTime = async (promise) => {
+    const timer = setTimeout(abort, ANSWER_MS);
+    try {
+      return await promise;
+    } catch (error) {
+      throw new Silence(error.message);
+    } finally {
+      clearTimeout(timer);
+    }
+  };
+  signal.addEventListener("abort", abort);
+  try {
+    const response = await inTime(fetch(new URL(path, ROOT), { headers, cache: "no-store", signal: stop.signal }));
+    if (!response.ok) throw new Problem(response.status, await inTime(response.json()));
+    const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+    for (let rest = "", part; !(part = await inTime(reader.read())).done && !signal.aborted; ) {
+      const lines = (rest + part.value).split("\n");
+      rest = lines.pop();
+      for (const line of lines) if (line.startsWith("data: ")) take(JSON.parse(line.slice(6)));
+    }
+  } finally {
+    signal.removeEventListener("abort", abort);
+    abort();
+  }
+}
+
 const segment = (text) => encodeURIComponent(text).replaceAll("%3A", ":");
 export const topicPath = (topic, ...more) => ["v1/topics", ...[topic, ...more].map(segment)].join("/");
 

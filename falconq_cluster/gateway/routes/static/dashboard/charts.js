@@ -1,12 +1,13 @@
 // Small pictures of numbers that stand beside them.
 
-import { draw, make, number } from "./dom.js";
+import { draw, make, number, rate } from "./dom.js";
 
 const WIDTH = 120;
 const HEIGHT = 28;
+const SLOTS_MIN = 12; // A new curve fills its picture soon, and is then pressed together.
 
 // The last values as a line; the number beside it says the same to those who don't see it.
-export function sparkline(values, { slots = 60 } = {}) {
+export function sparkline(values, { most = Math.max(...values) } = {}) {
   const picture = {
     class: "spark",
     viewBox: `0 0 ${WIDTH} ${HEIGHT}`,
@@ -15,11 +16,10 @@ export function sparkline(values, { slots = 60 } = {}) {
   };
   const base = draw("line", { class: "base", x1: 0, x2: WIDTH, y1: HEIGHT - 1, y2: HEIGHT - 1 });
   if (values.length < 2) return draw("svg", picture, base);
-  const most = Math.max(...values, 1e-9);
-  const step = WIDTH / (slots - 1);
+  const step = WIDTH / (Math.max(values.length, SLOTS_MIN) - 1);
   const start = WIDTH - step * (values.length - 1);
   const points = values.map(
-    (value, place) => `${(start + place * step).toFixed(1)},${(HEIGHT - 1 - (value / most) * (HEIGHT - 4)).toFixed(1)}`,
+    (value, place) => `${(start + place * step).toFixed(1)},${(HEIGHT - 1 - (value / (most || 1)) * (HEIGHT - 4)).toFixed(1)}`,
   );
   const area = `M${start.toFixed(1)},${HEIGHT} L${points.join(" L")} L${WIDTH},${HEIGHT} Z`;
   return draw(
@@ -29,6 +29,19 @@ export function sparkline(values, { slots = 60 } = {}) {
     draw("path", { class: "area", d: area }),
     draw("polyline", { class: "line", points: points.join(" ") }),
   );
+}
+
+// A line for each priority level, the most urgent first, all to one scale.
+export function levelRates(curves, order) {
+  const most = Math.max(0, ...order.flatMap((name) => curves.of(name).values));
+  const line = (name) =>
+    make(
+      "div",
+      { class: "rate" },
+      sparkline(curves.of(name).values, { most }),
+      make("span", {}, name, " ", make("b", {}, rate(curves.of(name).latest))),
+    );
+  return make("div", { class: "rates" }, [...order].reverse().map(line));
 }
 
 // Number for each priority level, the most urgent first, and their shares as a bar.

@@ -91,6 +91,8 @@ export function duration(ms) {
   return `${Math.floor(seconds / 86400)} d ${Math.floor((seconds % 86400) / 3600)} h`;
 }
 
+export const micros = (us) => (us === undefined ? "–" : `${(us / 1000).toFixed(1)} ms`);
+
 export const clock = (time) => new Date(time).toLocaleTimeString("en-GB");
 
 // What screen readers say now.

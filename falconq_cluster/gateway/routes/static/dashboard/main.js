@@ -1,16 +1,15 @@
-// Starts the page: asks the node again and again, shows what it answers, and moves on when the node is gone.
+// Starts the page: follows the node, shows what it says, and moves on when the node is gone.
 
 import { lives, token } from "./api.js";
 import { closeDialog, openDeed, runDeed } from "./deeds.js";
 import { clock, make, morph, say } from "./dom.js";
+import { nodeView } from "./node.js";
 import { overview, troubles } from "./overview.js";
+import { raftView } from "./raft.js";
 import { Store } from "./store.js";
 import { topicView } from "./topic.js";
 import { TopicPage } from "./topic_page.js";
 
-const CLUSTER_MS = 1000;
-const TOPICS_MS = 2000;
-const HIDDEN_MS = 10000; // While nobody looks.
 const MOVE_MS = 3000; // A node that restarts is back sooner, or another one takes over the page.
 
 const store = new Store();
@@ -20,23 +19,40 @@ const from = new URLSearchParams(location.hash.split("?")[1]).get("from");
 const moved = from ? `${from} stopped answering, so this page comes from another node now.` : "";
 if (from) history.replaceState(null, "", location.hash.split("?")[0]);
 let page = null; // The topic that is looked at; null for all.
+let route = { kind: "", name: "" };
+let hasHistory = false;
 let said = "";
 
 // Shows what the address names; after a click, keyboards and screen readers go on there.
 function go(event) {
-  const topic = /^#\/topics\/([^?/]+)/.exec(location.hash)?.[1];
-  page = topic ? new TopicPage(decodeURIComponent(topic), store) : null;
+  if (event && location.hash === "#view") return; // The link that skips the header.
+  const [, kind = "", name = ""] = /^#\/(raft|topics(?=\/.)|nodes(?=\/.))\/?([^?/]*)/.exec(location.hash) ?? [];
+  route = { kind, name: decodeURIComponent(name) };
+  page = kind === "topics" ? new TopicPage(route.name, store) : null;
+  hasHistory = false;
   if (event) {
     scrollTo(0, 0);
     view.focus();
   }
-  return readView();
+  refresh();
 }
 
-async function readView() {
-  const asked = page;
-  await (asked ? asked.refresh() : store.readTopics());
-  if (asked === page) show();
+// A new stream begins with a fresh answer.
+function refresh() {
+  store.watch(page?.topic ?? "", changed);
+}
+
+async function changed() {
+  show();
+  if (store.needsToken) return;
+  if (store.silentSince) await moveOn();
+  else {
+    const jobs = [page?.refresh(), hasHistory ? null : store.readHistory()].filter(Boolean);
+    hasHistory = true;
+    if (!jobs.length) return;
+    await Promise.all(jobs);
+  }
+  show();
 }
 
 function show() {
@@ -45,14 +61,20 @@ function show() {
   if (store.needsToken && document.activeElement === document.body) view.querySelector("input").focus();
   document.body.dataset.ready = store.cluster || store.needsToken ? "yes" : "";
   document.title = `${health().word} – FalconQ Cluster`;
-  const news = moved || (store.events[0]?.text ?? "");
+  const news = moved || (store.events.find((event) => !event.topic)?.text ?? "");
   if (news !== said) say((said = news));
 }
 
 function content() {
   if (store.needsToken) return askForToken();
   if (!store.cluster) return make("p", { class: "muted" }, "Asking the node …");
-  return make("div", { "data-key": `view ${page?.topic ?? ""}` }, page ? topicView(store, page) : overview(store));
+  const views = {
+    "": () => overview(store),
+    topics: () => topicView(store, page),
+    nodes: () => nodeView(store, route.name),
+    raft: () => raftView(store),
+  };
+  return make("div", { "data-key": `view ${route.kind} ${route.name}` }, views[route.kind]());
 }
 
 function health() {
@@ -73,7 +95,13 @@ function header() {
       "FalconQ Cluster",
     ),
     make("span", { class: `pill ${kind}` }, word),
-    make("nav", { "aria-label": "Pages" }, make("a", { href: "v1/docs" }, "API")),
+    make(
+      "nav",
+      { "aria-label": "Pages" },
+      make("a", { href: "#/", "aria-current": route.kind === "" && "page" }, "Overview"),
+      make("a", { href: "#/raft", "aria-current": route.kind === "raft" && "page" }, "Raft"),
+      make("a", { href: "v1/docs" }, "API"),
+    ),
     store.cluster ? make("span", { class: "source" }, "as seen by ", make("b", {}, store.cluster.node)) : null,
     token.value ? make("button", { type: "button", "data-do": "forget-token" }, "Forget the token") : null,
   ];
@@ -163,15 +191,14 @@ const ACTIONS = {
   "forget-token": () => {
     token.value = "";
     store.forget();
-    store.cluster = null;
     return refresh();
   },
   "open-deed": openDeed,
   "run-deed": async (form) => {
-    if (await runDeed(form)) await refresh();
+    if (await runDeed(form)) refresh();
   },
   "close-dialog": closeDialog,
-  read: (form) => page.show(form.elements.order.value).then(show),
+  read: (form) => page.show(form.elements.order.value, form.elements.at.value).then(show),
   explain: (from) =>
     page.explain(from.dataset.id ?? from.elements.id.value).then(() => {
       show();
@@ -181,11 +208,11 @@ const ACTIONS = {
   "more-letters": () => page.readLetters({ isMore: true }).then(show),
   "next-page": () => {
     store.after = store.next;
-    return store.readTopics().then(show);
+    return refresh();
   },
   "first-page": () => {
     store.after = "";
-    return store.readTopics().then(show);
+    return refresh();
   },
 };
 
@@ -198,35 +225,6 @@ document.addEventListener("submit", (event) => {
   ACTIONS[event.target.dataset.do](event.target);
 });
 addEventListener("hashchange", go);
+document.addEventListener("visibilitychange", refresh);
 
-async function refresh() {
-  await store.readCluster();
-  await readView();
-}
-
-async function forever(job, everyMs) {
-  for (;;) {
-    const wait = document.hidden ? HIDDEN_MS : everyMs;
-    await new Promise((done) => {
-      setTimeout(done, wait);
-    });
-    if (store.needsToken) continue; // Each refusal is a line in the node's log.
-    try {
-      await job();
-      show();
-    } catch (error) {
-      console.error(error); // A mistake in one answer must not leave an old picture standing.
-    }
-  }
-}
-
-store
-  .readCluster()
-  .then(() => go())
-  .then(() => {
-    forever(async () => {
-      await store.readCluster();
-      await moveOn();
-    }, CLUSTER_MS);
-    forever(readView, TOPICS_MS);
-  });
+go();

@@ -1,21 +1,23 @@
 // The first view: the members, all topics and all consumers, as the node last answered.
 
-import { levels, meter, sparkline } from "./charts.js";
+import { levelRates, levels, meter, sparkline } from "./charts.js";
 import { deed } from "./deeds.js";
-import { bytes, clock, duration, make, number, rate, sum } from "./dom.js";
+import { bytes, clock, duration, make, micros, number, rate, sum } from "./dom.js";
 
-const BAD = ["leader_lost", "member_lost", "disk_low", "snapshot_given_up", "replicas_differ"];
+const BAD = /_(lost|low|given_up|differ|begun|stepped_down)$/;
+const EVENTS_SHOWN = 50;
+const LAGGING_MS = 10000; // A consumer whose oldest message has waited longer is marked.
 
 export function overview(store) {
-  return [tiles(store), nodes(store), events(store), topics(store), consumers(store)];
+  return [tiles(store), nodes(store), consumers(store), topics(store), events(store.events)];
 }
 
 export const heading = (title, ...more) => make("div", { class: "heading" }, make("h2", {}, title), more);
 
 // What is wrong, the worst first; empty when all is well.
-export function troubles({ cluster }) {
-  if (!cluster) return [];
-  const found = [];
+export function troubles({ cluster, refusal }) {
+  const found = refusal ? [`Topics are not up to date: ${refusal}.`] : [];
+  if (!cluster) return found;
   if (!cluster.leader) found.push("There is no leader: writes are refused until one is elected.");
   const gone = cluster.nodes.filter((node) => !node.connected).map((node) => node.id);
   if (gone.length) found.push(`${cluster.node} can't reach ${gone.join(" and ")}.`);
@@ -32,12 +34,13 @@ function tiles(store) {
   const details = [...store.details.values()];
   const known = (part) => details.filter((each) => each[part]);
   const all = known("consumers").flatMap((each) => each.consumers);
-  const series = known("partitions").map((each) => each.rate.values);
+  const series = details.map((each) => each.rate.values);
   const longest = Math.max(0, ...series.map((values) => values.length));
   const rates = Array.from({ length: longest }, (_, place) =>
     sum(series.map((values) => values[values.length - longest + place] ?? 0)),
   );
-  const part = store.next || store.after ? "on this page" : "in all topics";
+  const isPart = store.next || store.after || details.some((each) => each.moreConsumers);
+  const part = isPart ? "on this page" : "in all topics";
   const lag = sum(all.flatMap((consumer) => Object.values(consumer.lag)));
   const dead = sum(store.topics.filter((topic) => !topic.holdsDeadLetters).map((topic) => topic.deadLetters));
   return make(
@@ -49,9 +52,10 @@ function tiles(store) {
       number(sum(store.topics.map((topic) => topic.stored.messages))),
       bytes(sum(store.topics.map((topic) => topic.stored.bytes))),
     ),
-    tile("Lag", number(lag), "not delivered yet, all consumers"),
+    tile("Lag", number(lag), "not delivered yet"),
     tile("In flight", number(sum(all.map((consumer) => consumer.inFlight))), "delivered, not settled"),
     tile("Dead letters", number(dead), dead ? "to look at" : "none", null, dead ? "bad" : ""),
+    isPart ? make("span", { class: "whole muted" }, "Of the topics and consumers on this page; there are more.") : null,
   );
 }
 
@@ -65,9 +69,9 @@ export const tile = (name, value, unit, picture = null, kind = "") =>
     picture,
   );
 
-function nodes({ cluster, nodes: own }) {
+function nodes({ cluster, events: happened }) {
   if (!cluster) return null;
-  const leader = cluster.nodes.find((member) => member.id === cluster.leader);
+  const election = happened.find((event) => event.event === "leader_changed");
   const facts = [
     ["term", cluster.term],
     ["committed", number(cluster.commitIndex)],
@@ -80,6 +84,9 @@ function nodes({ cluster, nodes: own }) {
       "Nodes",
       facts.map(([name, value]) => make("span", { class: "fact" }, name, " ", make("b", {}, value))),
     ),
+    election && election.node === cluster.leader
+      ? make("p", { class: "election", "data-key": election.id }, `Since ${clock(election.at)}, ${election.text}.`)
+      : null,
     cluster.awaitedUpgrades.length
       ? make(
           "p",
@@ -90,76 +97,56 @@ function nodes({ cluster, nodes: own }) {
     make(
       "ul",
       { class: "nodes" },
-      cluster.nodes.map((member) => node(member, cluster, own.get(member.id))),
+      cluster.nodes.map((member) => node(member, cluster)),
     ),
-    leader?.httpAddress && leader.id !== cluster.node
-      ? make(
-          "p",
-          { class: "muted" },
-          "Only the leader knows how far the others lag: see ",
-          make("a", { href: pageOf(leader) }, `the page of ${leader.id}`),
-          ".",
-        )
-      : null,
   );
 }
 
-const pageOf = (member) => `${location.protocol}//${member.httpAddress}/dashboard`;
+export const nodeLink = (id) => make("a", { href: `#/nodes/${encodeURIComponent(id)}` }, id);
 
-function node(member, cluster, own) {
-  const leads = member.id === cluster.leader;
-  const isHere = member.id === cluster.node;
-  const state = leads ? "leader" : (member.state ?? "unknown");
-  const kind = leads ? "leads" : member.connected ? "" : "gone";
+export function role(member, cluster) {
+  const state = member.id === cluster.leader ? "leader" : (member.state ?? "unknown");
+  return make("span", { class: `badge ${state}` }, state);
+}
+
+// Only the leader knows it, and tells the others.
+export const lagOf = (member, cluster) =>
+  cluster.nodes.find((each) => each.id === cluster.leader)?.report?.lagsMs[member.id];
+
+export const leadAction = (member, cluster) =>
+  member.id === cluster.leader || !member.connected
+    ? null
+    : make("span", { class: "actions" }, deed("lead", "Make it the leader", { node: member.id }));
+
+function node(member, cluster) {
+  const kind = member.id === cluster.leader ? "leads" : member.connected ? "" : "gone";
+  const report = member.connected ? member.report : null;
   return make(
     "li",
     { class: `node ${kind}`, "data-key": member.id },
-    make(
-      "div",
-      { class: "who" },
-      make(
-        "h3",
-        {},
-        isHere || !member.httpAddress
-          ? member.id
-          : make("a", { href: pageOf(member), title: `The dashboard of ${member.id}` }, member.id),
-      ),
-      make("span", { class: `badge ${state}` }, state),
-    ),
+    make("div", { class: "who" }, make("h3", {}, nodeLink(member.id)), role(member, cluster), leadAction(member, cluster)),
     make(
       "dl",
       {},
-      fact("address", member.httpAddress ?? "unknown"),
       fact("release", member.version ?? "–"),
-      member.lagMs === null ? null : fact("replication lag", duration(member.lagMs)),
-      own ? fact("up for", duration(Date.now() - Date.parse(own.startedAt))) : null,
-      fact(
-        "disk",
-        own && isHere
-          ? disk(own.disk)
-          : member.diskLow === null
-            ? "–"
-            : member.diskLow
-              ? make("b", { class: "warn" }, "low")
-              : "has room",
-      ),
+      fact("replication lag", duration(lagOf(member, cluster))),
+      fact("sync time", micros(report?.syncUs)),
+      fact(member.diskLow ? make("b", { class: "warn" }, "disk is low") : "disk", report ? disk(report.disk) : "–"),
+      !member.connected && member.report ? fact("last heard", `${duration(member.report.ageMs)} ago`) : null,
     ),
-    leads || !member.connected
-      ? null
-      : make("p", { class: "actions" }, deed("lead", "Make it the leader", { node: member.id })),
-    isHere && !own.ready
+    report?.reasons.length
       ? make(
           "ul",
           { class: "reasons" },
-          own.reasons.map((reason) => make("li", {}, reason)),
+          report.reasons.map((reason) => make("li", {}, reason)),
         )
       : null,
   );
 }
 
-const fact = (name, value) => make("div", {}, make("dt", {}, name), make("dd", {}, value));
+export const fact = (name, value) => make("div", {}, make("dt", {}, name), make("dd", {}, value));
 
-function disk({ freeBytes, sizeBytes }) {
+export function disk({ freeBytes, sizeBytes }) {
   const share = sizeBytes ? 1 - freeBytes / sizeBytes : 0;
   return [`${bytes(freeBytes)} free of ${bytes(sizeBytes)}`, meter(share, `${Math.round(share * 100)} percent used`)];
 }
@@ -202,15 +189,9 @@ export function table(label, columns, rows, none) {
   );
 }
 
-const hidden = () =>
-  make("span", { class: "muted", title: "The token has no role that shows this" }, "not with this token");
-
 function topics(store) {
   const rows = store.topics.map((topic) => {
     const known = store.details.get(topic.topic);
-    const counts = {};
-    for (const partition of known?.partitions ?? [])
-      for (const [level, count] of Object.entries(partition.depth)) counts[level] = (counts[level] ?? 0) + count;
     return {
       key: topic.topic,
       cells: [
@@ -218,12 +199,8 @@ function topics(store) {
           make("a", { href: `#/topics/${encodeURIComponent(topic.topic)}` }, topic.topic),
           topic.holdsDeadLetters ? make("span", { class: "badge" }, "dead letters") : null,
         ],
-        known?.partitions
-          ? make("div", { class: "trend" }, sparkline(known.rate.values), make("b", {}, rate(known.rate.latest)))
-          : known?.refused.has("partitions")
-            ? hidden()
-            : "–",
-        known?.partitions ? levels(counts, topic.levels) : "–",
+        levelRates(known.rates, topic.levels),
+        levels(known.depth, topic.levels),
         number(topic.stored.messages),
         bytes(topic.stored.bytes),
         topic.partitions,
@@ -233,7 +210,7 @@ function topics(store) {
   });
   const columns = [
     ["topic"],
-    ["published/s"],
+    ["published/s, by priority"],
     ["kept, by priority", "wide"],
     ["messages", "n"],
     ["size", "n"],
@@ -267,7 +244,9 @@ export function consumerRow(topic, consumer, series, { isOfTopic = false } = {})
           ],
       consumer.paused
         ? make("span", { class: "badge paused" }, "paused")
-        : make("span", { class: "badge active" }, "active"),
+        : Math.max(...ages) >= LAGGING_MS
+          ? make("span", { class: "badge lagging" }, "active, lags")
+          : make("span", { class: "badge active" }, "active"),
       make("div", { class: "trend" }, sparkline(series?.values ?? []), make("b", {}, number(lag))),
       levels(consumer.lag, topic.levels),
       ages.length ? duration(Math.max(...ages)) : "–",
@@ -292,12 +271,13 @@ function consumers(store) {
     const known = store.details.get(topic.topic);
     return (known?.consumers ?? []).map((consumer) => consumerRow(topic, consumer, known.lags.get(consumer.consumer)));
   });
+  const cut = [...store.details].filter(([, known]) => known.moreConsumers).map(([name]) => name);
   const isHidden =
-    store.topics.length > 0 && store.topics.every((topic) => store.details.get(topic.topic)?.refused.has("consumers"));
+    store.topics.length > 0 && store.topics.every((topic) => store.details.get(topic.topic).consumers === null);
   return make(
     "section",
     { "aria-label": "Consumers" },
-    heading("Consumers"),
+    heading("Consumers", cut.length ? make("span", { class: "fact" }, `more on the pages of ${cut.join(", ")}`) : null),
     table(
       "Consumers",
       CONSUMER_COLUMNS,
@@ -307,11 +287,11 @@ function consumers(store) {
   );
 }
 
-function events(store) {
-  const rows = store.events.map((event) =>
+export function events(list) {
+  const rows = list.slice(0, EVENTS_SHOWN).map((event) =>
     make(
       "li",
-      { "data-key": `${event.at} ${event.number}`, class: BAD.includes(event.event) ? "bad" : "" },
+      { "data-key": event.id, class: BAD.test(event.event) ? "bad" : "" },
       make("time", { datetime: event.at, title: event.at }, clock(event.at)),
       event.text,
     ),
@@ -320,7 +300,7 @@ function events(store) {
   return make(
     "section",
     { "aria-label": "Events" },
-    heading("Events", make("span", { class: "fact" }, `as ${store.cluster.node} saw them since it started`)),
+    heading("Events", make("span", { class: "fact" }, "the newest first")),
     make("ol", { class: "events", tabindex: "0", "aria-label": "Events, the newest first" }, rows),
   );
 }

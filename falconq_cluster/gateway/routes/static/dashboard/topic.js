@@ -1,8 +1,8 @@
 // The view of one topic: its consumers, its messages, where one of them is, and its dead letters.
 
-import { levels, sparkline } from "./charts.js";
+import { levelRates, levels } from "./charts.js";
 import { deed } from "./deeds.js";
-import { bytes, duration, make, number, rate } from "./dom.js";
+import { bytes, duration, make, number } from "./dom.js";
 import { CONSUMER_COLUMNS, consumerRow, heading, table, tile } from "./overview.js";
 
 const BODY_MAX = 160;
@@ -10,8 +10,9 @@ const BODY_MAX = 160;
 export function topicView(store, page) {
   const { topic } = page;
   const home = make("a", { href: "#/" }, "All topics");
-  if (page.missing) return [make("p", {}, home), make("p", { class: "empty" }, page.missing)];
-  if (!page.info) return [make("p", {}, home), make("p", { class: "muted" }, `Asking for ${topic} …`)];
+  if (store.only !== topic) return [make("p", {}, home), make("p", { class: "muted" }, `Asking for ${topic} …`)];
+  if (!page.info)
+    return [make("p", {}, home), make("p", { class: "empty" }, `There is no topic ${topic}, or the token may not see it.`)];
   const known = store.details.get(topic);
   return [
     make(
@@ -29,9 +30,10 @@ export function topicView(store, page) {
     ),
     totals(page.info, known),
     consumers(page.info, known),
-    deadLetters(page),
     where(page),
-    messages(page, known),
+    workers(page),
+    deadLetters(page),
+    messages(page),
     publish(page.info, page),
   ];
 }
@@ -47,19 +49,21 @@ function facts(info) {
 }
 
 function totals(info, known) {
-  const counts = {};
-  for (const partition of known?.partitions ?? [])
-    for (const [level, count] of Object.entries(partition.depth)) counts[level] = (counts[level] ?? 0) + count;
   return make(
     "section",
     { class: "tiles four", "aria-label": "Totals" },
-    tile("Published", rate(known?.rate.latest), "per second", sparkline(known?.rate.values ?? [])),
+    make(
+      "div",
+      { class: "tile" },
+      make("span", { class: "name" }, "Published per second"),
+      levelRates(known.rates, info.levels),
+    ),
     tile("Kept", number(info.stored.messages), bytes(info.stored.bytes)),
     make(
       "div",
       { class: "tile" },
       make("span", { class: "name" }, "Kept, by priority"),
-      known?.partitions ? levels(counts, info.levels) : "–",
+      levels(known.depth, info.levels),
     ),
     tile(
       "Dead letters",
@@ -89,15 +93,36 @@ function consumers(info, known) {
   return make(
     "section",
     { "aria-label": "Consumers" },
-    heading("Consumers"),
+    heading("Consumers", known.moreConsumers ? make("span", { class: "fact" }, `the first ${rows.length}`) : null),
     table(
       "Consumers",
       [...CONSUMER_COLUMNS, ["", "n"]],
       rows,
-      known?.refused.has("consumers")
+      known.consumers === null
         ? "The token has no role that shows consumers."
         : "Nobody has consumed this topic yet.",
     ),
+  );
+}
+
+function workers({ held }) {
+  const rows = held.list.map((each) => ({
+    key: `${each.consumer} ${each.holder}`,
+    cells: [
+      [each.stream ? "stream " : "pull ", make("code", {}, each.holder)],
+      each.consumer,
+      number(each.messages),
+      number(each.redelivered),
+      `${each.partitionID} / ${number(each.offset)}`,
+      `in ${duration(Math.max(0, Date.parse(each.expiresAt) - Date.now()))}`,
+    ],
+  }));
+  const numbers = ["messages", "redelivered", "from partition / offset", "lease ends"].map((name) => [name, "n"]);
+  return make(
+    "section",
+    { "aria-label": "Workers" },
+    heading("Workers and their leases", held.isComplete ? null : make("span", { class: "fact" }, "there are more")),
+    table("Leases", [["held by"], ["consumer"], ...numbers], rows, held.refused || "No worker holds a message."),
   );
 }
 
@@ -160,7 +185,7 @@ function deadLetters({ topic, info, letters }) {
   );
 }
 
-function messages({ read }, known) {
+function messages({ read }) {
   const rows = (read.list ?? []).map((message) => ({
     key: message.id,
     cells: [
@@ -181,9 +206,11 @@ function messages({ read }, known) {
       [
         ["newest", "the newest"],
         ["oldest", "the oldest"],
+        ["time", "from this time on"],
         ["delivery", "as a new consumer gets them"],
       ].map(([value, text]) => make("option", { value }, text)),
     ),
+    make("input", { name: "at", type: "datetime-local", step: 1, "aria-label": "Published at or after, in your time" }),
     make("button", {}, "Show"),
   );
   return make(
@@ -196,7 +223,7 @@ function messages({ read }, known) {
           "Messages",
           [["id"], ["priority"], ["partition / offset", "n"], ["published", "n"], ["key"], ["message"]],
           rows,
-          known ? "The topic keeps no messages." : "…",
+          read.list ? "The topic keeps no such messages." : "…",
         ),
   );
 }
@@ -251,7 +278,7 @@ function where({ found }) {
 }
 
 // (consumer, its state, why) for one message; a sentence for each consumer.
-export function reasons(message, consumers) {
+export function reasons(message, { consumers, info } = {}) {
   const all = message.consumers.length
     ? message.consumers
     : [{ ...message, consumer: "any consumer", leaseExpiresAt: null }];
@@ -262,11 +289,12 @@ export function reasons(message, consumers) {
       each,
       consumers?.find((known) => known.consumer === each.consumer),
       message,
+      info,
     ),
   ]);
 }
 
-function reason(each, consumer, message) {
+function reason(each, consumer, message, info) {
   const until = (time) =>
     `${new Date(time).toLocaleString("en-GB")}, in ${duration(Math.max(0, Date.parse(time) - Date.now()))}`;
   switch (each.state) {
@@ -277,11 +305,13 @@ function reason(each, consumer, message) {
     case "acked":
       return "It is settled: there is nothing left to deliver.";
     case "dead":
-      return "It is a dead letter; see its reason above.";
+      return "It is a dead letter; see its reason below.";
     default:
   }
   if (!consumer) return "It is ready, and nobody has consumed the topic yet.";
   if (consumer.paused) return "It is ready, but the consumer is paused.";
+  const isFull = consumer.inFlight >= (consumer.maxInFlight ?? info.maxInFlight);
+  if (isFull) return `It is ready, but the workers hold ${number(consumer.inFlight)}, which is all that maxInFlight allows.`;
   const ahead =
     each.ahead === null
       ? "Many messages go"

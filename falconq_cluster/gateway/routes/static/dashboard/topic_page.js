@@ -5,59 +5,80 @@ import { reasons } from "./topic.js";
 
 const SHOWN = 10;
 const LETTERS = 5;
+const BUSY_MAX = 5; // Consumers whose leases are read, each by a request.
 const PARTITIONS_MAX = 8; // The newest messages are read from each partition; beyond this number the oldest have to do.
 
 export class TopicPage {
-  info = null;
-  missing = "";
+  held = { list: [], isComplete: true, refused: "" };
   letters = null; // { list, next, refused }
   read = { list: null, refused: "" };
   found = null; // { answers, refused }
   published = null; // { text, id, isRefused }
   #lettersKnown = 0;
-  #order = "newest";
+  #isReading = false;
 
   constructor(topic, store) {
     this.topic = topic;
     this.store = store;
   }
 
-  // What changes by itself; messages are read when somebody asks.
+  get info() {
+    return this.store.details.get(this.topic)?.info;
+  }
+
+  // What changes by itself and is not in the stream; messages are read when somebody asks.
   async refresh() {
+    if (!this.info || this.#isReading) return;
+    this.#isReading = true;
     try {
-      [this.info] = await Promise.all([ask(topicPath(this.topic)), this.store.readDetails(this.topic)]);
-      this.missing = "";
-    } catch (error) {
-      if (error instanceof Problem) this.missing = error.status === 401 ? "" : error.message;
-      return;
+      if (this.info.deadLetters !== this.#lettersKnown) await this.readLetters();
+      if (this.read.list === null) await this.show("newest");
+      await this.#readLeases();
+    } finally {
+      this.#isReading = false;
     }
-    if (this.read.list === null && !this.read.refused) await this.show(this.#order);
-    if (this.info.deadLetters !== this.#lettersKnown) await this.readLetters();
+  }
+
+  async #readLeases() {
+    const consumers = this.store.details.get(this.topic)?.consumers;
+    const busy = (consumers ?? []).filter((each) => each.inFlight).map((each) => each.consumer);
+    const answers = await Promise.all(
+      busy.slice(0, BUSY_MAX).map((name) => refusable(() => ask(topicPath(this.topic, "consumers", name, "leases")))),
+    );
+    const list = answers.flatMap(({ holders = [] }, place) => holders.map((each) => ({ ...each, consumer: busy[place] })));
+    list.sort((one, other) => Date.parse(one.expiresAt) - Date.parse(other.expiresAt));
+    this.held = {
+      list: list.slice(0, 2 * SHOWN),
+      isComplete: busy.length <= BUSY_MAX && list.length <= 2 * SHOWN && answers.every((each) => each.complete),
+      refused: consumers ? answers.find((each) => each.refused)?.refused : "The token has no role that shows leases.",
+    };
   }
 
   async readLetters({ isMore = false } = {}) {
+    this.#lettersKnown = this.info.deadLetters;
     const after = isMore ? `&after=${this.letters.next}` : "";
     const answer = await refusable(() =>
       ask(`${topicPath(this.topic, "dead-letters")}?max=${isMore ? 4 * LETTERS : LETTERS}${after}`),
     );
-    this.#lettersKnown = this.info.deadLetters;
     this.letters = answer.refused
       ? { list: [], refused: answer.refused }
       : { list: [...(isMore ? this.letters.list : []), ...answer.deadLetters], next: answer.next };
   }
 
-  async show(order) {
-    this.#order = order;
+  async show(order, time = "") {
     const path = `topic/${encodeURIComponent(this.topic)}/peek?max=${SHOWN}`;
-    const partitions = this.store.details.get(this.topic)?.partitions ?? [];
-    let answers;
-    if (order === "newest" && partitions.length <= PARTITIONS_MAX) {
-      answers = await Promise.all(
-        partitions.map(({ id, firstOffset, nextOffset }) =>
-          refusable(() => ask(`${path}&partitionID=${id}&offset=${Math.max(firstOffset, nextOffset - SHOWN)}`)),
-        ),
-      );
-    } else answers = [await refusable(() => ask(order === "delivery" ? `${path}&order=delivery` : path))];
+    let queries = [order === "delivery" ? "&order=delivery" : ""];
+    if (order === "time") {
+      if (!time) return void (this.read = { list: [], refused: "Choose a day and a time." });
+      queries = [`&at=${new Date(time).toISOString()}`];
+    } else if (order === "newest") {
+      const { partitions } = await refusable(() => ask(`topics/${encodeURIComponent(this.topic)}/partitions`));
+      if (partitions?.length <= PARTITIONS_MAX)
+        queries = partitions.map(
+          ({ id, firstOffset, nextOffset }) => `&partitionID=${id}&offset=${Math.max(firstOffset, nextOffset - SHOWN)}`,
+        );
+    }
+    const answers = await Promise.all(queries.map((query) => refusable(() => ask(path + query))));
     const list = answers.flatMap((answer) => answer.messages ?? []);
     if (order === "newest")
       list.sort((one, other) => Date.parse(other.timestamp) - Date.parse(one.timestamp) || other.offset - one.offset);
@@ -71,7 +92,7 @@ export class TopicPage {
       : {
           id: answer.id,
           priority: answer.priority,
-          answers: reasons(answer, this.store.details.get(this.topic)?.consumers),
+          answers: reasons(answer, this.store.details.get(this.topic)),
         };
   }
 

@@ -1,0 +1,59 @@
+"""Bodies of answers about members and events.
+
+Rules:
+- Field names are the HTTP contract. Members also send each other their reports, so a new field of those has a default.
+
+Must not know: aiohttp, routes.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+from falconq_cluster.gateway.declarations import describe
+
+
+class DiskAnswer(msgspec.Struct, frozen=True):
+    """The file system of a node's data."""
+
+    free_bytes: Annotated[int, describe("Free space, in bytes.")] = msgspec.field(name="freeBytes")
+    size_bytes: Annotated[int, describe("Size, in bytes.")] = msgspec.field(name="sizeBytes")
+
+
+class ReportAnswer(msgspec.Struct, frozen=True, rename="camel"):
+    """What a member says of itself, once a second."""
+
+    age_ms: Annotated[int, describe("Time since the answering node received this, in ms.")]
+    started_at: Annotated[str, describe("When the member started.", format="date-time")]
+    reasons: Annotated[list[str], describe("Why it accepts no requests; empty if it does.")]
+    term: Annotated[int, describe("Its Raft term.")]
+    first_index: Annotated[int, describe("First entry in its journal.")]
+    last_index: Annotated[int, describe("Last entry in its journal.")]
+    commit_index: Annotated[int, describe("Highest log index that it knows to be committed.")]
+    applied_index: Annotated[int, describe("Last log index that it has applied.")]
+    lags_ms: Annotated[dict[str, int], describe("Member -> replication lag in ms; empty unless it leads.")]
+    sync_us: Annotated[int, describe("Mean time of its latest syncs, in microseconds.")]
+    loop_delay_us: Annotated[int, describe("Mean delay of its event loop, in microseconds.")]
+    waiting_operations: Annotated[int, describe("Operations of its clients that wait to be sent.")]
+    journal_bytes: Annotated[int, describe("Size of its journal files.")]
+    disk: Annotated[DiskAnswer, describe("File system of its data.")]
+
+
+class EventAnswer(msgspec.Struct, frozen=True):
+    """Something that happened to the cluster."""
+
+    id: Annotated[str, describe("Id of the event, the same on all nodes.")]
+    at: Annotated[str, describe("When it happened, by the clock of `node` or of the log.", format="date-time")]
+    node: Annotated[str | None, describe("Member that saw it; null: all did, in the log.")]
+    event: Annotated[str, describe("Stable name, such as `leader_changed`.")]
+    text: Annotated[str, describe("What happened, as a sentence.")]
+    topic: Annotated[str | None, describe("Topic that it is about; null: none.")]
+
+
+class EventsAnswer(msgspec.Struct, frozen=True):
+    """The latest events of the cluster, the newest first."""
+
+    node: Annotated[str, describe("Id of the answering node.")]
+    events: Annotated[list[EventAnswer], describe("The same on all members that reach each other; at most 500.")]

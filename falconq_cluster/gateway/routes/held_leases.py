@@ -1,0 +1,81 @@
+"""The route that shows a consumer's workers with their leases.
+
+Rules:
+- Nothing in the answer settles a message.
+
+Must not know: aiohttp, how leases are kept.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+from falconq_cluster.gateway.declarations import MIN_INDEX, PROBLEMS_OF_READS, HttpOperation, HttpReply, Role, describe
+from falconq_cluster.gateway.http.routing import Answer, Call, Route
+from falconq_cluster.gateway.parsing.publish import read_name
+from falconq_cluster.gateway.parsing.query import Query
+from falconq_cluster.gateway.ports import Service
+from falconq_cluster.gateway.rendering.answers import encode, rfc3339
+from falconq_cluster.gateway.routes.consistency import CONSISTENCY, wait_to_read
+from falconq_cluster.machine.views.leases import EXAMINED_MAX, HOLDERS_MAX
+
+
+class HolderAnswer(msgspec.Struct, frozen=True, rename="camel"):
+    """What a worker holds from one pull, or through one event stream."""
+
+    holder: Annotated[str, describe("Name of the pull or stream, the same on all nodes; no lease id.")]
+    stream: Annotated[bool, describe("Whether it is an event stream.")]
+    messages: Annotated[int, describe("Number of messages that it holds.")]
+    redelivered: Annotated[int, describe("Number of those that were delivered before.")]
+    partition: Annotated[int, describe("Partition of its first message.")] = msgspec.field(name="partitionID")
+    offset: Annotated[int, describe("Offset of its first message.")]
+    expires_at: Annotated[str, describe("When the first of its leases ends.", format="date-time")]
+
+
+class HoldersAnswer(msgspec.Struct, frozen=True):
+    """The leases of a consumer."""
+
+    holders: Annotated[list[HolderAnswer], describe("Sorted by the end of their leases.")]
+    complete: Annotated[bool, describe(f"False beyond {HOLDERS_MAX} holders, or {EXAMINED_MAX} messages in flight.")]
+
+
+LIST = HttpOperation(
+    id="listLeases",
+    summary="What the workers of a consumer hold",
+    tag="Consumers",
+    role=Role.CONSUME,
+    parameters=(CONSISTENCY,),
+    headers=(MIN_INDEX,),
+    replies=(HttpReply(text="The leases that have not ended, by pull.", body=HoldersAnswer),),
+    problems=("topic_not_found", "consumer_not_found", *PROBLEMS_OF_READS),
+)
+
+
+class HeldLeaseRoutes:
+    """Handler that calls one broker service."""
+
+    def __init__(self, service: Service) -> None:
+        self._service = service
+
+    def routes(self) -> list[Route]:
+        return [Route(("GET", "HEAD"), "/v1/topics/{topic}/consumers/{consumer}/leases", self.listed, LIST)]
+
+    async def listed(self, call: Call) -> Answer:
+        topic, consumer = read_name(call.topic, "topic"), read_name(call.variable("consumer"), "consumer")
+        await wait_to_read(self._service, call, Query(call.query, call.operation.parameters))
+        view = await self._service.leases(topic, consumer)
+        holders = [
+            HolderAnswer(
+                holder=each.name,
+                stream=each.is_stream,
+                messages=each.count,
+                redelivered=each.redelivered_count,
+                partition=each.partition,
+                offset=each.offset,
+                expires_at=rfc3339(each.until_ms),
+            )
+            for each in view.holders
+        ]
+        return Answer(encode(HoldersAnswer(holders, view.is_complete)))

@@ -1,0 +1,125 @@
+"""The overview: members, events, and a page of topics with their consumers.
+
+Rules:
+- Its parts are the answers of the other routes, and need the same roles.
+- A topic is read once for all who watch it, in a loop iteration of its own.
+
+Must not know: aiohttp, streams.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Annotated
+
+import msgspec
+
+from falconq_cluster.broker.api.messages import TopicInfo
+from falconq_cluster.clock import Clock
+from falconq_cluster.errors import FalconQError
+from falconq_cluster.gateway.declarations import Role, describe
+from falconq_cluster.gateway.http.callers import Caller
+from falconq_cluster.gateway.ports import ClusterEvent, NodeStatus, Service
+from falconq_cluster.gateway.rendering.answers import encode, rfc3339, shown_topic
+from falconq_cluster.gateway.rendering.cluster_shapes import EventAnswer
+from falconq_cluster.gateway.rendering.shapes import ClusterAnswer, TopicAnswer
+from falconq_cluster.gateway.routes.consumer_shapes import ConsumerAnswer, shown_consumer
+
+REFRESH_MS = 2000
+EVENTS_MAX = 500
+EVENTS_SHOWN = 20
+TOPICS_SHOWN = 50
+CONSUMERS_SHOWN = 10
+CONSUMERS_SHOWN_OF_ONE = 100
+"""When one topic is shown alone."""
+
+
+class TopicOverviewAnswer(msgspec.Struct, frozen=True, rename="camel"):
+    """A topic with its counts and its first consumers."""
+
+    info: Annotated[TopicAnswer, describe("The topic.")]
+    read_ms: Annotated[int, describe("When this was read, in ms since an arbitrary start of this node; for rates.")]
+    appended: Annotated[dict[str, int], describe("Level -> number of messages ever appended.")]
+    depth: Annotated[dict[str, int], describe("Level -> number of retained messages.")]
+    consumers: Annotated[list[ConsumerAnswer] | None, describe("Its first consumers; null without the role `consume`.")]
+    more_consumers: Annotated[bool, describe("Whether it has more consumers than these.")]
+
+
+class OverviewAnswer(msgspec.Struct, frozen=True):
+    """The cluster at a glance."""
+
+    cluster: Annotated[ClusterAnswer, describe("The members.")]
+    events: Annotated[list[EventAnswer], describe(f"The latest {EVENTS_SHOWN} events, the newest first.")]
+    topics: Annotated[list[TopicOverviewAnswer], describe(f"Up to {TOPICS_SHOWN} topics, sorted by name.")]
+    next: Annotated[str | None, describe("Value of `after` for the next page; null on the last page.")]
+
+
+def shown_event(event: ClusterEvent) -> EventAnswer:
+    return EventAnswer(event.id, rfc3339(event.at_ms), event.node or None, event.event, event.text, event.topic or None)
+
+
+class Overviews:
+    """Reads the overviews of one node."""
+
+    def __init__(self, service: Service, node: NodeStatus, clock: Clock) -> None:
+        self._service = service
+        self._node = node
+        self._clock = clock
+        self._edition = (0, 0)
+        self._topics: dict[tuple[str, int], msgspec.Raw] = {}
+        """(topic, most consumers) -> its JSON in this edition."""
+        self._reading = asyncio.Lock()
+        """Streams wake together; in one loop iteration their work would add up."""
+
+    def edition(self) -> tuple[int, int]:
+        """Changes when there is something new to show."""
+        return self._clock.monotonic_ms() // REFRESH_MS, self._node.events_count
+
+    def forget(self) -> None:
+        self._topics.clear()
+
+    async def read(self, caller: Caller, *, after: str, topic: str | None) -> bytes:
+        """An `OverviewAnswer` on one line. A topic that is missing, or that the caller may not see, is left out."""
+        found: list[TopicInfo] = []
+        if topic is not None and caller.sees(topic):
+            with suppress(FalconQError):
+                found = [await self._service.topic(topic)]
+        async with self._reading:
+            await asyncio.sleep(0)
+            if self._edition != self.edition():
+                self._edition = self.edition()
+                self.forget()
+            if topic is None:
+                found = list(self._service.topics_after(after, TOPICS_SHOWN + 1, caller.sees))
+            most = CONSUMERS_SHOWN if topic is None else CONSUMERS_SHOWN_OF_ONE
+            topics = []
+            for info in found[:TOPICS_SHOWN]:
+                key = info.topic, most if caller.may(Role.CONSUME, info.topic) else 0
+                if (shown := self._topics.get(key) or await self._read_topic(info, key[1])) is not None:
+                    topics.append(shown)
+        events = [shown_event(each) for each in self._node.events(EVENTS_SHOWN, caller.sees)]
+        following = found[TOPICS_SHOWN - 1].topic if len(found) > TOPICS_SHOWN else None
+        return encode({"cluster": self._node.status(), "events": events, "topics": topics, "next": following})
+
+    async def _read_topic(self, info: TopicInfo, consumers_max: int) -> msgspec.Raw | None:
+        """None if it was deleted meanwhile."""
+        await asyncio.sleep(0)
+        try:
+            partitions = self._service.partitions(info.topic)
+        except FalconQError:
+            return None
+        consumers, has_more = None, False
+        if consumers_max:
+            page, has_more = await self._service.consumers_after(info.topic, "", consumers_max)
+            consumers = [shown_consumer(each) for each in page]
+        answer = TopicOverviewAnswer(
+            info=shown_topic(info),
+            read_ms=self._clock.monotonic_ms(),
+            appended={name: sum(each.appended.get(name, 0) for each in partitions) for name in info.config.levels},
+            depth={name: sum(each.depth.get(name, 0) for each in partitions) for name in info.config.levels},
+            consumers=consumers,
+            more_consumers=has_more,
+        )
+        shown = self._topics[info.topic, consumers_max] = msgspec.Raw(msgspec.json.encode(answer))
+        return shown

@@ -1,0 +1,144 @@
+"""Routes to watch the cluster with: its events and its overview, each as JSON or as Server-Sent Events.
+
+Rules:
+- The number of streams is bounded, and all of them wake together.
+- A stream ends when the node stops. One with a token also ends after a minute, so that the token is checked again.
+
+Must not know: aiohttp, where events come from.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from itertools import dropwhile
+
+from falconq_cluster.clock import Clock
+from falconq_cluster.errors import FalconQError
+from falconq_cluster.gateway.declarations import HttpOperation, HttpReply, Name, Number, Role, Text
+from falconq_cluster.gateway.http.callers import ANYONE
+from falconq_cluster.gateway.http.routing import Answer, Call, Route
+from falconq_cluster.gateway.parsing.query import Query
+from falconq_cluster.gateway.ports import NodeStatus, Service
+from falconq_cluster.gateway.rendering.answers import encode
+from falconq_cluster.gateway.rendering.cluster_shapes import EventsAnswer
+from falconq_cluster.gateway.routes.events import EVENT_STREAM, HEARTBEAT, RETRY
+from falconq_cluster.gateway.routes.overview import EVENTS_MAX, OverviewAnswer, Overviews, shown_event
+
+READ = ("GET", "HEAD")
+LOOK_MS = 250
+"""A new event reaches a stream within this time; a burst of them costs one answer."""
+TOKEN_CHECK_MS = 60_000
+
+ACCEPT = Text(name="Accept", text=f"`{EVENT_STREAM}` for a stream.")
+STREAM = HttpReply(text="A stream.", body={"type": "string"}, content_type=EVENT_STREAM, headers=("Cache-Control",))
+MAX = Number(name="max", text="Maximum number of past events in the answer.", least=1, most=EVENTS_MAX, default=100)
+LAST_EVENT_ID = Text(name="Last-Event-ID", text="A stream continues after this event, if the node still knows it.")
+EVENTS = HttpOperation(
+    id="listClusterEvents",
+    summary="What happened to the cluster",
+    tag="Operations",
+    role=Role.ANY,
+    is_probe=True,
+    text="New leaders with the reason, members, versions, snapshots, low disks, expired consumers, dead letters, "
+    "refusals for quotas, deleted and purged topics. A stream has the past events, and then each new one. "
+    "Events about a topic are shown to tokens that have a role for it.",
+    parameters=(MAX,),
+    headers=(ACCEPT, LAST_EVENT_ID),
+    replies=(HttpReply(text="The latest events, the newest first.", body=EventsAnswer), STREAM),
+    problems=("overloaded",),
+)
+AFTER = Name(name="after", text="Last topic on the previous page.")
+TOPIC = Name(name="topic", text="Show this topic alone.")
+OVERVIEW = HttpOperation(
+    id="getOverview",
+    summary="Members, events, topics and consumers in one answer",
+    tag="Operations",
+    role=Role.ANY,
+    has_large_answers=True,
+    text="What the dashboard shows. A stream has this answer every two seconds, and after each event of the cluster.",
+    parameters=(AFTER, TOPIC),
+    headers=(ACCEPT,),
+    replies=(HttpReply(text="What the token may see.", body=OverviewAnswer), STREAM),
+)
+
+NextPart = Callable[[], Awaitable[bytes]]
+
+
+class WatchRoutes:
+    """Handlers that read one node, once or again and again."""
+
+    def __init__(
+        self, service: Service, node: NodeStatus, clock: Clock, is_draining: Callable[[], bool], streams_max: int
+    ) -> None:
+        self._node = node
+        self._clock = clock
+        self._is_draining = is_draining
+        self._overviews = Overviews(service, node, clock)
+        self._streams_max = streams_max
+        self._streams_count = 0
+
+    def routes(self) -> list[Route]:
+        return [
+            Route(READ, "/v1/cluster/events", self.events, EVENTS),
+            Route(READ, "/v1/cluster/overview", self.overview, OVERVIEW),
+        ]
+
+    async def events(self, call: Call) -> Answer:
+        limit = Query(call.query, call.operation.parameters).number_or_default(MAX)
+        past = self._node.events(EVENTS_MAX, call.caller.sees)
+        if not _wants_stream(call):
+            return Answer(encode(EventsAnswer(self._node.node_id, [shown_event(each) for each in past[:limit]])))
+        last_id = call.header(LAST_EVENT_ID.name)
+        seen = {each.id for each in list(dropwhile(lambda each: each.id != last_id, past)) or past[limit:]}
+
+        async def new_events() -> bytes:
+            # By id and not by time: an event of another member may arrive after later ones.
+            nonlocal seen
+            known = self._node.events(EVENTS_MAX, call.caller.sees)
+            new, seen = [each for each in reversed(known) if each.id not in seen], {each.id for each in known}
+            parts = (b"id: %b\ndata: %b\n" % (each.id.encode(), encode(shown_event(each))) for each in new)
+            return b"".join(parts) or HEARTBEAT
+
+        return await self._stream(call, new_events)
+
+    async def overview(self, call: Call) -> Answer:
+        query = Query(call.query, call.operation.parameters)
+        after, topic = query.name(AFTER) or "", query.name(TOPIC)
+        self._overviews.forget()  # Who has just changed something must see it.
+        if not _wants_stream(call):
+            return Answer(await self._overviews.read(call.caller, after=after, topic=topic))
+
+        async def next_overview() -> bytes:
+            return b"data: %b\n" % await self._overviews.read(call.caller, after=after, topic=topic)
+
+        return await self._stream(call, next_overview)
+
+    async def _stream(self, call: Call, next_part: NextPart) -> Answer:
+        """Raises: overloaded."""
+        if self._streams_count >= self._streams_max:
+            text = f"{self._streams_max} streams watch this node (watchers_max); ask for JSON, or use another node"
+            raise FalconQError("overloaded", text)
+        stream = self._parts(next_part, has_token=call.caller is not ANYONE)
+        # A started generator runs its `finally` when it is closed, even if the client reads nothing.
+        await anext(stream)
+        return Answer(b"", content_type=EVENT_STREAM, headers={"Cache-Control": "no-store"}, stream=stream)
+
+    async def _parts(self, next_part: NextPart, *, has_token: bool) -> AsyncGenerator[bytes, None]:
+        """Yields one empty part, then the stream."""
+        now_ms = self._clock.monotonic_ms
+        until_ms, shown = now_ms() + TOKEN_CHECK_MS, None
+        self._streams_count += 1
+        try:
+            yield b""
+            yield RETRY
+            while not self._is_draining() and not (has_token and now_ms() >= until_ms):
+                if shown != (shown := self._overviews.edition()):
+                    yield await next_part()
+                await asyncio.sleep((LOOK_MS - now_ms() % LOOK_MS + 1) / 1000)
+        finally:
+            self._streams_count -= 1
+
+
+def _wants_stream(call: Call) -> bool:
+    return call.method == "GET" and EVENT_STREAM in (call.header(ACCEPT.name) or "")

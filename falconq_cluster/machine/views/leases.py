@@ -1,0 +1,65 @@
+"""A view of leases: what each worker of a consumer holds.
+
+Rules:
+- Workers have no names. The messages of one pull, or of one event stream, are held by the same one.
+- A nonce settles messages, so only a digest of it is shown.
+
+Must not know: HTTP.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from itertools import islice
+
+import msgspec
+
+from falconq_cluster.machine.state.in_flight import InFlight
+
+EXAMINED_MAX = 2_000
+"""Messages in flight that one view looks at: about 2 ms."""
+HOLDERS_MAX = 100
+
+
+class HolderView(msgspec.Struct, gc=False):
+    """The leases of one pull or stream."""
+
+    name: str
+    is_stream: bool
+    partition: int
+    offset: int
+    """With `partition`, its first message."""
+    until_ms: int
+    """Log time at which the first of its leases ends."""
+    count: int = 0
+    redelivered_count: int = 0
+
+
+class LeasesView(msgspec.Struct, frozen=True, gc=False):
+    """Who holds messages of a consumer, those whose leases end first at the front."""
+
+    holders: list[HolderView]
+    is_complete: bool
+
+
+def leases_view(in_flight: InFlight, *, elapsed_ms: int, ahead_ms: int) -> LeasesView:
+    """The leases that last beyond this elapsed time; `ahead_ms` is `Machine.ahead_ms`."""
+    holders: dict[bytes, HolderView] = {}
+    is_complete = len(in_flight) <= EXAMINED_MAX
+    for held in islice(in_flight, EXAMINED_MAX):
+        row = held.row
+        if not row.nonce or row.reason or row.until_ms <= elapsed_ms:
+            continue
+        until_ms = row.until_ms + ahead_ms
+        if row.nonce not in holders:
+            if len(holders) == HOLDERS_MAX:
+                is_complete = False
+                continue
+            name = blake2b(row.nonce, digest_size=4).hexdigest()
+            holders[row.nonce] = HolderView(name, bool(row.number), held.partition, held.offset, until_ms)
+        holder = holders[row.nonce]
+        holder.partition, holder.offset = min((holder.partition, holder.offset), (held.partition, held.offset))
+        holder.until_ms = min(holder.until_ms, until_ms)
+        holder.count += 1
+        holder.redelivered_count += row.acquired_count > 1
+    return LeasesView(sorted(holders.values(), key=lambda each: (each.until_ms, each.name)), is_complete)

@@ -1,0 +1,33 @@
+"""The mailbox for bulletins: what members tell each other beside the log.
+
+Rules:
+- A bulletin is only kept here, and read outside of the driver's steps: no mistake in it can stop consensus.
+- Bulletins may be lost; when nobody reads them, the oldest go.
+
+Must not know: what a bulletin says.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+
+from falconq_cluster.raft.frames import Bulletin
+
+KEPT = 64
+"""Between two readings each member sends about one."""
+
+
+class Mailbox:
+    """Bulletins that arrived, and who takes some."""
+
+    def __init__(self) -> None:
+        self.unread: deque[tuple[str, bytes]] = deque(maxlen=KEPT)
+        """(sender, content)."""
+        self.takers: dict[str, bool] = {}
+        """Member -> whether its last Hello asked for bulletins. An older release would close the connection."""
+        self.on_arrival: Callable[[], None] = lambda: None
+
+    def received(self, peer: str, frame: Bulletin) -> None:
+        self.unread.append((peer, frame.content))
+        self.on_arrival()

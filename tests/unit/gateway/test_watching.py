@@ -1,0 +1,75 @@
+"""Streams that watch the cluster show what the token may see, are bounded, and end."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import aiohttp
+import pytest
+
+from falconq_cluster.gateway.ports import ClusterEvent
+from tests.unit.gateway.rig import Rig, running_gateway, until
+
+STREAM = {"Accept": "text/event-stream"}
+
+
+async def next_data(response: aiohttp.ClientResponse) -> Any:
+    return json.loads((await response.content.readuntil(b"\n\n")).partition(b"data: ")[2])
+
+
+@pytest.mark.parametrize(
+    ("query", "last", "past"), [("", "", ["e1", "e2"]), ("?max=1", "gone", ["e2"]), ("", "e1", ["e2"]), ("", "e2", [])]
+)
+async def test_a_stream_has_the_past_events_and_then_each_new_one_even_if_it_is_late(
+    rig: Rig, query: str, last: str, past: list[str]
+) -> None:
+    async with rig.session.get(
+        f"{rig.url}/v1/cluster/events{query}", headers=STREAM | {"Last-Event-ID": last}
+    ) as stream:
+        assert [(await next_data(stream))["id"] for _ in past] == past
+        rig.node.seen.append(ClusterEvent(5, "n3", 0, "late", "member_lost", "n3 can't reach n1"))
+        assert (await next_data(stream))["id"] == "late"
+
+
+async def test_tokens_that_watch_together_each_see_their_own_share() -> None:
+    async with running_gateway(admin_tokens=["of-admins"]) as rig:
+        rig.tokens.give("app-1", "publish:orders")
+        rig.tokens.give("other-2", "consume:other")
+        streams = [
+            await rig.session.get(
+                f"{rig.url}/v1/cluster/overview?topic=orders", headers=STREAM | {"Authorization": f"Bearer {token}"}
+            )
+            for token in ("of-admins", "app-1", "other-2")
+        ]
+        for _ in range(2):
+            admin, publisher, stranger = [await next_data(stream) for stream in streams]
+            assert admin["topics"][0]["consumers"]
+            assert publisher["topics"][0]["consumers"] is None
+            assert stranger["topics"] == []
+            assert {event["topic"] for event in stranger["events"]} == {None}
+            rig.node.seen.append(rig.node.seen[0])
+        for stream in streams:
+            stream.close()
+
+
+async def test_the_stream_of_a_token_ends_so_that_the_token_is_checked_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("falconq_cluster.gateway.routes.watching.TOKEN_CHECK_MS", 1)
+    async with running_gateway(admin_tokens=["of-admins"]) as rig:
+        headers = STREAM | {"Authorization": "Bearer of-admins"}
+        async with rig.session.get(f"{rig.url}/v1/cluster/events", headers=headers) as stream:
+            assert (await stream.read()).startswith(b"retry")
+
+
+async def test_streams_are_bounded_and_one_that_is_closed_makes_room() -> None:
+    async with running_gateway(watchers_max=1) as rig:
+        url = f"{rig.url}/v1/cluster/overview"
+        for _ in range(2):
+            async with (
+                rig.session.get(url, headers=STREAM) as first,
+                rig.session.get(url, headers=STREAM) as second,
+                rig.session.get(url) as plain,
+            ):
+                assert (first.status, second.status, plain.status) == (200, 429, 200)
+                assert "watchers_max" in await second.text()
+            await until(lambda: rig.gateway.inflight_count == 0)
