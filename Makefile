@@ -77,6 +77,10 @@ bench-compare: $(VENV)/.installed ## Processor time per message of the commit RE
 growth: $(VENV)/.installed ## How cost grows and what overload does, before and after, into docs/performance.md; ten minutes
 	$(BIN)/python -m bench.growth --write $(ARGS)
 
+.PHONY: bench-watching
+bench-watching: $(VENV)/.installed ## What metrics, traces, dashboards and large scrapes cost; five minutes, needs wrk and chromium
+	$(BIN)/python -m bench.watching $(ARGS)
+
 lint: $(VENV)/.installed ## Style and types
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
