@@ -1,0 +1,73 @@
+"""/v1/docs sends requests to its node, and its examples run in each language."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from pathlib import Path
+
+from playwright.async_api import expect
+
+from tests.deploy.tools import run, tool
+from tests.e2e.browser import browsing
+from tests.e2e.test_accessibility import SHORTEN, findings
+from tests.unit.gateway.rig import running_gateway
+
+expect.set_options(timeout=30_000)
+
+
+async def test_a_request_is_tried_with_a_token_on_a_phone(tmp_path: Path) -> None:
+    async with running_gateway(admin_tokens=["of-admins"]) as rig, browsing(rig.url, width=400) as (page, complaints):
+        await page.goto(f"{rig.url}/v1/docs")
+
+        async def send(operation: str, **fields: str) -> None:
+            for name, text in fields.items():
+                await page.fill(f"#{operation} [name={name}]", text)
+            await page.click(f"#{operation} [name=send]")
+
+        for operation in ("createMessage", "listClusterEvents", "deleteConsumer"):
+            await page.click(f"#{operation} .try")
+        form = page.locator("#createMessage form")
+        await send("createMessage")
+        await expect(form).to_contain_text("401 Unauthorized")
+        await page.fill("#token", "of-admins")
+        await send("createMessage", path="//elsewhere.example/")
+        await expect(form).to_contain_text("asks its own node alone")
+        await send("createMessage", path="/v1/topics/mine/messages", body='{"message": 1}')
+        await expect(form).to_contain_text("201 Created")
+        await expect(form).to_contain_text('"topic":"mine"')
+        assert await page.evaluate("document.documentElement.scrollWidth") <= 400
+        await page.screenshot(path=Path(os.environ.get("FALCONQ_SHOTS", tmp_path)) / "docs-request.png")
+
+        await send("listClusterEvents", headers="Accept: text/event-stream")
+        await expect(page.locator("#listClusterEvents .answer")).to_contain_text("id: e2")
+        await page.click("#listClusterEvents [name=stop]")
+        await expect(page.locator("#listClusterEvents form")).to_contain_text("Stopped.")
+
+        await send("deleteConsumer")  # Nobody says yes to its question.
+        page.once("dialog", lambda dialog: dialog.accept())
+        await send("deleteConsumer")
+        await expect(page.locator("#deleteConsumer form")).to_contain_text("200 OK")
+        assert rig.service.asked.count(("delete", "orders", "billing")) == 1
+        await form.evaluate("(form) => document.querySelector('main').append(form)")
+        await page.evaluate(SHORTEN)
+        assert await findings(page, "request", without=["color-contrast"]) == []
+    assert ([text for text in complaints.console if "401" not in text], complaints.elsewhere) == ([], [])
+
+
+async def test_every_example_runs_in_python_and_in_javascript_with_the_token_of_the_environment() -> None:
+    async with running_gateway(admin_tokens=["of-admins"]) as rig, browsing(rig.url) as (page, _):
+        await page.goto(f"{rig.url}/v1/docs")
+        await page.wait_for_selector("body[data-ready]")
+        await page.fill("#token", "never-shown")
+        for language, command, frame in (
+            ("Python", (sys.executable, "-"), "%s"),
+            ("JavaScript", (tool("node"), "--input-type=module"), "{ %s if (!answer.ok) throw answer.url; }"),
+        ):
+            await page.select_option("#language", language)
+            examples = await page.locator("#operations .example pre").all_inner_texts()
+            program = "\n".join(frame % each for each in examples)
+            assert len(examples) > 40
+            assert "never-shown" not in program
+            await asyncio.to_thread(run, *command, stdin=program, FALCONQ_TOKEN="of-admins")
