@@ -13,8 +13,8 @@ import gc
 from falconq_cluster.clock import Clock, Timer
 from falconq_cluster.telemetry import Metrics
 
-PERIOD_MS = 50
-"""As often as a heartbeat: no stall that could cause an election is missed."""
+PERIOD_MS = 200
+"""No stall that could cause an election is missed, and an idle node rarely wakes for it."""
 
 
 class PauseWatch:

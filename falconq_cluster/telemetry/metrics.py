@@ -69,7 +69,7 @@ class Metrics:
         build.labels(__version__).set(1)
         ProcessCollector(registry=registry)
         self.loop_delay = self._histograms(
-            "falconq_loop_delay_seconds", "How late a timer ran that is due every 50 ms: stalls of the event loop."
+            "falconq_loop_delay_seconds", "How late a timer ran that is due every 200 ms: stalls of the event loop."
         ).labels()
         self.gc_pauses = self._histograms(
             "falconq_gc_pause_seconds",
