@@ -47,8 +47,7 @@ class LoopClock:
     def monotonic_ms(self) -> int:
         return time.monotonic_ns() // 1_000_000
 
-    def monotonic_ns(self) -> int:
-        return time.monotonic_ns()
+    monotonic_ns = staticmethod(time.monotonic_ns)  # Without a frame of its own: each request reads it twice.
 
     def wall_ms(self) -> int:
         return time.time_ns() // 1_000_000

@@ -102,11 +102,13 @@ async def publishes(seconds: int, *, is_traced: bool) -> None:
             blocks, scrape_s = nodes.noted("slices"), median(map(sum, nodes.noted("scrapes")))
     assert bool(collector.spans) == any(each["exporting"] for each in blocks) == is_traced
     more_s = [(each["on"][0] + each["exporting"]) / each["on"][1] - each["off"][0] / each["off"][1] for each in blocks]
-    cost_s = mean(more_s) * load.count + len(MEMBERS) * scrape_s * seconds / SCRAPE_EVERY_S
+    scraping_s = scrape_s * seconds / SCRAPE_EVERY_S
+    own_cost_s = mean(more_s) * load.count + scraping_s
+    cost_s = own_cost_s + (len(MEMBERS) - 1) * scraping_s
     print(
         f"{'metrics and traces' if is_traced else 'metrics'}: {1e6 * cost_s / load.count:.2f} µs a publish "
         f"(standard error {1e6 * stdev(more_s) / len(more_s) ** 0.5:.2f}) of {1e6 * all_s / load.count:.0f} µs: "
-        f"{cost_s / all_s:.1%} of all nodes, {cost_s / own_s:.1%} of the asked one; "
+        f"{cost_s / all_s:.1%} of all nodes, {own_cost_s / own_s:.1%} of the asked one; "
         f"{load.count / load.seconds:,.0f} publishes a second, {len(collector.spans)} spans"
     )
 
@@ -156,7 +158,7 @@ def main() -> None:
     }
     parser = argparse.ArgumentParser(description="What it costs to watch a cluster.")
     parser.add_argument("--only", choices=list(parts))
-    parser.add_argument("--seconds", type=int, default=48)
+    parser.add_argument("--seconds", type=int, default=70)
     arguments = parser.parse_args()
     for name in [arguments.only] if arguments.only else parts:
         asyncio.run(parts[name](arguments.seconds))

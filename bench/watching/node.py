@@ -33,6 +33,10 @@ COUNTING = ((AnsweredRequests, "add"), (BrokerMetrics, "count_published"), (Rece
 START, SCRAPE = Node.start, Metrics.scrape
 
 
+def skip(*_arguments: object, lane: str = "") -> None:
+    """Stands in for what counts."""
+
+
 def note(file: str, line: object) -> None:
     with Path(file).open("a") as output:
         print(json.dumps(line), file=output)
@@ -52,7 +56,7 @@ async def alternate(node: Node) -> None:
         sums, exported_s = {"on": [0.0, 0], "off": [0.0, 0]}, exporting_s()
         for kind in (kind for _ in range(25) for kind in random.sample(list(sums), 2)):
             for (owner, name), method in zip(COUNTING, real, strict=True):
-                setattr(owner, name, method if kind == "on" else lambda *_, **__: None)
+                setattr(owner, name, method if kind == "on" else skip)
             began_s, offset = time.thread_time(), partition.next_offset
             await asyncio.sleep(SLICE_S)
             last = partition.next_offset

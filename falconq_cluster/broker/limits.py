@@ -171,16 +171,23 @@ class BrokerMetrics:
             add_to(self.published_counts, priority, place.count)
             add_to(of_topic, priority, place.count)
 
-    def count_delivered(self, topic: str, ranges: Sequence[Range], result: Result, config: TopicConfig | None) -> None:
-        """Counts the messages of an answered pull from the topic with these settings."""
-        of_topic = self.topics.of(topic)
+    def count_delivered(
+        self, consumer: tuple[str, str], ranges: Sequence[Range], result: Result, config: TopicConfig | None
+    ) -> None:
+        """Counts the messages of an answered pull of (topic, consumer); the topic has these settings."""
+        of_topic = self.topics.of(consumer[0])
         for found in ranges:
             priority = name_of(config, found.level)
             add_to(self.delivered_counts, priority, found.count)
             add_to(of_topic.delivered, priority, found.count)
         if isinstance(result, Leased):
             self.lease_expired_count += result.expired_count
-            of_topic.redelivered += sum(each.messages.count for each in result.ranges if each.acquired_count > 1)
+            of_consumer = self.topics.redelivered_to(consumer)
+            for each in result.ranges:
+                # A row begins at 0: `rate` would miss the first redelivery otherwise.
+                count = each.messages.count if each.acquired_count > 1 else 0
+                of_topic.redelivered += count
+                add_to(of_consumer, name_of(config, each.messages.level), count)
 
     def count_acked(self, topic: str, count: int) -> None:
         self.acked_count += count

@@ -55,6 +55,16 @@ class TopicCounts:
         self.topics_max = TOPICS_MAX
         self.named: dict[str, TopicCount] = {}
         self.other = TopicCount()
+        self.consumers_max = TOPICS_MAX
+        self.redelivered: dict[tuple[str, str], dict[str, int]] = {}
+        """(topic, consumer) -> priority -> messages that this node delivered again."""
+        self.other_redelivered: dict[str, int] = {}
+
+    def redelivered_to(self, consumer: tuple[str, str]) -> dict[str, int]:
+        """The consumer's own counts, or those of all others when there are too many."""
+        if consumer not in self.redelivered and len(self.redelivered) >= self.consumers_max:
+            return self.other_redelivered
+        return self.redelivered.setdefault(consumer, {})
 
     def of(self, topic: str) -> TopicCount:
         """The topic's own count, or that of all others when there are too many."""

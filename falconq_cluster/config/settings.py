@@ -281,7 +281,7 @@ class Settings(FromAllSources):
     traces_ratio: float = Field(
         0.01, ge=0, le=1, description="Share of requests that are traced, of those that name no trace themselves."
     )
-    traces_per_second_max: int = Field(5, ge=1, description="Of that share, a node traces at most this many a second.")
+    traces_per_second_max: int = Field(2, ge=1, description="Of that share, a node traces at most this many a second.")
 
     @model_validator(mode="after")
     def _check_together(self) -> Self:

@@ -37,7 +37,7 @@ class TopicMetrics:
         self._metrics = metrics
         self._counts = node.proposals.metrics.topics
         self._counts.topics_max = self._topics_max = topics_max
-        self._consumers_max = consumers_max
+        self._counts.consumers_max = self._consumers_max = consumers_max
 
     def update(self) -> Iterator[None]:
         """Updates all rows, step by step."""
@@ -46,6 +46,7 @@ class TopicMetrics:
             *(metrics.topic_published, metrics.topic_delivered, metrics.topic_redelivered, metrics.topic_acked),
             *(metrics.topic_dead_letters, metrics.topic_stored, metrics.topic_delayed, metrics.topic_oldest_age),
             *(metrics.consumer_lag, metrics.consumer_oldest_age, metrics.consumer_in_flight),
+            metrics.consumer_redelivered,
         ):
             rows.clear()
             yield
@@ -53,6 +54,7 @@ class TopicMetrics:
         yield from self._show_topics(names)
         yield from self._show_counts()
         yield from self._show_consumers(names)
+        yield from self._show_redeliveries()
 
     # Topics.
 
@@ -140,6 +142,20 @@ class TopicMetrics:
         if others:
             others.show((OTHER_TOPICS, OTHER_TOPICS), metrics.consumer_lag, metrics.consumer_oldest_age)
             metrics.consumer_in_flight.add(OTHER_TOPICS, OTHER_TOPICS, value=in_flight_count)
+
+    def _show_redeliveries(self) -> Iterator[None]:
+        """Also forgets the counts of consumers that are gone: others take their places."""
+        rows, counted = self._metrics.consumer_redelivered, self._counts.redelivered
+        for number, consumer in enumerate(list(counted)):
+            if number % STEP_TOPICS == 0:
+                yield
+            if not self._node.proposals.views().consumer_exists(*consumer):
+                del counted[consumer]
+                continue
+            for priority, count in counted[consumer].items():
+                rows.add(*consumer, priority, value=count)
+        for priority, count in self._counts.other_redelivered.items():
+            rows.add(OTHER_TOPICS, OTHER_TOPICS, priority, value=count)
 
     def _show_consumer(self, topic: TopicState, consumer: ConsumerView) -> None:
         metrics, labels = self._metrics, (topic.name, consumer.name)

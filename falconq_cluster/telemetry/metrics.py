@@ -12,7 +12,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import TypeVar
 
-from prometheus_client import CollectorRegistry, Counter, Gauge, ProcessCollector, generate_latest
+from prometheus_client import (
+    CollectorRegistry,
+    Counter,
+    Gauge,
+    ProcessCollector,
+    disable_created_metrics,
+    generate_latest,
+)
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 from prometheus_client.openmetrics import exposition as openmetrics
@@ -50,6 +57,8 @@ class Metrics:
         """Metrics of few rows, each of which is written at once."""
         self._parted: list[PartedMetric] = []
         self._shard = shard
+        # All counters begin with the process; a row that says so for each only costs time and storage.
+        disable_created_metrics()  # type: ignore[no-untyped-call]
         self._before_scrape: list[Callable[[], Iterable[None] | None]] = []
         self._process(self._registry)
         self._http(self._registry)
@@ -89,7 +98,7 @@ class Metrics:
             bounds_s=LATENCY_BUCKETS,
         )
         self.publish_stages = self._histograms(
-            "falconq_publish_stage_seconds", "Where the time of publishes went, of at most 100 a second.", "stage"
+            "falconq_publish_stage_seconds", "Where the time of publishes went, of at most 10 a second.", "stage"
         )
         self.quota_refusals = self._by("quota", "falconq_quota_refusals_total", "Requests refused for a quota.")
         self.http_inflight = Gauge("falconq_http_inflight_requests", "Requests in progress.", registry=registry)
@@ -242,6 +251,12 @@ class Metrics:
             "falconq_consumer_in_flight_messages",
             "On the leader: messages of the consumer that are leased or wait for redelivery; not part of its lag.",
             ("topic", "consumer"),
+        )
+        self.consumer_redelivered = self._rows(
+            CounterMetricFamily,
+            "falconq_consumer_redelivered_messages_total",
+            "Messages that this node delivered to the consumer, which had received them before.",
+            labels,
         )
         self.expired_consumers = self._counter(
             "falconq_expired_consumers_total", "On the leader: consumers deleted because they were unused."

@@ -17,7 +17,8 @@ async def shown(http: Http, node: Node) -> dict[str, dict[tuple[str, str, str], 
     answer = await http.get(node, "/metrics")
     found: dict[str, dict[tuple[str, str, str], float]] = {"lag_messages": {}, "oldest_age_seconds": {}}
     for kind, consumer, priority, topic, value in LINE.findall(answer.body["text"]):
-        found[kind][topic, consumer, priority] = float(value)
+        if kind in found:
+            found[kind][topic, consumer, priority] = float(value)
     return found
 
 
@@ -93,6 +94,8 @@ async def test_topics_and_consumers_beyond_the_limits_are_added_up_and_no_messag
         assert rows["topic_published_messages_total", f'priority="low",{own}'] == published
         assert rows["topic_delivered_messages_total", f'priority="low",{own}'] == 2 * others
         assert rows["topic_redelivered_messages_total", own] == others
+        consumer = f'consumer="{"w" if topic == "a" else topic}",priority="low",{own}'
+        assert rows["consumer_redelivered_messages_total", consumer] == others
         assert rows["topic_acked_messages_total", own] == others
         assert rows["topic_stored_messages", f'priority="low",{own}'] == stored
         assert rows["topic_delayed_messages", own] == delayed

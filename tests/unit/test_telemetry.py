@@ -34,8 +34,7 @@ def test_the_parts_of_a_scrape_are_the_whole_and_no_part_is_more_than_one_metric
         1,
     ]
     assert lasting(b"".join(parts)) == lasting(generate_latest(registry))
-    # A counter has two, with when it was made.
-    assert max(part.count(b"# HELP") for part in parts) == 2
+    assert max(part.count(b"# HELP") for part in parts) == 1
 
 
 def test_an_update_before_a_scrape_may_go_in_steps_and_is_done_before_anything_is_shown() -> None:

@@ -220,7 +220,7 @@ class Pulls:
             if result is not None:
                 topic = poll.consumer[0]
                 config = self._proposals.topic_config(topic)
-                self._proposals.metrics.count_delivered(topic, poll.ranges(result), result, config)
+                self._proposals.metrics.count_delivered(poll.consumer, poll.ranges(result), result, config)
             poll.finish(answer)
 
     # Pulling.

@@ -13,12 +13,13 @@ from functools import partial
 from typing import Protocol
 
 import structlog
-from multidict import MultiMapping
+from multidict import MultiMapping, istr
 
 from falconq_cluster.broker.api.entry_times import EntryTimes
 from falconq_cluster.clock import Clock
 from falconq_cluster.gateway.declarations import Role
 from falconq_cluster.gateway.http.routing import NO_VARIABLES, Answer, Route
+from falconq_cluster.gateway.parsing.publish import TRACEPARENT
 from falconq_cluster.gateway.rendering.problems import NO_ROUTE
 from falconq_cluster.gateway.telemetry.answered import AnsweredRequest, messages_in, taken_of
 from falconq_cluster.gateway.telemetry.slow_log import SlowLog
@@ -28,11 +29,12 @@ from falconq_cluster.telemetry.collectors import Durations, Tally
 log = structlog.get_logger(__name__)
 
 NEVER_NS = 1 << 62
-TIMED_EVERY_NS = 10_000_000
-"""The stages of one publish in this time are counted: doing it for each would cost a tenth of a publish."""
+TIMED_EVERY_NS = 100_000_000
+"""The stages of one publish in this time are counted: doing it for each would cost more than all other metrics."""
 FAST, GENERAL = "fast", "general"
 """Who read a request: the lane, or aiohttp."""
 
+_TRACEPARENT = istr(TRACEPARENT.name)
 _Key = tuple[str, str, int, str]
 """(method, route, status, lane)."""
 _Counted = tuple[Tally, Durations, bool]
@@ -42,8 +44,8 @@ _Counted = tuple[Tally, Durations, bool]
 class RequestTracing(Protocol):
     """Traces requests; implemented by `tracing.Tracing`."""
 
-    def may_trace(self, headers: MultiMapping[str], answer: Answer, now_ns: int) -> bool:
-        """False if `answered` would do nothing, as for most requests of a busy node."""
+    rests_until_ns: int
+    """Until then it samples no request; those that name a trace are traced all the same."""
 
     def answered(
         self, headers: MultiMapping[str], answer: Answer, described: Callable[[], AnsweredRequest]
@@ -75,6 +77,8 @@ class AnsweredRequests:
         self._slow_ns = slow_ms * 1_000_000 or NEVER_NS
         self._counted: dict[_Key, _Counted] = {}
         self._next_timed_ns = 0
+        self._quiet_until_ns = 0
+        """Until then no publish is timed or sampled."""
 
     def add(
         self,
@@ -97,20 +101,24 @@ class AnsweredRequests:
         requests, latency, is_publish = self._counted.get(key) or self._begin_to_count(key, route)
         requests.value += 1
         latency.add(took_ns)
-        is_timed = is_publish and ended_ns >= self._next_timed_ns
-        is_of_note = is_timed or took_ns >= self._slow_ns
         if route is None or headers is None:
             return
-        if not is_of_note and (self._tracing is None or not self._tracing.may_trace(headers, answer, ended_ns)):
-            return
+        if took_ns < self._slow_ns:
+            if not is_publish:
+                if self._tracing is None:
+                    return
+            elif ended_ns < self._quiet_until_ns and (self._tracing is None or _TRACEPARENT not in headers):
+                return
         described = partial(self._describe, route, method, variables, answer, started_ns, ended_ns)
         trace_id = self._trace(headers, answer, described)
         if trace_id is not None:
             latency.set_exemplar(took_ns, trace_id, at_ms=self._clock.wall_ms())
-        if is_timed:
+        if is_publish and ended_ns >= self._next_timed_ns:
             self._next_timed_ns = ended_ns + TIMED_EVERY_NS
             for stage, stage_ns in described().stages_ns().items():
                 self._metrics.publish_stages.labels(stage).add(stage_ns)
+        rests_until_ns = NEVER_NS if self._tracing is None else self._tracing.rests_until_ns
+        self._quiet_until_ns = min(self._next_timed_ns, rests_until_ns)
         if took_ns >= self._slow_ns and self._slow_log is not None:
             self._slow_log.answered(described(), trace_id)
 

@@ -96,7 +96,7 @@ class Tracing:
         self._tracer = self._provider.get_tracer("falconq_cluster", __version__)
         self._ratio = ratio
         self._per_second_max = per_second_max
-        self._second_ends_ns = self._sampled_count = self._rests_until_ns = 0
+        self._second_ends_ns = self._sampled_count = self.rests_until_ns = 0
         self._clock = clock
         self._since_1970_ns = 0
         """What turns a reading of the monotonic clock into wall time."""
@@ -113,10 +113,6 @@ class Tracing:
         sending = threading.Thread(target=self._provider.shutdown, daemon=True)
         sending.start()
         sending.join(within_s)
-
-    def may_trace(self, headers: MultiMapping[str], answer: Answer, now_ns: int) -> bool:
-        """False for a publish without a trace while the samples of this second are used up."""
-        return now_ns >= self._rests_until_ns or type(answer.about) is not Published or TRACEPARENT.name in headers
 
     def answered(
         self, headers: MultiMapping[str], answer: Answer, described: Callable[[], AnsweredRequest]
@@ -148,7 +144,7 @@ class Tracing:
             self._second_ends_ns, self._sampled_count = now_ns + 1_000_000_000, 0
         self._sampled_count += 1
         if self._sampled_count >= self._per_second_max:
-            self._rests_until_ns = self._second_ends_ns
+            self.rests_until_ns = self._second_ends_ns
         return self._sampled_count <= self._per_second_max
 
     # The request.
