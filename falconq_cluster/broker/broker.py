@@ -40,13 +40,14 @@ from falconq_cluster.broker.api.streams import StreamPart, StreamRequest
 from falconq_cluster.broker.appends import Appends
 from falconq_cluster.broker.consumers import consumer_info, consumers_page, offsets_at, seek_operation, set_operation
 from falconq_cluster.broker.dead_letters import dead_letter_page, redrive_info, redrive_operation
-from falconq_cluster.broker.delivery.leases import Settlement, key_of, leases_of
+from falconq_cluster.broker.delivery.leases import Settlement, as_ranges, key_of, leases_of
 from falconq_cluster.broker.delivery.pulls import Pulls
 from falconq_cluster.broker.delivery.streams import Stream
 from falconq_cluster.broker.delivery.topic_pulls import TopicsPull
 from falconq_cluster.broker.messages import Messages
 from falconq_cluster.broker.proposals.pipeline import Proposals
 from falconq_cluster.broker.reading import (
+    known_config,
     known_topic,
     partition_statuses,
     peeked_batch,
@@ -64,7 +65,7 @@ from falconq_cluster.machine.commands.consumers import (
     PauseConsumer,
     Redriven,
 )
-from falconq_cluster.machine.commands.deliver import AckAndAppend, LeaseSettled
+from falconq_cluster.machine.commands.deliver import AckAndAppend, AckRanges, LeaseSettled
 from falconq_cluster.machine.commands.topics import DeleteTopic, Purge, Purged, SetLimitedTopic, SetTopic, TopicSet
 from falconq_cluster.machine.views.leases import LeasesView
 
@@ -123,11 +124,18 @@ class Broker(Appends):
 
     async def settle(self, request: SettleRequest) -> Settled:
         """Settles or extends leases, each independently."""
-        view = self._proposals.views().topic(request.topic)
-        if view is None:
+        config = self._proposals.topic_config(request.topic)
+        if config is None:
             await self.fresh()
-            view = known_topic(self._proposals.views(), request.topic)
-        settlement = Settlement(request, view.config.levels)
+            config = known_config(self._proposals.views(), request.topic)
+        if self._proposals.views().version >= AckRanges.since and (ranges := as_ranges(request)) is not None:
+            outcome = await self.outcome(ranges, request.deadline_ms)
+            result = accepted(outcome, LeaseSettled)
+            self._proposals.metrics.count_acked(request.topic, result.ok_count)
+            if result.failed:
+                return Settlement(request, config.levels).settled(result, outcome.index)
+            return Settled(ok_count=result.ok_count, failed=[], index=outcome.index)
+        settlement = Settlement(request, config.levels)
         if not settlement.items:
             return settlement.settled(None, self._proposals.raft.applied_index)
         outcome = await self.outcome(settlement.operation(), request.deadline_ms)

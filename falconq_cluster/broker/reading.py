@@ -127,14 +127,15 @@ def leased_deliveries(views: Views, request: PullRequest, leased: Leased | None,
             name = lease_id(message.partition, message.offset, leased.nonce) if leased.expires_ms else None
             deliveries.append(Delivery(message, name, leased.expires_ms, number))
             number += 1 if number else 0
-    positions = [(each.message.partition, each.message.offset) for each in deliveries]
     return Deliveries(
         topic=request.topic,
         consumer=request.consumer,
         deliveries=deliveries,
         index=index,
         nonce=leased.nonce,
-        lease_ids=joint_lease_ids(positions, leased.nonce) if leased.expires_ms else (),
+        lease_ids=joint_lease_ids((found.messages for found in leased.ranges), leased.nonce)
+        if leased.expires_ms
+        else (),
     )
 
 

@@ -20,6 +20,7 @@ from falconq_cluster.machine.events import Event
 from falconq_cluster.machine.format import keys, rows
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.state.dedupe_table import Generation
+from falconq_cluster.machine.state.lease_runs import LeaseRun
 from falconq_cluster.machine.state.levels import Cursor, PartitionState, cursor_row
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.storage.store import Change, Reader
@@ -54,6 +55,7 @@ class Transaction:
         "_generations",
         "_ordinal",
         "_partitions",
+        "_runs",
         "blocked_left",
         "changes",
         "edit_bytes",
@@ -102,6 +104,7 @@ class Transaction:
         self._consumers: dict[tuple[int, int], tuple[TopicState, ConsumerState]] = {}
         self._cursors: dict[tuple[int, int, int], ConsumerState] = {}
         self._generations: dict[int, None] = {}
+        self._runs: dict[bytes, LeaseRun] = {}
 
     @property
     def ahead_ms(self) -> int:
@@ -167,16 +170,21 @@ class Transaction:
     def cursors_changed(self, topic: TopicState, consumer: ConsumerState, partition: int) -> None:
         self._cursors[topic.number, consumer.number, partition] = consumer
 
+    def run_changed(self, topic: TopicState, consumer: ConsumerState, run: LeaseRun) -> None:
+        self._runs[keys.lease_run_key(topic.number, consumer.number, run.partition, run.base)] = run
+
     def generations_changed(self, topic: int) -> None:
         """For the topic's number: its row in the dedupe table has changed."""
         self._generations[topic] = None
 
     def finish(self) -> None:
-        """Check the invariants, and add the changed rows of consumers, partitions and cursors to the changes."""
+        """Check the invariants, and add the changed rows of consumers, runs, partitions and cursors to the changes."""
         for of, consumer in self._consumers.values():
             # The entry may have deleted it, or reused its name.
             if self.state.topics.get(of.name) is of and of.consumers.get(consumer.name) is consumer:
                 self.put(keys.consumer_key(of.number, consumer.name), consumer.row())
+        for key, run in self._runs.items():
+            self.changes.append((key, rows.encode_row(run.row()) if run.members else None))
         for topic in self._generations:
             generations = self.state.dedupe.row(topic)
             if generations is None:

@@ -18,12 +18,13 @@ from falconq_cluster import __version__
 from falconq_cluster.errors import ConfigurationError, FalconQError
 
 FIRST_VERSION = 1
-LATEST_VERSION = 3
+LATEST_VERSION = 4
 """What this release reads and writes. Raise it with the first operation or row that earlier releases do not know.
 
 2 has quotas of topics and access tokens, and appends of many messages with keys. In 3, members change while the cluster
-serves.
+serves. 4 has lease runs and binary messages.
 """
+LEASE_RUNS_VERSION = BINARY_VERSION = 4
 
 
 def require_readable(version: int, reads: int = LATEST_VERSION) -> None:

@@ -1,6 +1,6 @@
 """Writes a data directory and its backup with every kind of stored pair, to be read by all later releases.
 
-    python -m tests.stored.make tests/stored/version-3.tar.gz
+    python -m tests.stored.make tests/stored/version-4.tar.gz
 
 Run it only for a new cluster version, with a new name: a file that is here once is never written again.
 """
@@ -29,7 +29,9 @@ from falconq_cluster.machine.commands.consumers import (
     StartKind,
 )
 from falconq_cluster.machine.commands.deliver import (
+    AckRanges,
     LeasePull,
+    LeaseRange,
     LeaseSettled,
     OpenStream,
     Pull,
@@ -121,6 +123,9 @@ def commands(disk_id: str) -> list[list[AnyOperation]]:
         [CreateLimitedToken(0, "limited", bytes(32), ("publish",), 0, quotas=QUOTAS)],
         [RaiseVersion(3)],
         [AddMember(0, "n2", "10.0.0.2:7000")],
+        [RaiseVersion(4)],
+        [append("runs", "60", "61", "62", "63", "\0binary"), lease("runs", "c", 5)],
+        [AckRanges(0, "runs", "c", [LeaseRange(0, 1, 2, NONCE)])],
     ]
 
 

@@ -25,7 +25,7 @@ from falconq_cluster.storage.leveldb import LevelStore
 from falconq_cluster.storage.store import Reader
 from tests.memory_store import MemoryStore
 from tests.stored.make import QUOTAS
-from tests.stored.opened import VERSION_1, VERSION_2, VERSION_3, unpack
+from tests.stored.opened import VERSION_1, VERSION_2, VERSION_3, VERSION_4, unpack
 
 HELD = {
     "jobs": ["0", "1", "2", "10", "11", "12", "13", "14", "3", "15", "0", "4"],
@@ -44,7 +44,7 @@ IN_FLIGHT = {
 """Consumer of `jobs` -> (partition, offset, phase) of what it has in flight."""
 
 
-@pytest.fixture(params=[VERSION_1, VERSION_2, VERSION_3], ids=["1", "2", "3"])
+@pytest.fixture(params=[VERSION_1, VERSION_2, VERSION_3, VERSION_4], ids=["1", "2", "3", "4"])
 def data(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     return unpack(request.param, tmp_path)
 
@@ -73,6 +73,9 @@ def test_a_data_directory_is_read_with_all_that_it_holds(data: Path) -> None:
             ]
             for name, topic in state.topics.items()
         }
+        if state.cluster.version >= 4:
+            assert held.pop("runs") == ["60", "61", "62", "63", "\0binary"]
+            assert [each.offset for each in state.topics["runs"].consumers["c"].in_flight] == [0, 3, 4]
         assert held == HELD
         in_flight = {
             name: sorted((held.partition, held.offset, held.phase) for held in consumer.in_flight)
@@ -107,7 +110,7 @@ def test_a_journal_writes_the_same_bytes_as_then(data: Path) -> None:
 
 def test_a_backup_is_restored_pair_for_pair(data: Path, tmp_path: Path) -> None:
     backup, restored = data.with_name("backup"), tmp_path / "restored"
-    assert check_backup(backup).head.index in (32, 35, 37)
+    assert check_backup(backup).head.index in (32, 35, 37, 40)
     restore_backup(backup, restored)
     assert verify(restored, lambda *_: None).problems == []
     with replica_of(data) as old, replica_of(restored) as new:

@@ -15,12 +15,30 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 from hashlib import blake2b
+from itertools import pairwise
+from operator import attrgetter
 
-from falconq_cluster.broker.api.messages import FailedAction, ForwardRequest, Settled, SettleRequest
+from msgspec.structs import replace
+
+from falconq_cluster.broker.api.messages import (
+    ActionKind,
+    FailedAction,
+    ForwardRequest,
+    Settled,
+    SettleRequest,
+)
 from falconq_cluster.broker.proposals.routing import level_of
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE
-from falconq_cluster.machine.commands.deliver import LeaseSettled, Settle, SettleItem, SettleKind
+from falconq_cluster.machine.commands.deliver import (
+    AckRanges,
+    LeaseRange,
+    LeaseSettled,
+    Range,
+    Settle,
+    SettleItem,
+    SettleKind,
+)
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.operations.leases.lease import NONCE_BYTES
 
@@ -36,22 +54,38 @@ def lease_id(partition: int, offset: int, nonce: bytes) -> str:
     return f"{partition}.{offset}.{nonce.hex()}"
 
 
-def joint_lease_ids(positions: Iterable[tuple[int, int]], nonce: bytes) -> list[str]:
-    """The fewest ids for the leases of one pull; `positions` are (partition, offset)."""
-    runs: list[list[int]] = []
-    for partition, offset in sorted(positions):
-        if runs and runs[-1][0] == partition and runs[-1][2] == offset - 1 and offset - runs[-1][1] < COUNT_MAX:
-            runs[-1][2] = offset
+def range_id(leases: LeaseRange) -> str:
+    """The id that settles all these messages."""
+    last = f"-{leases.offset + leases.count - 1}" if leases.count > 1 else ""
+    return f"{leases.partition}.{leases.offset}{last}.{leases.nonce.hex()}"
+
+
+def joint_lease_ids(ranges: Iterable[Range], nonce: bytes) -> list[str]:
+    """Few ids for all leases of one pull."""
+    ordered = sorted((each.partition, each.offset, each.count) for each in ranges)
+    return [range_id(leases) for leases in _joined(LeaseRange(*each, nonce) for each in ordered)]
+
+
+def _joined(ranges: Iterable[LeaseRange]) -> list[LeaseRange]:
+    """The same leases in the same order; a range that continues the one before it becomes part of it."""
+    joined: list[LeaseRange] = []
+    following: Lease | None = None
+    for each in ranges:
+        if following == (each.partition, each.offset, each.nonce) and joined[-1].count + each.count <= COUNT_MAX:
+            joined[-1] = replace(joined[-1], count=joined[-1].count + each.count)
         else:
-            runs.append([partition, offset, offset])
-    return [
-        lease_id(partition, first, nonce) if first == last else f"{partition}.{first}-{last}.{nonce.hex()}"
-        for partition, first, last in runs
-    ]
+            joined.append(each)
+        following = each.partition, each.offset + each.count, each.nonce
+    return joined
 
 
 def read_lease_id(text: str) -> list[Lease]:
     """The leases that an id names. Raises: bad_request, if it is none."""
+    leases = _read_range(text)
+    return [(leases.partition, offset, leases.nonce) for offset in leases.offsets]
+
+
+def _read_range(text: str) -> LeaseRange:
     match = _LEASE_ID.fullmatch(text)
     if match is None:
         raise FalconQError("bad_request", "this is not a lease id; a pull returns one with each message, as lease.id")
@@ -59,7 +93,7 @@ def read_lease_id(text: str) -> list[Lease]:
     last = first if match[3] is None else int(match[3])
     if not first <= last < first + COUNT_MAX:
         raise FalconQError("bad_request", f"this id names no leases, or more than {COUNT_MAX}; a pull returns others")
-    return [(partition, offset, nonce) for offset in range(first, last + 1)]
+    return LeaseRange(partition, first, last - first + 1, nonce)
 
 
 def leases_of(request: ForwardRequest) -> list[Lease]:
@@ -113,3 +147,18 @@ class Settlement:
         self._failed.sort(key=lambda failed: failed[0])
         failed = [action for _, action in self._failed]
         return Settled(ok_count=len(self.items) - len(refused), failed=failed, index=index)
+
+
+def as_ranges(request: SettleRequest) -> AckRanges | None:
+    """The short form of a request that only acknowledges several leases, each once; None if it needs a `Settlement`."""
+    if any(action.kind is not ActionKind.ACK for action in request.actions):
+        return None
+    try:
+        ranges = _joined(_read_range(action.lease_id) for action in request.actions)
+    except FalconQError:
+        return None
+    ordered = sorted(ranges, key=attrgetter("partition", "offset"))
+    if any(one.partition == other.partition and other.offset in one.offsets for one, other in pairwise(ordered)):
+        return None
+    operation = AckRanges(NO_DEADLINE, request.topic, request.consumer, ranges)
+    return operation if 1 < operation.count <= COUNT_MAX else None

@@ -41,7 +41,16 @@ from falconq_cluster.machine.commands.cluster import (
     Tick,
 )
 from falconq_cluster.machine.commands.consumers import ConsumerOperation, ConsumerResult, Expire, QueueOperation
-from falconq_cluster.machine.commands.deliver import AckAndAppend, Leased, LeasePull, LeaseSettled, Pull, Pulled, Settle
+from falconq_cluster.machine.commands.deliver import (
+    AckAndAppend,
+    AckRanges,
+    Leased,
+    LeasePull,
+    LeaseSettled,
+    Pull,
+    Pulled,
+    Settle,
+)
 from falconq_cluster.machine.commands.edit import EditOperation, MessageChanged
 from falconq_cluster.machine.commands.topics import ApplyRetention, EraseDeleted, TopicOperation, TopicResult
 
@@ -66,6 +75,7 @@ ClientOperation = (
     | Pull
     | LeasePull
     | Settle
+    | AckRanges
     | AckAndAppend
     | TopicOperation
     | ConsumerOperation

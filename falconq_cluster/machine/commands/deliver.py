@@ -6,13 +6,14 @@ Must not know: which message is next.
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import ClassVar
+from typing import Annotated, ClassVar
 
 import msgspec
 
 from falconq_cluster.machine.commands.append import AppendMany
 from falconq_cluster.machine.commands.base import KeysWritten, Operation
 from falconq_cluster.machine.limits import MachineLimits
+from falconq_cluster.machine.versions import LEASE_RUNS_VERSION
 
 ATTEMPTS_FORGOTTEN_MAX = 16
 """Remembered attempts that one pull removes once they are over: a key each."""
@@ -88,8 +89,8 @@ class LeasePull(Operation, frozen=True, tag=20):
         return len(self.topic) + len(self.consumer) + 96 + named
 
     def keys_written(self, partitions: int) -> KeysWritten:
-        """The consumer, and a lease for each message; and once cursors."""
-        own = 1 + min(self.count_max, _LEASES_MAX)
+        """The consumer, and for each message its lease and the run that it leaves; and once cursors."""
+        own = 1 + 2 * min(self.count_max, _LEASES_MAX)
         # No name of a consumer begins with a slash, so a Pull of the same consumer counts apart.
         group = (self.topic, f"/{self.consumer}")
         if self.attempt:
@@ -137,13 +138,57 @@ class Settle(Operation, frozen=True, tag=21):
         return len(self.topic) + len(self.consumer) + 64 + len(self.items) * LEASE_BYTES + reasons
 
     def keys_written(self, partitions: int) -> KeysWritten:
-        """A lease each, cursors where messages were trimmed, and the consumer.
+        """A lease each, with its run or the cursors of a trimmed message, and the consumer.
 
         A dead message adds a record batch, its partition and a mark; all together their topic and its consumer.
         """
         del partitions
         dead_count = sum(item.kind in (SettleKind.NACK, SettleKind.REJECT) for item in self.items)
         return KeysWritten(2 * len(self.items) + 1 + 3 * min(dead_count, _MOVED_MAX) + (2 if dead_count else 0))
+
+
+class LeaseRange(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Leases of successive offsets, which one pull granted."""
+
+    partition: int
+    offset: int
+    count: Annotated[int, msgspec.Meta(ge=1)]
+    nonce: bytes
+
+    @property
+    def offsets(self) -> range:
+        return range(self.offset, self.offset + self.count)
+
+
+class AckRanges(Operation, frozen=True, tag=33):
+    """Acknowledge leases of one consumer; the short form of `one_by_one`, with the same result."""
+
+    since: ClassVar[int] = LEASE_RUNS_VERSION
+    not_after_ms: int
+    topic: str
+    consumer: str
+    ranges: list[LeaseRange]
+
+    @property
+    def count(self) -> int:
+        """Number of leases."""
+        return sum(each.count for each in self.ranges)
+
+    def one_by_one(self) -> Settle:
+        items = [
+            SettleItem(SettleKind.ACK, each.partition, offset, each.nonce)
+            for each in self.ranges
+            for offset in each.offsets
+        ]
+        return Settle(self.not_after_ms, self.topic, self.consumer, items)
+
+    def size_bytes(self) -> int:
+        return len(self.topic) + len(self.consumer) + 64 + self.count * LEASE_BYTES
+
+    def keys_written(self, partitions: int) -> KeysWritten:
+        """A lease or run for each message, cursors for each range with trimmed ones, and the consumer."""
+        del partitions
+        return KeysWritten(self.count + len(self.ranges) + 1)
 
 
 class AckAndAppend(Operation, frozen=True, tag=32):

@@ -94,18 +94,29 @@ def used(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> None:
         tx.consumer_changed(topic, consumer)
 
 
+def leave_run(tx: Transaction, topic: TopicState, consumer: ConsumerState, place: tuple[int, int]) -> bool:
+    """If the message is a member of a lease run, remove it from those in flight; returns whether it was."""
+    run = consumer.in_flight.runs.find(*place)
+    if run is not None:
+        consumer.in_flight.drop_from_run(run, place[1], 1)
+        tx.run_changed(topic, consumer, run)
+    return run is not None
+
+
 def add_in_flight(
     tx: Transaction, topic: TopicState, consumer: ConsumerState, place: tuple[int, int], row: InFlightRow
 ) -> None:
     """Store the message at (partition, offset) as in flight, or replace its row."""
+    leave_run(tx, topic, consumer, place)
     consumer.in_flight.put(*place, row)
     tx.put(keys.lease_key(topic.number, consumer.number, *place), row)
 
 
 def drop_in_flight(tx: Transaction, topic: TopicState, consumer: ConsumerState, held: InFlightMessage) -> None:
     """Remove the message from those in flight, which may make room for another one or free its ordering key."""
-    consumer.in_flight.drop(held.partition, held.offset)
-    tx.delete(keys.lease_key(topic.number, consumer.number, held.partition, held.offset))
+    if not leave_run(tx, topic, consumer, (held.partition, held.offset)):
+        consumer.in_flight.drop(held.partition, held.offset)
+        tx.delete(keys.lease_key(topic.number, consumer.number, held.partition, held.offset))
     changed = InFlightChanged(topic.name, consumer.name)
     if not tx.events or tx.events[-1] != changed:  # one event for many messages in a row
         tx.events.append(changed)

@@ -22,7 +22,7 @@ import msgspec
 
 from falconq_cluster.machine.commands.consumers import Ordering
 from falconq_cluster.machine.commands.deliver import Range
-from falconq_cluster.machine.delivery.consumers import drop_if_expired, drop_if_trimmed
+from falconq_cluster.machine.delivery.consumers import drop_if_expired, drop_if_trimmed, leave_run
 from falconq_cluster.machine.delivery.ordering import OrderingGate
 from falconq_cluster.machine.delivery.queue import Queue, Room, Taken
 from falconq_cluster.machine.settings import AGED, WEIGHTED, TopicConfig
@@ -198,7 +198,8 @@ class _Choice:
         if held is None or not self.room.take(1, held.row.size_bytes):
             return 0
         row, place = held.row, (held.partition, held.offset)
-        in_flight.take(held)
+        if not leave_run(self.tx, self.topic, self.consumer, place):
+            in_flight.take(held)
         level.returned_count -= 1
         if held.has_failed:
             self.consumer.returned_levels |= 1 << level.number

@@ -12,6 +12,7 @@
     20 topic number, partition, level, base, count, size, time   record batch; then optional `RecordBatch` fields
     30 topic number, consumer number, partition, offset          message in flight
     31 topic number, partition                                   addition of this and later partitions
+    32 topic number, consumer number, partition, offset          lease run: messages in flight from this offset on
     40 due time, topic number, log index, first number, count    due scheduled messages: topic name
     41 topic number, log index, first number, count, due time    scheduled messages
     42 topic number, log index, first number, count              position of messages that entered with existing ids
@@ -46,6 +47,7 @@ ATTEMPT = b"\x14"
 BATCH = b"\x20"
 LEASE = b"\x30"
 ADDITION = b"\x31"
+LEASE_RUN = b"\x32"
 DUE = b"\x40"
 DELAYED = b"\x41"
 PLACED = b"\x42"
@@ -62,6 +64,7 @@ OF_TOPICS = (
     BATCH,
     LEASE,
     ADDITION,
+    LEASE_RUN,
     DELAYED,
     PLACED,
     DEAD_LETTERED,
@@ -73,7 +76,7 @@ OF_TOPICS = (
 Not DUE: those keys are deleted when they are due, even if the topic is gone.
 """
 
-OF_CONSUMERS = (CURSOR, ATTEMPT, LEASE)
+OF_CONSUMERS = (CURSOR, ATTEMPT, LEASE, LEASE_RUN)
 """Every prefix that the numbers of a topic and of a consumer follow: the keys that outlive a consumer's deletion."""
 
 _TOPIC_PART = struct.Struct(">QI")
@@ -247,8 +250,12 @@ def lease_key(topic: int, consumer: int, partition: int, offset: int) -> bytes:
     return LEASE + _LEASE.pack(topic, consumer, partition, offset)
 
 
+def lease_run_key(topic: int, consumer: int, partition: int, base: int) -> bytes:
+    return LEASE_RUN + _LEASE.pack(topic, consumer, partition, base)
+
+
 def read_lease_key(key: bytes) -> tuple[int, int, int, int]:
-    """(topic number, consumer number, partition, offset)."""
+    """(topic number, consumer number, partition, offset), also of a lease run."""
     topic, consumer, partition, offset = _LEASE.unpack_from(key, 1)
     return topic, consumer, partition, offset
 

@@ -33,6 +33,7 @@ KINDS: dict[bytes, tuple[str, type[rows.Row] | None]] = {
     keys.BATCH: ("record batch", None),
     keys.LEASE: ("message in flight", rows.InFlightRow),
     keys.ADDITION: ("added partitions", rows.AdditionRow),
+    keys.LEASE_RUN: ("lease run", rows.LeaseRunRow),
     keys.DUE: ("due time", None),
     keys.DELAYED: ("scheduled messages", rows.DelayedRow),
     keys.PLACED: ("position of messages", rows.PlacedRow),

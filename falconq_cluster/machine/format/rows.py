@@ -262,6 +262,14 @@ class InFlightRow(Row, frozen=True):
     """(line, number) of its delivery to an event stream that was replaced since; None without one."""
 
 
+class LeaseRunRow(Row, frozen=True):
+    """Messages in flight that share one row; from cluster version 4 on."""
+
+    lease: InFlightRow
+    members: bytes
+    """Little-endian bits: bit i is set if the message i offsets after the key's is one of them."""
+
+
 class DedupeRow(Row, frozen=True):
     """The result of a deduplicated append, returned again if the append is repeated."""
 

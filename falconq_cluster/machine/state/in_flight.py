@@ -5,6 +5,7 @@ Rules:
 - Ready messages are ordered by priority, then by the time they became ready, then by partition and offset.
 - A message with an ordering key is ready only while no other message holds that key.
 - Stale heap entries are skipped; a heap is rebuilt before they outnumber live ones.
+- Only the first member of a lease run is in the heaps; the others are counted.
 
 Must not know: commands, the store, undelivered messages.
 """
@@ -16,82 +17,15 @@ from enum import Enum
 from heapq import heapify, heappop, heappush
 
 from falconq_cluster.machine.format.rows import InFlightRow
+from falconq_cluster.machine.state.lease_runs import LeaseRun, LeaseRuns
 from falconq_cluster.machine.state.ordering_keys import OrderingKeys
+from falconq_cluster.machine.state.timeline import Timeline
 
 _SLACK = 64
-"""A heap is rebuilt when it has more entries than twice the messages in flight, or the times to come, plus this."""
+"""A heap is rebuilt when it has more entries than twice the messages in flight, plus this."""
 
 _Entry = tuple[int, int, int]
 """(time, partition, offset)."""
-
-
-class Timeline:
-    """Counts of events by time, which never goes back. An event at exactly the current time is past.
-
-    Moving past a time costs the same however many events it has, so tens of thousands of leases may end at once.
-    """
-
-    __slots__ = ("_counts", "_times", "now_ms", "past_count", "to_come_count")
-
-    def __init__(self) -> None:
-        self.now_ms = 0
-        self.past_count = 0
-        self.to_come_count = 0
-        self._counts: dict[int, int] = {}
-        """Future time -> number of events."""
-        self._times: list[int] = []
-        """Heap of those times; may hold stale entries."""
-
-    def add(self, at_ms: int) -> None:
-        """Count an event at this time."""
-        if at_ms <= self.now_ms:
-            self.past_count += 1
-            return
-        self.to_come_count += 1
-        count = self._counts.get(at_ms, 0)
-        self._counts[at_ms] = count + 1
-        if not count:
-            heappush(self._times, at_ms)
-            if len(self._times) > 2 * len(self._counts) + _SLACK:
-                self._times = list(self._counts)
-                heapify(self._times)
-
-    def remove(self, at_ms: int) -> None:
-        """Remove an event that was added with this time."""
-        if at_ms <= self.now_ms:
-            self.past_count -= 1
-            return
-        self.to_come_count -= 1
-        self._counts[at_ms] -= 1
-        if not self._counts[at_ms]:
-            del self._counts[at_ms]
-
-    def advance(self, now_ms: int) -> bool:
-        """Move the current time; returns whether an event became past."""
-        has_any = False
-        self.now_ms = max(self.now_ms, now_ms)
-        while self._times and self._times[0] <= self.now_ms:
-            count = self._counts.pop(heappop(self._times), 0)
-            self.past_count += count
-            self.to_come_count -= count
-            has_any = has_any or count > 0
-        return has_any
-
-    def next_ms(self) -> int | None:
-        """The next event's time; None if there is none."""
-        while self._times and self._times[0] not in self._counts:
-            heappop(self._times)
-        return self._times[0] if self._times else None
-
-    def has_after(self, at_ms: int) -> bool:
-        """Whether an event is later than this time, which must not be past. Reads only."""
-        return any(known_ms > at_ms for known_ms in self._counts)
-
-    def clear(self) -> None:
-        """Remove all events; the current time stays."""
-        self.past_count = self.to_come_count = 0
-        self._counts.clear()
-        self._times.clear()
 
 
 class Phase(Enum):
@@ -165,7 +99,19 @@ class InFlightCount:
 class InFlight:
     """All messages in flight of one consumer."""
 
-    __slots__ = ("_dying", "_held", "_leases", "_numbered", "_places", "_queues", "_returns", "_total", "order_keys")
+    __slots__ = (
+        "_dying",
+        "_held",
+        "_implied_count",
+        "_leases",
+        "_numbered",
+        "_places",
+        "_queues",
+        "_returns",
+        "_total",
+        "order_keys",
+        "runs",
+    )
 
     def __init__(self, total: InFlightCount) -> None:
         self._total = total
@@ -183,13 +129,19 @@ class InFlight:
         self._places: dict[tuple[int, int], list[int]] = {}
         """(partition, level) -> heap of offsets."""
         self.order_keys = OrderingKeys()
-        """For reading only."""
+        self.runs = LeaseRuns()
+        """Both are for reading only."""
+        self._implied_count = 0
+        """Members of runs that are not in `_held`: all but the first of each."""
 
     def __len__(self) -> int:
-        return len(self._held)
+        return len(self._held) + self._implied_count
 
     def __iter__(self) -> Iterator[InFlightMessage]:
-        return iter(self._held.values())
+        yield from self._held.values()
+        for run in self.runs:
+            for offset in run.offsets()[1:]:
+                yield InFlightMessage(run.partition, offset, run.lease, self._leases)
 
     @property
     def leased_count(self) -> int:
@@ -197,7 +149,10 @@ class InFlight:
         return self._leases.to_come_count
 
     def get(self, partition: int, offset: int) -> InFlightMessage | None:
-        return self._held.get((partition, offset))
+        held = self._held.get((partition, offset))
+        if held is None and (run := self.runs.find(partition, offset)) is not None:
+            return InFlightMessage(partition, offset, run.lease, self._leases)
+        return held
 
     def numbered(self) -> list[InFlightMessage]:
         """Messages delivered to event streams, in delivery order."""
@@ -244,7 +199,7 @@ class InFlight:
         return self._leases.has_after(now_ms)
 
     def put(self, partition: int, offset: int, row: InFlightRow) -> None:
-        """Add the message, or replace its row."""
+        """Add the message, or replace its row. Like `drop` and `take`, it is not for members of runs."""
         self._remove(partition, offset)
         self._add_place(partition, row.level, offset)
         held = self._held[partition, offset] = InFlightMessage(partition, offset, row, self._leases)
@@ -258,6 +213,31 @@ class InFlight:
         if row.order_key:
             self.order_keys.enter((partition, offset), row)
             self._see_order_key(row.order_key)
+
+    def put_run(self, run: LeaseRun) -> None:
+        """Add messages that are not in flight. They have no ordering key or number, and outlive this lease."""
+        self.runs.add(run)
+        self.put(run.partition, run.first_offset, run.lease)
+        self._count_implied(run.lease, run.members.bit_count() - 1)
+
+    def drop_from_run(self, run: LeaseRun, offset: int, count: int) -> None:
+        """Remove successive members of the run."""
+        had_first = offset == run.first_offset
+        self.runs.remove(run, offset, count)
+        self._count_implied(run.lease, -count if run.members else 1 - count)
+        if had_first:
+            self._remove(run.partition, offset)
+            if run.members:
+                self.put(run.partition, run.first_offset, run.lease)
+
+    def _count_implied(self, lease: InFlightRow, count: int) -> None:
+        """Count more implied members, or fewer."""
+        if count:
+            self._implied_count += count
+            self._total.add(count)
+            change = Timeline.add if count > 0 else Timeline.remove
+            change(self._leases, lease.until_ms, abs(count))
+            change(self._returns[lease.priority], lease.until_ms + lease.backoff_ms, abs(count))
 
     def drop(self, partition: int, offset: int) -> None:
         """Remove the message, if it is in flight."""
@@ -280,7 +260,8 @@ class InFlight:
 
     def forget(self) -> None:
         """Drop everything, since the consumer is deleted or moved."""
-        self._total.add(-len(self._held))
+        self._total.add(-len(self))
+        self.runs, self._implied_count = LeaseRuns(), 0
         self._held.clear()
         self._leases.clear()
         self._returns.clear()

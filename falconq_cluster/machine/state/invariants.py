@@ -78,11 +78,16 @@ def _broken_in_flight(in_flight: InFlight) -> Iterator[str]:
     leased = sum(held.phase is Phase.LEASED for held in in_flight)
     if in_flight.leased_count != leased:
         yield f"{in_flight.leased_count} leases are counted, and there are {leased}"
+    for run in in_flight.runs:
+        first = in_flight.lowest(run.partition, run.lease.level)
+        if first is None or first.offset > run.first_offset:
+            yield f"the first message of the lease run at {run.partition}/{run.base} is in no heap"
     ready: dict[int, int] = {}
     for held in in_flight:
         if held.phase is Phase.READY:
             ready[held.row.priority] = ready.get(held.row.priority, 0) + 1
-        if in_flight.get(held.partition, held.offset) is not held:
+        indexed = in_flight.get(held.partition, held.offset)
+        if indexed is None or indexed.row is not held.row or indexed.entry != held.entry:
             yield f"what is in flight at {held.partition}/{held.offset} is indexed elsewhere"
     for priority, count in in_flight.ready_counts().items():
         # What is ready is counted by time, so there is no count before the first `advance`.

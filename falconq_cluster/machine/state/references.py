@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from falconq_cluster.machine.format import keys, rows
 from falconq_cluster.machine.format.records import BatchHeader
 from falconq_cluster.machine.state.dedupe_table import weight_of
+from falconq_cluster.machine.state.lease_runs import LeaseRun
 from falconq_cluster.storage.store import Reader
 
 EMPTY = rows.LevelCounts(0, 0)
@@ -102,6 +103,10 @@ class References:
             case rows.InFlightRow():
                 _, _, partition, offset = keys.read_lease_key(key)
                 yield from self._see_position(topic, partition, row.level, offset)
+            case rows.LeaseRunRow():
+                run = LeaseRun.of_row(*keys.read_lease_key(key)[2:], row)
+                for offset in run.offsets():
+                    yield from self._see_position(topic, run.partition, row.lease.level, offset)
             case rows.DelayedRow():
                 if self._reader.get(keys.due_key(keys.read_delayed_key(key))) is None:
                     yield "its due time is missing"

@@ -24,6 +24,7 @@ from falconq_cluster.machine.format.rows import (
     DeletionRow,
     GenerationsRow,
     InFlightRow,
+    LeaseRunRow,
     OriginRow,
     PartitionRow,
     RedriveRow,
@@ -35,6 +36,7 @@ from falconq_cluster.machine.settings import NO_QUOTAS, Quotas, Retention, Topic
 from falconq_cluster.machine.state.attempts import Attempt, AttemptCount, Attempts
 from falconq_cluster.machine.state.dedupe_table import DedupeTable
 from falconq_cluster.machine.state.in_flight import InFlight, InFlightCount
+from falconq_cluster.machine.state.lease_runs import LeaseRun
 from falconq_cluster.machine.state.levels import Cursor, PartitionState
 from falconq_cluster.machine.state.names import Named
 from falconq_cluster.storage.store import Reader
@@ -378,3 +380,8 @@ def _read_consumers(reader: Reader, topics: dict[int, TopicState], state: State)
         topic_number, consumer_number, partition, offset = keys.read_lease_key(key)
         if (topic_number, consumer_number) not in unlinked:
             consumers[topic_number, consumer_number].in_flight.put(partition, offset, decode_row(value, InFlightRow))
+    for key, value in _scan_known(reader, keys.LEASE_RUN, topics, deleted):
+        topic_number, consumer_number, partition, base = keys.read_lease_key(key)
+        if (topic_number, consumer_number) not in unlinked:
+            run = LeaseRun.of_row(partition, base, decode_row(value, LeaseRunRow))
+            consumers[topic_number, consumer_number].in_flight.put_run(run)

@@ -161,6 +161,9 @@ ABLATIONS: dict[str, Ablation] = {
     "lease-nonce": Ablation(
         "whoever names a message settles it, under whichever lease it is", machine.settles_any_lease, 8, among=WORKERS
     ),
+    "lease-run": Ablation(
+        "a lease run is acknowledged after its lease has ended", machine.acknowledges_any_run, 16, among=WORKERS
+    ),
     "forward": Ablation(
         "results are published although a lease is lost", machine.publishes_results_of_lost_leases, 10, among=PIPELINES
     ),

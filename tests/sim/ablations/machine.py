@@ -19,7 +19,7 @@ from falconq_cluster.machine.delivery import scheduler as scheduling
 from falconq_cluster.machine.operations import append as appending
 from falconq_cluster.machine.operations.dead_letters import dead_letters as burying
 from falconq_cluster.machine.operations.delayed import scheduled_release as ripening
-from falconq_cluster.machine.operations.leases import ack_and_append
+from falconq_cluster.machine.operations.leases import ack_and_append, ack_ranges
 from falconq_cluster.machine.operations.leases import lease as leasing
 from falconq_cluster.machine.state.in_flight import InFlight
 from tests.sim.ablations.patches import Patches
@@ -42,6 +42,10 @@ def settles_any_lease() -> Patches:
         return settle(turn, msgspec.structs.replace(operation, items=items))
 
     return [(machine_module, "settle", opened)]
+
+
+def acknowledges_any_run() -> Patches:
+    return [(ack_ranges, "_is_held", lambda tx, topic, run, offset, nonce: True)]
 
 
 def publishes_results_of_lost_leases() -> Patches:

@@ -14,6 +14,8 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from falconq_cluster.broker.api.messages import ActionKind, LeaseAction, SettleRequest
+from falconq_cluster.broker.delivery.leases import as_ranges, lease_id
 from falconq_cluster.broker.waiting import Outcome
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import (
@@ -28,7 +30,7 @@ from falconq_cluster.machine.commands.append import (
 from falconq_cluster.machine.commands.base import Done, Refused
 from falconq_cluster.machine.commands.codec import ClientOperation
 from falconq_cluster.machine.commands.consumers import ConsumerResult
-from falconq_cluster.machine.commands.deliver import Leased, LeaseSettled, Pull, Pulled, Range
+from falconq_cluster.machine.commands.deliver import AckRanges, Leased, LeaseSettled, Pull, Pulled, Range, Settle
 from falconq_cluster.machine.commands.edit import MessageChanged
 from falconq_cluster.machine.commands.topics import Purged, TopicSet
 from falconq_cluster.machine.format.records import pack_record
@@ -167,7 +169,8 @@ class Clients:
             self._world.note("client", "asks", f"{_name(asked)} at {host.name}")
             try:
                 deadline = node.node.proposals.clock.monotonic_ms() + deadline_ms
-                node.node.proposals.submit(operation, deadline_ms=deadline, done=done)
+                sent = _shortened(operation, node.node.proposals.views().version)
+                node.node.proposals.submit(sent, deadline_ms=deadline, done=done)
             except FalconQError as error:
                 _check_refusal(error)
                 self._world.at(0, lambda: end(REFUSED))
@@ -307,6 +310,18 @@ class Clients:
 def ranges_of(result: Pulled | Leased) -> list[Range]:
     """What was delivered, in its order."""
     return result.ranges if isinstance(result, Pulled) else [found.messages for found in result.ranges]
+
+
+def _shortened(operation: ClientOperation, version: int) -> ClientOperation:
+    """Acknowledgements as ranges, where a broker would send them so."""
+    if not isinstance(operation, Settle) or version < AckRanges.since:
+        return operation
+    actions = [
+        LeaseAction(kind=ActionKind(item.kind), lease_id=lease_id(item.partition, item.offset, item.nonce))
+        for item in operation.items
+    ]
+    request = SettleRequest(topic=operation.topic, consumer=operation.consumer, actions=actions, deadline_ms=0)
+    return as_ranges(request) or operation
 
 
 def _check_refusal(error: FalconQError) -> None:

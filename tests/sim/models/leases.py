@@ -37,7 +37,7 @@ from falconq_cluster.machine.settings import AGED, WEIGHTED, TopicConfig
 from falconq_cluster.machine.state.state import ConsumerState, State
 from falconq_cluster.machine.views.topics import Views
 from tests.sim.models.dead_letters import RedrivePace, buried_of
-from tests.sim.models.retries import drawn_wait_ms
+from tests.sim.models.retries import drawing_place, drawn_wait_ms
 from tests.sim.world.moment import Moment
 from tests.sim.world.time import Violation
 
@@ -206,7 +206,9 @@ class QueueModel:
             for message in _each([found.messages]):
                 before = giving.give(message)
                 retry = topic.config.retry
-                wait_ms = drawn_wait_ms(retry, 1, message[0])
+                wait_ms = drawn_wait_ms(
+                    retry, 1, drawing_place(found.messages, message[0], now, is_alone=topic.is_last(1))
+                )
                 held = _Held(message[1], message[1], result.nonce, until_ms, wait_ms, 0, 1, topic.is_last(1))
                 if before is not None:
                     failed_count = before.failed_count + bool(before.nonce)

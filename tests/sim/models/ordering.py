@@ -58,7 +58,7 @@ from tests.sim.clients.ordered import USED_GRAIN_MS
 from tests.sim.models.dead_letters import buried_of
 from tests.sim.models.ordering_pulls import Giving
 from tests.sim.models.ordering_state import Consumer, Held, Message, Topic, check_consumer
-from tests.sim.models.retries import drawn_wait_ms
+from tests.sim.models.retries import drawing_place, drawn_wait_ms
 from tests.sim.world.moment import Moment
 from tests.sim.world.time import Violation
 
@@ -179,7 +179,8 @@ class OrderModel:
             for offset in range(found.messages.offset, found.messages.offset + found.messages.count):
                 place = found.messages.partition, offset
                 before = giving.give(place, found.messages.level)
-                held = self._leased(topic, topic.by_place[place], before, result, number)
+                drawing = drawing_place(found.messages, place, self._now, is_alone=bool(number) or topic.is_last(1))
+                held = self._leased(topic, topic.by_place[place], before, result, number, drawing)
                 if (held.failed_count + 1, held.acquired_count) != (found.delivery_count, found.acquired_count):
                     raise Violation(f"{place} is delivered as {found}, known is {held}")
                 if not operation.auto_commit:
@@ -188,14 +189,16 @@ class OrderModel:
                     consumer.delivery_number, number = number, number + 1
         giving.expect_end(free)
 
-    def _leased(self, topic: Topic, message: Message, before: Held | None, result: Leased, number: int) -> Held:
+    def _leased(
+        self, topic: Topic, message: Message, before: Held | None, result: Leased, number: int, drawing: tuple[int, int]
+    ) -> Held:
         failed_count = 0 if before is None else before.failed_count + bool(before.nonce)
         return Held(
             message=message,
             priority=message.level if before is None else before.priority,
             nonce=result.nonce,
             until_ms=result.expires_ms - self._now.ahead,
-            wait_ms=drawn_wait_ms(topic.config.retry, failed_count + 1, message.place),
+            wait_ms=drawn_wait_ms(topic.config.retry, failed_count + 1, drawing),
             failed_count=failed_count,
             acquired_count=1 if before is None else before.acquired_count + 1,
             is_last=topic.is_last(failed_count + 1),

@@ -17,7 +17,7 @@ from itertools import chain
 from falconq_cluster.errors import CorruptionError
 from falconq_cluster.machine.commands.append import Append, Appended, Duplicate
 from falconq_cluster.machine.commands.codec import AnyOperation, CommandError, decode_command, decode_entry
-from falconq_cluster.machine.commands.deliver import Leased, LeaseSettled, Pulled
+from falconq_cluster.machine.commands.deliver import AckRanges, Leased, LeaseSettled, Pulled
 from falconq_cluster.machine.commands.topics import DeleteTopic, SetTopic, TopicSet
 from falconq_cluster.machine.format.keys import OF_TOPICS, prefix_end, read_topic_number
 from falconq_cluster.machine.limits import MachineLimits
@@ -76,6 +76,7 @@ class Reference:
         applied = self.machine.apply(index, term, entry)
         self.store.write(applied.changes)
         operations = decode_command(decode_entry(entry)[2]).operations if applied.results else []
+        operations = [each.one_by_one() if isinstance(each, AckRanges) else each for each in operations]
         state = self.machine.state
         for text in broken(state, None if index % WHOLE_CHECK_ENTRIES == 0 else _touched(state, applied, operations)):
             raise Violation(f"after entry {index}: {text}")

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 from falconq_cluster.machine.commands.deliver import Leased, LeasePull, Pull, Pulled, Range, SettleItem, SettleKind
 from falconq_cluster.machine.machine import DEFAULT_LIMITS
 from falconq_cluster.machine.settings import STRICT, TopicConfig
-from tests.sim.models.retries import drawn_wait_ms
+from tests.sim.models.retries import drawing_place, drawn_wait_ms
 from tests.sim.world.moment import Moment
 from tests.sim.world.time import Violation
 
@@ -211,12 +211,13 @@ def leased(stock: Stock, consumer: Consumer, operation: LeasePull, result: Lease
             failed_count = 0 if before is None else before.failed_count + bool(before.nonce)
             if failed_count + 1 != found.delivery_count:
                 raise Violation(f"{message} is delivered as {found}, {failed_count} deliveries of it failed")
+            drawing = drawing_place(found.messages, message.place, now, is_alone=stock.is_last(1))
             consumer.held[message.place] = Held(
                 message,
                 message.level if before is None else before.priority,
                 result.nonce,
                 result.expires_ms - now.ahead,
-                drawn_wait_ms(stock.config.retry, failed_count + 1, message.place),
+                drawn_wait_ms(stock.config.retry, failed_count + 1, drawing),
                 failed_count,
                 stock.is_last(failed_count + 1),
             )

@@ -14,8 +14,10 @@ from itertools import takewhile
 
 from falconq_cluster.machine.commands.append import AppendMany, Duplicate
 from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.rows import LeaseRunRow, decode_row
 from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.settings import REJECT
+from falconq_cluster.machine.state.lease_runs import LeaseRun
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.storage.store import Reader
@@ -103,8 +105,11 @@ def _check_store(reader: Reader, topic: KeptTopic, state: TopicState, elapsed_ms
             if not kept <= set(stored) <= may:
                 raise Violation(f"of level {level} of {number} of {topic.name} the store has {stored}, not {kept}")
     start, stop = keys.topic_range(keys.LEASE, state.number)
-    for key in reader.scan_keys(start, stop):
-        place = keys.read_lease_key(key)[2:]
+    places = [keys.read_lease_key(key)[2:] for key in reader.scan_keys(start, stop)]
+    for key, value in reader.scan(*keys.topic_range(keys.LEASE_RUN, state.number)):
+        run = LeaseRun.of_row(*keys.read_lease_key(key)[2:], decode_row(value, LeaseRunRow))
+        places += [(run.partition, offset) for offset in run.offsets()]
+    for place in places:
         if topic.at(place).is_gone:
             raise Violation(f"{topic.at(place)} of {topic.name} is in hand")
 

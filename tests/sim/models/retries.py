@@ -9,7 +9,10 @@ from __future__ import annotations
 
 from fractions import Fraction
 
+from falconq_cluster.machine.commands.deliver import Range
 from falconq_cluster.machine.settings import FACTOR_ONE, Retry
+from falconq_cluster.machine.versions import LEASE_RUNS_VERSION
+from tests.sim.world.moment import Moment
 from tests.sim.world.time import Violation
 
 ROUNDING_MS = 4
@@ -24,3 +27,11 @@ def drawn_wait_ms(retry: Retry, failed_count: int, place: tuple[int, int]) -> in
     if not is_near or not retry.min_ms <= drawn_ms <= retry.max_ms:
         raise Violation(f"{place} waits for {drawn_ms} ms after failure {failed_count}, not as {retry} says")
     return drawn_ms
+
+
+def drawing_place(found: Range, place: tuple[int, int], now: Moment, *, is_alone: bool) -> tuple[int, int]:
+    """The message whose delay holds when the lease at this place expires: a lease run has that of its first message.
+
+    `is_alone`: it goes to an event stream, or this is its last delivery.
+    """
+    return place if is_alone or now.version < LEASE_RUNS_VERSION else (found.partition, found.offset)

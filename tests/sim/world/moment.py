@@ -9,7 +9,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.rows import ClusterRow, decode_row
 from falconq_cluster.machine.machine import Applied, Machine
+from falconq_cluster.machine.versions import FIRST_VERSION
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,6 +23,8 @@ class Moment:
     elapsed: int = 0
     drift: int = 0
     """By how much log time was drawn or stepped against elapsed time so far, there and back counted as both."""
+    version: int = FIRST_VERSION
+    """Of the cluster."""
 
     @property
     def ahead(self) -> int:
@@ -29,7 +34,9 @@ class Moment:
     def after(self, applied: Applied) -> Moment:
         """The moment of a later entry; a no-op has none of its own."""
         log, elapsed = max(self.log, applied.stamp_ms), max(self.elapsed, applied.elapsed_ms)
-        return Moment(log, elapsed, self.drift + abs(log - elapsed - self.ahead) if self.log else 0)
+        record = dict(applied.changes).get(keys.CLUSTER)
+        version = self.version if record is None else decode_row(record, ClusterRow).version
+        return Moment(log, elapsed, self.drift + abs(log - elapsed - self.ahead) if self.log else 0, version)
 
     @classmethod
     def of(cls, machine: Machine) -> Moment:

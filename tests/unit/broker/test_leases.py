@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from falconq_cluster.broker.api.messages import ActionKind, Deliveries, LeaseAction, PullRequest, SettleRequest
-from falconq_cluster.broker.delivery.leases import Settlement, joint_lease_ids, lease_id, read_lease_id
+from falconq_cluster.broker.delivery.leases import Settlement, as_ranges, joint_lease_ids, lease_id, read_lease_id
 from falconq_cluster.broker.delivery.pulls import Pulls
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.commands.deliver import LeasePull, LeaseSettled, Settle, SettleItem, SettleKind
+from falconq_cluster.machine.commands.deliver import LeasePull, LeaseSettled, Range, Settle, SettleItem, SettleKind
 from falconq_cluster.machine.commands.topics import SetTopic
 from falconq_cluster.machine.settings import Retry, TopicSettings
 from tests.unit.broker.loopback import Loopback, append, commands_of
@@ -292,13 +292,13 @@ NONCE = b"n" * 16
 
 def test_one_id_stands_for_successive_messages_and_all_together_for_each_once():
     places = [(0, 7), (1, 0), (0, 5), (0, 6), (0, 9), *((2, offset) for offset in range(401))]
-    names = joint_lease_ids(places, NONCE)
+    names = joint_lease_ids([Range(partition, 0, 0, offset, 1) for partition, offset in places], NONCE)
     assert [name.rsplit(".", 1)[0] for name in names] == ["0.5-7", "0.9", "1.0", "2.0-399", "2.400"]
     assert [lease for name in names for lease in read_lease_id(name)] == [(*place, NONCE) for place in sorted(places)]
 
 
 def test_all_but_some_are_settled_and_each_failure_has_the_id_of_its_message():
-    (every,) = joint_lease_ids([(0, offset) for offset in range(5)], NONCE)
+    (every,) = joint_lease_ids([Range(0, 0, 0, 0, 5)], NONCE)
     bad = lease_id(0, 2, NONCE)
     actions = [
         LeaseAction(kind=ActionKind.ACK, lease_id=every),
@@ -314,7 +314,29 @@ def test_all_but_some_are_settled_and_each_failure_has_the_id_of_its_message():
 
 
 def test_more_leases_than_one_entry_settles_are_refused_as_a_whole():
-    names = joint_lease_ids([(0, offset) for offset in range(401)], NONCE)
+    names = joint_lease_ids([Range(0, 0, 0, 0, 400), Range(0, 0, 0, 400, 1)], NONCE)
     actions = [LeaseAction(kind=ActionKind.ACK, lease_id=name) for name in names]
     with pytest.raises(FalconQError, match="names 401 leases; at most 400"):
         Settlement(SettleRequest(topic="t", consumer="c", actions=actions, deadline_ms=0), ("low",))
+
+
+@pytest.mark.parametrize(
+    ("names", "range_count"),
+    [
+        (["0.0-9"], 1),
+        (["0.3", "0.4", "0.5-7", "1.8", "0.0"], 3),
+        (["0.3"], 0),
+        (["0.0-9", "0.4"], 0),
+        (["0.4", "0.4"], 0),
+        (["0.0-9", "x"], 0),
+        (["0.0-399", "0.400"], 0),
+    ],
+)
+def test_acknowledgements_travel_as_ranges_only_if_these_name_the_same_leases(names: list[str], range_count: int):
+    actions = [LeaseAction(kind=ActionKind.ACK, lease_id=f"{name}.{NONCE.hex()}") for name in names]
+    request = SettleRequest(topic="t", consumer="c", actions=actions, deadline_ms=0)
+    short = as_ranges(request)
+    assert (0 if short is None else len(short.ranges)) == range_count
+    assert short is None or short.one_by_one() == Settlement(request, ("low",)).operation()
+    actions.append(LeaseAction(kind=ActionKind.NACK, lease_id=lease_id(9, 0, NONCE)))
+    assert as_ranges(request) is None

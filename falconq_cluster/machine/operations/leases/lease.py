@@ -5,7 +5,7 @@ Rules:
   before the lease ends by elapsed time.
 - A settled message is never redelivered.
 - A nack with a priority only changes the order of redelivery (P14).
-- Each message in flight is one key, so an operation writes no more keys than it has messages (P12).
+- A message in flight has a key, or shares that of its lease run: an operation writes at most both (P12).
 
 Must not know: the content of messages, waiting requests.
 """
@@ -36,6 +36,7 @@ from falconq_cluster.machine.delivery.consumers import (
     drop_in_flight,
     in_flight_max_of,
     lease_ms_of,
+    leave_run,
     refusal_of_pulled,
     used,
 )
@@ -49,8 +50,10 @@ from falconq_cluster.machine.operations.dead_letters.dead_letters import REASON_
 from falconq_cluster.machine.operations.quotas import in_flight_left, refusal_of_in_flight
 from falconq_cluster.machine.settings import LEASE_MS_MAX, LEASE_MS_MIN, RETURN_MS_MAX
 from falconq_cluster.machine.state.in_flight import InFlightMessage, Phase
+from falconq_cluster.machine.state.lease_runs import LeaseRun
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.machine.versions import LEASE_RUNS_VERSION
 
 NONCE_BYTES = 16
 _LOST = "the lease was settled, or its time is over"
@@ -241,9 +244,17 @@ class _Leasing:
 
     def deliver(self, found: Range, before: InFlightRow | None) -> LeasedRange:
         """`before` is the old row of a redelivered message."""
+        if before is None and not self._until_ms:
+            return LeasedRange(found, 1, 1)
         row = self._fresh(found) if before is None else self._again(before)
         retry, delivery_count = self._topic.config.retry, row.failed_count + 1
         range_ms = retry.range_ms(delivery_count)
+        if found.count > 1 and self._may_share(row):
+            backoff_ms = retry.wait_within(range_ms, delivery_count, found.partition, found.offset)
+            run = LeaseRun(found.partition, found.offset, replace(row, backoff_ms=backoff_ms), (1 << found.count) - 1)
+            self._consumer.in_flight.put_run(run)
+            self._tx.run_changed(self._topic, self._consumer, run)
+            return LeasedRange(found, 1, 1)
         for offset in range(found.offset, found.offset + found.count):
             place = (found.partition, offset)
             if self._until_ms:
@@ -251,9 +262,13 @@ class _Leasing:
                 own = replace(row, backoff_ms=backoff_ms, number=self._number)
                 add_in_flight(self._tx, self._topic, self._consumer, place, own)
                 self._number += 1 if self._number else 0
-            elif before is not None:
+            else:
                 self._tx.delete(_key(self._topic, self._consumer, place))
         return LeasedRange(found, row.failed_count + 1, row.acquired_count)
+
+    def _may_share(self, row: InFlightRow) -> bool:
+        """Whether new messages may form a lease run. Redeliveries and messages with an order come one to a range."""
+        return not self._number and not row.is_last and self._tx.state.cluster.version >= LEASE_RUNS_VERSION
 
     def _fresh(self, found: Range) -> InFlightRow:
         place = (found.partition, found.offset)
@@ -360,6 +375,7 @@ def _dead_letter(
     dead_lettering: DeadLettering,
 ) -> None:
     """Moves the message to the dead letters; if the entry has no room, marks it for a later one."""
+    leave_run(tx, topic, consumer, place)
     consumer.in_flight.put(*place, dead)
     held = consumer.in_flight.get(*place)
     if held is not None and not dead_lettering.take(held):

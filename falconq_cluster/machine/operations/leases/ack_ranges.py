@@ -1,0 +1,61 @@
+"""Acknowledgement of ranges: members of a lease run are settled together, at the cost of one.
+
+Rules:
+- Result and state are those of a `Settle` that acknowledges each message.
+
+Must not know: why a lease can't be settled.
+"""
+
+from __future__ import annotations
+
+from falconq_cluster.machine.commands.base import Refused
+from falconq_cluster.machine.commands.deliver import AckRanges, LeaseSettled, Settle, SettleItem, SettleKind
+from falconq_cluster.machine.events import InFlightChanged
+from falconq_cluster.machine.operations.leases.lease import refused_early, settle
+from falconq_cluster.machine.state.lease_runs import LeaseRun
+from falconq_cluster.machine.state.state import TopicState
+from falconq_cluster.machine.transaction import Transaction
+
+
+def ack_ranges(tx: Transaction, operation: AckRanges) -> LeaseSettled | Refused:
+    """Ends the leases that runs hold, and leaves all others to `settle`."""
+    topic = tx.state.topics.get(operation.topic)
+    if topic is None or tx.is_expired(operation.not_after_ms):
+        return refused_early(tx, operation.not_after_ms, operation.topic)
+    if operation.count > tx.limits.lease_count_max:
+        return Refused("bad_request", f"at most {tx.limits.lease_count_max} leases are settled at a time")
+    others = _ack_members(tx, topic, operation)
+    if len(others) < operation.count:
+        tx.events.append(InFlightChanged(topic.name, operation.consumer))
+    result = settle(tx, Settle(operation.not_after_ms, topic.name, operation.consumer, [item for _, item in others]))
+    assert isinstance(result, LeaseSettled), "what refuses a settlement as a whole was checked"
+    failed = [(others[number][0], code, detail) for number, code, detail in result.failed]
+    return LeaseSettled(operation.count - len(failed), failed)
+
+
+def _ack_members(tx: Transaction, topic: TopicState, operation: AckRanges) -> list[tuple[int, SettleItem]]:
+    """Returns the leases that it did not end, each with its position among all."""
+    consumer = topic.consumers.get(operation.consumer)
+    if consumer is None:
+        return list(enumerate(operation.one_by_one().items))
+    others: list[tuple[int, SettleItem]] = []
+    position = 0
+    for wanted in operation.ranges:
+        offset, end = wanted.offset, wanted.offset + wanted.count
+        while offset < end:
+            run, count = consumer.in_flight.runs.find(wanted.partition, offset), 1
+            if run is not None and _is_held(tx, topic, run, offset, wanted.nonce):
+                count = min(run.count_from(offset), end - offset)
+                consumer.in_flight.drop_from_run(run, offset, count)
+                tx.run_changed(topic, consumer, run)
+            else:
+                others.append((position, SettleItem(SettleKind.ACK, wanted.partition, offset, wanted.nonce)))
+            offset += count
+            position += count
+    return others
+
+
+def _is_held(tx: Transaction, topic: TopicState, run: LeaseRun, offset: int, nonce: bytes) -> bool:
+    """Whether this nonce may still settle the run's members from this offset on."""
+    level = topic.partitions[run.partition].levels[run.lease.level]
+    return run.lease.nonce == nonce and run.lease.until_ms > tx.elapsed_ms and not level.is_trimmed(offset)

@@ -1,0 +1,80 @@
+"""Timelines: how many events are past, and when the next one comes.
+
+Must not know: what the events are.
+"""
+
+from __future__ import annotations
+
+from heapq import heapify, heappop, heappush
+
+_SLACK = 64
+"""The heap is rebuilt when it has more entries than twice the times to come, plus this."""
+
+
+class Timeline:
+    """Counts of events by time, which never goes back. An event at exactly the current time is past.
+
+    Moving past a time costs the same however many events it has, so tens of thousands of leases may end at once.
+    """
+
+    __slots__ = ("_counts", "_times", "now_ms", "past_count", "to_come_count")
+
+    def __init__(self) -> None:
+        self.now_ms = 0
+        self.past_count = 0
+        self.to_come_count = 0
+        self._counts: dict[int, int] = {}
+        """Future time -> number of events."""
+        self._times: list[int] = []
+        """Heap of those times; may hold stale entries."""
+
+    def add(self, at_ms: int, count: int = 1) -> None:
+        """Count events, at least one, at this time."""
+        if at_ms <= self.now_ms:
+            self.past_count += count
+            return
+        self.to_come_count += count
+        before = self._counts.get(at_ms, 0)
+        self._counts[at_ms] = before + count
+        if not before:
+            heappush(self._times, at_ms)
+            if len(self._times) > 2 * len(self._counts) + _SLACK:
+                self._times = list(self._counts)
+                heapify(self._times)
+
+    def remove(self, at_ms: int, count: int = 1) -> None:
+        """Remove events that were added with this time."""
+        if at_ms <= self.now_ms:
+            self.past_count -= count
+            return
+        self.to_come_count -= count
+        self._counts[at_ms] -= count
+        if not self._counts[at_ms]:
+            del self._counts[at_ms]
+
+    def advance(self, now_ms: int) -> bool:
+        """Move the current time; returns whether an event became past."""
+        has_any = False
+        self.now_ms = max(self.now_ms, now_ms)
+        while self._times and self._times[0] <= self.now_ms:
+            count = self._counts.pop(heappop(self._times), 0)
+            self.past_count += count
+            self.to_come_count -= count
+            has_any = has_any or count > 0
+        return has_any
+
+    def next_ms(self) -> int | None:
+        """The next event's time; None if there is none."""
+        while self._times and self._times[0] not in self._counts:
+            heappop(self._times)
+        return self._times[0] if self._times else None
+
+    def has_after(self, at_ms: int) -> bool:
+        """Whether an event is later than this time, which must not be past. Reads only."""
+        return any(known_ms > at_ms for known_ms in self._counts)
+
+    def clear(self) -> None:
+        """Remove all events; the current time stays."""
+        self.past_count = self.to_come_count = 0
+        self._counts.clear()
+        self._times.clear()
