@@ -12,16 +12,18 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 
-from falconq_cluster.broker.api.messages import AppendedRange, AtomicRequest, Published, PublishRequest
+from falconq_cluster.broker.api.messages import AppendedRange, AtomicRequest, PackedMessages, Published, PublishRequest
 from falconq_cluster.broker.awaited import AwaitedProposals
 from falconq_cluster.broker.batches import ProposedBatch
-from falconq_cluster.broker.plain_batches import PlainBatch, PlainMessage, publish_keyed
+from falconq_cluster.broker.plain_batches import PlainBatch, publish_keyed
 from falconq_cluster.broker.proposals.pipeline import Proposals
 from falconq_cluster.broker.publishing import Composer, is_misrouted, published, published_all
 from falconq_cluster.broker.waiting import Cancellable, Outcome
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import AppendKeyed, AppendMany
 from falconq_cluster.machine.commands.codec import ClientOperation
+from falconq_cluster.machine.format.records import pack_record
+from falconq_cluster.machine.versions import BINARY_VERSION, require_version
 
 
 class Appends(AwaitedProposals):
@@ -51,7 +53,9 @@ class Appends(AwaitedProposals):
         config = self._proposals.topic_config(topic)
         if config is None:
             return None
-        operation = self._composer.plain_append(topic, message, priority, partition_key, config)
+        operation = self._composer.plain_append(
+            topic, pack_record(message, partition_key), priority, partition_key, config
+        )
         levels = config.levels
 
         def answer(outcome: Outcome) -> None:
@@ -71,21 +75,25 @@ class Appends(AwaitedProposals):
     async def publish_plain(
         self,
         topic: str,
-        messages: Sequence[PlainMessage],
+        messages: PackedMessages,
         *,
         deadline_ms: int,
         is_short: bool,
         key: str | None = None,
+        may_decline: bool = True,
     ) -> Sequence[Published | FalconQError] | Sequence[AppendedRange] | None:
         """Append messages with nothing beside them; see `gateway.ports.Service`."""
-        config = self._proposals.topic_config(topic)
-        if config is None:
-            return None
         proposals, composer = self._proposals, self._composer
-        try:
-            batch = PlainBatch(topic, config, messages, composer, key=key)
-        except FalconQError:
+        if may_decline and proposals.topic_config(topic) is None:
             return None
+        if messages.has_binary:
+            require_version(BINARY_VERSION, proposals.views().version, proposals.raft.awaited_upgrades)
+        try:
+            batch, _ = await self.composed(topic, lambda config: PlainBatch(topic, config, messages, composer, key=key))
+        except FalconQError:
+            if may_decline:
+                return None
+            raise
         if key is not None and proposals.views().version < AppendKeyed.since:
             return await publish_keyed(topic, messages, key, composer, proposals, deadline_ms=deadline_ms)
         outcomes = await batch.publish(proposals, deadline_ms=deadline_ms)

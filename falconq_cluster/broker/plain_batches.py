@@ -11,10 +11,11 @@ Must not know: HTTP.
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
-from typing import Protocol
+from itertools import accumulate
 
-from falconq_cluster.broker.api.messages import AppendedRange, Published
+from falconq_cluster.broker.api.messages import AppendedRange, PackedMessages, Published
 from falconq_cluster.broker.batches import ProposedBatch
 from falconq_cluster.broker.proposals.pipeline import Proposals
 from falconq_cluster.broker.publishing import Composer, is_misrouted, published
@@ -30,26 +31,12 @@ from falconq_cluster.machine.commands.append import (
     key_in_batch,
 )
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Refused
-from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.settings import TopicConfig
-
-
-class PlainMessage(Protocol):
-    """A message with nothing beside it."""
-
-    @property
-    def message(self) -> bytes | memoryview: ...
-
-    @property
-    def priority(self) -> str | int | None: ...
-
-    @property
-    def partition_key(self) -> str | None: ...
 
 
 async def publish_keyed(
     topic: str,
-    messages: Sequence[PlainMessage],
+    messages: PackedMessages,
     key: str,
     composer: Composer,
     proposals: Proposals,
@@ -59,16 +46,21 @@ async def publish_keyed(
     """Append the messages of a batch with a key one by one. Raises: overloaded, quota_exceeded."""
 
     async def compose(place: int) -> tuple[Append, TopicConfig]:
-        message, config = messages[place], proposals.topic_config(topic) or TopicConfig()
+        config = proposals.topic_config(topic) or TopicConfig()
         own_key = key_in_batch(key, place)
         append = composer.plain_append(
-            topic, bytes(message.message), message.priority, message.partition_key, config, key=own_key
+            topic,
+            messages.records[place],
+            messages.priorities[place],
+            messages.partition_keys[place],
+            config,
+            key=own_key,
         )
         return append, config
 
     proposals.rates.check(topic)
-    batch = ProposedBatch(proposals, len(messages))
-    await batch.propose(range(len(messages)), compose, deadline_ms=deadline_ms)
+    batch = ProposedBatch(proposals, len(messages.records))
+    await batch.propose(range(len(messages.records)), compose, deadline_ms=deadline_ms)
     return await batch.results()
 
 
@@ -79,7 +71,7 @@ class PlainBatch:
         self,
         topic: str,
         config: TopicConfig,
-        messages: Sequence[PlainMessage],
+        messages: PackedMessages,
         composer: Composer,
         *,
         key: str | None = None,
@@ -90,35 +82,22 @@ class PlainBatch:
         self._messages = messages
         self._composer = composer
         self._key = key
-        self.count = len(messages)
+        self.count = len(messages.records)
         self.operations: list[tuple[Append, Sequence[int]]] = []
         """Each append, with the numbers of its messages in the batch."""
         self._compose(range(self.count), config)
 
     def _compose(self, wanted: Sequence[int], config: TopicConfig) -> None:
         """Adds the appends of the messages with these numbers."""
-        topic, composer, limits = self._topic, self._composer, self._composer.limits
-        messages = [self._messages[number] for number in wanted]
-        places: dict[tuple[int, int], tuple[list[int], list[bytes]]] = {}
-        if config.partitions == 1 and len({each.priority for each in messages}) == 1:
-            records = [pack_record(bytes(each.message), each.partition_key) for each in messages]
-            places[composer.place_of(topic, messages[0].priority, None, config)] = (list(wanted), records)
-        else:
-            for number, each in zip(wanted, messages, strict=True):
-                place = composer.place_of(topic, each.priority, each.partition_key, config)
-                numbers, records = places.setdefault(place, ([], []))
-                numbers.append(number)
-                records.append(pack_record(bytes(each.message), each.partition_key))
+        topic, limits, all_records = self._topic, self._composer.limits, self._messages.records
         count_max = limits.merge_count_max if self._key is None else min(limits.merge_count_max, KEYED_COUNT_MAX)
-        for (partition, level), (numbers, records) in places.items():
+        for (partition, level), numbers in self._by_place(wanted, config).items():
+            records = all_records if len(numbers) == self.count else [all_records[number] for number in numbers]
+            starts = [0, *accumulate(map(len, records))]
             start = 0
             while start < len(records):
-                end, size = start + 1, len(records[start])
-                while end < len(records) and end - start < count_max:
-                    size += len(records[end])
-                    if size > limits.merge_bytes_max:
-                        break
-                    end += 1
+                fitting = bisect_right(starts, starts[start] + limits.merge_bytes_max) - 1
+                end = min(max(fitting, start + 1), start + count_max)
                 packed = b"".join(records[start:end])
                 append = Append(
                     NO_DEADLINE, topic, partition, level, end - start, packed, limits.auto_create, config.partitions
@@ -127,6 +106,16 @@ class PlainBatch:
                     append = AppendKeyed.of(append, self._key, numbers[start:end], records[start:end])
                 self.operations.append((append, numbers[start:end]))
                 start = end
+
+    def _by_place(self, wanted: Sequence[int], config: TopicConfig) -> dict[tuple[int, int], list[int]]:
+        """(partition, level) -> the numbers of its messages."""
+        priorities, keys, place_of = self._messages.priorities, self._messages.partition_keys, self._composer.place_of
+        if config.partitions == 1 and priorities.count(priorities[0]) == self.count:
+            return {place_of(self._topic, priorities[0], None, config): list(wanted)}
+        places: dict[tuple[int, int], list[int]] = {}
+        for number in wanted:
+            places.setdefault(place_of(self._topic, priorities[number], keys[number], config), []).append(number)
+        return places
 
     async def publish(self, proposals: Proposals, *, deadline_ms: int) -> list[Outcome]:
         """The outcome of each operation, in order. Raises: overloaded, quota_exceeded; then nothing was proposed."""

@@ -88,22 +88,15 @@ class Composer:
     def plain_append(
         self,
         topic: str,
-        message: bytes,
+        record: bytes,
         priority: str | int | None,
         partition_key: str | None,
         config: TopicConfig,
         *,
         key: str | None = None,
     ) -> Append:
-        """The append of a message that has nothing beside it but an idempotency key.
-
-        Raises: unknown_priority, bad_request.
-        """
+        """The append of one packed record, with or without an idempotency key. Raises: unknown_priority."""
         partition, level = self.place_of(topic, priority, partition_key, config)
-        try:
-            record = pack_record(message, partition_key)
-        except RecordError as error:
-            raise FalconQError("bad_request", str(error)) from error
         fields = NO_DEADLINE, topic, partition, level, 1, record, self.limits.auto_create, config.partitions
         return Append(*fields) if key is None else AppendDeduped(*fields, dedupe_id=DedupeId(key))
 

@@ -8,8 +8,8 @@ Must not know: how a pull is proposed, asyncio.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from itertools import islice
+from collections.abc import Iterable, Sequence
+from functools import partial
 
 from falconq_cluster.broker.api.messages import (
     EMPTY,
@@ -25,6 +25,7 @@ from falconq_cluster.broker.api.messages import (
     TopicInfo,
 )
 from falconq_cluster.broker.api.reading import ORDER_DELIVERY, ORDER_OFFSET, PeekRequest, ReplayPage, ReplayRequest
+from falconq_cluster.broker.api.slices import DeliveredSlice, Sliced
 from falconq_cluster.broker.delivery.leases import joint_lease_ids, lease_id
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.deliver import Leased, Pulled
@@ -40,12 +41,13 @@ def consumed_batch(views: Views, request: ConsumeRequest, pulled: Pulled | None,
     if topic is None:
         return _no_batch_yet(request, index)
     asked = _single_partition(topic, request.partition)
-    messages = [] if pulled is None else views.read_ranges(request.topic, pulled.ranges)
+    read = [] if pulled is None else views.read_slices(request.topic, pulled.ranges)
     next_offset = None if asked is None else views.next_offset(request.topic, request.consumer, asked)
     start_offset = next_offset
     if pulled is not None and asked is not None:
         start_offset = pulled.start_offsets.get(asked, next_offset)
     levels = topic.config.levels
+    slices = [DeliveredSlice(stored, levels[stored.level], 1) for parts in read for stored in parts]
     cursor: dict[str, int] | None = None
     if asked is not None:
         cursor = dict(zip(levels, views.cursor(request.topic, request.consumer, asked), strict=True))
@@ -54,12 +56,12 @@ def consumed_batch(views: Views, request: ConsumeRequest, pulled: Pulled | None,
         topic=request.topic,
         consumer=request.consumer,
         partition=asked,
-        messages=shown_messages(messages, levels, delivery_count=1),
+        messages=Sliced(slices, partial(_messages, levels)),
         start_offset=start_offset,
         next_offset=next_offset,
         cursor=cursor,
         pending=dict(zip(levels, pending, strict=True)),
-        reason=None if messages else reason_of_nothing(views, request.topic, request.consumer, is_leasing=False),
+        reason=None if slices else reason_of_nothing(views, request.topic, request.consumer, is_leasing=False),
         index=index,
     )
 
@@ -118,25 +120,40 @@ def leased_deliveries(views: Views, request: PullRequest, leased: Leased | None,
         reason = reason_of_nothing(views, request.topic, request.consumer, is_leasing=not request.auto_commit)
         return Deliveries(topic=request.topic, consumer=request.consumer, deliveries=[], index=index, reason=reason)
     levels = known_config(views, request.topic).levels
-    deliveries: list[Delivery] = []
-    number = leased.first_number
-    read = iter(views.read_ranges(request.topic, [found.messages for found in leased.ranges]))
-    for found in leased.ranges:
-        messages = list(islice(read, found.messages.count))
-        for message in shown_messages(messages, levels, delivery_count=found.delivery_count):
-            name = lease_id(message.partition, message.offset, leased.nonce) if leased.expires_ms else None
-            deliveries.append(Delivery(message, name, leased.expires_ms, number))
-            number += 1 if number else 0
+    ranges = [found.messages for found in leased.ranges]
+    slices = [
+        DeliveredSlice(stored, levels[stored.level], found.delivery_count, leased.nonce, leased.expires_ms)
+        for found, parts in zip(leased.ranges, views.read_slices(request.topic, ranges), strict=True)
+        for stored in parts
+    ]
     return Deliveries(
         topic=request.topic,
         consumer=request.consumer,
-        deliveries=deliveries,
+        deliveries=Sliced(slices, partial(_deliveries, levels, leased)),
         index=index,
         nonce=leased.nonce,
-        lease_ids=joint_lease_ids((found.messages for found in leased.ranges), leased.nonce)
-        if leased.expires_ms
-        else (),
+        lease_ids=joint_lease_ids(ranges, leased.nonce) if leased.expires_ms else (),
     )
+
+
+def _messages(levels: Sequence[str], slices: list[DeliveredSlice]) -> list[Message]:
+    return [
+        message
+        for each in slices
+        for message in shown_messages(each.stored.messages(), levels, delivery_count=each.delivery_count)
+    ]
+
+
+def _deliveries(levels: Sequence[str], leased: Leased, slices: list[DeliveredSlice]) -> list[Delivery]:
+    return [
+        Delivery(
+            message,
+            lease_id(message.partition, message.offset, leased.nonce) if leased.expires_ms else None,
+            leased.expires_ms,
+            leased.first_number + place if leased.first_number else 0,
+        )
+        for place, message in enumerate(_messages(levels, slices))
+    ]
 
 
 def reason_of_nothing(views: Views, topic: str, consumer: str, *, is_leasing: bool) -> str:
@@ -232,7 +249,7 @@ def _single_partition(topic: TopicView, partition: int | None) -> int | None:
 
 
 def shown_messages(
-    messages: Sequence[DeliveredMessage], levels: Sequence[str], *, delivery_count: int
+    messages: Iterable[DeliveredMessage], levels: Sequence[str], *, delivery_count: int
 ) -> list[Message]:
     """Converts delivered messages to answers; `delivery_count` applies to all of them."""
     return [
@@ -246,6 +263,7 @@ def shown_messages(
             headers=message.headers,
             partition_key=message.key,
             delivery_count=delivery_count,
+            binary_record=message.binary_record,
         )
         for message in messages
     ]

@@ -26,6 +26,7 @@ from falconq_cluster.broker.api.messages import (
     ConsumeRequest,
     Deliveries,
     ForwardRequest,
+    PackedMessages,
     PartitionInfo,
     Published,
     PublishRequest,
@@ -39,7 +40,6 @@ from falconq_cluster.broker.api.messages import (
 )
 from falconq_cluster.broker.api.reading import PeekRequest, ReplayPage, ReplayRequest
 from falconq_cluster.broker.api.streams import StreamPart, StreamRequest
-from falconq_cluster.broker.plain_batches import PlainMessage
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.views.leases import LeasesView
 
@@ -88,17 +88,19 @@ class Service(Protocol):
     async def publish_plain(
         self,
         topic: str,
-        messages: Sequence[PlainMessage],
+        messages: PackedMessages,
         *,
         deadline_ms: int,
         is_short: bool,
         key: str | None = None,
+        may_decline: bool = True,
     ) -> Sequence[Published | FalconQError] | Sequence[AppendedRange] | None:
         """Appends messages with nothing beside them: one result each, or with `is_short` ranges if all are stored.
 
         `key` is that of the batch: then each message is appended at most once.
 
-        None when the messages have to be published one by one. Raises: overloaded when none was proposed.
+        With `may_decline`, None when the topic is unknown here or a message does not fit it: they have to be published
+        one by one. Raises: FalconQError when none was proposed.
         """
 
     async def propose_all(self, requests: Sequence[PublishRequest]) -> Proposed:

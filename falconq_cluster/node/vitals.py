@@ -11,8 +11,8 @@ from __future__ import annotations
 from contextlib import suppress
 
 from falconq_cluster.clock import Clock
-from falconq_cluster.gateway.rendering.answers import rfc3339
 from falconq_cluster.gateway.rendering.cluster_shapes import DiskAnswer, ReportAnswer
+from falconq_cluster.gateway.rendering.times import rfc3339
 from falconq_cluster.node.disk_space import space_of
 from falconq_cluster.node.node import Node
 from falconq_cluster.telemetry import Metrics

@@ -74,7 +74,7 @@ def test_a_data_directory_is_read_with_all_that_it_holds(data: Path) -> None:
             for name, topic in state.topics.items()
         }
         if state.cluster.version >= 4:
-            assert held.pop("runs") == ["60", "61", "62", "63", "\0binary"]
+            assert held.pop("runs") == ["60", "61", "62", "63", '"YmluYXJ5"']
             assert [each.offset for each in state.topics["runs"].consumers["c"].in_flight] == [0, 3, 4]
         assert held == HELD
         in_flight = {

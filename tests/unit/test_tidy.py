@@ -78,6 +78,7 @@ ONLY_IN: dict[str, tuple[str, ...]] = {
 MACHINE_MAY_IMPORT = frozenset(
     [
         "__future__",
+        "base64",
         "bisect",
         "collections",
         "dataclasses",

@@ -72,6 +72,15 @@ class AtomicRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     deadline_ms: int
 
 
+class PackedMessages(msgspec.Struct, frozen=True, gc=False):
+    """Messages for one topic that have no times, producers or partitions of their own: one item each in all lists."""
+
+    records: list[bytes]
+    priorities: list[str | int | None]
+    partition_keys: list[str | None]
+    has_binary: bool = False
+
+
 class Published(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """A message that a majority has on disk, and its position.
 
@@ -243,6 +252,8 @@ class Message(msgspec.Struct, frozen=True, gc=False):
     """JSON object as published, or None."""
     partition_key: str | None
     delivery_count: int
+    binary_record: bytes = b""
+    """The packed record of a binary message, of which `message` and `headers` are the JSON form."""
 
 
 class Delivery(msgspec.Struct, frozen=True, gc=False):
@@ -262,7 +273,7 @@ class Deliveries(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     topic: str
     consumer: str
-    deliveries: list[Delivery]
+    deliveries: Sequence[Delivery]
     index: int
     """Log index of the state shown."""
     nonce: bytes = b""
@@ -284,7 +295,7 @@ class ConsumedBatch(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     partition: int | None
     """The requested partition, or the only one. None for several partitions; then both offsets and `cursor` are None
     too."""
-    messages: list[Message]
+    messages: Sequence[Message]
     start_offset: int | None
     """consume: lowest offset not delivered before this batch; peek: lowest offset that was read."""
     next_offset: int | None

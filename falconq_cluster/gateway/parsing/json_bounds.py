@@ -59,7 +59,7 @@ class _Depth:
 
 def depth_exceeds(data: bytes, depth_max: int) -> bool:
     """Whether valid JSON nests deeper than `depth_max`; runs at C speed, because every body passes here."""
-    if data.count(b"[") + data.count(b"{") <= depth_max:
+    if (b"[" not in data and b"{" not in data) or data.count(b"[") + data.count(b"{") <= depth_max:
         return False
     return _Depth(depth_max).exceeds(data)
 

@@ -9,37 +9,64 @@ Must not know: what happens to the messages.
 
 from __future__ import annotations
 
+from typing import Annotated, cast
+
 import msgspec
 
+from falconq_cluster.broker.api.messages import PackedMessages
+from falconq_cluster.gateway.declarations import PARTITION_MAX
 from falconq_cluster.gateway.parsing.json_bounds import depth_exceeds
-from falconq_cluster.gateway.parsing.publish import FIELD_TOKENS, PublishBody
+from falconq_cluster.gateway.parsing.publish import PARTITION_KEY_CHARS_MAX
+from falconq_cluster.machine.format.records import pack_bare, pack_record
 
-BODY_BYTES_MAX = 512 * 1024
-"""Read in about 2 ms."""
-
-_array_decoder = msgspec.json.Decoder(list[PublishBody])
-_line_decoder = msgspec.json.Decoder(PublishBody)
-_OTHER_TOKENS = tuple(token for token in FIELD_TOKENS if token not in (b'"message"', b'"priority"', b'"partitionKey"'))
+BODY_BYTES_MAX = 1024 * 1024
+"""Read in about 4 ms."""
+_STRING_QUOTES = 2
 
 
-def read_plain(body: bytes, *, is_lines: bool, count_max: int, depth_max: int) -> list[PublishBody] | None:
+class PlainBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, gc=False):
+    """A `PublishBody` that has nothing but a message, its priority and its partition key."""
+
+    message: msgspec.Raw
+    priority: str | Annotated[int, msgspec.Meta(ge=0, le=PARTITION_MAX)] | None = None
+    partition_key: Annotated[str, msgspec.Meta(min_length=1, max_length=PARTITION_KEY_CHARS_MAX)] | None = (
+        msgspec.field(name="partitionKey", default=None)
+    )
+
+
+_array_decoder = msgspec.json.Decoder(list[PlainBody])
+_line_decoder = msgspec.json.Decoder(PlainBody)
+_UNREADABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
+
+
+def read_plain(body: bytes, *, is_lines: bool, count_max: int, depth_max: int) -> PackedMessages | None:
     """The messages; None if they have to be read one by one."""
-    if len(body) > BODY_BYTES_MAX or b"\\u" in body or any(token in body for token in _OTHER_TOKENS):
+    if len(body) > BODY_BYTES_MAX:
         return None
     try:
-        bodies = _line_decoder.decode_lines(body) if is_lines else _array_decoder.decode(body)
+        if is_lines:
+            lines = body.split(b"\n", count_max)  # What has more lines is not readable then.
+            bodies = [_line_decoder.decode(line) for line in lines if line]
+        else:
+            bodies = _array_decoder.decode(body)
         if not body.isascii():
             body.decode()
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except _UNREADABLE:
         return None
-    if is_lines and len(bodies) != sum(1 for line in body.split(b"\n") if line.strip()):
-        return None  # The decoder does not mind where lines end.
-    if not 1 <= len(bodies) <= count_max or depth_exceeds(body, depth_max if is_lines else depth_max + 1):
+    if not 1 <= len(bodies) <= count_max or (is_lines and b"\n" in lines[-1]):
         return None
-    # A name that stands twice in a message, or inside of one, is counted once too often.
-    named_counts = (
-        (b'"message"', len(bodies)),
-        (b'"priority"', sum(each.priority is not None for each in bodies)),
-        (b'"partitionKey"', sum(each.partition_key is not None for each in bodies)),
-    )
-    return bodies if all(body.count(token) == count for token, count in named_counts) else None
+    messages = cast("list[bytes]", [each.message for each in bodies])  # Views, which are joined like bytes.
+    priorities, keys = [each.priority for each in bodies], [each.partition_key for each in bodies]
+    key_count = len(keys) - keys.count(None)
+    named = [priority for priority in priorities if priority is not None]
+    string_count = len(bodies) + len(named) + sum(isinstance(each, str) for each in named) + 2 * key_count
+    if not _is_sound(body, b"".join(messages), string_count, depth_max):
+        return None
+    records = list(map(pack_record, messages, keys)) if key_count else pack_bare(messages)
+    return PackedMessages(records, priorities, keys)
+
+
+def _is_sound(body: bytes, messages: bytes, string_count: int, depth_max: int) -> bool:
+    """Whether the body is flat enough, and has just these strings beside its messages: a repeated name is one more."""
+    is_counted = body.count(b'"') - messages.count(b'"') == _STRING_QUOTES * string_count
+    return is_counted and not depth_exceeds(messages, depth_max - 1)

@@ -130,7 +130,7 @@ class PublishBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
         )
 
 
-FIELD_TOKENS = tuple(f'"{name}"'.encode() for name in PublishBody.__struct_encode_fields__)
+_FIELD_TOKENS = tuple(f'"{name}"'.encode() for name in PublishBody.__struct_encode_fields__)
 _publish_decoder = msgspec.json.Decoder(PublishBody)
 _name_decoder = msgspec.json.Decoder(str)
 _producer_decoder = msgspec.json.Decoder(ProducerBody)
@@ -253,7 +253,7 @@ def read_publish(data: bytes, *, depth_max: int) -> PublishBody:
     if depth_exceeds(data, depth_max):
         raise FalconQError("bad_request", f"the body is nested deeper than {depth_max} levels; flatten it")
     _refuse_repeated_fields(data, body)
-    _check_headers(bytes(body.headers))
+    check_headers(bytes(body.headers))
     return body
 
 
@@ -290,7 +290,7 @@ def _refuse_repeated_fields(data: bytes, body: PublishBody) -> None:
     """Raises: bad_request if a field of the body is repeated; repeats inside the message are allowed."""
     if data.count(b'"') - bytes(body.message).count(b'"') == _NAME_QUOTES:
         return  # The only name is that of the message, as in most bodies.
-    if len(data) <= _COUNTED_BYTES and max(map(data.count, FIELD_TOKENS)) <= 1 and b"\\u" not in data:
+    if len(data) <= _COUNTED_BYTES and max(map(data.count, _FIELD_TOKENS)) <= 1 and b"\\u" not in data:
         return  # A repeated field would be counted twice, unless it was written with escapes.
     raw = (("message", body.message), ("headers", body.headers), ("producer", body.producer))
     name = repeated_name(data, {name: bytes(value) for name, value in raw if bytes(value)})
@@ -323,7 +323,8 @@ def repeated_name(data: bytes, values: Mapping[str, bytes]) -> str | None:
     return None
 
 
-def _check_headers(raw: bytes) -> None:
+def check_headers(raw: bytes) -> None:
+    """Raises: bad_request, unless this valid JSON is null, or an object of strings within the limits."""
     if raw in (b"", b"null"):
         return
     try:

@@ -10,9 +10,8 @@ Must not know: aiohttp, routes, how the broker found the values.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from datetime import UTC, datetime
-from functools import lru_cache
+from collections.abc import Callable, Iterable, Sequence
+from typing import TypeVar, cast
 
 import msgspec
 
@@ -25,6 +24,7 @@ from falconq_cluster.broker.api.messages import (
     TopicInfo,
 )
 from falconq_cluster.broker.api.reading import ReplayPage
+from falconq_cluster.broker.api.slices import Sliced
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.routing import NO_HEADERS, Answer
 from falconq_cluster.gateway.parsing.quotas import TopicQuotas, shown_quotas
@@ -54,26 +54,19 @@ from falconq_cluster.gateway.rendering.shapes import (
     TopicPageAnswer,
     TopicPurgedAnswer,
 )
+from falconq_cluster.gateway.rendering.slices import json_items
+from falconq_cluster.gateway.rendering.times import rfc3339
 from falconq_cluster.machine.settings import AGED, FACTOR_ONE, WEIGHTED, Retention, Retry, Scheduler, dead_letter_topic
 
 PROBLEM_JSON = "application/problem+json"
 REPLAYED = {"Idempotency-Replayed": "true"}
 
+T = TypeVar("T")
+Shown = TypeVar("Shown", bound=MessageAnswer)
+
 _encoder = msgspec.json.Encoder()
 _NO_LINE_BREAKS = bytes.maketrans(b"\r\n", b"  ")
 _NULL = msgspec.Raw(b"null")
-
-
-@lru_cache(maxsize=4096)
-def rfc3339(time_ms: int) -> str:
-    """The time in UTC, such as 2026-01-31T12:00:00.000Z; cached, since messages of one answer share few times."""
-    return f"{_second(time_ms // 1000)}.{time_ms % 1000:03d}Z"
-
-
-@lru_cache(maxsize=4096)
-def _second(seconds: int) -> str:
-    """Cached, because messages of one answer share few seconds and formatting one takes 1 us."""
-    return datetime.fromtimestamp(seconds, UTC).isoformat()[:19]
 
 
 def encode(answer: object) -> bytes:
@@ -129,14 +122,14 @@ def _published(published: Published) -> PublishAnswer:
 
 def encode_batch(batch: ConsumedBatch, *, following: int | None = None) -> bytes:
     """Encodes a consume or peek as `BatchAnswer`; `following` is the first offset of a peek's next page."""
-    messages = [message_answer(message) for message in batch.messages]
+    messages = shown_all(batch.messages, message_answer, shows_leases=False)
     return encode(
         BatchAnswer(
             batch.consumer,
             batch.topic,
             batch.partition,
             messages,
-            len(messages),
+            len(batch.messages),
             batch.start_offset,
             batch.next_offset,
             batch.cursor,
@@ -145,6 +138,13 @@ def encode_batch(batch: ConsumedBatch, *, following: int | None = None) -> bytes
             batch.reason,
         )
     )
+
+
+def shown_all(items: Sequence[T], show: Callable[[T], Shown], *, shows_leases: bool) -> list[Shown]:
+    """What encodes as the array of the items' JSON forms; for encoding only."""
+    if isinstance(items, Sliced):
+        return cast("list[Shown]", json_items(items.slices, shows_leases=shows_leases))
+    return [show(item) for item in items]
 
 
 def message_answer(message: Message) -> MessageAnswer:

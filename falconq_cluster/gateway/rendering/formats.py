@@ -21,12 +21,15 @@ from urllib.parse import quote
 import msgspec
 
 from falconq_cluster.broker.api.messages import EMPTY, Delivery, Message
-from falconq_cluster.gateway.declarations import JSON, NDJSON, HttpReply, Text
+from falconq_cluster.broker.api.slices import Sliced
+from falconq_cluster.gateway.declarations import COMPACT, JSON, NDJSON, HttpReply, Text
 from falconq_cluster.gateway.http.routing import Answer
 from falconq_cluster.gateway.parsing.cloudevents import CLOUDEVENT_BATCH_JSON, PREFIX, SPECVERSION, is_json
 from falconq_cluster.gateway.parsing.publish import media_type, refuse
-from falconq_cluster.gateway.rendering.answers import encode, encode_lines, message_answer, rfc3339
+from falconq_cluster.gateway.rendering.answers import encode, encode_lines, message_answer
 from falconq_cluster.gateway.rendering.shapes import MessageAnswer
+from falconq_cluster.gateway.rendering.slices import encode_compact, slices_of
+from falconq_cluster.gateway.rendering.times import rfc3339
 
 RAW = "application/octet-stream"
 HEADER_PREFIX = "FalconQ-Header-"
@@ -36,7 +39,8 @@ EVENT_TYPE = "falconq.message"
 ACCEPT = Text(
     name="Accept",
     text=f"`{NDJSON}`: one message per line. `{CLOUDEVENT_BATCH_JSON}`: an array of CloudEvents. `{RAW}`, for one "
-    "message: its own bytes and type, and its properties and headers as HTTP headers. Default: JSON.",
+    "message: its own bytes and type, and its properties and headers as HTTP headers. "
+    f"`{COMPACT}`: binary records as they are stored (docs/compact.md). Default: JSON.",
 )
 
 MESSAGE_HEADERS = (
@@ -70,6 +74,7 @@ class Form(Enum):
     LINES = NDJSON
     EVENTS = CLOUDEVENT_BATCH_JSON
     RAW = RAW
+    COMPACT = COMPACT
 
 
 _FORMS = {form.value: form for form in Form}
@@ -99,6 +104,9 @@ def answer_as(
     reason: str | None = None,
 ) -> Answer:
     """The deliveries in a form other than JSON; `shown` makes the JSON form of one."""
+    if form is Form.COMPACT:
+        slices = deliveries.slices if isinstance(deliveries, Sliced) else slices_of([d.message for d in deliveries])
+        return Answer(encode_compact(slices), content_type=COMPACT, index=index, headers=headers)
     if form is Form.LINES:
         return Answer(encode_lines(map(shown, deliveries)), content_type=NDJSON, index=index, headers=headers)
     if form is Form.EVENTS:
@@ -116,9 +124,10 @@ def shown_message(delivery: Delivery) -> MessageAnswer:
     return message_answer(delivery.message)
 
 
-def of_messages(messages: Sequence[Message]) -> list[Delivery]:
+def of_messages(messages: Sequence[Message]) -> Sequence[Delivery]:
     """The messages as deliveries without leases."""
-    return [Delivery(message, None, 0) for message in messages]
+    deliveries = (Delivery(message, None, 0) for message in messages)
+    return Sliced(messages.slices, lambda _: list(deliveries)) if isinstance(messages, Sliced) else list(deliveries)
 
 
 def _headers_of(message: Message) -> dict[str, str]:

@@ -18,9 +18,10 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from falconq_cluster.broker.api.messages import AppendedRange, AtomicRequest, Published, PublishRequest
+from falconq_cluster.broker.api.messages import AppendedRange, AtomicRequest, PackedMessages, Published, PublishRequest
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import (
+    COMPACT,
     IDEMPOTENCY_KEY,
     JSON,
     MIN_INDEX,
@@ -45,6 +46,7 @@ from falconq_cluster.gateway.parsing.cloudevents import (
     refusal_of_event,
     refuse_key,
 )
+from falconq_cluster.gateway.parsing.compact import read_compact
 from falconq_cluster.gateway.parsing.json_bounds import check_large, split_array, split_lines
 from falconq_cluster.gateway.parsing.plain_batch import read_plain
 from falconq_cluster.gateway.parsing.publish import (
@@ -52,6 +54,7 @@ from falconq_cluster.gateway.parsing.publish import (
     TRACEPARENT,
     PublishBody,
     check_content_type,
+    check_encoding,
     media_type,
     read_idempotency_key,
     read_name,
@@ -59,6 +62,7 @@ from falconq_cluster.gateway.parsing.publish import (
     refuse,
 )
 from falconq_cluster.gateway.parsing.query import Query
+from falconq_cluster.gateway.parsing.raw import level_of_text
 from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.rendering import answers
 from falconq_cluster.gateway.rendering.shapes import BatchResultsAnswer
@@ -105,6 +109,11 @@ ATOMIC = Choice(
     choices=("false", "true"),
 )
 
+PRIORITY = Text(
+    name="priority",
+    text=f"Level of all messages of a body in `{COMPACT}`, by name or number; default: the least urgent.",
+)
+
 BATCH = HttpOperation(
     id="createMessages",
     is_hot=True,
@@ -113,7 +122,7 @@ BATCH = HttpOperation(
     role=Role.PUBLISH,
     text="Messages of one partition and level are appended in their order. With an `Idempotency-Key`, a repeated "
     "batch appends no message twice. The key of a batch is never that of a single message.",
-    parameters=(ATOMIC,),
+    parameters=(ATOMIC, PRIORITY),
     headers=(IDEMPOTENCY_KEY, TRACEPARENT, MIN_INDEX, PREFER),
     refused_headers=RAW_HEADERS,
     body=Body(
@@ -133,7 +142,8 @@ BATCH = HttpOperation(
             },
         },
         text="An array of messages, one message per line, or an array of CloudEvents. An atomic batch of events has "
-        "one key, built from all sources and ids in their order.",
+        f"one key, built from all sources and ids in their order. Binary records are sent as `{COMPACT}` "
+        "(docs/compact.md).",
         examples={JSON: [PUBLISH_EXAMPLE, {"message": "second"}]},
     ),
     replies=(
@@ -167,7 +177,8 @@ class BatchRoutes:
     async def publish(self, call: Call) -> Answer:
         """Answers 200 with one result per message; an atomic batch succeeds or fails whole."""
         topic = read_name(call.topic, "topic")
-        is_atomic = Query(call.query, call.operation.parameters).choice(ATOMIC) == "true"
+        query = Query(call.query, call.operation.parameters)
+        is_atomic = query.choice(ATOMIC) == "true"
         refuse_raw_headers(call)
         key = read_idempotency_key(call.headers(IDEMPOTENCY_KEY.name))
         if key is not None and len(key) > IDEMPOTENCY_KEY_CHARS_MAX - PLACE_CHARS:
@@ -178,6 +189,12 @@ class BatchRoutes:
             refuse_key([] if key is None else [key])
         self._service.check_room(0)
         call.caller.check(0)
+        if media_type(call.header("Content-Type") or JSON) == COMPACT:
+            if is_atomic:
+                raise refuse("atomic", "a batch in the compact form can't be atomic; send it as JSON")
+            return await self._publish_compact(call, topic, key, level_of_text(query.text(PRIORITY)))
+        if query.text(PRIORITY) is not None:
+            raise refuse("priority", "parameter 'priority' is for the compact form; in JSON, each message has its own")
         if not (is_atomic or has_events or call.headers(TRACEPARENT.name)):
             answer = await self._publish_plain(call, topic, key)
             if answer is not None:
@@ -203,18 +220,33 @@ class BatchRoutes:
         self._service.check_room(len(body))
         async with self._gate.passed(1 + len(body) // TURN_PLAIN_BYTES, deadline_ms=call.deadline_ms):
             messages = read_plain(body, is_lines=is_lines, count_max=BATCH_MESSAGES_MAX, depth_max=self._json_depth_max)
-        if messages is None:
-            return None
+        return None if messages is None else await self._publish_packed(call, topic, key, messages, len(body))
+
+    async def _publish_compact(self, call: Call, topic: str, key: str | None, priority: str | int | None) -> Answer:
+        check_encoding(call.header("Content-Encoding"))
+        body = await call.body()
+        self._service.check_room(len(body))
+        async with self._gate.passed(1, deadline_ms=call.deadline_ms):
+            messages = await read_compact(body, priority, count_max=BATCH_MESSAGES_MAX, depth_max=self._json_depth_max)
+        answer = await self._publish_packed(call, topic, key, messages, len(body), may_decline=False)
+        assert answer is not None
+        return answer
+
+    async def _publish_packed(
+        self, call: Call, topic: str, key: str | None, messages: PackedMessages, size: int, *, may_decline: bool = True
+    ) -> Answer | None:
+        """`size` is that of the body, in bytes."""
+        count = len(messages.records)
         await wait_min_index(self._service, call)
-        call.caller.spend(len(messages), len(body))
+        call.caller.spend(count, size)
         is_short = "return=minimal" in call.headers(PREFER.name)
         share = PLAIN_SHARE if key is None else KEYED_SHARE
-        async with self._in_flight.passed(1 + len(messages) // share, deadline_ms=call.deadline_ms):
+        async with self._in_flight.passed(1 + count // share, deadline_ms=call.deadline_ms):
             results = await self._service.publish_plain(
-                topic, messages, deadline_ms=call.deadline_ms, is_short=is_short, key=key
+                topic, messages, deadline_ms=call.deadline_ms, is_short=is_short, key=key, may_decline=may_decline
             )
         if results is None:
-            call.caller.take(-len(messages), -len(body))
+            call.caller.take(-count, -size)
             return None
         index = max((result.index for result in results if not isinstance(result, FalconQError)), default=None)
         ranges = [result for result in results if isinstance(result, AppendedRange)]

@@ -17,7 +17,7 @@ from falconq_cluster.broker.api.consumers import ConsumerInfo
 from falconq_cluster.gateway.declarations import describe
 from falconq_cluster.gateway.parsing.publish import refuse, shown
 from falconq_cluster.gateway.parsing.query import read_time_ms
-from falconq_cluster.gateway.rendering.answers import rfc3339
+from falconq_cluster.gateway.rendering.times import rfc3339
 from falconq_cluster.machine.commands.consumers import ConsumerSettings, Ordering, Start, StartKind
 from falconq_cluster.machine.operations.consumers import EXPIRE_AFTER_MS_MAX, EXPIRE_AFTER_MS_MIN, START_MAX
 from falconq_cluster.machine.operations.topics import IN_FLIGHT_MAX

@@ -17,7 +17,8 @@ from falconq_cluster.gateway.http.routing import Answer, Call, Route
 from falconq_cluster.gateway.parsing.publish import read_name
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.ports import Service
-from falconq_cluster.gateway.rendering.answers import encode, rfc3339
+from falconq_cluster.gateway.rendering.answers import encode
+from falconq_cluster.gateway.rendering.times import rfc3339
 from falconq_cluster.gateway.routes.consistency import CONSISTENCY, wait_to_read
 from falconq_cluster.machine.views.leases import EXAMINED_MAX, HOLDERS_MAX
 

@@ -43,9 +43,10 @@ from falconq_cluster.gateway.parsing.bodies import read_body
 from falconq_cluster.gateway.parsing.publish import check_content_type, read_attempt, read_name, refuse
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.ports import Service
-from falconq_cluster.gateway.rendering.answers import encode, message_answer, rfc3339
+from falconq_cluster.gateway.rendering.answers import encode, message_answer, shown_all
 from falconq_cluster.gateway.rendering.formats import ACCEPT, MESSAGE_HEADERS, Form, answer_as, check_count, form_of
 from falconq_cluster.gateway.rendering.shapes import MessageAnswer
+from falconq_cluster.gateway.rendering.times import rfc3339
 from falconq_cluster.gateway.routes.consistency import wait_min_index
 from falconq_cluster.machine.machine import DEFAULT_LIMITS
 from falconq_cluster.machine.operations.dead_letters.dead_letters import REASON_CHARS_MAX
@@ -313,7 +314,7 @@ class LeaseRoutes:
         if form is not Form.JSON:
             answer = answer_as(form, topic, taken.deliveries, delivery_answer, index=taken.index, headers={})
             return msgspec.structs.replace(answer, about=taken)
-        deliveries = [delivery_answer(delivery) for delivery in taken.deliveries]
+        deliveries = shown_all(taken.deliveries, delivery_answer, shows_leases=True)
         shown = DeliveriesAnswer(deliveries, taken.lease_ids, failed or msgspec.UNSET)
         return Answer(encode(shown), index=taken.index, about=taken)
 

@@ -43,7 +43,8 @@ from falconq_cluster.gateway.parsing.bodies import read_body
 from falconq_cluster.gateway.parsing.publish import check_content_type, read_name, refuse, shown
 from falconq_cluster.gateway.parsing.query import Query, read_time_ms
 from falconq_cluster.gateway.ports import Service
-from falconq_cluster.gateway.rendering.answers import encode, rfc3339
+from falconq_cluster.gateway.rendering.answers import encode
+from falconq_cluster.gateway.rendering.times import rfc3339
 from falconq_cluster.gateway.routes.consistency import CONSISTENCY, next_page, wait_min_index, wait_to_read
 from falconq_cluster.machine.operations.delayed.scheduled import DELAY_MS_MAX
 from falconq_cluster.machine.views.delivery_state import MessageState

@@ -21,9 +21,10 @@ from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import Role, describe
 from falconq_cluster.gateway.http.callers import Caller
 from falconq_cluster.gateway.ports import ClusterEvent, NodeStatus, Service
-from falconq_cluster.gateway.rendering.answers import encode, rfc3339, shown_topic
+from falconq_cluster.gateway.rendering.answers import encode, shown_topic
 from falconq_cluster.gateway.rendering.cluster_shapes import EventAnswer
 from falconq_cluster.gateway.rendering.shapes import ClusterAnswer, TopicAnswer
+from falconq_cluster.gateway.rendering.times import rfc3339
 from falconq_cluster.gateway.routes.consumer_shapes import ConsumerAnswer, shown_consumer
 
 REFRESH_MS = 2000

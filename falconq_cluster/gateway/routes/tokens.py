@@ -37,7 +37,8 @@ from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.parsing.quotas import TokenQuotas, quotas_in, shown_quotas
 from falconq_cluster.gateway.parsing.roles import read_roles
 from falconq_cluster.gateway.ports import Service, TokenService
-from falconq_cluster.gateway.rendering.answers import encode, rfc3339
+from falconq_cluster.gateway.rendering.answers import encode
+from falconq_cluster.gateway.rendering.times import rfc3339
 from falconq_cluster.gateway.routes.consistency import CONSISTENCY, wait_min_index, wait_to_read
 
 READ = ("GET", "HEAD")

@@ -7,6 +7,7 @@
 
 Rules:
 - All numbers are little-endian.
+- A message is JSON, or from cluster version 4 on a zero byte and then any bytes.
 - A new format has a new version byte and is written only once all nodes can read it (P18).
 - Version 1 stays readable.
 
@@ -16,17 +17,23 @@ Must not know: offsets, topics, the meaning of the JSON.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator, Sequence
+from base64 import b64encode
+from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
 BATCH_VERSION = 1
 RECORD_BYTES_MIN = 10
 
-_RECORD = struct.Struct("<IHI")
+LENGTHS = struct.Struct("<IHI")
+"""The beginning of a record."""
+NO_KEY = 0xFFFF
+NO_HEADERS = 0xFFFFFFFF
+BINARY = b"\0"
+"""Precedes the bytes of a binary message; no JSON begins with it."""
+
 _BATCH = struct.Struct("<BIQIQQ")
-_NO_KEY = 0xFFFF
-_NO_HEADERS = 0xFFFFFFFF
+BATCH_HEADER_BYTES = _BATCH.size
 
 
 class RecordError(ValueError):
@@ -37,7 +44,7 @@ class Record(msgspec.Struct, frozen=True, gc=False):
     """One message as it was published."""
 
     message: bytes
-    """JSON."""
+    """JSON, or `BINARY` and any bytes."""
     key: str | None
     headers: bytes | None
     """A JSON object, or None."""
@@ -58,12 +65,27 @@ class BatchHeader(msgspec.Struct, frozen=True, gc=False):
 def pack_record(message: bytes, key: str | None = None, headers: bytes | None = None) -> bytes:
     """One packed record. Raises: RecordError when the key is longer than the format allows."""
     packed_key = b"" if key is None else key.encode()
-    key_length = _NO_KEY if key is None else len(packed_key)
-    headers_length = _NO_HEADERS if headers is None else len(headers)
-    if len(packed_key) >= _NO_KEY:
-        error = f"a partition key of {len(packed_key)} bytes is longer than {_NO_KEY - 1}"
+    key_length = NO_KEY if key is None else len(packed_key)
+    headers_length = NO_HEADERS if headers is None else len(headers)
+    if len(packed_key) >= NO_KEY:
+        error = f"a partition key of {len(packed_key)} bytes is longer than {NO_KEY - 1}"
         raise RecordError(error)
-    return _RECORD.pack(len(message), key_length, headers_length) + message + packed_key + (headers or b"")
+    return LENGTHS.pack(len(message), key_length, headers_length) + message + packed_key + (headers or b"")
+
+
+def pack_bare(messages: Iterable[bytes]) -> list[bytes]:
+    """One packed record for each message, without key and headers."""
+    pack = LENGTHS.pack
+    return [pack(len(message), NO_KEY, NO_HEADERS) + message for message in messages]
+
+
+def as_json(record: Record) -> Record:
+    """The record as JSON answers show it: a binary message is a string in base64, as its headers then say."""
+    if record.message[:1] != BINARY:
+        return record
+    own = msgspec.json.decode(record.headers or b"{}", type=dict[str, str])
+    headers = {"contentType": "application/octet-stream", **own, "encoding": "base64"}
+    return Record(b'"%b"' % b64encode(record.message[1:]), record.key, msgspec.json.encode(headers))
 
 
 def pack_batch(header: BatchHeader, records: bytes) -> bytes:
@@ -90,12 +112,29 @@ def cut_records(records: bytes, places: Sequence[int]) -> list[bytes]:
     pieces: list[bytes] = []
     start = position = number = 0
     for place in places:
-        while number < place:
-            position = _record_end(records, position)
-            number += 1
+        position = skip_records(records, position, place - number)
+        number = max(number, place)
         pieces.append(records[start:position])
         start = position
     return [*pieces, records[start:]]
+
+
+def skip_records(data: bytes, position: int, count: int) -> int:
+    """The byte after the `count` records that begin at this one. Raises: RecordError if they are not all there."""
+    unpack = LENGTHS.unpack_from
+    try:
+        for _ in range(count):
+            message_length, key_length, headers_length = unpack(data, position)
+            position += RECORD_BYTES_MIN + message_length
+            if key_length != NO_KEY:
+                position += key_length
+            if headers_length != NO_HEADERS:
+                position += headers_length
+    except struct.error as cause:
+        raise RecordError(f"there is no record at byte {position} of {len(data)}") from cause
+    if position > len(data):
+        raise RecordError(f"a record ends at {position}, after the last byte {len(data)}")
+    return position
 
 
 def read_batch(value: bytes) -> tuple[BatchHeader, bytes]:
@@ -108,13 +147,13 @@ def record_keys(value: bytes) -> list[bytes | None]:
     found: list[bytes | None] = []
     position = _BATCH.size
     while position < len(value):
-        if position + _RECORD.size > len(value):
+        if position + LENGTHS.size > len(value):
             raise RecordError(f"record {len(found)} at byte {position} is cut off in its lengths")
-        message_length, key_length, headers_length = _RECORD.unpack_from(value, position)
-        key_from = position + _RECORD.size + message_length
-        key_to = key_from + (0 if key_length == _NO_KEY else key_length)
-        found.append(None if key_length == _NO_KEY else value[key_from:key_to])
-        position = key_to + (0 if headers_length == _NO_HEADERS else headers_length)
+        message_length, key_length, headers_length = LENGTHS.unpack_from(value, position)
+        key_from = position + LENGTHS.size + message_length
+        key_to = key_from + (0 if key_length == NO_KEY else key_length)
+        found.append(None if key_length == NO_KEY else value[key_from:key_to])
+        position = key_to + (0 if headers_length == NO_HEADERS else headers_length)
     return found
 
 
@@ -125,7 +164,7 @@ def iter_records(records: bytes) -> Iterator[Record]:
 
 def _records(data: bytes, position: int, skip: int) -> Iterator[Record]:
     """The hot loop of every read: what does not change is looked up once."""
-    unpack, size, end_of_data, number = _RECORD.unpack_from, _RECORD.size, len(data), 0
+    unpack, size, end_of_data, number = LENGTHS.unpack_from, LENGTHS.size, len(data), 0
     while position < end_of_data:
         start = position + size
         if start > end_of_data:
@@ -135,30 +174,20 @@ def _records(data: bytes, position: int, skip: int) -> Iterator[Record]:
         end = message_end = start + message_length
         key: str | None = None
         headers: bytes | None = None
-        if key_length != _NO_KEY:
+        if key_length != NO_KEY:
             end += key_length
-        if headers_length != _NO_HEADERS:
+        if headers_length != NO_HEADERS:
             headers_from, end = end, end + headers_length
             headers = data[headers_from:end]
         if end > end_of_data:
             error = f"record {number} at byte {position} ends at {end}, after the last byte {end_of_data}"
             raise RecordError(error)
         if number >= skip:
-            if key_length != _NO_KEY:
+            if key_length != NO_KEY:
                 key = _key(data[message_end : message_end + key_length], number)
             yield Record(data[start:message_end], key, headers)
         number += 1
         position = end
-
-
-def _record_end(data: bytes, position: int) -> int:
-    if position + _RECORD.size > len(data):
-        error = f"there is no record at byte {position} of {len(data)}"
-        raise RecordError(error)
-    lengths: tuple[int, int, int] = _RECORD.unpack_from(data, position)
-    message_length, key_length, headers_length = lengths
-    optional = (0 if key_length == _NO_KEY else key_length) + (0 if headers_length == _NO_HEADERS else headers_length)
-    return position + _RECORD.size + message_length + optional
 
 
 def _key(data: bytes, number: int) -> str:

@@ -19,7 +19,7 @@ from falconq_cluster.errors import CorruptionError
 from falconq_cluster.machine.commands.deliver import Range
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import RecordBatch
-from falconq_cluster.machine.format.records import iter_records, read_batch_header
+from falconq_cluster.machine.format.records import as_json, iter_records, read_batch_header
 from falconq_cluster.machine.format.rows import DelayedRow, PlacedRow, decode_row
 from falconq_cluster.machine.operations.delayed.scheduled import find_waiting
 from falconq_cluster.machine.operations.edit import find_placed
@@ -202,7 +202,7 @@ class MessageViews:
         if waiting is None:
             return None
         row = decode_row(self._get(keys.delayed_key(waiting)), DelayedRow)
-        for place, record in enumerate(iter_records(row.records), start=waiting.first_id):
+        for place, record in enumerate(map(as_json, iter_records(row.records)), start=waiting.first_id):
             if place == number:
                 shown = DeliveredMessage(
                     id=f"{log_index}.{number}",

@@ -11,7 +11,7 @@ Must not know: HTTP, the display of levels and times.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from heapq import heapify, heappop, heapreplace
 from itertools import islice
 from typing import Literal
@@ -22,7 +22,16 @@ from falconq_cluster.errors import CorruptionError
 from falconq_cluster.machine.commands.deliver import Range
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import RecordBatch
-from falconq_cluster.machine.format.records import batch_records, read_batch_header
+from falconq_cluster.machine.format.records import (
+    BATCH_HEADER_BYTES,
+    Record,
+    as_json,
+    batch_records,
+    iter_records,
+    pack_record,
+    read_batch_header,
+    skip_records,
+)
 from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.state.levels import LevelState, PartitionState, offset_at
 from falconq_cluster.machine.state.state import TopicState
@@ -52,6 +61,42 @@ class DeliveredMessage(msgspec.Struct, frozen=True, gc=False):
     headers: bytes | None
     """A JSON object."""
     key: str | None
+    binary_record: bytes = b""
+    """The packed record of a binary message, of which `message` and `headers` are the JSON form."""
+
+
+class RecordSlice(msgspec.Struct, frozen=True, gc=False):
+    """Successive messages of one record batch, as they are stored."""
+
+    partition: int
+    level: int
+    offset: int
+    """Of the first message, like `first_id`; those of the others follow."""
+    count: int
+    log_index: int
+    first_id: int
+    timestamp_ms: int
+    records: bytes
+
+    def messages(self) -> Iterator[DeliveredMessage]:
+        """Raises: RecordError."""
+        return self.shown(iter_records(self.records))
+
+    def shown(self, records: Iterable[Record]) -> Iterator[DeliveredMessage]:
+        """These records, at the positions of the slice."""
+        for place, stored in enumerate(records):
+            record = as_json(stored)
+            yield DeliveredMessage(
+                f"{self.log_index}.{self.first_id + place}",
+                record.message,
+                self.level,
+                self.offset + place,
+                self.partition,
+                self.timestamp_ms,
+                record.headers,
+                record.key,
+                b"" if record is stored else pack_record(stored.message, stored.key, stored.headers),
+            )
 
 
 class Reading:
@@ -64,25 +109,26 @@ class Reading:
         self._batch = _NO_BATCH
         """The current batch."""
         self._value = b""
-        self._messages: Iterator[DeliveredMessage] = iter(())
-        self._next = -1
-        """Offset of the next item of `_messages`."""
+        self._next = (_NO_OFFSET, 0)
+        """(offset, first byte) of the record after the last one that was read of the current batch."""
 
-    def read(self, wanted: Range) -> list[DeliveredMessage]:
+    def read(self, wanted: Range) -> list[RecordSlice]:
         """All messages of the range. Raises: CorruptionError if one is missing, RecordError."""
-        found: list[DeliveredMessage] = []
+        found: list[RecordSlice] = []
         offset, end = wanted.offset, wanted.offset + wanted.count
         while offset < end:
             # The range's batch may have been split since.
             self._seek(wanted.batch_offset, offset)
-            if offset != self._next:
-                rest = Range(wanted.partition, wanted.level, self._batch.base, offset, _NO_OFFSET)
-                self._messages = read_messages(self._value, rest)
-            taken = list(islice(self._messages, end - offset)) if self._batch.base <= offset else []
-            if not taken:
+            batch, value = self._batch, self._value
+            if offset < batch.base or batch.is_cancelled:
                 raise CorruptionError(f"offset {offset} of {wanted} is not in the store, in level {self._prefix.hex()}")
-            found += taken
-            offset = self._next = offset + len(taken)
+            known, position = self._next if self._next[0] <= offset else (batch.base, BATCH_HEADER_BYTES)
+            part = Range(wanted.partition, wanted.level, batch.base, offset, min(end, batch.end) - offset)
+            start = skip_records(value, position, offset - known)
+            stop = skip_records(value, start, part.count)
+            found.append(_slice_of(value, part, value[start:stop]))
+            offset += part.count
+            self._next = offset, stop
         return found
 
     def _seek(self, base: int, offset: int) -> None:
@@ -93,27 +139,20 @@ class Reading:
         while self._batch.end <= offset:
             key, self._value = next(self._batches, (b"", b""))
             self._batch = keys.read_batch_key(key) if key else _NO_BATCH
-            self._next = -1
+            self._next = (_NO_OFFSET, 0)
 
 
 def read_messages(value: bytes, wanted: Range) -> Iterator[DeliveredMessage]:
     """The messages of the range that the record batch contains. Raises: RecordError."""
+    records = batch_records(value, skip=wanted.offset - wanted.batch_offset)
+    return _slice_of(value, wanted, b"").shown(islice(records, wanted.count))
+
+
+def _slice_of(value: bytes, wanted: Range, records: bytes) -> RecordSlice:
     header = read_batch_header(value)
-    log_index, first_id, timestamp_ms = header.log_index, header.first_id, header.timestamp_ms
-    level, partition, base = wanted.level, wanted.partition, wanted.batch_offset
-    skip = wanted.offset - base
-    records = islice(batch_records(value, skip=skip), min(wanted.count, header.count))
-    for place, record in enumerate(records, start=skip):
-        yield DeliveredMessage(
-            f"{log_index}.{first_id + place}",
-            record.message,
-            level,
-            base + place,
-            partition,
-            timestamp_ms,
-            record.headers,
-            record.key,
-        )
+    place = wanted.partition, wanted.level, wanted.offset, wanted.count
+    first_id = header.first_id + wanted.offset - wanted.batch_offset
+    return RecordSlice(*place, header.log_index, first_id, header.timestamp_ms, records)
 
 
 def partitions_of(topic: TopicState, partition: int) -> list[PartitionState]:
@@ -132,8 +171,12 @@ class StoredMessages:
 
     def read_ranges(self, name: str, ranges: Sequence[Range]) -> list[DeliveredMessage]:
         """The messages of a pull, in its order. The topic must exist. Raises: CorruptionError, RecordError."""
+        return [message for slices in self.read_slices(name, ranges) for each in slices for message in each.messages()]
+
+    def read_slices(self, name: str, ranges: Sequence[Range]) -> list[list[RecordSlice]]:
+        """The same as they are stored, by range."""
         topic = self._machine.state.topics[name]
-        found: list[list[DeliveredMessage]] = [[]] * len(ranges)
+        found: list[list[RecordSlice]] = [[]] * len(ranges)
         readings: dict[bytes, Reading] = {}
         # Redeliveries come in any order; reading in store order avoids reading a whole batch for each message.
         for place in sorted(range(len(ranges)), key=lambda place: (ranges[place].batch_offset, ranges[place].offset)):
@@ -143,7 +186,7 @@ class StoredMessages:
             if reading is None:
                 reading = readings[prefix] = Reading(self._reader, prefix)
             found[place] = reading.read(wanted)
-        return [message for messages in found for message in messages]
+        return found
 
     def peek(
         self,

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Sequence
 from typing import Any, TypeVar
 
 import pytest
 
-from falconq_cluster.broker.api.messages import Published, PublishRequest
+from falconq_cluster.broker.api.messages import PackedMessages, Published, PublishRequest
 from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.errors import FalconQError
+from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.settings import TopicConfig
 from falconq_cluster.machine.state.state import new_topic
 from tests.unit.broker.loopback import Loopback
@@ -56,3 +57,8 @@ class Rig:
         for node in self.cluster.nodes.values():
             topic = new_topic(name, 1 + len(node.machine.state.topics), START_MS, config, node.machine.state.held_count)
             node.machine.state.topics[name] = topic
+
+
+def packed(messages: Sequence[PublishRequest]) -> PackedMessages:
+    records = [pack_record(each.message, each.partition_key) for each in messages]
+    return PackedMessages(records, [each.priority for each in messages], [each.partition_key for each in messages])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
 
 import pytest
 
@@ -12,9 +11,8 @@ from falconq_cluster.broker.api.messages import ActionKind, Delivery, LeaseActio
 from falconq_cluster.broker.delivery import pulls
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.commands.deliver import Range
+from falconq_cluster.machine.format.records import skip_records
 from falconq_cluster.machine.views import reading
-from falconq_cluster.machine.views.reading import DeliveredMessage, read_messages
 from tests.unit.broker import test_pulls
 from tests.unit.broker.loopback import append, stored
 from tests.unit.broker.service_rig import Rig
@@ -257,14 +255,14 @@ async def test_messages_that_come_back_in_any_order_are_read_in_one_go(monkeypat
         deadline_ms = rig.cluster.clock.now_ms + 5_000
         await rig.run(service.settle(SettleRequest(topic="t", consumer="c", actions=[action], deadline_ms=deadline_ms)))
     rig.cluster.advance(1_000)
-    reads: list[bytes] = []
+    passed: list[int] = []
 
-    def counted(value: bytes, wanted: Range) -> Iterator[DeliveredMessage]:
-        reads.append(value)
-        return read_messages(value, wanted)
+    def counted(data: bytes, position: int, count: int) -> int:
+        passed.append(count)
+        return skip_records(data, position, count)
 
-    monkeypatch.setattr(reading, "read_messages", counted)
+    monkeypatch.setattr(reading, "skip_records", counted)
     again = await pulled()
     assert sorted(delivery.message.message for delivery in again) == sorted(message.encode() for message in MESSAGES)
     assert [delivery.message.message for delivery in again] != [message.encode() for message in MESSAGES]
-    assert len(reads) == 1
+    assert sum(passed) == len(MESSAGES)

@@ -16,7 +16,7 @@ from falconq_cluster.broker.publishing import Composer
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.topics import SetTopic
 from falconq_cluster.machine.settings import TopicConfig, TopicSettings
-from tests.unit.broker.service_rig import Rig
+from tests.unit.broker.service_rig import Rig, packed
 
 
 def plain(message: str, priority: str | int | None = None, key: str | None = None) -> Any:
@@ -33,7 +33,9 @@ async def test_each_message_has_the_place_that_it_would_have_alone() -> None:
         service = rig.services["n2"]
         if is_batch:
             deadline_ms = rig.cluster.clock.now_ms + 5_000
-            results = await rig.run(service.publish_plain("t", messages, deadline_ms=deadline_ms, is_short=False))
+            results = await rig.run(
+                service.publish_plain("t", packed(messages), deadline_ms=deadline_ms, is_short=False)
+            )
             answers.append([each for each in results or () if isinstance(each, Published)])
         else:
             answers.append(
@@ -64,7 +66,7 @@ async def test_a_short_answer_has_ranges_that_cover_all_messages() -> None:
     messages = [plain(f'"{n}"') for n in range(10)]
     deadline_ms = rig.cluster.clock.now_ms + 5_000
     service = rig.services["n1"]
-    ranges = await rig.run(service.publish_plain("t", messages, deadline_ms=deadline_ms, is_short=True))
+    ranges = await rig.run(service.publish_plain("t", packed(messages), deadline_ms=deadline_ms, is_short=True))
     shown = [each for each in ranges or () if isinstance(each, AppendedRange)]
     assert [(each.offset, each.count, each.priority) for each in shown] == [(1, 4, "low"), (5, 4, "low"), (9, 2, "low")]
 
@@ -73,10 +75,13 @@ async def test_what_has_to_be_judged_by_itself_is_left_to_the_long_way() -> None
     rig = Rig("n1")
     deadline_ms = rig.cluster.clock.now_ms + 5_000
     service = rig.services["n1"]
-    assert await rig.run(service.publish_plain("new", [plain('"a"')], deadline_ms=deadline_ms, is_short=False)) is None
+    assert (
+        await rig.run(service.publish_plain("new", packed([plain('"a"')]), deadline_ms=deadline_ms, is_short=False))
+        is None
+    )
     await rig.publish('"first"')
     wrong = [plain('"a"'), plain('"b"', priority="unknown")]
-    assert await rig.run(service.publish_plain("t", wrong, deadline_ms=deadline_ms, is_short=False)) is None
+    assert await rig.run(service.publish_plain("t", packed(wrong), deadline_ms=deadline_ms, is_short=False)) is None
     assert len(rig.cluster["n1"].machine.state.topics["t"].partitions[0].levels[0].tail) == 1
 
 
@@ -87,7 +92,9 @@ async def test_messages_of_one_key_keep_their_order_when_partitions_are_added_un
     rig.cluster["n1"].step()
     deadline_ms = rig.cluster.clock.now_ms + 5_000
     messages = [plain(f'"{number}"', key="k") for number in range(5)]  # The last one is an append of its own.
-    results = await rig.run(rig.services["n2"].publish_plain("t", messages, deadline_ms=deadline_ms, is_short=False))
+    results = await rig.run(
+        rig.services["n2"].publish_plain("t", packed(messages), deadline_ms=deadline_ms, is_short=False)
+    )
     offsets = [each.offset for each in results or () if isinstance(each, Published)]
     assert offsets == sorted(offsets, key=lambda offset: offset or 0)
     assert len(offsets) == 5
@@ -112,7 +119,7 @@ async def test_what_was_stored_before_the_rest_was_refused_is_answered_as_stored
     monkeypatch.setattr(outbox, "promise", full_later)
     deadline_ms = rig.cluster.clock.now_ms + 5_000
     service = rig.services["n2"]
-    results = await rig.run(service.publish_plain("t", [plain("1")], deadline_ms=deadline_ms, is_short=False))
+    results = await rig.run(service.publish_plain("t", packed([plain("1")]), deadline_ms=deadline_ms, is_short=False))
     assert results is not None
     (refused,) = results
     assert isinstance(refused, FalconQError)
@@ -127,7 +134,9 @@ async def test_messages_with_keys_happen_once_whichever_way_they_are_appended() 
     deadline_ms = rig.cluster.clock.now_ms + 5_000
 
     async def publish(count: int) -> list[Published]:
-        publishing = service.publish_plain("t", messages[:count], deadline_ms=deadline_ms, is_short=False, key="k")
+        publishing = service.publish_plain(
+            "t", packed(messages[:count]), deadline_ms=deadline_ms, is_short=False, key="k"
+        )
         return [each for each in await rig.run(publishing) or () if isinstance(each, Published)]
 
     def seen(results: Sequence[Published | FalconQError]) -> list[tuple[str | None, bool]]:
@@ -158,7 +167,9 @@ async def test_keyed_messages_of_several_partitions_keep_their_results_in_order(
     deadline_ms = rig.cluster.clock.now_ms + 5_000
     answers = []
     for _ in range(2):
-        publishing = rig.services["n1"].publish_plain("t", messages, deadline_ms=deadline_ms, is_short=False, key="k")
+        publishing = rig.services["n1"].publish_plain(
+            "t", packed(messages), deadline_ms=deadline_ms, is_short=False, key="k"
+        )
         answers.append([each for each in await rig.run(publishing) or () if isinstance(each, Published)])
     first, again = answers
     assert [each.priority for each in first] == ["low", "high"] * 15
@@ -168,7 +179,7 @@ async def test_keyed_messages_of_several_partitions_keep_their_results_in_order(
 
 def test_no_append_with_keys_writes_more_than_an_entry_may() -> None:
     limits = BrokerLimits(merge_count_max=10_000)
-    batch = PlainBatch("t", TopicConfig(), [plain("1")] * 3000, Composer(limits), key="k")
+    batch = PlainBatch("t", TopicConfig(), packed([plain("1")] * 3000), Composer(limits), key="k")
     assert sum(append.count for append, _ in batch.operations) == 3000
     for append, _ in batch.operations:
         keys = append.keys_written(1)

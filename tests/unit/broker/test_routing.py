@@ -19,7 +19,7 @@ from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.operations.dedupe import digest_of
 from falconq_cluster.machine.settings import TopicSettings
 from tests.unit.broker.loopback import Ask, Loopback, Member, settled
-from tests.unit.broker.service_rig import Rig
+from tests.unit.broker.service_rig import Rig, packed
 
 KEYS = ("ash", "elm", "fir", "oak", "yew")
 
@@ -131,7 +131,7 @@ async def test_a_batch_that_was_under_way_when_partitions_are_added_is_routed_ag
     messages = [rig.request(str(number), partition_key=key) for number, key in enumerate(keys)]
     service = rig.services["n2"]
     if kind == "plain":
-        results = await rig.run(service.publish_plain("t", messages, deadline_ms=deadline_ms, is_short=False))
+        results = await rig.run(service.publish_plain("t", packed(messages), deadline_ms=deadline_ms, is_short=False))
     else:
         request = AtomicRequest(topic="t", messages=messages, deadline_ms=deadline_ms)
         results = await rig.run(service.publish_atomic(request))

@@ -19,7 +19,7 @@ from jsonschema_rs import Draft202012Validator
 STANDARD_HEADERS = frozenset(
     ("content-type", "content-length", "connection", "date", "allow", "vary", "content-encoding")
 )
-FORMS = ("application/x-ndjson", "application/cloudevents-batch+json")
+FORMS = ("application/x-ndjson", "application/cloudevents-batch+json", "application/vnd.falconq.records")
 OF_EVERY_PATH = {404: "route_not_found", 405: "method_not_allowed"}
 
 

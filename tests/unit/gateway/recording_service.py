@@ -18,6 +18,7 @@ from falconq_cluster.broker.api.messages import (
     FailedAction,
     ForwardRequest,
     Message,
+    PackedMessages,
     PartitionInfo,
     Published,
     PublishRequest,
@@ -31,7 +32,6 @@ from falconq_cluster.broker.api.messages import (
 )
 from falconq_cluster.broker.api.reading import PeekRequest, ReplayPage, ReplayRequest
 from falconq_cluster.broker.api.streams import StreamEnd, StreamPart, StreamRequest
-from falconq_cluster.broker.plain_batches import PlainMessage
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.settings import TopicConfig, with_settings
 from tests.unit.gateway.message_service import RecordingMessages
@@ -159,11 +159,12 @@ class RecordingService(RecordingMessages):
     async def publish_plain(
         self,
         topic: str,
-        messages: Sequence[PlainMessage],
+        messages: PackedMessages,
         *,
         deadline_ms: int,
         is_short: bool,
         key: str | None = None,
+        may_decline: bool = True,
     ) -> None:
         """Every batch is published message by message."""
 

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.parsing.plain_batch import read_plain
 from falconq_cluster.gateway.parsing.publish import read_publish
+from falconq_cluster.machine.format.records import pack_record
 
 DEPTH = 8
 PARTS = st.sampled_from(
@@ -25,6 +26,10 @@ PARTS = st.sampled_from(
         '{"message": 1, "priority": null}',
         '{"message": 1, "priority" : 1, "partitionKey": "k"}',
         r'{"message": 1, "m\u0065ssage": 2}',
+        r'{"message": "\u00e9 \"headers\"", "partitionKey": "\u00e9"}',
+        '{"message": [[[[[[[[1]]]]]]]]}',
+        '{"message": 1, "priority": 0, "priority": 1}',
+        '{"message": 1, "partitionKey": ""}',
         '{"message": 1, "ttlMs": 5}',
         '{"message": 1, "x": 5}',
         '{"priority": "low"}',
@@ -39,12 +44,12 @@ def test_what_is_read_at_once_is_what_each_message_is_alone(parts: list[str], is
     bodies = read_plain(data, is_lines=is_lines, count_max=5, depth_max=DEPTH)
     if bodies is None:
         return
-    assert len(bodies) == len(parts) <= 5
-    for body, part in zip(bodies, parts, strict=True):
+    assert len(bodies.records) == len(parts) <= 5
+    for *read, part in zip(bodies.records, bodies.priorities, bodies.partition_keys, parts, strict=True):
         alone = read_publish(part.encode(), depth_max=DEPTH)
         assert alone.is_plain
-        assert (bytes(body.message), body.priority, body.partition_key) == (
-            bytes(alone.message),
+        assert tuple(read) == (
+            pack_record(bytes(alone.message), alone.partition_key),
             alone.priority,
             alone.partition_key,
         )
@@ -65,7 +70,7 @@ def test_usual_batches_are_read_at_once() -> None:
     data = json.dumps([{"message": {"order": number}, "priority": "high"} for number in range(500)]).encode()
     bodies = read_plain(data, is_lines=False, count_max=500, depth_max=DEPTH)
     assert bodies is not None
-    assert len(bodies) == 500
+    assert len(bodies.records) == 500
 
 
 @pytest.mark.parametrize("data", [b'{"message": 1}{"message": 2}', b'{"message":\n1}\n{"message": 2}'])

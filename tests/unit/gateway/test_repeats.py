@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from falconq_cluster.gateway.rendering.answers import rfc3339
+from falconq_cluster.gateway.rendering.times import rfc3339
 from tests.unit.broker.manual_clock import START_MS
 from tests.unit.gateway.test_retries import PULL, Http, Sent
 from tests.unit.test_docs import rows_of

@@ -23,6 +23,7 @@ from falconq_cluster.gateway.http.routing import Answer, Route
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.parsing.cloudevents import CLOUDEVENT_BATCH_JSON, CLOUDEVENT_JSON
 from falconq_cluster.gateway.server import Gateway
+from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.telemetry import Metrics
 from tests.unit.broker.service_rig import Rig
 from tests.unit.gateway.node_status import SetStatus
@@ -63,6 +64,11 @@ class Http:
             for name, service in self._rig.services.items()
         ]
 
+    def upgrade(self) -> None:
+        """Raises the cluster's version to that of this release."""
+        for version in range(2, LATEST_VERSION + 1):
+            self._rig.cluster.raise_version(version)
+
     def routes(self) -> tuple[Route, ...]:
         return tuple(self._gateways[0].router.routes)
 
@@ -90,7 +96,7 @@ class Http:
         """With its status and headers. Raises: FalconQError."""
         path, _, query = sent.path.partition("?")
         route, variables = self._gateways[node].router.find(sent.method, path)
-        data = b"" if sent.body is None else json.dumps(sent.body).encode()
+        data = sent.body or b"" if isinstance(sent.body, bytes | None) else json.dumps(sent.body).encode()
         headers = CIMultiDict(JSON | sent.headers)
         head = Head(sent.method, route, route.operation(sent.method), variables, query, headers, len(data), False)
         call = LaneCall(head, data, deadline_ms=self._rig.cluster.clock.now_ms + 5_000)

@@ -1,0 +1,137 @@
+"""Batches in the compact form: records as they will be stored (docs/compact.md).
+
+Rules:
+- A record is held to the limits of a message in JSON. One mistake refuses the whole batch, and names its record.
+- Each JSON text is checked alone, since answers embed it unchecked.
+
+Must not know: what happens to the messages.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+
+import msgspec
+
+from falconq_cluster.broker.api.messages import PackedMessages
+from falconq_cluster.errors import FalconQError
+from falconq_cluster.gateway.parsing.json_bounds import check_large, depth_exceeds
+from falconq_cluster.gateway.parsing.publish import PARTITION_KEY_CHARS_MAX, check_headers, refuse
+from falconq_cluster.machine.format.records import LENGTHS, NO_HEADERS, NO_KEY
+
+TURN_RECORDS, TURN_BYTES = 1_000, 262_144
+"""Checked in one loop iteration: about 1 ms, and 4 ms if all have headers."""
+
+_json = msgspec.json.Decoder(msgspec.Raw).decode
+_UNREADABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
+
+
+async def read_compact(body: bytes, priority: str | int | None, *, count_max: int, depth_max: int) -> PackedMessages:
+    """The messages, all with this priority. Raises: bad_request."""
+    reader = _Records(body)
+    while True:
+        try:
+            texts = b"".join(reader.read_some())
+        except FalconQError as error:
+            raise error.at_place(len(reader.records)) from error
+        # A body in JSON has an object around each message, which counts.
+        if depth_exceeds(texts, await check_large(texts, depth_max - 1)):
+            raise refuse("message", f"a message is nested deeper than {depth_max - 1} levels; flatten it")
+        count = len(reader.records)
+        if not 1 <= count <= count_max:
+            has = f"more than {count_max}" if count else "no"
+            raise refuse("body", f"the body has {has} messages; such a batch has 1 to {count_max}")
+        if reader.position == len(body):
+            keys = list(map(reader.keys.get, range(count)))
+            return PackedMessages(reader.records, [priority] * count, keys, has_binary=reader.json_count < count)
+        await asyncio.sleep(0)
+
+
+class _Records:
+    """The records of a body, as far as they are read."""
+
+    def __init__(self, body: bytes) -> None:
+        self._body = body
+        self.position = self.json_count = 0
+        self.records: list[bytes] = []
+        self.keys: dict[int, str] = {}
+        """By the number of a record that has one."""
+
+    def read_some(self) -> list[bytes]:
+        """Reads for one loop iteration; returns the messages that are JSON. Raises: bad_request, of the next record."""
+        body, position, records, unpack, size = (
+            self._body,
+            self.position,
+            self.records,
+            LENGTHS.unpack_from,
+            LENGTHS.size,
+        )
+        texts: list[bytes] = []
+        total = len(body)
+        stop = min(position + TURN_BYTES, total)
+        try:
+            for _ in range(TURN_RECORDS):
+                if position >= stop:
+                    break
+                length, key_length, headers_length = unpack(body, position)
+                start = position + size
+                end = start + length
+                if end > total or not length:
+                    raise _cut_off() if length else refuse("message", "the message is empty; send JSON, or a zero byte")
+                if body[start]:
+                    text = body[start:end]
+                    if len(_json(text)) != length:
+                        raise refuse("message", "there is white space around the message's JSON; remove it")
+                    if not text.isascii():
+                        text.decode()
+                    texts.append(text)
+                if key_length != NO_KEY or headers_length != NO_HEADERS:
+                    end = self._read_beside(end, key_length, headers_length)
+                records.append(body[position:end])
+                position = end
+        except struct.error as error:
+            raise _cut_off() from error
+        except _UNREADABLE as error:
+            why = f"the message is not JSON in UTF-8 ({error}); put a zero byte before other bytes"
+            raise refuse("message", why) from error
+        self.position = position
+        self.json_count += len(texts)
+        return texts
+
+    def _read_beside(self, start: int, key_length: int, headers_length: int) -> int:
+        """Checks key and headers, which begin at this byte; returns the record's end."""
+        middle = start + (0 if key_length == NO_KEY else key_length)
+        end = middle + (0 if headers_length == NO_HEADERS else headers_length)
+        if end > len(self._body):
+            raise _cut_off()
+        if key_length != NO_KEY:
+            self.keys[len(self.records)] = _read_key(self._body[start:middle])
+        if headers_length != NO_HEADERS:
+            _check_headers(self._body[middle:end])
+        return end
+
+
+def _read_key(data: bytes) -> str:
+    try:
+        key = data.decode()
+    except UnicodeDecodeError:
+        key = ""
+    if not 1 <= len(key) <= PARTITION_KEY_CHARS_MAX:
+        text = f"a key has 1 to {PARTITION_KEY_CHARS_MAX} characters in UTF-8; without one, its length is {NO_KEY:#x}"
+        raise refuse("partitionKey", text)
+    return key
+
+
+def _check_headers(data: bytes) -> None:
+    text = f"headers are a JSON object of strings; without any, their length is {NO_HEADERS:#x}"
+    if data[:1] != b"{" or data[-1:] != b"}":
+        raise refuse("headers", text)
+    try:
+        check_headers(data)
+    except _UNREADABLE as error:
+        raise refuse("headers", text) from error
+
+
+def _cut_off() -> FalconQError:
+    return refuse("body", "the body ends within the record; its three lengths are little-endian, of 4, 2 and 4 bytes")
