@@ -18,11 +18,10 @@ from falconq_cluster.broker.batches import ProposedBatch
 from falconq_cluster.broker.plain_batches import PlainBatch, publish_keyed
 from falconq_cluster.broker.proposals.pipeline import Proposals
 from falconq_cluster.broker.publishing import Composer, is_misrouted, published, published_all
-from falconq_cluster.broker.waiting import Cancellable, Outcome
+from falconq_cluster.broker.single_publishes import SinglePublishes
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import AppendKeyed, AppendMany
 from falconq_cluster.machine.commands.codec import ClientOperation
-from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.versions import BINARY_VERSION, require_version
 
 
@@ -32,41 +31,13 @@ class Appends(AwaitedProposals):
     def __init__(self, proposals: Proposals, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(proposals, loop)
         self._composer = Composer(proposals.limits)
+        self.begin_publish = SinglePublishes(proposals, self._composer).begin
 
     async def publish(self, request: PublishRequest) -> Published:
         """Appends one message; a majority has it on disk when this returns."""
         composer = self._composer
         operation, config = await self.composed(request.topic, lambda config: composer.append_of(request, config))
         return published(await self.outcome(operation, request.deadline_ms), config.levels)
-
-    def begin_publish(
-        self,
-        topic: str,
-        message: bytes,
-        priority: str | int | None,
-        partition_key: str | None,
-        *,
-        deadline_ms: int,
-        done: Callable[[Published | FalconQError], None],
-    ) -> Cancellable | None:
-        """Append one message that has nothing beside it, without a task; None when the topic is not known here."""
-        config = self._proposals.topic_config(topic)
-        if config is None:
-            return None
-        operation = self._composer.plain_append(
-            topic, pack_record(message, partition_key), priority, partition_key, config
-        )
-        levels = config.levels
-
-        def answer(outcome: Outcome) -> None:
-            try:
-                result = published(outcome, levels)
-            except FalconQError as error:
-                done(error)
-            else:
-                done(result)
-
-        return self._proposals.submit(operation, deadline_ms=deadline_ms, done=answer)
 
     def check_room(self, size: int) -> None:
         """Checks that operations of `size` bytes can wait here. Raises: FalconQError (overloaded)."""

@@ -18,7 +18,7 @@ from itertools import accumulate
 from falconq_cluster.broker.api.messages import AppendedRange, PackedMessages, Published
 from falconq_cluster.broker.batches import ProposedBatch
 from falconq_cluster.broker.proposals.pipeline import Proposals
-from falconq_cluster.broker.publishing import Composer, is_misrouted, published
+from falconq_cluster.broker.publishing import Composer, is_misrouted, published, published_each
 from falconq_cluster.broker.waiting import Outcome, Waiter, accepted
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import (
@@ -48,7 +48,7 @@ async def publish_keyed(
     async def compose(place: int) -> tuple[Append, TopicConfig]:
         config = proposals.topic_config(topic) or TopicConfig()
         own_key = key_in_batch(key, place)
-        append = composer.plain_append(
+        append = composer.keyed_append(
             topic,
             messages.records[place],
             messages.priorities[place],
@@ -197,25 +197,11 @@ class PlainBatch:
                 appended, others = keyed.appended, keyed.others
         except FalconQError as error:
             return [error] * count
-        results: list[Published | FalconQError] = []
-        position = 0
-        for number in range(count):
-            if appended is None or number in others:
-                results.append(_result_of(Outcome(others[number], outcome.index), self._levels))
-                continue
-            results.append(
-                Published(
-                    topic=self._topic,
-                    partition=appended.partition,
-                    offset=appended.base_offset + position,
-                    priority=self._levels[appended.level],
-                    id=f"{outcome.index}.{appended.first_id + position}",
-                    index=outcome.index,
-                    timestamp_ms=appended.timestamp_ms,
-                )
-            )
-            position += 1
-        return results
+        stored = iter([] if appended is None else published_each(appended, outcome.index, self._levels))
+        return [
+            _result_of(Outcome(others[number], outcome.index), self._levels) if number in others else next(stored)
+            for number in range(count)
+        ]
 
     @staticmethod
     def is_appended(outcomes: Sequence[Outcome]) -> bool:

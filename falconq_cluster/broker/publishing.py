@@ -85,7 +85,7 @@ class Composer:
         )
         return operation if dedupe_id is None else AppendDeduped.of(operation, dedupe_id)
 
-    def plain_append(
+    def keyed_append(
         self,
         topic: str,
         record: bytes,
@@ -93,12 +93,12 @@ class Composer:
         partition_key: str | None,
         config: TopicConfig,
         *,
-        key: str | None = None,
+        key: str,
     ) -> Append:
-        """The append of one packed record, with or without an idempotency key. Raises: unknown_priority."""
+        """The append of one packed record, with an idempotency key. Raises: unknown_priority."""
         partition, level = self.place_of(topic, priority, partition_key, config)
         fields = NO_DEADLINE, topic, partition, level, 1, record, self.limits.auto_create, config.partitions
-        return Append(*fields) if key is None else AppendDeduped(*fields, dedupe_id=DedupeId(key))
+        return AppendDeduped(*fields, dedupe_id=DedupeId(key))
 
     def place_of(
         self, topic: str, priority: str | int | None, partition_key: str | None, config: TopicConfig
@@ -233,15 +233,7 @@ def published(outcome: Outcome, levels: Sequence[str]) -> Published:
     """The position of an append's only message. Raises: FalconQError."""
     result = outcome.result
     if type(result) is Appended and result.count == 1 and not result.due_ms:  # Nearly all there are.
-        return Published(
-            topic=result.topic,
-            partition=result.partition,
-            offset=result.base_offset,
-            priority=levels[result.level],
-            id=f"{outcome.index}.{result.first_id}",
-            index=outcome.index,
-            timestamp_ms=result.timestamp_ms,
-        )
+        return published_each(result, outcome.index, levels)[0]
     if isinstance(result, Duplicate) and result.first is None:
         return Published(
             topic=result.topic,
@@ -254,6 +246,22 @@ def published(outcome: Outcome, levels: Sequence[str]) -> Published:
             duplicate=True,
         )
     return published_all(outcome, levels, [0])[0]
+
+
+def published_each(appended: Appended, index: int, levels: Sequence[str]) -> list[Published]:
+    """The positions of all messages of an append that was not delayed."""
+    topic, partition, priority, time_ms = (
+        appended.topic,
+        appended.partition,
+        levels[appended.level],
+        appended.timestamp_ms,
+    )
+    return [
+        Published(topic, partition, offset, priority, f"{index}.{number}", index, time_ms)
+        for offset, number in enumerate(
+            range(appended.first_id, appended.first_id + appended.count), appended.base_offset
+        )
+    ]
 
 
 def published_all(outcome: Outcome, levels: Sequence[str], numbers: Sequence[int]) -> list[Published]:

@@ -84,6 +84,10 @@ class TopicRates:
         self._clock = clock
         self._rates: dict[str, Rates] = {}
 
+    def limits(self, topic: str) -> bool:
+        """Whether the topic has such a quota."""
+        return self._of(topic) is not None
+
     def check(self, topic: str) -> None:
         """Raises: quota_exceeded if nothing may be published to the topic now."""
         rates = self._of(topic)

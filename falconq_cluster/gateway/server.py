@@ -22,6 +22,7 @@ from typing import cast
 import structlog
 from aiohttp import web
 
+from falconq_cluster.broker.api.messages import Published
 from falconq_cluster.clock import Clock
 from falconq_cluster.config.addresses import Address
 from falconq_cluster.errors import FalconQError
@@ -50,6 +51,7 @@ from falconq_cluster.telemetry import Metrics
 
 log = structlog.get_logger(__name__)
 
+Ending = Published | FalconQError | Answer
 LEAVE_MS = 300
 """How long a stopping node still answers on open connections: a busy client's next request arrives sooner."""
 LEAVE_POLL_S = 0.02
@@ -288,19 +290,16 @@ class Gateway:
         self._busy.add(connection)
         self._is_idle.clear()
         deadline_ms = started_ns // 1_000_000 + self._limits.request_timeout_ms
-        published = self._published.get(head.operation.id) if head.is_plain else None
         if (
-            published is not None
+            head.is_plain
+            and head.operation.id in self._published
             and len(self._busy) <= self._limits.requests_max
             and self._origins.is_program(head.headers)
             and (caller := self.access.let_through(head, connection)) is not None
         ):
-
-            def done(answer: Answer | FalconQError) -> None:
-                self._end(connection, head, answer, started_ns)
-
+            done = partial(self._end, connection, head, started_ns)
             try:
-                begun = self._publishes.begin(head, body, published, caller=caller, deadline_ms=deadline_ms, done=done)
+                begun = self._publishes.begin(head, body, caller=caller, deadline_ms=deadline_ms, done=done)
             except Exception as error:  # noqa: BLE001  # the door of the gateway
                 answer = defect(head.method, head.route, error)
                 return asyncio.get_running_loop().call_soon(done, answer)
@@ -333,9 +332,11 @@ class Gateway:
             self._leave(connection)
         connection.answered(closes=self._is_draining)
 
-    def _end(self, connection: LaneConnection, head: Head, answer: Answer | FalconQError, started_ns: int) -> None:
+    def _end(self, connection: LaneConnection, head: Head, started_ns: int, answer: Ending) -> None:
         """Writes the answer of a plain publish."""
-        if isinstance(answer, FalconQError):
+        if isinstance(answer, Published):
+            answer = self._published[head.operation.id](answer)
+        elif isinstance(answer, FalconQError):
             answer = self._refusal(answer)
         self._leave(connection)
         transport = connection.transport
@@ -386,8 +387,8 @@ class Gateway:
         node = self._node
         index = node.applied_index if answer.index is None else answer.index
         head = f"FalconQ-Index: {index}\r\nFalconQ-Node: {node.node_id}\r\n"
-        if node.leader is not None:
-            head += f"FalconQ-Leader: {node.leader}\r\n"
+        if (leader := node.leader) is not None:
+            head += f"FalconQ-Leader: {leader}\r\n"
         for name, value in answer.headers.items():
             head += f"{name}: {value}\r\n"
         return head

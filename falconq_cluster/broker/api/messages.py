@@ -81,7 +81,7 @@ class PackedMessages(msgspec.Struct, frozen=True, gc=False):
     has_binary: bool = False
 
 
-class Published(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+class Published(msgspec.Struct, frozen=True, gc=False):
     """A message that a majority has on disk, and its position.
 
     The position is None for a repeat of a producer's sequence when only a later one is remembered.

@@ -1,4 +1,4 @@
-"""Batches of plain messages, read at once.
+"""Plain messages, of which a whole batch is read at once.
 
 Rules:
 - The checks are those of single messages (`publish.read_publish`), made over the whole body.
@@ -64,6 +64,19 @@ def read_plain(body: bytes, *, is_lines: bool, count_max: int, depth_max: int) -
         return None
     records = list(map(pack_record, messages, keys)) if key_count else pack_bare(messages)
     return PackedMessages(records, priorities, keys)
+
+
+def read_plain_one(data: bytes, *, depth_max: int) -> tuple[bytes, str | int | None, str | None] | None:
+    """(message, priority, partition key) of a single publish; None if it has more, or a mistake."""
+    try:
+        body = _line_decoder.decode(data)
+        if not data.isascii():
+            data.decode()
+    except _UNREADABLE:
+        return None
+    message, priority, key = bytes(body.message), body.priority, body.partition_key
+    string_count = 1 + (priority is not None) + isinstance(priority, str) + 2 * (key is not None)
+    return (message, priority, key) if _is_sound(data, message, string_count, depth_max) else None
 
 
 def _is_sound(body: bytes, messages: bytes, string_count: int, depth_max: int) -> bool:

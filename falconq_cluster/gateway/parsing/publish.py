@@ -115,20 +115,6 @@ class PublishBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
         ),
     ] = msgspec.field(name="expectedLastOffset", default=None)
 
-    @property
-    def is_plain(self) -> bool:
-        """Nothing but a message, its priority and its partition key."""
-        return (
-            self.partition is None
-            and not bytes(self.headers)
-            and not bytes(self.producer)
-            and self.delay_ms is None
-            and self.ttl_ms is None
-            and self.due_at is None
-            and self.expires_at is None
-            and self.expected_last_offset is None
-        )
-
 
 _FIELD_TOKENS = tuple(f'"{name}"'.encode() for name in PublishBody.__struct_encode_fields__)
 _publish_decoder = msgspec.json.Decoder(PublishBody)

@@ -10,17 +10,18 @@ Must not know: aiohttp, connections.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import lru_cache
 
 from falconq_cluster.broker.api.messages import Published
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.callers import Caller
 from falconq_cluster.gateway.http.heads import Head
-from falconq_cluster.gateway.http.routing import Answer
 from falconq_cluster.gateway.parsing.json_bounds import SLICE_BYTES
-from falconq_cluster.gateway.parsing.publish import check_content_type, read_name, read_publish
+from falconq_cluster.gateway.parsing.plain_batch import read_plain_one
+from falconq_cluster.gateway.parsing.publish import check_content_type, read_name
 from falconq_cluster.gateway.ports import Begun, Service
 
-Done = Callable[[Answer | FalconQError], None]
+Done = Callable[[Published | FalconQError], None]
 
 
 class PlainPublishes:
@@ -34,32 +35,36 @@ class PlainPublishes:
         self,
         head: Head,
         data: bytes,
-        answer: Callable[[Published], Answer],
         *,
         caller: Caller,
         deadline_ms: int,
         done: Done,
     ) -> Begun | None:
-        """Proposes the message; `done` gets the answer later. None if the handler has to answer."""
-        if len(data) > SLICE_BYTES:
+        """Proposes the message; `done` gets its position later. None if the handler has to answer."""
+        topic = head.variables["topic"]
+        if len(data) > SLICE_BYTES or not _is_valid(topic, head.headers.get("Content-Type")):
             return None
+        read = read_plain_one(data, depth_max=self._json_depth_max)
+        if read is None:
+            return None
+        message, priority, partition_key = read
         try:
-            topic = read_name(head.variables["topic"], "topic")
-            check_content_type(head.headers.get("Content-Type"), None)
-            body = read_publish(data, depth_max=self._json_depth_max)
-            if not body.is_plain:
-                return None
-            caller.check(len(body.message))
+            caller.check(len(message))
             begun = self._service.begin_publish(
-                topic,
-                bytes(body.message),
-                body.priority,
-                body.partition_key,
-                deadline_ms=deadline_ms,
-                done=lambda published: done(published if isinstance(published, FalconQError) else answer(published)),
+                topic, message, priority, partition_key, deadline_ms=deadline_ms, done=done
             )
         except FalconQError:
             return None
         if begun is not None:
-            caller.take(1, len(body.message))
+            caller.take(1, len(message))
         return begun
+
+
+@lru_cache(maxsize=1024)
+def _is_valid(topic: str, content_type: str | None) -> bool:
+    try:
+        read_name(topic, "topic")
+        check_content_type(content_type, None)
+    except FalconQError:
+        return False
+    return True

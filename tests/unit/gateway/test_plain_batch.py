@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.parsing.plain_batch import read_plain
-from falconq_cluster.gateway.parsing.publish import read_publish
+from falconq_cluster.gateway.parsing.plain_batch import read_plain, read_plain_one
+from falconq_cluster.gateway.parsing.publish import PublishBody, read_publish
 from falconq_cluster.machine.format.records import pack_record
 
 DEPTH = 8
@@ -47,12 +47,19 @@ def test_what_is_read_at_once_is_what_each_message_is_alone(parts: list[str], is
     assert len(bodies.records) == len(parts) <= 5
     for *read, part in zip(bodies.records, bodies.priorities, bodies.partition_keys, parts, strict=True):
         alone = read_publish(part.encode(), depth_max=DEPTH)
-        assert alone.is_plain
+        assert alone == PublishBody(alone.message, alone.priority, alone.partition_key)
         assert tuple(read) == (
             pack_record(bytes(alone.message), alone.partition_key),
             alone.priority,
             alone.partition_key,
         )
+
+
+@given(PARTS)
+def test_a_single_publish_is_read_like_a_batch_of_one(part: str) -> None:
+    one = read_plain_one(part.encode(), depth_max=DEPTH)
+    batch = read_plain(part.encode(), is_lines=True, count_max=1, depth_max=DEPTH)
+    assert (one and ([pack_record(one[0], one[2])], [one[1]])) == (batch and (batch.records, batch.priorities))
 
 
 @pytest.mark.parametrize(
