@@ -17,8 +17,8 @@ import tempfile
 from collections import defaultdict
 from pathlib import Path
 
-from bench.peers.falconq import FOLLOWER, ROOT, FalconQ
-from bench.peers.servers import BATCHES, PUBLISH
+from bench.peers.falconq import CONSUME, FOLLOWER, ROOT, FalconQ
+from bench.peers.servers import BATCHES, PUBLISH, PULL
 
 WARM_UP_S = 1
 
@@ -32,7 +32,7 @@ def measure(tree: Path, seconds: int, figures: Figures) -> None:
         try:
             nodes.start()
             works = nodes.works()
-            for what in (PUBLISH, BATCHES):
+            for what in (PUBLISH, BATCHES, PULL, CONSUME):
                 works[PUBLISH](WARM_UP_S)
                 for member, through in ((nodes.leader, ""), (nodes.follower, FOLLOWER)):
                     before = {name: nodes.busy_s(name) for name in nodes.processes}

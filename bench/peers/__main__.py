@@ -23,7 +23,21 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from bench.peers.etcd import Etcd
-from bench.peers.falconq import CONSUME, FOLLOWER, ROOT, STEADY, STEADY_PER_SECOND, WORKERS, FalconQ
+from bench.peers.falconq import (
+    COMMIT,
+    COMMITTED,
+    CONSUME,
+    FOLLOWER,
+    IN_COMPACT,
+    LARGE_BATCHES,
+    PULL_ONE,
+    ROOT,
+    SINGLE_WORKERS,
+    STEADY,
+    STEADY_PER_SECOND,
+    WORKERS,
+    FalconQ,
+)
 from bench.peers.figures import Runs, beside, by_role, clients, medians, picture
 from bench.peers.nats import Nats
 from bench.peers.rabbitmq import Rabbit
@@ -48,8 +62,15 @@ BEGIN, END = "<!-- figures: made by `make bench` -->", "<!-- end of figures -->"
 OURS = {
     PUBLISH: f"publish, {CONNECTIONS} connections, one message a request",
     BATCHES: f"publish, {BATCH_CONNECTIONS} connections, {BATCH} messages a request",
+    BATCHES + IN_COMPACT: "the same, compact",
+    LARGE_BATCHES: "the same with messages of 1 KiB, JSON",
+    LARGE_BATCHES + IN_COMPACT: "the same, compact",
     PULL: f"pull {TAKEN} and acknowledge the last {TAKEN}, {WORKERS} workers",
+    PULL + IN_COMPACT: "the same, compact",
+    PULL_ONE: f"pull one and acknowledge the last one, {SINGLE_WORKERS} workers",
     CONSUME: f"consume {TAKEN}, {WORKERS} connections",
+    COMMIT: f"pull {COMMITTED} with autoCommit, {WORKERS} connections",
+    COMMIT + IN_COMPACT: "the same, compact",
     STEADY: f"publish, {STEADY_PER_SECOND} requests a second",
 }
 
@@ -119,8 +140,8 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         prog="python -m bench.peers", description=__doc__.splitlines()[0] if __doc__ else ""
     )
-    parser.add_argument("--seconds", type=float, default=3, help="length of each measurement")
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--seconds", type=float, default=2, help="length of each measurement")
+    parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--only", nargs="*", choices=PEERS, default=list(PEERS), help="peers; without a name, none")
     parser.add_argument("--write", action="store_true", help=f"put tables and picture into {DOCUMENT.name}")
     options = parser.parse_args()

@@ -10,6 +10,7 @@ import re
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from itertools import count
 from pathlib import Path
 from urllib.request import urlopen
@@ -25,6 +26,7 @@ from bench.peers.servers import (
     PUBLISH,
     PULL,
     TAKEN,
+    Figures,
     Load,
     Servers,
     texts,
@@ -35,10 +37,14 @@ from falconq_cluster.bench.load import Load as Plan
 from falconq_cluster.bench.load import run
 from falconq_cluster.bench.workloads import Plan as Workload
 from falconq_cluster.client.credentials import Credentials
+from falconq_cluster.gateway.declarations import COMPACT, JSON
+from falconq_cluster.machine.format.records import BINARY, pack_bare
 from tests.cluster.processes import free_ports, node_environment
 
 CONSUME, STEADY, FOLLOWER = "consume", "steady", ", through a follower"
-WORKERS = 8
+LARGE_BATCHES, PULL_ONE, COMMIT, IN_COMPACT = "batches of 1 KiB", "pull one", "autoCommit", ", compact"
+WORKERS, SINGLE_WORKERS = 8, 32
+LARGE_BYTES, COMMITTED = 1024, 400
 STEADY_PER_SECOND = 50
 ROOT = Path(__file__).parents[2]
 MESSAGES = "/v1/topics/bench/messages"
@@ -82,16 +88,32 @@ class FalconQ(Servers):
 
     def works(self) -> Mapping[str, Callable[[float], Load]]:
         found: dict[str, Callable[[float], Load]] = {}
-        for work, do in (
-            (PUBLISH, self._publish),
-            (BATCHES, self._batches),
-            (PULL, self._pull),
-            (CONSUME, self._consume),
-            (STEADY, self._steady),
-        ):
+        works: dict[str, Callable[[int, float], Load]] = {
+            PUBLISH: self._publish,
+            BATCHES: self._batches,
+            PULL: partial(self._take, how="pull"),
+            PULL + IN_COMPACT: partial(self._take, how="pull", form=COMPACT),
+            PULL_ONE: partial(self._take, how="pull", most=1, connections=SINGLE_WORKERS),
+            CONSUME: partial(self._take, how="consume"),
+            COMMIT: partial(self._take, how="commit", most=COMMITTED),
+            COMMIT + IN_COMPACT: partial(self._take, how="commit", most=COMMITTED, form=COMPACT),
+            STEADY: self._steady,
+            BATCHES + IN_COMPACT: partial(self._batches, form=COMPACT),
+            LARGE_BATCHES: partial(self._batches, size=LARGE_BYTES),
+            LARGE_BATCHES + IN_COMPACT: partial(self._batches, size=LARGE_BYTES, form=COMPACT),
+        }
+        for work, do in works.items():
             for member, through in ((self.leader, ""), (self.follower, FOLLOWER)):
                 found[work + through] = lambda seconds, do=do, port=self._ports[member]: do(port, seconds)
         return found
+
+    def measure(self, work: Callable[[float], Load], seconds: float) -> Figures:
+        """Also `leader`: its part of `cost`."""
+        before, before_all = self.busy_s(str(self.leader)), self.busy_s()
+        found = super().measure(work, seconds)
+        return found | {
+            "leader": found["cost"] * (self.busy_s(str(self.leader)) - before) / (self.busy_s() - before_all)
+        }
 
     def fail_over(self) -> float:
         def connect(member: int) -> HttpWire:
@@ -104,23 +126,24 @@ class FalconQ(Servers):
         url = f"http://127.0.0.1:{port}{MESSAGES}"
         return post(url, bodies, self.directory, seconds, connections=CONNECTIONS, each=1)
 
-    def _batches(self, port: int, seconds: float) -> Load:
-        made = [{"message": text} for text in texts(BATCH_CONNECTIONS * BATCH)]
-        bodies = [json.dumps(made[first : first + BATCH]) for first in range(0, len(made), BATCH)]
+    def _batches(self, port: int, seconds: float, *, size: int = MESSAGE_BYTES, form: str = JSON) -> Load:
+        made = texts(BATCH_CONNECTIONS * BATCH, size)
+        bodies: list[str | bytes] = [
+            json.dumps([{"message": text} for text in batch])
+            if form == JSON
+            else b"".join(pack_bare(BINARY + text.encode() for text in batch))
+            for batch in (made[first : first + BATCH] for first in range(0, len(made), BATCH))
+        ]
         url, prefer = f"http://127.0.0.1:{port}{MESSAGES}:batch", "return=minimal"
         return post(url, bodies, self.directory, seconds, connections=BATCH_CONNECTIONS, each=BATCH, prefer=prefer)
 
-    def _pull(self, port: int, seconds: float) -> Load:
-        return self._take(port, "pull", WORKERS, seconds)
-
-    def _consume(self, port: int, seconds: float) -> Load:
-        return self._take(port, "consume", WORKERS, seconds)
-
-    def _take(self, port: int, how: str, connections: int, seconds: float) -> Load:
+    def _take(
+        self, port: int, seconds: float, *, how: str, most: int = TAKEN, connections: int = WORKERS, form: str = JSON
+    ) -> Load:
         """Counts what the node has delivered."""
         [partition] = ask(port, "/topics/bench/partitions")["partitions"]
-        backlog, before = str(partition["nextOffset"] // TAKEN), self._delivered(port)
-        words = (how, f"{how}{next(self._names)}", backlog)
+        backlog, before = str(partition["nextOffset"] // most), self._delivered(port)
+        words = (how, f"{how}{next(self._names)}", backlog, str(most), form)
         done = wrk(f"http://127.0.0.1:{port}", seconds, "take.lua", *words, connections=connections)
         return replace(done, count=self._delivered(port) - before)
 

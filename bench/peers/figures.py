@@ -82,11 +82,11 @@ def clients(servers: Mapping[str, dict[str, Figures]]) -> str:
 
 def by_role(found: dict[str, Figures], works: Mapping[str, str], suffix: str) -> str:
     """Ours in Markdown: what was measured through the leader beside the same through a follower."""
-    columns = {"rate": "messages/s", "p50": "p50 ms", "p99": "p99 ms", "cost": "µs each"}
+    columns = {"rate": "messages/s", "p50": "p50 ms", "p99": "p99 ms", "cost": "µs each", "leader": "µs of the leader"}
     titles = (f"{title}: leader | follower" for title in columns.values())
     lines = [f"| | {' | '.join(titles)} |", f"|---|{'---:|' * 2 * len(columns)}"]
     for work, text in works.items():
-        cells = (shown(found[name][key]) for key in columns for name in (work, work + suffix))
+        cells = (shown(found[name].get(key)) for key in columns for name in (work, work + suffix))
         lines.append(f"| {text} | {' | '.join(cells)} |")
     return "\n".join(lines)
 

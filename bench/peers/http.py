@@ -16,6 +16,7 @@ from urllib.request import Request, urlopen
 
 from bench.peers.servers import Load
 from bench.peers.wires import Wire
+from falconq_cluster.gateway.declarations import COMPACT, JSON
 
 ASK_S = 5.0
 SCRIPTS = Path(__file__).parent
@@ -47,12 +48,20 @@ class HttpWire(Wire):
 
 
 def post(
-    url: str, bodies: Sequence[str], directory: Path, seconds: float, *, connections: int, each: int, prefer: str = ""
+    url: str,
+    bodies: Sequence[str | bytes],
+    directory: Path,
+    seconds: float,
+    *,
+    connections: int,
+    each: int,
+    prefer: str = "",
 ) -> Load:
-    """POSTs one body after the other, again and again; each has so many messages."""
+    """POSTs one body after the other, again and again; each has `each` messages. Text is JSON, bytes are compact."""
     file = directory / "bodies"
-    file.write_text("\n".join(bodies))
-    words = (str(file), prefer) if prefer else (str(file),)
+    encoded = [body.encode() if isinstance(body, str) else body for body in bodies]
+    file.write_bytes(b"".join(b"%d\n%b" % (len(body), body) for body in encoded))
+    words = [str(file), JSON if isinstance(bodies[0], str) else COMPACT, *([prefer] if prefer else [])]
     done = wrk(url, seconds, "post.lua", *words, connections=connections)
     return replace(done, count=each * done.count)
 

@@ -1,16 +1,17 @@
--- wrk script: POSTs the lines of a file, one after the other, again and again.
+-- wrk script: POSTs the bodies in a file, one after the other, again and again.
 --
---   wrk -t 1 -c 64 -d 3s -s bench/peers/post.lua URL -- FILE [PREFER]
+--   wrk -t 1 -c 64 -d 3s -s bench/peers/post.lua URL -- FILE TYPE [PREFER]
 --
--- PREFER is a header. When it is done, one line of JSON follows.
+-- Each body follows a line with its length. TYPE and PREFER are headers. When it is done, one line of JSON follows.
 
 local requests = {}
 local place = 0
 
 function init(arguments)
-  local headers = {["Content-Type"] = "application/json", ["Prefer"] = arguments[2]}
-  for line in io.lines(arguments[1]) do
-    requests[#requests + 1] = wrk.format("POST", nil, headers, line)
+  local headers = {["Content-Type"] = arguments[2], ["Prefer"] = arguments[3]}
+  local file = io.open(arguments[1], "rb")
+  for length in file:lines() do
+    requests[#requests + 1] = wrk.format("POST", nil, headers, file:read(tonumber(length)))
   end
 end
 

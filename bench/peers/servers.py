@@ -144,7 +144,7 @@ class Servers(ABC):
             time.sleep(PAUSE_S)
 
 
-def texts(count: int) -> list[str]:
+def texts(count: int, size: int = MESSAGE_BYTES) -> list[str]:
     """Messages that differ, since servers may pack what they store."""
     chance = random.Random(count)
-    return ["".join(chance.choices(string.ascii_letters, k=MESSAGE_BYTES)) for _ in range(count)]
+    return ["".join(chance.choices(string.ascii_letters, k=size)) for _ in range(count)]

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.peers.falconq import FOLLOWER, FalconQ
+from bench.peers.falconq import FOLLOWER, IN_COMPACT, FalconQ
 from bench.peers.servers import BATCHES, PULL
 
 
@@ -17,7 +17,7 @@ def test_our_nodes_are_loaded_measured_and_fail_over(tmp_path: Path) -> None:
     try:
         nodes.start()
         works = nodes.works()
-        for name in (BATCHES, PULL + FOLLOWER):
+        for name in (BATCHES, PULL + FOLLOWER, BATCHES + IN_COMPACT, PULL + IN_COMPACT):
             figures = nodes.measure(works[name], 1)
             assert figures["rate"] > 0
             assert figures["cost"] > 0

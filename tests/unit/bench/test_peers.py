@@ -46,7 +46,7 @@ def test_the_table_has_the_median_of_each_figure_and_an_empty_cell_for_what_a_se
 def test_a_follower_stands_beside_the_leader() -> None:
     found = medians({"publish": OURS[PUBLISH], "publish, too": OURS[PULL]})
     lines = by_role(found, {"publish": "one each"}, ", too").splitlines()
-    assert lines[2] == "| one each | 24,000 | 110,000 | 5 | 9 | 12.3 | 20 | 55.5 | 9 |"
+    assert lines[2] == "| one each | 24,000 | 110,000 | 5 | 9 | 12.3 | 20 | 55.5 | 9 |  |  |"
     assert len({line.count("|") for line in lines}) == 1
 
 
