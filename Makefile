@@ -9,7 +9,7 @@ ARGS ?=
 JOBS ?= $(shell expr $$(nproc) + 1)
 
 .DEFAULT_GOAL := help
-.PHONY: help run test prove fuzz chaos power-loss soak stress overload bench bench-compare growth lint format site audit clean
+.PHONY: help run test prove fuzz chaos power-loss soak stress overload bench bench-compare growth costs lint format site audit clean
 
 help: ## What can be made
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST)

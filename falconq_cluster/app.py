@@ -27,7 +27,7 @@ from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
 from falconq_cluster import __version__
-from falconq_cluster.assembly import capacity_from, open_tls, open_tracing, open_web_tokens, page_rules
+from falconq_cluster.assembly import capacity_from, open_tls, open_tracing, open_web_tokens, page_rules, store_opener
 from falconq_cluster.broker.access import AccessTokens
 from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.limits import BrokerLimits
@@ -57,7 +57,6 @@ from falconq_cluster.raft.transport.connection import TransportLimits
 from falconq_cluster.raft.transport.transport import PeerTransport
 from falconq_cluster.storage.disk_errors import stop_for
 from falconq_cluster.storage.files import RealFileSystem
-from falconq_cluster.storage.leveldb import LevelStore
 from falconq_cluster.storage.lock import DirectoryLock
 from falconq_cluster.telemetry import Metrics, configure_logging
 
@@ -290,7 +289,7 @@ class _Process:
             files=RealFileSystem(),
             disk=self._disk,
             background=self._background,
-            open_store=partial(LevelStore.open, on_trouble=self._damage.met),
+            open_store=store_opener(self._settings, self._damage.met),
             rng=random.SystemRandom(),
             make_network=self._make_network(),
             on_fatal=_end_process,

@@ -9,17 +9,19 @@ Must not know: how the parts work together.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from falconq_cluster.clock import Clock
 from falconq_cluster.config.settings import Settings
 from falconq_cluster.config.tls import Tls, TlsFiles
 from falconq_cluster.config.web_tokens import WebTokenSettings
-from falconq_cluster.errors import ConfigurationError
+from falconq_cluster.errors import ConfigurationError, CorruptionError
 from falconq_cluster.gateway.http.access import WebTokenVerifier
 from falconq_cluster.gateway.http.origins import PageRules
 from falconq_cluster.gateway.telemetry.requests import RequestTracing
 from falconq_cluster.machine.commands.capacity import Capacity, capacity_of
 from falconq_cluster.machine.limits import MachineLimits
+from falconq_cluster.storage.leveldb import LevelStore
 
 
 def open_tls(what: str, files: TlsFiles, now_ms: Callable[[], int]) -> Tls:
@@ -58,6 +60,18 @@ def open_tracing(settings: Settings, clock: Clock) -> RequestTracing | None:
         per_second_max=settings.traces_per_second_max,
         node=settings.node_id,
         clock=clock,
+    )
+
+
+def store_opener(
+    settings: Settings, on_trouble: Callable[[CorruptionError | OSError], None]
+) -> Callable[[str], LevelStore]:
+    """What opens the store in a directory."""
+    return partial(
+        LevelStore.open,
+        is_compressed=settings.store_compression,
+        open_tables_max=settings.store_open_tables_max,
+        on_trouble=on_trouble,
     )
 
 

@@ -24,7 +24,8 @@ PAUSE_S = 0.04
 class Mixed:
     """The load on one cluster."""
 
-    def __init__(self, rig: Rig, leader: Node, batching: Node) -> None:
+    def __init__(self, rig: Rig, leader: Node, batching: Node, pause_s: float = PAUSE_S) -> None:
+        self._pause_s = pause_s
         self._rig = rig
         self._leader = leader.url
         self._batching = batching.url
@@ -61,13 +62,13 @@ class Mixed:
         url = f"{self._leader}/v1/topics/mixed/messages"
         status, _ = await self._rig.request("POST", url, json={"message": MESSAGE}, headers=headers)
         self._done["publishes"] += status in (200, 201)
-        await asyncio.sleep(PAUSE_S)
+        await asyncio.sleep(self._pause_s)
 
     async def _batch(self, _number: int) -> None:
         url = f"{self._batching}/v1/topics/batched/messages:batch"
         status, _ = await self._rig.request("POST", url, json=[{"message": MESSAGE}] * 500)
         self._done["batch messages"] += 500 * (status == 200)
-        await asyncio.sleep(PAUSE_S)
+        await asyncio.sleep(self._pause_s)
 
     async def _work(self, number: int) -> None:
         """Pulls, and acknowledges, gives back, or forgets."""
@@ -79,18 +80,18 @@ class Mixed:
             body = {"nack": [{"id": name, "delayMs": 50} for name in names]} if turn == 1 else {"ack": names}
             await self._rig.request("POST", f"{consumer}/ack", json=body)
         self._done["leased messages"] += len(names)
-        await asyncio.sleep(PAUSE_S)
+        await asyncio.sleep(self._pause_s)
 
     async def _consume(self, number: int) -> None:
         url = f"{self._batching}/topic/batched/consume?consumerID=c{number}&batch=200&waitMs=500"
         _, answer = await self._rig.request("GET", url)
         self._done["consumed messages"] += len(answer["messages"]) if answer else 0
-        await asyncio.sleep(PAUSE_S)
+        await asyncio.sleep(self._pause_s)
 
     async def _delay(self, _number: int) -> None:
         url = f"{self._leader}/v1/topics/mixed/messages"
         await self._rig.request("POST", url, json={"message": MESSAGE, "delayMs": 2000})
-        await asyncio.sleep(PAUSE_S)
+        await asyncio.sleep(self._pause_s)
 
     async def _scrape(self, _number: int) -> None:
         for node in self._rig.running():

@@ -134,7 +134,7 @@ def rss_mb(node: Node) -> float:
 
 
 @asynccontextmanager
-async def cluster_of_three(scale: Scale, **settings: object) -> AsyncIterator[Rig]:
+async def cluster_of_three(scale: Scale, wrapper: str = "bench.growth.node", **settings: object) -> AsyncIterator[Rig]:
     """Three nodes under the usual limit of files, measured; those that all share, if there are some."""
     if scale.shared is not None:
         yield scale.shared
@@ -151,7 +151,7 @@ async def cluster_of_three(scale: Scale, **settings: object) -> AsyncIterator[Ri
                         f"--nofile={SOFT_FILES}:{hard}",
                         sys.executable,
                         "-m",
-                        "bench.growth.node",
+                        wrapper,
                     ]
                     node.start(BENCH_TURNS=str(turns_file(node)))
                 rig = Rig(cluster, http, session)

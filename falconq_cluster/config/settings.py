@@ -134,6 +134,13 @@ class Settings(FromAllSources):
     journal_bytes_max: int = Field(
         256 * MIB, ge=MIB, description="Journal size above which the store is flushed and the journal cut."
     )
+    store_compression: bool = Field(
+        default=False,
+        description="Compress the store's new tables: text takes less disk, and much more processor time.",
+    )
+    store_open_tables_max: int = Field(
+        990, ge=64, le=990, description="Tables of the store, most of 2 MiB, that stay mapped into memory."
+    )
     disk_low_bytes: int = Field(
         1024 * MIB,
         ge=0,

@@ -162,9 +162,13 @@ class LevelStore(_LevelReader):
         *,
         write_buffer_bytes: int = 16 * 1024 * 1024,
         cache_bytes: int = 64 * 1024 * 1024,
+        table_bytes: int = 2 * 1024 * 1024,
+        block_bytes: int = 4096,
+        open_tables_max: int = 990,
+        is_compressed: bool = False,
         on_trouble: Callable[[Trouble], None] = _ignore,
     ) -> LevelStore:
-        """Open or create the store at its last durable prefix.
+        """Open or create the store at its last durable prefix; docs/adr/payload.md has the figures of the defaults.
 
         `on_trouble` gets damage and failed reads of the open store, on the thread that met them, before they are
         raised. Other errors of writes, flushes and compactions are only raised.
@@ -179,6 +183,10 @@ class LevelStore(_LevelReader):
                 create_if_missing=True,
                 write_buffer_size=write_buffer_bytes,
                 lru_cache_size=cache_bytes,
+                max_file_size=table_bytes,
+                max_open_files=open_tables_max + 10,  # LevelDB keeps ten for its other files.
+                block_size=block_bytes,
+                compression="snappy" if is_compressed else None,
                 bloom_filter_bits=10,
                 paranoid_checks=True,  # so that a merge of tables does not copy damaged data
             )

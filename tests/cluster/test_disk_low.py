@@ -11,7 +11,7 @@ from tests.cluster.waiting import until
 
 DISK_MEBIBYTES = 256
 MESSAGE = os.urandom(200_000).hex()
-"""Random, since the store compresses."""
+"""Random, since the store may compress."""
 MESSAGES_MAX = 2 * (DISK_MEBIBYTES << 20) // len(MESSAGE)
 
 

@@ -150,7 +150,10 @@ class SegmentReader:
             data = self._bytes(position, fmt.GROUP_HEADER_BYTES)
             if fmt.decode_group_header(data, position, self._seed) is not None:
                 return position
-            position += fmt.SECTOR_BYTES
+            # Most of a reused segment follows its last group: only sectors that may begin with the mark are looked at.
+            firsts = self._window[position - self._window_start :: fmt.SECTOR_BYTES]
+            found = firsts.find(fmt.GROUP_MAGIC[0], 1)
+            position += fmt.SECTOR_BYTES * (found if found > 0 else max(1, len(firsts)))
         return None
 
     def _bytes(self, position: int, size: int) -> bytes:

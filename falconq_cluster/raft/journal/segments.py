@@ -67,6 +67,7 @@ TEMPORARY_SUFFIX = ".tmp"
 Step = Callable[[], None]
 
 _PREFILLS_PER_SEGMENT = 16
+_LARGE_GROUP_BYTES = 64 * 1024  # Zeros after such groups double the bytes and save no time (docs/adr/payload.md).
 
 
 class JournalRecord(NamedTuple):
@@ -265,8 +266,8 @@ class _Output:
 class JournalWriter:
     """Appends groups to the newest segment and creates new ones; never writes to a segment of an earlier process.
 
-    New space is filled with zeros in advance, and old segments are reused, so most syncs change no file system
-    metadata. A sector of zeros follows the last group, to tell a clean end from a torn one.
+    New space is filled with zeros ahead of small groups, and old segments are reused, so their syncs change no file
+    system metadata. A sector of zeros follows the last group, to tell a clean end from a torn one.
     """
 
     def __init__(
@@ -318,7 +319,7 @@ class JournalWriter:
         zeros = SECTOR_BYTES
         if end + zeros > current.bytes:
             prefilled = min(current.bytes + self._segment_bytes // _PREFILLS_PER_SEGMENT, self._segment_bytes)
-            zeros = max(align(prefilled) - end, zeros)
+            zeros = max(align(prefilled) - end, zeros) if size < _LARGE_GROUP_BYTES else zeros
             self._segments[-1] = Segment(current.number, current.path, end + zeros)
         steps += [partial(output.write, self._position, data + bytes(zeros)), output.sync]
         self._position = end

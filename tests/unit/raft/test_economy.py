@@ -6,7 +6,10 @@ import pytest
 
 from falconq_cluster.raft import frames as f
 from falconq_cluster.raft.elections.timer import LOST_LEADER_MS, TURN_MS
+from falconq_cluster.raft.journal.journal import Journal
 from tests.unit.raft.cluster_helpers import BASE, Bench, entries
+from tests.unit.raft.journal_rig import sync
+from tests.unit.raft.memory_files import MemoryFileSystem
 
 FIRST, TERM = BASE[0] + 1, BASE[1] + 1
 
@@ -58,6 +61,16 @@ def test_the_oldest_entry_is_the_new_one_after_the_log_was_replaced(bench: Bench
     _, index, term = journal[0]
     journal.restart_at(index, term + 1)
     assert journal[0][1:] == (index, term + 1)
+
+
+@pytest.mark.parametrize(("size", "is_prefilled"), [(1000, True), (100_000, False)])
+def test_zeros_are_written_only_ahead_of_small_groups(size: int, is_prefilled: bool):
+    files = MemoryFileSystem()
+    journal = Journal.open(files, "/journal", node_id="n1", disk_id="d1")
+    journal.add(b"x" * size, 1, 1)
+    sync(journal)
+    assert (journal.bytes_on_disk > size + 4096) is is_prefilled
+    assert Journal.open(files, "/journal", node_id="n1", disk_id="d1")[:] == journal[:]
 
 
 def test_followers_share_the_bytes_of_their_entries():
