@@ -14,8 +14,9 @@ from dataclasses import dataclass
 from itertools import cycle, islice
 from statistics import median
 
-from bench.costs.nodes import PATIENT, Nodes, publishes, running
+from bench.costs.nodes import PATIENT, Nodes, batch, publishes, running
 from bench.costs.waves import Waves
+from bench.peers.servers import texts
 
 ROUNDS, REQUESTS = 5, 384
 
@@ -64,7 +65,10 @@ class Side:
             waves.send([("PUT", f"/v1/topics/{topic}", {}) for topic in topics])
             waves.send([("PUT", path, {}) for path in paths])
         with closing(Waves(nodes.by_role()[0], 4)) as waves:
-            waves.fill(topics[0], case.backlog)
+            # A pull reads its whole record batch: those that are pulled are as small as single publishes make them.
+            pulled = min(case.backlog, 3000)
+            waves.send([batch(topics[0], texts(25))], pulled // 25)
+            waves.fill(topics[0], case.backlog - pulled)
         self._publishes = cycle(publishes(topics if case.is_spread else topics[:1]))
         self._consumers = cycle(paths if case.is_spread else paths[:1])
         self.waves = Waves(nodes.by_role()[0], case.busy, case.connections)
