@@ -16,7 +16,7 @@ spec:
     whenDeleted: Retain
     whenScaled: Retain
   # How many members there are stands in the selector, which can't be changed: applying another number of members over
-  # a cluster that runs is refused by the API server, and scales nothing.
+  # a cluster that runs is refused by the API server, and scales nothing. k8s/scripts/scale.sh does it safely.
   selector:
     matchLabels:
       app.kubernetes.io/name: falconq

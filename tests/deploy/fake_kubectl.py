@@ -20,13 +20,13 @@ import yaml
 from aiohttp import web
 
 from tests.deploy.pods import Pods, mounted
-from tests.deploy.tools import only, render, tool
+from tests.deploy.tools import only, peers_of, render, tool
 
 PROGRAM = """\
 #!{python}
 import base64, json, os, subprocess, sys, urllib.request
 words = sys.argv[1:]
-if words[0] == "kustomize":
+if words[0] == "kustomize" or "--dry-run=client" in words:
     os.execv({real!r}, [{real!r}, *words])
 is_read = words[-2:] == ["-f", "-"] or words[2:4] == ["exec", "-i"]
 stdin = base64.b64encode(sys.stdin.buffer.read()).decode() if is_read else ""
@@ -47,11 +47,14 @@ class FakeKubectl:
         self._directory = directory
         self._runner: web.AppRunner | None = None
         self._deletions: asyncio.Task[list[int]] | None = None
-        self._jobs: dict[str, int] = {}
         self._hands: dict[str, dict[str, Any]] = {}
         """Pods that only wait to be told what to do."""
         self._is_deleted = False
         """Whether the StatefulSet is."""
+        self._label = _members_of(pods.resources)
+        """The number of members in the labels of the pods."""
+        self.refuses_once: list[str] = []
+        """Beginnings of commands that fail the next time, as if the connection broke."""
         self.words: list[str] = []
 
     async def __aenter__(self) -> Self:
@@ -81,6 +84,8 @@ class FakeKubectl:
         if words[:2] == ["-n", "falconq"]:
             words = words[2:]
         self.words.append(" ".join(words))
+        if self.refuses_once and self.words[-1].startswith(self.refuses_once[0]):
+            return web.json_response({"text": f"interrupted at {self.refuses_once.pop(0)}", "code": 1})
         try:
             text, code = await self._obey(words, base64.b64decode(told["stdin"])), 0
         except (AssertionError, LookupError, TimeoutError) as error:
@@ -94,60 +99,86 @@ class FakeKubectl:
                 return "" if self._is_deleted else str(stateful["replicas"])
             case ["get", "statefulset/falconq", "-o", path] if "image" in path:
                 return str(stateful["template"]["spec"]["containers"][0]["image"])
-            case ["get", "statefulset/falconq", "-o", path] if "members" in path:
-                return str(stateful["selector"]["matchLabels"]["falconq.io/members"])
-            case ["scale", "statefulset/falconq", "--replicas=0"]:
-                stateful["replicas"] = 0
-                running = [pod.delete() for pod in self._pods.pods.values()]
-                self._deletions = asyncio.create_task(_all(running))
+            case ["get", "statefulset/falconq", *_, "-o", path] if "members" in path:
+                return "" if self._is_deleted else _members_of(self._pods.resources)
+            case ["get", "secret/falconq-tls", *_]:
+                return base64.b64encode(self._pods.secrets.get("falconq-tls", {}).get("ca.crt", "").encode()).decode()
             case ["scale", "statefulset/falconq", word]:
-                stateful["replicas"] = int(word.removeprefix("--replicas="))
-                self._pods.start()
-            case ["delete", "statefulset/falconq", *_]:
-                assert stateful["replicas"] == 0, "pods would be ended"
+                self._scale(int(word.removeprefix("--replicas=")))
+            case ["delete", "statefulset/falconq", "--cascade=orphan"]:
                 self._is_deleted = True
-            case ["wait", "--for=delete", "pod", *_]:
+            case ["label", "pod", "-l", "app.kubernetes.io/name=falconq", label, "--overwrite"]:
+                self._label = label.removeprefix("falconq.io/members=")
+            case ["wait", "--for=delete", *_]:
                 assert self._deletions is not None
                 return f"exit codes {await self._deletions}"
-            case ["delete", "job,networkpolicy", *_]:
-                self._jobs.clear()
+            case ["delete", claim, "--ignore-not-found"] if claim.startswith("pvc/data-"):
+                owner = claim.removeprefix("pvc/data-")
+                assert owner not in self._pods.pods, "the volume is in use"
+                shutil.rmtree(self._pods.directory / owner, ignore_errors=True)
             case ["delete", "pod" | "pod,networkpolicy", "-l", "app.kubernetes.io/name=falconq-restore", *_]:
                 self._hands.clear()
-            case ["apply", "-f", "-"]:
+            case ["apply", *_, "-f", "-"]:
                 for resource in yaml.safe_load_all(stdin):
-                    name = resource["metadata"]["name"]
-                    if resource["kind"] == "Job":
-                        pod = resource["spec"]["template"]["spec"]
-                        done = await asyncio.to_thread(self._run, name, pod)
-                        self._jobs[name] = done.returncode
-                    elif resource["kind"] == "Pod":
-                        self._hands[name] = resource["spec"]
+                    self._create(resource)
             case ["wait", "--for=condition=Ready", "pod", *_]:
                 assert self._hands, "no pod"
+            case ["exec", pod, "--", *command] if pod in self._pods.pods:
+                code, said = await self._pods.pods[pod].execute(*command)
+                assert code == 0, said
+                return said
             case ["exec", "-i", pod, "--", *command] | ["exec", pod, "--", *command]:
                 done = await asyncio.to_thread(self._run, pod, self._hands[pod], command, stdin)
                 assert done.returncode == 0, done.stdout
-            case ["wait", "--for=condition=complete", "job", *_]:
-                assert self._jobs, "no job"
-                assert set(self._jobs.values()) == {0}, self._jobs
             case ["apply", "-k", overlay]:
-                rendered = await asyncio.to_thread(render, overlay)
-                if not self._is_deleted:
-                    same = only(rendered, "StatefulSet")["spec"]["selector"] == stateful["selector"]
-                    assert same, "updates to statefulset spec for fields other than 'replicas' ... are forbidden"
-                self._is_deleted = False
-                self._pods.resources = rendered
-                self._pods.start()
+                self._apply(await asyncio.to_thread(render, overlay))
             case ["rollout", "status", "statefulset/falconq"]:
-                await self._pods.wait_ready(list(self._pods.pods.values()))
+                await self._roll()
             case _:
                 raise LookupError(f"kubectl {words} is not known here")
         return ""
 
+    def _create(self, resource: dict[str, Any]) -> None:
+        name = resource["metadata"]["name"]
+        if resource["kind"] == "Pod":
+            self._hands[name] = resource["spec"]
+        elif resource["kind"] == "Secret":
+            self._pods.secrets[name] = {key: base64.b64decode(data).decode() for key, data in resource["data"].items()}
+
+    def _apply(self, rendered: list[dict[str, Any]]) -> None:
+        is_same = _members_of(rendered) == _members_of(self._pods.resources)
+        assert is_same or self._is_deleted, "updates to statefulset spec for fields other than ... are forbidden"
+        assert _members_of(rendered) == self._label, "the StatefulSet would not adopt the pods"
+        self._is_deleted = False
+        self._pods.resources = rendered
+        self._scale(only(rendered, "StatefulSet")["spec"]["replicas"])
+
+    def _scale(self, replicas: int) -> None:
+        only(self._pods.resources, "StatefulSet")["spec"]["replicas"] = replicas
+        count = len(self._pods.pods)
+        for ordinal in range(count, replicas):
+            self._pods.add(ordinal)
+        if replicas < count:
+            self._deletions = asyncio.create_task(_all([self._delete(f"falconq-{n}") for n in range(replicas, count)]))
+
+    async def _delete(self, name: str) -> int:
+        code = await self._pods.pods[name].delete()
+        del self._pods.pods[name]
+        return code
+
+    async def _roll(self) -> None:
+        """Replaces the pods that have another list of members, the last one first."""
+        await self._pods.wait_ready(list(self._pods.pods.values()))
+        for ordinal in reversed(range(len(self._pods.pods))):
+            pod = self._pods.pods[f"falconq-{ordinal}"]
+            if pod.spec.environment["FALCONQ_PEERS"] != peers_of(self._pods.resources):
+                assert await pod.delete() == 0
+                await self._pods.wait_ready([self._pods.add(ordinal)])
+
     def _run(
-        self, name: str, pod: dict[str, Any], command: list[str] | None = None, stdin: bytes = b""
+        self, name: str, pod: dict[str, Any], command: list[str], stdin: bytes
     ) -> subprocess.CompletedProcess[bytes]:
-        """The pod's own command or this one, on the claimed volume."""
+        """The command, on the claimed volume."""
         (container,) = pod["containers"]
         (volume,) = pod["volumes"]
         (mount,) = container["volumeMounts"]
@@ -157,9 +188,8 @@ class FakeKubectl:
         path = self._pods.directory / owner
         assert path.is_dir(), f"there is no volume of {owner}"
         environment = {variable["name"]: variable["value"] for variable in container.get("env", ())}
-        words = command or [*container["command"], *container["args"]]
         done = subprocess.run(
-            [shutil.which("unshare") or "unshare", "--mount", *mounted({path: mount["mountPath"]}, words)],
+            [shutil.which("unshare") or "unshare", "--mount", *mounted({path: mount["mountPath"]}, command)],
             env={**environment, "PATH": f"{self._pods.image.programs}:/usr/sbin:/usr/bin:/sbin:/bin"},
             input=stdin,
             stdout=subprocess.PIPE,
@@ -169,6 +199,10 @@ class FakeKubectl:
         )
         print(f"--- {name} exits with {done.returncode}\n{done.stdout.decode()}")
         return done
+
+
+def _members_of(resources: list[dict[str, Any]]) -> str:
+    return str(only(resources, "StatefulSet")["spec"]["selector"]["matchLabels"]["falconq.io/members"])
 
 
 async def _all(works: list[Any]) -> list[int]:

@@ -233,11 +233,13 @@ class Pods:
 
     def __init__(self, directory: Path, resources: Resources, secrets: Mapping[str, dict[str, str]]) -> None:
         """`secrets` are in the namespace beside that of the cluster."""
-        self._secrets = {**SECRETS, **secrets}
+        self.secrets = {**SECRETS, **secrets}
         self.directory = directory
         self.resources = resources
         self.network = PodNetwork()
         self.pods: dict[str, Pod] = {}
+        self._known: set[str] = set()
+        """Pods that have a network, also removed ones."""
         self.image = self.install("this-source", ROOT)
 
     def install(self, name: str, source: Path) -> Image:
@@ -253,9 +255,10 @@ class Pods:
         """Start the pod of this ordinal; a known one gets a new address, as a rescheduled pod does."""
         name = f"falconq-{ordinal}"
         service = only(self.resources, "StatefulSet")["spec"]["serviceName"]
-        is_known = name in self.pods
+        is_known = name in self._known
+        self._known.add(name)
         address = self.network.move(name) if is_known else self.network.add(name, names=[f"{name}.{service}"])
-        spec = pod_spec(self.resources, name, secrets=self._secrets, address=address)
+        spec = pod_spec(self.resources, name, secrets=self.secrets, address=address)
         pod = self.pods[name] = Pod(spec, self.network, self.directory, address, self.image)
         pod.start()
         return pod

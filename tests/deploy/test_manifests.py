@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import textwrap
 from pathlib import Path
@@ -13,8 +14,9 @@ from typer.testing import CliRunner
 
 from falconq_cluster.cli import app
 from falconq_cluster.config.addresses import parse_peers
+from tests.clients.tools import MODULES
 from tests.deploy.podspec import VARIABLE, pod_spec
-from tests.deploy.tools import ROOT, only, peers_of, render, rendered_with, run, settings_of, tool
+from tests.deploy.tools import ROOT, leave_out, only, peers_of, render, rendered_with, run, settings_of, tool
 
 OVERLAYS = (
     "k8s",
@@ -23,7 +25,6 @@ OVERLAYS = (
     "k8s/overlays/dev",
     "k8s/overlays/chaos",
     "k8s/overlays/eks",
-    "k8s/three-to-five",
     "k8s/restore",
 )
 NODE = {"app.kubernetes.io/name": "falconq", "falconq.io/members": "3"}
@@ -222,7 +223,7 @@ def overlay_of_the_guide() -> dict[str, Any]:
 
 
 def test_what_components_add_to_the_overlay_of_the_guide_is_in_the_namespace_of_the_nodes(tmp_path: Path) -> None:
-    components = [path.name for path in (ROOT / "k8s/components").iterdir()]
+    components = [path.name for path in (ROOT / "k8s/components").iterdir() if path.name != "tls-secret"]
     resources = rendered_with(tmp_path, components=components, namespace=overlay_of_the_guide().get("namespace", ""))
     assert {"Certificate", "ServiceMonitor"} <= {one["kind"] for one in resources}
     assert {one["metadata"].get("namespace") for one in resources} == {"falconq"}
@@ -270,21 +271,17 @@ def test_members_read_the_secret_from_a_file_and_a_node_alone_needs_none() -> No
     assert pod_spec(render("k8s/overlays/dev"), "falconq-0", secrets={}, address="").secrets == {}
 
 
-def test_the_jobs_from_three_to_five_name_the_members_of_the_overlay_of_five_and_the_volumes_of_three() -> None:
-    peers = parse_peers(peers_of(render("k8s/overlays/five")))
-    stateful = only(render("k8s"), "StatefulSet")["spec"]
-    (template,) = stateful["volumeClaimTemplates"]
-    jobs = [job for job in render("k8s/three-to-five") if job["kind"] == "Job"]
-    for number, job in enumerate(jobs):
-        pod = job["spec"]["template"]["spec"]
-        (container,) = pod["containers"]
-        assert {"name": "MEMBERS", "value": ",".join(peers)} in container["env"]
-        assert {"name": "NODE", "value": f"falconq-{number}"} in container["env"]
-        claim = pod["volumes"][0]["persistentVolumeClaim"]["claimName"]
-        assert claim == f"{template['metadata']['name']}-falconq-{number}"
-        labels = job["spec"]["template"]["metadata"]["labels"].items()
-        assert not stateful["selector"]["matchLabels"].items() <= labels, "no service leads to it"
-    assert len(jobs) == stateful["replicas"]
+def test_certificates_and_issuers_fit_the_definitions_of_cert_manager(tmp_path: Path) -> None:
+    models = MODULES.resolve() / "@kubernetes-models/cert-manager/cert-manager.io/v1/index.js"
+    if not models.exists():
+        leave_out("@kubernetes-models/cert-manager is not installed: see tests/clients/tools.py")
+    judge = "for (const one of JSON.parse(process.argv[2])) new (require(process.argv[1])[one.kind])(one).validate()"
+    own = [one for one in rendered_with(tmp_path, components=["tls"]) if one["apiVersion"] == "cert-manager.io/v1"]
+    assert {one["kind"] for one in own} == {"Certificate", "Issuer"}
+    run(tool("node"), "-e", judge, models, json.dumps(own))
+    only(own, "Certificate")["spec"]["usages"].append("everything")
+    with pytest.raises(AssertionError, match="allowed values"):
+        run(tool("node"), "-e", judge, models, json.dumps(own))
 
 
 def test_on_eks_a_stopping_pod_serves_on_until_the_load_balancer_has_noticed() -> None:

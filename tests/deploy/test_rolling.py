@@ -84,17 +84,17 @@ async def check_everywhere(http: Http, pods: Pods, ledger: Ledger) -> None:
         ledger.check(TOPIC, messages, reader=pod.spec.name)
 
 
-async def test_pods_get_the_next_release_under_load_and_no_request_that_is_retried_fails_and_nothing_is_lost(
+async def test_pods_get_the_next_release_go_back_and_get_it_again_under_load_and_nothing_fails_or_is_lost(
     make_pods: MakePods, http: Http, ledger: Ledger, tmp_path: Path
 ) -> None:
     pods = make_pods("k8s")
     await pods.wait_ready(pods.start())
     release = await asyncio.to_thread(next_release, tmp_path)
-    pods.install(release.name, release.directory)
+    old, new = pods.image, pods.install(release.name, release.directory)
     held = copy.deepcopy(pods.resources)
     settings_of(held)["data"]["FALCONQ_LOG_LEVEL"] = "debug"
     updated = copy.deepcopy(held)
-    only(held, "StatefulSet")["spec"]["updateStrategy"]["rollingUpdate"] = {"partition": 1}
+    only(held, "StatefulSet")["spec"]["updateStrategy"]["rollingUpdate"] = {"partition": 2}
 
     async def expect(version: int, awaited: list[str]) -> None:
         async def probe() -> bool:
@@ -108,7 +108,11 @@ async def test_pods_get_the_next_release_under_load_and_no_request_that_is_retri
         plain = Traffic(http, service, ledger, topic=TOPIC, rate=PLAIN_RATE, workers=10, does_retry=False)
         async with retrying, plain:
             await roll(pods, held)
-            await expect(LATEST_VERSION, ["falconq-0"])
+            await expect(LATEST_VERSION, ["falconq-0", "falconq-1"])
+            pods.image = old
+            await roll(pods, held)
+            await expect(LATEST_VERSION, [])
+            pods.image = new
             await roll(pods, updated)
             await expect(release.reads_version, [])
     print(f"with retries: {retrying}\nwithout: {plain}")

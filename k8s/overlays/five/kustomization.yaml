@@ -1,4 +1,4 @@
-# Five members, for a cluster that begins with five. Over three that run it is refused: see docs/kubernetes.md.
+# Five members. Over three that run, kubectl apply is refused: use k8s/scripts/scale.sh.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

@@ -1,0 +1,84 @@
+# TLS for clients and between nodes, from the secret "falconq-tls", which k8s/scripts/certificates.sh writes. Name it
+# under components: in an overlay, instead of tls.
+apiVersion: kustomize.config.k8s.io/v1alpha1
+kind: Component
+patches:
+  - target:
+      kind: StatefulSet
+      name: falconq
+    patch: |-
+      - op: add
+        path: /spec/template/spec/containers/0/env/-
+        value:
+          name: FALCONQ_HTTP_CERT_FILE
+          value: /run/secrets/falconq-tls/tls.crt
+      - op: add
+        path: /spec/template/spec/containers/0/env/-
+        value:
+          name: FALCONQ_HTTP_KEY_FILE
+          value: /run/secrets/falconq-tls/tls.key
+      - op: add
+        path: /spec/template/spec/containers/0/env/-
+        value:
+          name: FALCONQ_RAFT_CERT_FILE
+          value: /run/secrets/falconq-tls/tls.crt
+      - op: add
+        path: /spec/template/spec/containers/0/env/-
+        value:
+          name: FALCONQ_RAFT_KEY_FILE
+          value: /run/secrets/falconq-tls/tls.key
+      - op: add
+        path: /spec/template/spec/containers/0/env/-
+        value:
+          name: FALCONQ_RAFT_CA_FILE
+          value: /run/secrets/falconq-tls/ca.crt
+      - op: add
+        path: /spec/template/spec/containers/0/startupProbe/httpGet/scheme
+        value: HTTPS
+      - op: add
+        path: /spec/template/spec/containers/0/livenessProbe/httpGet/scheme
+        value: HTTPS
+      - op: add
+        path: /spec/template/spec/containers/0/readinessProbe/httpGet/scheme
+        value: HTTPS
+      - op: add
+        path: /spec/template/spec/containers/0/volumeMounts/-
+        value:
+          name: tls
+          mountPath: /run/secrets/falconq-tls
+          readOnly: true
+      - op: add
+        path: /spec/template/spec/volumes/-
+        value:
+          name: tls
+          secret:
+            secretName: falconq-tls
+            defaultMode: 0440
+  - target:
+      kind: CronJob
+      name: falconq-backup
+    patch: |-
+      - op: add
+        path: /spec/jobTemplate/spec/template/spec/containers/0/env/-
+        value:
+          name: FALCONQ_CA_FILE
+          value: /run/secrets/falconq-tls/ca.crt
+      - op: replace
+        path: /spec/jobTemplate/spec/template/spec/containers/0/env/1/value
+        value: https://falconq:8080
+      - op: add
+        path: /spec/jobTemplate/spec/template/spec/containers/0/volumeMounts/-
+        value:
+          name: tls
+          mountPath: /run/secrets/falconq-tls
+          readOnly: true
+      - op: add
+        path: /spec/jobTemplate/spec/template/spec/volumes/-
+        value:
+          name: tls
+          secret:
+            secretName: falconq-tls
+            defaultMode: 0440
+            items:
+              - key: ca.crt
+                path: ca.crt
