@@ -71,6 +71,10 @@ class Connection:
 
     address: str = ""
     usage: Usage | None = None
+    owner: Usage | None = None
+
+    def dismiss(self) -> None:
+        """It has no socket."""
 
 
 def cpu_us(work: Callable[[], object]) -> float:

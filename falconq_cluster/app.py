@@ -266,6 +266,7 @@ class _Process:
                 merge_count_max=settings.merge_count_max,
                 merge_bytes_max=settings.merge_bytes_max,
                 polls_max=settings.polls_max,
+                polls_per_topic_max=settings.polls_per_topic_max,
                 index_waits_max=settings.index_waits_max,
                 fresh_wait_ms=settings.fresh_wait_ms,
                 expiry_allowance_ms=settings.expiry_allowance_ms,
@@ -349,6 +350,7 @@ class _Process:
             token_publishes_per_second=settings.token_publishes_per_second,
             token_bytes_per_second=settings.token_bytes_per_second,
             token_requests_max=settings.token_requests_max,
+            token_connections_max=settings.token_connections_max,
             token_stored_bytes_max=settings.token_stored_bytes_max,
         )
 

@@ -48,6 +48,8 @@ class BrokerLimits:
     """Message bytes in one answer; one message always fits."""
     polls_max: int = 10_000
     """Pulls that wait for messages."""
+    polls_per_topic_max: int = 0
+    """The same for one topic; 0 is no limit."""
     index_waits_max: int = 10_000
     searches_max: int = 1_000
     """Requests that search for a message by its id, or are queued to do so."""

@@ -181,6 +181,7 @@ class Settings(FromAllSources):
         64 * KIB, ge=KIB, le=MIB, description="Bytes of the messages that share one record batch."
     )
     polls_max: int = Field(10_000, ge=1, description="Consumes and pulls that wait for messages; then 429.")
+    polls_per_topic_max: int = Field(0, ge=0, description="The same for one topic; then 429. 0: no limit.")
     index_waits_max: int = Field(10_000, ge=1, description="Requests that wait for an index; then 429.")
     fresh_wait_ms: int = Field(
         1000, ge=0, description="Time that an empty answer waits for the leader to confirm that it is current."
@@ -270,6 +271,7 @@ class Settings(FromAllSources):
     token_publishes_per_second: int = Field(0, ge=0, description="Default quota of tokens; 0: none.")
     token_bytes_per_second: int = Field(0, ge=0, description="Default quota of tokens; 0: none.")
     token_requests_max: int = Field(0, ge=0, description="Default quota of tokens: `requests`; 0: none.")
+    token_connections_max: int = Field(0, ge=0, description="Open connections of one token; then 429. 0: no limit.")
     token_stored_bytes_max: int = Field(0, ge=0, description="Default quota of tokens: `storedBytes`; 0: none.")
 
     # What is told of the node.

@@ -32,6 +32,7 @@ class GatewayLimits:
     token_publishes_per_second: int
     token_bytes_per_second: int
     token_requests_max: int
+    token_connections_max: int
     token_stored_bytes_max: int
 
     @property

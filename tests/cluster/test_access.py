@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import os
+import ssl
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from http.client import HTTPSConnection
 from pathlib import Path
 
 import pytest
@@ -16,7 +18,8 @@ from falconq_cluster.client import Client, ProblemError
 from tests.certificates import Authority
 from tests.cluster.clients import Http
 from tests.cluster.harness import Cluster
-from tests.cluster.processes import free_ports, node_environment
+from tests.cluster.processes import SECRET as CLUSTER_SECRET
+from tests.cluster.processes import Node, free_ports, node_environment
 from tests.cluster.single import single_node
 from tests.cluster.waiting import until
 
@@ -83,8 +86,26 @@ def test_a_token_made_through_one_node_holds_on_all_until_it_is_revoked(
                     # A node that was just started may still catch up.
                     while code_of_publish(former) != "unauthenticated":
                         pass
-    texts = [node.log.read_text() for node in cluster.nodes.values()]
-    assert not [text for text in texts if SECRET in text or token in text]
+    secrets = (SECRET, CLUSTER_SECRET, token, (tmp_path / "http/tls.key").read_text().splitlines()[1])
+    texts = [text for node in cluster.nodes.values() for text in told_by(node, tmp_path, revoked=token)]
+    assert not [text for text in texts if any(secret in text for secret in secrets)]
+
+
+def told_by(node: Node, directory: Path, *, revoked: str) -> Iterator[str]:
+    """Its errors, metrics and views, its line in the list of processes, and its log."""
+    trusted = ssl.create_default_context(cafile=directory / "http" / "ca.crt")
+    asked = [("/topics", revoked, 401), ("/topics", f"{SECRET}x", 401), ("/topics", f"{SECRET}\x01", 400)]
+    asked += [("/topics", SECRET * 400, 400)]
+    asked += [(path, SECRET, 200) for path in ("/metrics", "/v1/cluster", "/v1/cluster/events")]
+    for path, token, status in asked:
+        with closing(HTTPSConnection("127.0.0.1", node.http_port, context=trusted, timeout=60)) as connection:
+            connection.request("GET", path, headers={"Authorization": f"Bearer {token}"})
+            answer = connection.getresponse()
+            assert answer.status == status
+            yield f"{answer.headers}{answer.read().decode()}"
+    assert node.process is not None
+    yield Path(f"/proc/{node.process.pid}/cmdline").read_text()
+    yield node.log.read_text()
 
 
 def code_of_publish(former: Client) -> str:

@@ -23,6 +23,7 @@ import structlog
 from falconq_cluster.broker.api.messages import ConsumedBatch, ConsumeRequest, Deliveries, PullRequest
 from falconq_cluster.broker.delivery.polls import ConsumePoll, ConsumerName, LeasePoll, Poll, Watch
 from falconq_cluster.broker.proposals.pipeline import Proposals
+from falconq_cluster.broker.rates import refusal
 from falconq_cluster.broker.waiting import Deadlines, Outcome
 from falconq_cluster.clock import Timer
 from falconq_cluster.errors import CorruptionError, FalconQError
@@ -68,6 +69,8 @@ class Pulls:
         self._return_ms: dict[ConsumerName, int] = {}
         """By consumer with waiting polls: when to check for its next redelivery, in monotonic time."""
         self._is_ending = False
+        self._topic_counts: dict[str, int] = {}
+        """Topic -> its polls that wait, if it has any."""
         self.waiting_count = 0
         """Polls that wait for messages."""
 
@@ -169,6 +172,12 @@ class Pulls:
             text = f"{self.waiting_count} requests already wait for messages on this node"
             poll.finish(FalconQError("overloaded", f"{text}; ask another node, or omit waitMs"))
             return
+        topic, most = poll.consumer[0], self._proposals.limits.polls_per_topic_max
+        count = self._topic_counts.get(topic, 0)
+        if most and count >= most:
+            poll.finish(refusal(f"topic {topic!r}", "longPolls", most, "ask another node, omit waitMs"))
+            return
+        self._topic_counts[topic] = count + 1
         if not self._by_topic:
             self._proposals.listen(self._applied, HEARD)
         self.waiting_count += 1
@@ -187,6 +196,8 @@ class Pulls:
         if queue is None or poll not in queue:
             return
         self.waiting_count -= 1
+        if count := self._topic_counts.pop(poll.consumer[0]) - 1:
+            self._topic_counts[poll.consumer[0]] = count
         self._deadlines.remove(poll, poll.until_ms)
         del queue[poll]
         if queue:

@@ -11,13 +11,14 @@ Must not know: routes, what is answered.
 from __future__ import annotations
 
 import asyncio
+import re
 from typing import Any, cast
 
 import structlog
 from aiohttp import web
 from aiohttp.web_protocol import RequestHandler
 
-from falconq_cluster.gateway.http.usage import Usage
+from falconq_cluster.gateway.http.usage import Usage, disown
 
 log = structlog.get_logger(__name__)
 
@@ -27,6 +28,8 @@ OPERATORS_MAX = 256
 """Connections to the operators' address, which clients can't use up."""
 SPARE_SECONDS = 2.0
 """How long a connection beyond the bound may take to send its request."""
+QUOTED_BYTES = re.compile(r"[:\s]*(bytearray\(|\bb['\"]).*", re.DOTALL)
+"""The parser's errors quote the line that it refused, which may hold a token."""
 
 
 class BoundedServer(web.Server):
@@ -83,7 +86,7 @@ class BoundedServer(web.Server):
 class ClientConnection(RequestHandler):
     """A client connection that reports its start, first request and end to its server."""
 
-    __slots__ = ("_bounded", "is_for_operators", "is_spare", "usage")
+    __slots__ = ("_bounded", "_dismissal", "is_for_operators", "is_spare", "owner", "usage")
 
     def __init__(self, server: BoundedServer, **kwargs: Any) -> None:
         super().__init__(server, loop=asyncio.get_running_loop(), **kwargs)
@@ -94,6 +97,8 @@ class ClientConnection(RequestHandler):
         """Whether the connection is beyond the bound."""
         self.usage: Usage | None = None
         """Of the token whose request is in progress."""
+        self.owner: Usage | None = None
+        self._dismissal: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -117,7 +122,15 @@ class ClientConnection(RequestHandler):
         """Reports the request of a spare connection."""
         self._bounded.asked(self)
 
+    def dismiss(self) -> None:
+        """Closes the connection soon, in case its client does not."""
+        if self._dismissal is None:
+            self._dismissal = self._loop.call_later(SPARE_SECONDS, self.force_close)
+
     def connection_lost(self, exc: BaseException | None) -> None:
+        if self._dismissal is not None:
+            self._dismissal.cancel()
+        disown(self)
         self._bounded.lost(self)
         super().connection_lost(exc)
 
@@ -131,4 +144,5 @@ class ClientConnection(RequestHandler):
         """Answers a request that the parser refused with problem+json, like every other error."""
         if exc is not None and status >= 500:  # noqa: PLR2004
             log.error("connection_failed", exc_info=exc)
-        return cast(web.StreamResponse, self._bounded.answer_unparsed(request, status, message or str(exc)))
+        reason = QUOTED_BYTES.sub("", message or str(exc))
+        return cast(web.StreamResponse, self._bounded.answer_unparsed(request, status, reason))

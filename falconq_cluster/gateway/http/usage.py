@@ -23,8 +23,8 @@ from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.machine.operations.quotas import STORED_BYTES, no_room
 from falconq_cluster.machine.settings import NO_QUOTAS, Quotas
 
-REQUESTS = "requests"
-"""Name of the quota, as in HTTP."""
+REQUESTS, CONNECTIONS = "requests", "connections"
+"""Names of quotas, as in HTTP."""
 SHARE = 8
 """Alone, a token gets 8/9 of `requests_max`; of two that want all, each gets 8/17."""
 STORED_MS = 1000
@@ -36,13 +36,27 @@ TOKENS_MAX = 4096
 class Usage:
     """What one token uses."""
 
-    __slots__ = ("_now_ms", "_rates", "_stored_bytes", "_stored_ms", "_stored_now", "_topics", "requests", "whose")
+    __slots__ = (
+        "_now_ms",
+        "_rates",
+        "_stored_bytes",
+        "_stored_ms",
+        "_stored_now",
+        "_topics",
+        "connections",
+        "connections_max",
+        "requests",
+        "whose",
+    )
 
     def __init__(self, whose: str, now_ms: Callable[[], int], stored_bytes: Callable[[Sequence[str]], int]) -> None:
         """`whose` is such as "token 'billing'"; `stored_bytes` is of topics by their patterns, as in roles."""
         self.whose = whose
         self.requests = 0
         """In progress."""
+        self.connections = 0
+        """Open ones whose last request had this token; counted only while there is a limit."""
+        self.connections_max = 0
         self._now_ms = now_ms
         self._stored_now = stored_bytes
         self._stored_bytes = 0
@@ -81,6 +95,11 @@ class Counted(Protocol):
     """A connection, with the token whose request is in progress on it."""
 
     usage: Usage | None
+    owner: Usage | None
+    """The token among whose connections it counts."""
+
+    def dismiss(self) -> None:
+        """Closes it, once its client has had time to read an answer."""
 
 
 class Usages:
@@ -94,8 +113,10 @@ class Usages:
         stored_bytes: Callable[[Sequence[str]], int],
         *,
         intake: Intake | None = None,
+        connections_max: int = 0,
     ) -> None:
-        """`defaults` hold for tokens that have no others."""
+        """`defaults` hold for tokens that have no others; `connections_max` is of each token, 0 for no limit."""
+        self._connections_max = connections_max
         self.intake = intake
         self._defaults = defaults
         self._requests_max = requests_max
@@ -109,22 +130,34 @@ class Usages:
     def within(cls, limits: GatewayLimits, clock: Clock, stored_bytes: Callable[[Sequence[str]], int]) -> Usages:
         """The usages of a node with these limits."""
         intake = Intake(clock, places_max=limits.publishes_max) if limits.publishes_max else None
-        return cls(limits.token_quotas, limits.requests_max, clock.monotonic_ms, stored_bytes, intake=intake)
+        return cls(
+            limits.token_quotas,
+            limits.requests_max,
+            clock.monotonic_ms,
+            stored_bytes,
+            intake=intake,
+            connections_max=limits.token_connections_max,
+        )
 
     def of(self, whose: str, quotas: Quotas | None, topics: Sequence[str]) -> Usage:
         """The token's usage, with these quotas from now on; None: no limits, not even the defaults."""
         usage = self._usages.get(whose)
         if usage is None:
             if len(self._usages) >= TOKENS_MAX:
-                self._usages = {name: known for name, known in self._usages.items() if known.requests}
+                self._usages = {
+                    name: known for name, known in self._usages.items() if known.requests or known.connections
+                }
             usage = self._usages[whose] = Usage(whose, self._now_ms, self._stored_bytes)
         usage.limit(NO_QUOTAS if quotas is None else _with_defaults(quotas, self._defaults), topics)
+        usage.connections_max = 0 if quotas is None else self._connections_max
         return usage
 
     def begin(self, connection: Counted, usage: Usage | None) -> None:
         """Counts a request, once. Raises: quota_exceeded, overloaded."""
         if usage is None or connection.usage is not None:
             return
+        if usage.connections_max and connection.owner is not usage:
+            _adopt(connection, usage)
         most = usage.quotas.requests
         if most and usage.requests >= most:
             raise refusal(usage.whose, REQUESTS, most, "wait until one of its requests has ended")
@@ -147,6 +180,23 @@ class Usages:
             connection.usage.requests -= 1
             self._requests -= 1
             connection.usage = None
+
+
+def disown(connection: Counted) -> None:
+    """The connection counts for no token any more."""
+    if connection.owner is not None:
+        connection.owner.connections -= 1
+        connection.owner = None
+
+
+def _adopt(connection: Counted, usage: Usage) -> None:
+    """Counts the connection for this token. Raises: quota_exceeded."""
+    if usage.connections >= usage.connections_max:
+        connection.dismiss()
+        raise refusal(usage.whose, CONNECTIONS, usage.connections_max, "use one that is open, close some")
+    disown(connection)
+    connection.owner = usage
+    usage.connections += 1
 
 
 def _with_defaults(own: Quotas, defaults: Quotas) -> Quotas:

@@ -13,6 +13,7 @@ import structlog
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import RETRY_STATUSES
 from falconq_cluster.gateway.http.routing import Answer, Route
+from falconq_cluster.gateway.http.usage import CONNECTIONS
 from falconq_cluster.gateway.rendering.answers import PROBLEM_JSON, encode_problem
 from falconq_cluster.storage.store import StoreClosedError
 
@@ -46,6 +47,8 @@ def problem(error: FalconQError) -> Answer:
         headers["Allow"] = str(error.details["allow"])
     if error.code.code == "unauthenticated":
         headers["WWW-Authenticate"] = "Bearer"
+    if CONNECTIONS in error.details:
+        headers["Connection"] = "close"
     headers["Cache-Control"] = "no-store"
     return Answer(encode_problem(error), status=error.code.status, content_type=PROBLEM_JSON, headers=headers)
 

@@ -297,6 +297,16 @@ def test_the_number_of_waiting_polls_is_bounded():
     assert rig.pulls["n1"].waiting_count == 2
 
 
+def test_a_topic_has_no_more_waiting_polls_than_its_quota():
+    rig = Rig("n1", limits=BrokerLimits(polls_per_topic_max=1))
+    rig.publish('"a"')
+    rig.consumed()
+    for _ in range(2):
+        waiting, refused = (rig.consumed(wait_ms=1_000) for _ in range(2))
+        rig.publish('"b"')
+        assert (waiting.got, refused.code) == (['"b"'], "quota_exceeded")
+
+
 def test_a_repeated_attempt_gets_the_same_batch_on_another_node():
     rig = Rig("n1", "n2")
     rig.publish('"a"', '"b"', '"c"')

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 
 import pytest
+from aiohttp import ClientSession
 
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.usage import SHARE, STORED_MS, Usage, Usages
@@ -97,6 +98,10 @@ async def test_only_an_administrator_changes_the_quotas_of_a_topic(guarded: Rig)
 
 class Connection:
     usage: Usage | None = None
+    owner: Usage | None = None
+
+    def dismiss(self) -> None:
+        """It has no socket."""
 
 
 def test_two_tokens_that_want_everything_get_equal_shares_and_leave_room() -> None:
@@ -141,3 +146,24 @@ def test_a_token_stores_no_more_than_its_quota_in_all_its_topics() -> None:
     now_ms += STORED_MS
     usage.check(100)
     assert usages.of("admin", None, ("*",)).quotas == NO_QUOTAS
+
+
+@pytest.mark.parametrize("has_lane", [True, False])
+async def test_a_token_keeps_no_more_connections_open_than_its_quota(has_lane: bool) -> None:
+    async with running_gateway(admin_tokens=["root-1"], has_lane=has_lane, token_connections_max=1) as rig:
+        one, other = rig.tokens.give("one-1", "publish"), rig.tokens.give("other-1", "publish")
+
+        async def post(session: ClientSession, headers: dict[str, str]) -> tuple[int, object]:
+            async with session.post(rig.url + PUBLISH, json=MESSAGE, headers=headers) as answer:
+                return answer.status, (await answer.json()).get("details")
+
+        async with ClientSession() as first:
+            assert [await post(first, one) for _ in range(2)] == [(201, None)] * 2
+            assert await post(rig.session, one) == (429, {"connections": 1})
+            assert await post(rig.session, other) == (201, None)
+            reader, staying = await asyncio.open_connection(rig.address.host, rig.address.port)
+            staying.write(b"GET /topics HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer one-1\r\n\r\n")
+            assert b"Connection: close" in await asyncio.wait_for(reader.read(), 60), "and the node closes it"
+            staying.close()
+        await until(lambda: rig.gateway.connections_count == 1)
+        assert await post(rig.session, one) == (201, None)
