@@ -35,6 +35,7 @@ from falconq_cluster.clock import LoopClock
 from falconq_cluster.config.addresses import Address
 from falconq_cluster.config.problems import why_not_listening
 from falconq_cluster.config.settings import Settings
+from falconq_cluster.config.shards import FIRST_SHARD
 from falconq_cluster.errors import EXIT_CONFIGURATION, EXIT_DISK, ConfigurationError, CorruptionError, StopProcess
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.server import Gateway
@@ -126,7 +127,7 @@ class _Process:
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, stop.set)
         self._clock = LoopClock(loop)
-        self._metrics = Metrics(CollectorRegistry())
+        self._metrics = Metrics(CollectorRegistry(), shard=FIRST_SHARD)
         self._disk = ThreadDiskWorker(loop, name="falconq-sync", observe=self._metrics.journal_sync_latency.observe)
         self._background = ThreadDiskWorker(loop, name="falconq-flush")
         self._transport: PeerTransport | None = None

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.broker.proposals.pipeline import Proposals
 from falconq_cluster.clock import Clock
+from falconq_cluster.config.shards import FIRST_SHARD
 from falconq_cluster.errors import ConfigurationError, CorruptionError, StopProcess
 from falconq_cluster.machine.events import Erased
 from falconq_cluster.machine.limits import MachineLimits
@@ -68,6 +69,8 @@ class NodeSettings:
     """HTTP address for clients, as the other members report it."""
     reads_version: int = LATEST_VERSION
     """The latest cluster version that this release can read; tests give older and newer releases."""
+    shard: str = FIRST_SHARD
+    """The Raft group of this member; each has a `data_dir` and connections of its own."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +102,9 @@ class Node:
         self._parts = parts
         files, data_dir = parts.files, settings.data_dir
         refuse_unfinished(files, data_dir)
-        identity = load_or_create_identity(files, data_dir, node_id=settings.node_id, rng=parts.rng)
+        identity = load_or_create_identity(
+            files, data_dir, node_id=settings.node_id, rng=parts.rng, shard=settings.shard
+        )
         self._logged_disks = LoggedDisks()
         self.journal = Journal.open(
             files,
@@ -167,6 +172,7 @@ class Node:
             ),
             http_address=settings.http_address,
             started_ms=clock.wall_ms(),
+            shard=settings.shard,
         )
         admission = Admission(membership, log=parts.log, now_ms=clock.monotonic_ms, stop=self._stop)
         network = parts.make_network(lambda: self.driver, self.hello, admission.judge)

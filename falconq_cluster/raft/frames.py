@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import msgspec
 
+from falconq_cluster.config.shards import FIRST_SHARD
 from falconq_cluster.machine.format.rows import MemberChanges
 
 PROTOCOL_VERSION = 1
@@ -64,6 +65,8 @@ class Hello(Frame, frozen=True, tag=1):
     """Belongs to `members`."""
     takes_bulletins: bool = False
     """Whether the sender knows the frame `Bulletin`."""
+    shard: str = FIRST_SHARD
+    """The Raft group to which all frames of this connection belong; left out for the first."""
 
 
 class AppendEntries(Frame, frozen=True, tag=2):
@@ -309,8 +312,10 @@ _decoder: msgspec.msgpack.Decoder[AnyFrame] = msgspec.msgpack.Decoder(AnyFrame)
 
 def encode_frame(frame: Frame) -> bytes:
     """The frame's bytes, without a length prefix."""
-    if isinstance(frame, Status) or (isinstance(frame, Hello) and not frame.takes_bulletins):
+    if isinstance(frame, Status) or (isinstance(frame, Hello) and frame.shard == FIRST_SHARD):
         count = frame.__struct_fields__.index("changes") + (frame.changes is not None)
+        if isinstance(frame, Hello) and frame.takes_bulletins:
+            count = frame.__struct_fields__.index("shard")
         return _encoder.encode((frame.__struct_config__.tag, *msgspec.structs.astuple(frame)[:count]))
     return _encoder.encode(frame)
 

@@ -60,6 +60,8 @@ class Admission:
     def judge(self, hello: Hello) -> str | None:
         """The reason to refuse this peer, or None; stops this node when the hello shows that it has no place."""
         membership = self._membership
+        if hello.shard != membership.shard:
+            return f"the connection is for the shard {hello.shard[:64]!r}, and this is {membership.shard!r}"
         if hello.node not in membership.members or hello.node == membership.node_id:
             return f"{hello.node!r} is not another member of {', '.join(membership.members)}"
         heard = heard_record(hello)

@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
+from falconq_cluster.config.shards import FIRST_SHARD
 from falconq_cluster.raft.frames import Hello, Status
 from falconq_cluster.raft.membership.configuration import Configuration
 from falconq_cluster.raft.membership.obstacles import Obstacles
@@ -73,6 +74,7 @@ class Membership:
         versions: Versions,
         http_address: str = "",
         started_ms: int = 0,
+        shard: str = FIRST_SHARD,
     ) -> None:
         """`own_record` returns the same object until another record is applied.
 
@@ -82,6 +84,7 @@ class Membership:
         """
         self._http_addresses = {node_id: http_address}
         self.node_id = node_id
+        self.shard = shard
         self.configuration = configuration
         self.disk_id = disk_id
         self._started_ms = started_ms
@@ -374,6 +377,7 @@ class Membership:
             cluster_version=self.versions.current,
             release=self.versions.release_of(self.node_id),
             started_ms=self._started_ms,
+            shard=self.shard,
             changes=own.changes,
         )
 

@@ -45,6 +45,16 @@ def stop(hand: Hand, hello: f.Hello) -> str:
     return reason.reason
 
 
+def test_a_connection_names_its_shard_and_one_of_another_shard_is_refused(formed: Hand):
+    first = formed.hello("n2", "d2")
+    assert refusal(formed, first) == ""
+    formed.membership.shard = "shard-1"
+    assert "for the shard 'shard-0', and this is 'shard-1'" in refusal(formed, first)
+    sent = f.decode_frame(f.encode_frame(formed.membership.hello(0)))
+    assert isinstance(sent, f.Hello)
+    assert refusal(formed, msgspec.structs.replace(first, shard=sent.shard)) == ""
+
+
 # Releases.
 
 

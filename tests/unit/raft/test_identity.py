@@ -68,3 +68,12 @@ def test_a_crash_while_it_is_made_leaves_none_or_the_whole():
         files.power_loss(Random(stop_at))
         found = read_identity(files, "/data")
         assert found is None or not made or found.disk_id == made
+
+
+@pytest.mark.parametrize(("own", "other"), [("shard-0", "shard-1"), ("shard-1", "shard-0")])
+def test_the_directory_of_another_shard_is_refused(own: str, other: str):
+    files = MemoryFileSystem()
+    for _ in range(2):
+        load_or_create_identity(files, "/data", node_id="n1", rng=Random(1), shard=own)
+    with pytest.raises(ConfigurationError, match=f"holds the shard '{own}', not '{other}'"):
+        load_or_create_identity(files, "/data", node_id="n1", rng=Random(1), shard=other)

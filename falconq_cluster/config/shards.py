@@ -1,0 +1,7 @@
+"""The name of the one Raft group that a process holds today (docs/adr/membership.md).
+
+Must not know: what is in a shard.
+"""
+
+FIRST_SHARD = "shard-0"
+"""A hello or a data directory that names no shard is of this one, so earlier releases read and write the same bytes."""
