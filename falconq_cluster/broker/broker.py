@@ -84,7 +84,7 @@ class Broker(Appends):
     @property
     def polls_count(self) -> int:
         """Pulls that wait for messages."""
-        return self._pulls.waiting_count
+        return self._pulls.counts.total
 
     def end_waits(self) -> None:
         """Answers every waiting pull empty: the node stops and its clients move to another one."""

@@ -21,9 +21,9 @@ from typing import Any
 import structlog
 
 from falconq_cluster.broker.api.messages import ConsumedBatch, ConsumeRequest, Deliveries, PullRequest
+from falconq_cluster.broker.delivery.poll_counts import PollCounts
 from falconq_cluster.broker.delivery.polls import ConsumePoll, ConsumerName, LeasePoll, Poll, Watch
 from falconq_cluster.broker.proposals.pipeline import Proposals
-from falconq_cluster.broker.rates import refusal
 from falconq_cluster.broker.waiting import Deadlines, Outcome
 from falconq_cluster.clock import Timer
 from falconq_cluster.errors import CorruptionError, FalconQError
@@ -69,10 +69,7 @@ class Pulls:
         self._return_ms: dict[ConsumerName, int] = {}
         """By consumer with waiting polls: when to check for its next redelivery, in monotonic time."""
         self._is_ending = False
-        self._topic_counts: dict[str, int] = {}
-        """Topic -> its polls that wait, if it has any."""
-        self.waiting_count = 0
-        """Polls that wait for messages."""
+        self.counts = PollCounts(proposals.limits)
 
     def consume(self, request: ConsumeRequest, done: Callable[[ConsumedBatch | FalconQError], None]) -> ConsumePoll:
         """Starts a consume; `done` is called once with the batch, which may be empty, or an error."""
@@ -168,19 +165,11 @@ class Pulls:
         if is_over or self._is_ending or not self._proposals.is_running:
             self._answer(poll, None, self._proposals.raft.applied_index)
             return
-        if self.waiting_count >= self._proposals.limits.polls_max:
-            text = f"{self.waiting_count} requests already wait for messages on this node"
-            poll.finish(FalconQError("overloaded", f"{text}; ask another node, or omit waitMs"))
+        if (refusal := self.counts.add(poll.consumer[0])) is not None:
+            poll.finish(refusal)
             return
-        topic, most = poll.consumer[0], self._proposals.limits.polls_per_topic_max
-        count = self._topic_counts.get(topic, 0)
-        if most and count >= most:
-            poll.finish(refusal(f"topic {topic!r}", "longPolls", most, "ask another node, omit waitMs"))
-            return
-        self._topic_counts[topic] = count + 1
         if not self._by_topic:
             self._proposals.listen(self._applied, HEARD)
-        self.waiting_count += 1
         queue = self._waiting.setdefault(poll.consumer, {}).setdefault(poll.place, OrderedDict())
         queue[poll] = None
         if is_first:
@@ -195,9 +184,7 @@ class Pulls:
         queue = places.get(poll.place)
         if queue is None or poll not in queue:
             return
-        self.waiting_count -= 1
-        if count := self._topic_counts.pop(poll.consumer[0]) - 1:
-            self._topic_counts[poll.consumer[0]] = count
+        self.counts.remove(poll.consumer[0])
         self._deadlines.remove(poll, poll.until_ms)
         del queue[poll]
         if queue:

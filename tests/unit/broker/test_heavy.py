@@ -212,7 +212,7 @@ class Behind:
         self.first = [rig.consume(consumer=f"c{number}", batch=20, wait_ms=60_000) for number in range(2)]
         node.apply()
         assert list(rig.pulls["n1"]._held_back) == [self.large.poll]
-        assert rig.pulls["n1"].waiting_count == 1
+        assert rig.pulls["n1"].counts.total == 1
 
 
 def test_a_large_pull_that_is_held_back_too_long_leaves_its_messages_to_the_polls_behind_it(

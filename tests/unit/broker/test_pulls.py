@@ -211,7 +211,7 @@ def test_a_long_poll_is_woken_by_a_publish_through_any_node():
     assert not consumer.answers
     rig.publish('"b"', node="n3")
     assert consumer.got == ['"b"']
-    assert rig.pulls["n2"].waiting_count == 0
+    assert rig.pulls["n2"].counts.total == 0
 
 
 def test_a_long_poll_that_gets_nothing_answers_empty_when_its_time_is_up():
@@ -223,7 +223,7 @@ def test_a_long_poll_that_gets_nothing_answers_empty_when_its_time_is_up():
     assert not consumer.answers
     rig.cluster.advance(20)
     assert consumer.got == []
-    assert rig.pulls["n1"].waiting_count == 0
+    assert rig.pulls["n1"].counts.total == 0
 
 
 def test_a_thousand_polls_of_one_consumer_make_one_pull_for_one_message():
@@ -273,7 +273,7 @@ def test_a_poll_whose_message_another_node_took_goes_on_waiting_before_those_tha
     rig.publish('"b"')  # Both nodes propose a pull; the one of n2 comes first.
     assert other.got == ['"b"']
     assert not first.answers
-    assert rig.pulls["n1"].waiting_count == 2
+    assert rig.pulls["n1"].counts.total == 2
     rig.publish('"c"')
     assert first.got == ['"c"']
     assert not second.answers
@@ -294,7 +294,7 @@ def test_the_number_of_waiting_polls_is_bounded():
     rig.consumed()
     consumers = [rig.consumed(wait_ms=1_000) for _ in range(3)]
     assert consumers[2].code == "overloaded"
-    assert rig.pulls["n1"].waiting_count == 2
+    assert rig.pulls["n1"].counts.total == 2
 
 
 def test_a_topic_has_no_more_waiting_polls_than_its_quota():
@@ -353,7 +353,7 @@ def test_a_client_that_goes_while_it_waits_is_forgotten():
     rig.consumed()
     gone = rig.consumed(wait_ms=20_000)
     gone.poll.cancel()
-    assert rig.pulls["n1"].waiting_count == 0
+    assert rig.pulls["n1"].counts.total == 0
     before = rig.pull_count()
     rig.publish('"b"')
     assert rig.pull_count() == before

@@ -127,11 +127,11 @@ def test_who_waits_for_messages_of_a_topic_is_told_that_it_was_deleted():
         cluster.settle()
     pulls.consume(replace(request, partition=0), answers.append)
     cluster.settle()
-    assert (len(answers), pulls.waiting_count) == (1, 2)
+    assert (len(answers), pulls.counts.total) == (1, 2)
     cluster["n1"].submit(DeleteTopic(0, "t", 0))
     cluster["n1"].submit(append("of another topic"))
     cluster.settle()
-    assert pulls.waiting_count == 0
+    assert pulls.counts.total == 0
     for answer in answers[1:]:
         assert isinstance(answer, FalconQError)
         assert answer.code.code == "topic_not_found"
