@@ -81,6 +81,8 @@ k label pod -l app.kubernetes.io/name=falconq "falconq.io/members=$want" --overw
 
 say "applying $overlay: the old pods restart one by one, with the new list of members"
 kubectl apply -k "$overlay"
+# A new StatefulSet knows no earlier revision, so "rollout status" alone would not wait for the pods that it adopted.
+k wait statefulset/falconq "--for=jsonpath={.status.updatedReplicas}=$want" "--timeout=${timeout}s"
 k rollout status statefulset/falconq "--timeout=${timeout}s"
 wait_until "all members serve" are_serving "$want"
 say "$want members serve. From now on apply $overlay"

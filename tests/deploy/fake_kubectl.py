@@ -132,8 +132,10 @@ class FakeKubectl:
                 assert done.returncode == 0, done.stdout
             case ["apply", "-k", overlay]:
                 self._apply(await asyncio.to_thread(render, overlay))
-            case ["rollout", "status", "statefulset/falconq"]:
+            case ["wait", "statefulset/falconq", condition] if "updatedReplicas" in condition:
                 await self._roll()
+            case ["rollout", "status", "statefulset/falconq"]:
+                await self._pods.wait_ready(list(self._pods.pods.values()))
             case _:
                 raise LookupError(f"kubectl {words} is not known here")
         return ""
