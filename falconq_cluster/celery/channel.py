@@ -26,7 +26,7 @@ from falconq_cluster.celery.leases import Place, Released
 from falconq_cluster.celery.session import Session
 from falconq_cluster.client import Message
 from falconq_cluster.client.errors import ConsumerNotFound, Forbidden, TopicNotFound
-from falconq_cluster.client.working import RejectMessage
+from falconq_cluster.client.working import RejectMessage, RetryLater
 
 CONSUMER = "celery"
 """The consumer of each queue's own topic."""
@@ -63,9 +63,13 @@ class QoS(virtual.QoS):
         self.channel.session.leases.done(delivery_tag)
 
     def reject(self, delivery_tag: str, requeue: bool = False) -> None:  # noqa: FBT001, FBT002 (kombu)
-        """A requeued message waits as the topic's `retry` says, so that one that always fails ends somewhere."""
+        """A requeued message is back at once; from the second time on it waits as the topic's `retry` says."""
+        error: Exception = RejectMessage("a worker rejected it")
+        if requeue:
+            message = self._delivered.get(delivery_tag)
+            is_first = message is not None and not message.delivery_info["redelivered"]
+            error = RetryLater(0) if is_first else Exception("requeued")
         super().ack(delivery_tag)
-        error = Exception("requeued") if requeue else RejectMessage("a worker rejected it")
         self.channel.session.leases.done(delivery_tag, error)
 
 
@@ -184,7 +188,7 @@ class TopicChannel(virtual.Channel):
                 message,
                 priority=self._get_message_priority(message) * levels // PRIORITIES,
                 delay_ms=delay_ms_of(message["headers"]),
-                ttl_ms=int(message["properties"].get("expiration") or 0) or None,
+                ttl_ms=ttl_ms_of(message),
             )
 
     def _targets(self, exchange: str, routing_key: str) -> list[str]:
@@ -279,6 +283,13 @@ def delay_ms_of(headers: Mapping[str, Any]) -> int | None:
         return None  # Whose time it is only the worker knows, who keeps the task until then.
     delay_ms = int((eta - datetime.now(UTC)).total_seconds() * 1000)
     return min(delay_ms, DELAY_MS_MAX) if delay_ms > 0 else None
+
+
+def ttl_ms_of(message: Mapping[str, Any]) -> int | None:
+    """None for a task: a worker marks an expired one as revoked, and without that its caller would wait for ever."""
+    if "task" in message["headers"] and message["headers"].get("expires"):
+        return None
+    return int(message["properties"].get("expiration") or 0) or None
 
 
 def payload_of(message: Message) -> dict[str, Any] | None:

@@ -68,8 +68,14 @@ class Leases:
         with self._changed:
             if lease_id in self._held:
                 self._done.setdefault(lease_id, error)
-                self._changed.notify()
+                self._changed.notify_all()
         self.has_room.set()
+
+    def wait_until_settled(self) -> None:
+        """Waits until nodes know of all that is done by now, or for as long as one request may take."""
+        with self._changed:
+            done = set(self._done)
+            self._changed.wait_for(lambda: done.isdisjoint(self._done), self._interval_s)
 
     def abandon(self) -> None:
         """Extends nothing any more; what is done until the leases end is still settled.
@@ -82,7 +88,7 @@ class Leases:
         """Settles what is done; other leases end by themselves."""
         with self._changed:
             self._is_closing = True
-            self._changed.notify()
+            self._changed.notify_all()
         if self._thread is not None:
             self._thread.join(timeout_s)
 
@@ -151,3 +157,4 @@ class Leases:
             for lease_id in lease_ids:
                 self._held.pop(lease_id, None)
                 self._done.pop(lease_id, None)
+            self._changed.notify_all()

@@ -1,9 +1,10 @@
-"""The program of docs/celery.md, with one more task, for the workers of test_celery.py."""
+"""The program of docs/celery.md, with two more tasks, for the workers of test_celery.py."""
 
 from __future__ import annotations
 
 import os
 import re
+import signal
 from pathlib import Path
 from textwrap import dedent
 from typing import Any
@@ -19,8 +20,13 @@ app = guide["app"]
 app.conf.update(broker_transport_options={"visibility_timeout": 3}, worker_hijack_root_logger=False)
 
 
-@app.task
+@app.task(name="note")
 def note(text: str) -> None:
     """Appends one line, which is atomic for so few bytes."""
     with Path(os.environ["DONE"]).open("a") as file:
         file.write(f"{text}\n")
+
+
+@app.task(name="wait_for_ever")
+def wait_for_ever() -> None:
+    signal.pause()

@@ -9,11 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import os
-import signal
 import subprocess
-import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -23,13 +20,14 @@ from kombu import Connection, Consumer, Exchange, Producer, Queue
 
 import falconq_cluster.celery  # noqa: F401 (registers falconq://)
 from falconq_cluster.client import Client
+from tests.cluster.celery_workers import worker
 from tests.cluster.processes import Node
 from tests.cluster.single import single_node
 from tests.cluster.waiting import DEADLINE_SECONDS, until
 
-ROOT = Path(__file__).parents[2]
 LOW, HIGH = 140, 60
-PROCESSES = 4
+HELD_MAX = 6
+"""Tasks that both workers hold together."""
 
 
 @pytest.fixture(scope="module")
@@ -139,6 +137,17 @@ def test_queues_are_counted_purged_and_deleted(broker: str, node: Node) -> None:
             bound.queue_declare(passive=True)
 
 
+def test_a_requeued_message_is_back_at_once_and_waits_the_second_time(broker: str, node: Node) -> None:
+    queue = queue_of("requeued")
+    with Connection(broker) as connection, Client(node.url) as client:
+        client.put_topic("requeued", {"retry": {"minMs": 600_000, "maxMs": 600_000}})
+        put(connection, queue, "x")
+        bound = queue(connection.default_channel)
+        bound.get().requeue()
+        bound.get().requeue()
+        assert bound.get() is None
+
+
 def test_a_message_that_no_queue_would_get_is_refused(broker: str) -> None:
     with Connection(broker) as connection:
         producer = Producer(connection.channel(), Exchange("nowhere"))
@@ -191,37 +200,6 @@ async def test_a_lease_is_extended_while_its_task_runs(broker: str, node: Node) 
         await until("the lease ends later", is_later)
 
 
-@contextmanager
-def worker(name: str, environment: dict[str, str], log: Path) -> Iterator[Callable[[], None]]:
-    """A worker with two processes; yields what kills all of them, as the end does."""
-    command = [
-        sys.executable,
-        "-m",
-        "celery",
-        "-A",
-        "tests.cluster.celery_tasks",
-        "worker",
-        "-c",
-        "2",
-        "-l",
-        "info",
-        "-n",
-        f"{name}@test",
-    ]
-    with log.open("ab") as file:
-        process = subprocess.Popen(command, cwd=ROOT, env=environment, stdout=file, stderr=file, start_new_session=True)
-
-    def kill() -> None:
-        if process.poll() is None:
-            os.killpg(process.pid, signal.SIGKILL)
-            process.wait()
-
-    try:
-        yield kill
-    finally:
-        kill()
-
-
 async def test_no_task_is_lost_when_a_worker_is_killed_and_urgent_ones_are_first(
     broker: str, node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -248,7 +226,10 @@ async def test_no_task_is_lost_when_a_worker_is_killed_and_urgent_ones_are_first
     async def is_added() -> bool:
         return "Task tasks.add[order-17] succeeded" in log.read_text()
 
-    with worker("one", environment, log) as kill, worker("two", environment, log):
+    async def is_busy() -> bool:
+        return log.read_text().count("Task wait_for_ever[") > 2
+
+    with worker("one", environment, log) as kill, worker("two", environment, log, "--prefetch-multiplier", "2"):
         await until(f"some tasks are done; see {log}", is_begun)
         kill()
         assert {*seen()} != wanted
@@ -257,7 +238,10 @@ async def test_no_task_is_lost_when_a_worker_is_killed_and_urgent_ones_are_first
         command = command.replace("localhost:8081", node.url.removeprefix("http://"))
         await asyncio.to_thread(subprocess.run, ["bash", "-ec", command], check=True, timeout=DEADLINE_SECONDS)
         await until(f"the task of the guide's command is done; see {log}", is_added)
+        for _ in range(3):
+            app.send_task("wait_for_ever")
+        await until(f"the worker has more tasks than processes; see {log}", is_busy)
         [answer] = app.control.ping(["two@test"], timeout=DEADLINE_SECONDS)
         assert [*answer.values()] == [{"ok": "pong"}]
     # What the killed worker held comes later.
-    assert all(text.startswith("high") for text in seen()[: HIGH - PROCESSES])
+    assert all(text.startswith("high") for text in seen()[: HIGH - HELD_MAX])

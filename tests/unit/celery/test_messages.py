@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from kombu import Connection
 
-from falconq_cluster import celery
 from falconq_cluster.celery.channel import DELAY_MS_MAX, delay_ms_of, name_of, payload_of
+from falconq_cluster.celery.transport import Transport
 from falconq_cluster.client import Lease, Message
 
 
@@ -25,7 +25,7 @@ def test_an_address_names_all_nodes_and_the_token_which_is_never_shown(
     url: str, nodes: list[str], token: str | None
 ) -> None:
     connection = Connection(url)
-    assert isinstance(connection.transport, celery.Transport)
+    assert isinstance(connection.transport, Transport)
     transport = connection.transport.session.client._transport
     assert [node.url for node in transport.nodes.all] == nodes
     assert transport.credentials.token == token
