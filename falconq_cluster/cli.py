@@ -32,6 +32,7 @@ from falconq_cluster.commands import (
     topics,
     verifying,
 )
+from falconq_cluster.commands.asking import AsJson, show
 from falconq_cluster.commands.serving import refuse, serve
 from falconq_cluster.config.whereabouts import Whereabouts, load_whereabouts
 from falconq_cluster.errors import ConfigurationError, CorruptionError
@@ -223,7 +224,7 @@ def restore(
 
 
 @backup_app.command()
-def check(file: BackupFile) -> None:
+def check(file: BackupFile, *, as_json: AsJson = False) -> None:
     """Read a backup to its end and say what it contains, or where it is damaged."""
     from falconq_cluster.node import offline as maintenance  # noqa: PLC0415 (as above)
 
@@ -232,9 +233,12 @@ def check(file: BackupFile) -> None:
     except CorruptionError as error:
         raise refuse(error) from error
     head = checked.head
-    typer.echo(
-        f"{file} is whole: cluster {head.cluster_id} up to index {head.index}, written by {head.node}, "
-        f"{checked.pairs_count} keys, cluster version {checked.version}, digest {checked.digest.hex()}."
+    found = {"clusterID": head.cluster_id, "index": head.index, "node": head.node, "keys": checked.pairs_count}
+    show(
+        found | {"version": checked.version, "digest": checked.digest.hex()},
+        as_json=as_json,
+        text=f"{file} is whole: cluster {head.cluster_id} up to index {head.index}, written by {head.node}, "
+        f"{checked.pairs_count} keys, cluster version {checked.version}, digest {checked.digest.hex()}.",
     )
 
 

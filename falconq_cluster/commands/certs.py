@@ -14,6 +14,7 @@ from typing import Annotated
 
 import typer
 
+from falconq_cluster.commands import asking
 from falconq_cluster.commands.asking import EXIT_USAGE, AsJson, line, stop
 from falconq_cluster.config.addresses import NAME_PATTERN
 
@@ -49,11 +50,16 @@ def init(
     directory: Directory = Path("certs"),
     days: Annotated[int, typer.Option(min=1, max=DAYS_MAX, help="Days until it expires.")] = 3650,
     force: Force = False,
+    as_json: AsJson = False,
 ) -> None:
     """Create an authority: ca.crt, which everybody may have, and ca.key, which nobody else may."""
     with _making() as making:
         file = making.create_authority(directory, days=days, replaces=force)
-    typer.echo(f"{file} and its key are written. Keep {file.with_suffix('.key')} away from the nodes.")
+    asking.show(
+        {"file": str(file)},
+        as_json=as_json,
+        text=f"{file} and its key are written. Keep {file.with_suffix('.key')} away from the nodes.",
+    )
 
 
 @app.command()
@@ -67,6 +73,7 @@ def issue(
     directory: Directory = Path("certs"),
     days: Annotated[int, typer.Option(min=1, max=DAYS_MAX, help="Days until it expires.")] = 365,
     force: Force = False,
+    as_json: AsJson = False,
 ) -> None:
     """Create a key and a certificate that the authority has signed: NAME.key and NAME.crt."""
     if not NAME_PATTERN.fullmatch(name) or name == "ca":
@@ -75,7 +82,11 @@ def issue(
         raise stop("a client has no --host: only a node is reached by one", EXIT_USAGE)
     with _making() as making:
         file, expires = making.issue(directory, name, host or (), is_client=client, days=days, replaces=force)
-    typer.echo(f"{file} and its key are written, valid until {expires:%Y-%m-%d}.")
+    asking.show(
+        {"file": str(file), "expiresAt": expires},
+        as_json=as_json,
+        text=f"{file} and its key are written, valid until {expires:%Y-%m-%d}.",
+    )
 
 
 @app.command()

@@ -81,13 +81,19 @@ def set_consumer(
 
 @app.command("delete")
 def delete_consumer(
-    topic: Topic, consumer: Consumer, *, yes: Yes = False, url: Url = LOCAL, timeout: Timeout = TIMEOUT_S
+    topic: Topic,
+    consumer: Consumer,
+    *,
+    yes: Yes = False,
+    url: Url = LOCAL,
+    timeout: Timeout = TIMEOUT_S,
+    as_json: AsJson = False,
 ) -> None:
     """Delete a consumer with its place."""
     sure(f"Delete consumer {consumer} of {topic}, with its place?", yes=yes)
     with asking(url, timeout) as client:
         client.delete_consumer(topic, consumer)
-        typer.echo(f"consumer {consumer} is deleted")
+        show({"deleted": consumer}, as_json=as_json, text=f"consumer {consumer} is deleted")
 
 
 @app.command()

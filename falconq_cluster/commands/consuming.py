@@ -82,6 +82,7 @@ def pull(
     lease_s: Annotated[float | None, typer.Option("--lease", help="Seconds until others get it.")] = None,
     url: Url = LOCAL,
     timeout: Timeout = TIMEOUT_S,
+    _as_json: Annotated[bool, typer.Option("--json", help="Changes nothing: the lines are JSON.")] = False,
 ) -> None:
     """Lease messages and print them with their leases, for `ack`; exit code 1 if there are none."""
     with asking(url, timeout) as client:

@@ -17,7 +17,7 @@ from typing import Annotated
 import typer
 
 from falconq_cluster.commands import targets
-from falconq_cluster.commands.asking import EXIT_USAGE, AsJson, line, stop, table
+from falconq_cluster.commands.asking import EXIT_USAGE, AsJson, line, show, stop, table
 
 app = typer.Typer(help="Names for clusters, with their nodes and tokens.", no_args_is_help=True)
 
@@ -58,6 +58,7 @@ def add(
             help="Certificates of the authority behind https addresses.",
         ),
     ] = None,
+    as_json: AsJson = False,
 ) -> None:
     """Name a cluster, or change what a name stands for; `use` makes it the one that commands ask."""
     from falconq_cluster.client.credentials import Credentials  # noqa: PLC0415 (the other commands start faster)
@@ -72,18 +73,18 @@ def add(
         known = targets.read()
         known.contexts[name] = targets.Context(url, token, _text(token_file), _text(ca_file))
         targets.write(known)
-    typer.echo(f"{name} is {url}; token: {_token(known.contexts[name])}")
+    show({"name": name, "url": url}, as_json=as_json, text=f"{name} is {url}; token: {_token(known.contexts[name])}")
 
 
 @app.command()
-def use(name: Name) -> None:
+def use(name: Name, *, as_json: AsJson = False) -> None:
     """Make this the context of all commands for which no other one is named."""
     with _explained():
         known = targets.read()
         url = known.get(name).url
         known.current = name
         targets.write(known)
-    typer.echo(f"commands ask {name} now: {url}")
+    show({"name": name, "url": url}, as_json=as_json, text=f"commands ask {name} now: {url}")
 
 
 @app.command("list")
@@ -113,7 +114,7 @@ def list_contexts(*, as_json: AsJson = False) -> None:
 
 
 @app.command()
-def remove(name: Name) -> None:
+def remove(name: Name, *, as_json: AsJson = False) -> None:
     """Forget a context, and the token that is stored with it."""
     with _explained():
         known = targets.read()
@@ -121,7 +122,7 @@ def remove(name: Name) -> None:
         del known.contexts[name]
         known.current = None if known.current == name else known.current
         targets.write(known)
-    typer.echo(f"{name} is removed")
+    show({"deleted": name}, as_json=as_json, text=f"{name} is removed")
 
 
 @contextmanager

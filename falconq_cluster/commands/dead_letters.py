@@ -5,14 +5,31 @@ Must not know: where they are kept.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from itertools import islice
 from typing import TYPE_CHECKING, Annotated
 
+import msgspec
 import typer
 
-from falconq_cluster.commands.asking import LOCAL, TIMEOUT_S, AsJson, Timeout, Topic, Url, asking, line, show, table
+from falconq_cluster.commands.asking import (
+    EXIT_REFUSED,
+    LOCAL,
+    TIMEOUT_S,
+    AsJson,
+    Timeout,
+    Topic,
+    Url,
+    asking,
+    line,
+    pairs,
+    show,
+    stop,
+    table,
+)
 
 if TYPE_CHECKING:
-    from falconq_cluster.client import DeadLetter
+    from falconq_cluster.client import Client, DeadLetter
 
 app = typer.Typer(help="Dead letters: messages that could not be processed.", no_args_is_help=True)
 PAGE = 1_000
@@ -28,21 +45,40 @@ def list_dead_letters(
     as_json: AsJson = False,
 ) -> None:
     """List a topic's dead letters with their reasons, the oldest first; with --json one a line."""
-    found: list[DeadLetter] = []
     with asking(url, timeout) as client:
-        after = None
-        while len(found) < count:
-            page = client.dead_letters(topic, after=after, count=min(PAGE, count - len(found)))
-            found += page.dead_letters
-            after = page.following
-            if after is None:
-                break
+        found = list(islice(_oldest_first(client, topic, min(PAGE, count)), count))
         if as_json:
             for each in found:
                 line(each)
             return
-    rows = [(each.died_at, each.consumer, each.delivery_count, each.reason, each.message) for each in found]
-    table(("died at", "consumer", "deliveries", "reason", "message"), rows)
+    rows = [(each.id, each.died_at, each.consumer, each.delivery_count, each.reason, each.message) for each in found]
+    table(("id", "died at", "consumer", "deliveries", "reason", "message"), rows)
+
+
+@app.command("show")
+def show_dead_letter(
+    topic: Topic,
+    wanted: Annotated[
+        str | None,
+        typer.Argument(metavar="[ID]", help="Its id, or that of the message that died; default: the oldest."),
+    ] = None,
+    *,
+    url: Url = LOCAL,
+    timeout: Timeout = TIMEOUT_S,
+    as_json: AsJson = False,
+) -> None:
+    """Show one dead letter in full: message, headers, reason and origin."""
+    with asking(url, timeout) as client:
+        letters = _oldest_first(client, topic, PAGE if wanted else 1)
+        found = next((each for each in letters if wanted in (None, each.id, each.origin and each.origin.id)), None)
+    if found is None:
+        missing = f"no dead letter {wanted}; `falconq dlq list {topic}` shows the ids" if wanted else "no dead letters"
+        raise stop(f"{topic} has {missing}", EXIT_REFUSED)
+    if as_json:
+        line(found)
+        return
+    for name, value in pairs(msgspec.to_builtins(found)):  # A table would cut long messages.
+        typer.echo(f"{name:<14} {value}")
 
 
 @app.command()
@@ -59,3 +95,13 @@ def redrive(
     with asking(url, timeout) as client:
         moved = client.redrive(topic, count=count, rate=rate)
         show(moved, as_json=as_json, text=f"{moved.count} messages go back to {moved.topic}")
+
+
+def _oldest_first(client: Client, topic: str, page_count: int) -> Iterator[DeadLetter]:
+    after = None
+    while True:
+        page = client.dead_letters(topic, after=after, count=page_count)
+        yield from page.dead_letters
+        after = page.following
+        if after is None:
+            return

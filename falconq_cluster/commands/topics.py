@@ -87,12 +87,14 @@ def set_topic(
 
 
 @app.command("delete")
-def delete_topic(topic: Topic, *, yes: Yes = False, url: Url = LOCAL, timeout: Timeout = TIMEOUT_S) -> None:
+def delete_topic(
+    topic: Topic, *, yes: Yes = False, url: Url = LOCAL, timeout: Timeout = TIMEOUT_S, as_json: AsJson = False
+) -> None:
     """Delete a topic with all messages and consumers."""
     sure(f"Delete topic {topic} with all that it holds?", yes=yes)
     with asking(url, timeout) as client:
         client.delete_topic(topic)
-        typer.echo(f"topic {topic} is deleted")
+        show({"deleted": topic}, as_json=as_json, text=f"topic {topic} is deleted")
 
 
 @app.command("purge")

@@ -96,6 +96,7 @@ async def test_the_commands_of_the_guide_are_answered_as_it_says(cluster: Cluste
         "billing +0 +0 +0",
         "n3 +(follower|leader)",
         "builder +1 +no such branch +{'build': 2}",
+        "reason +no such branch",
         "1 messages go back to jobs",
         r"~ topic jobs\n    partitions: 2 -> 4\n~ consumer jobs/builder\n    leaseMs: 60000 -> 120000\n\+ topic mail",
         "nothing is to be changed\nn2 leads",

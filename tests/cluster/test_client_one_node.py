@@ -17,6 +17,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
 from itertools import islice
 from pathlib import Path
+from typing import Any
 from urllib.parse import urlsplit
 from urllib.request import urlopen
 
@@ -266,6 +267,23 @@ def test_commands_end_with_a_sentence_and_the_documented_code(url: str, tmp_path
                 '{"a": 1}',
                 "no json",
             ]
+
+
+def test_a_dead_letter_is_shown_by_either_of_its_ids_and_deletions_answer_in_json(url: str) -> None:
+    def answer(*words: str) -> Any:
+        done = CliRunner().invoke(app, [*words, "--json"], env={"FALCONQ_URL": url})
+        return done.exit_code or json.loads(done.stdout)
+
+    for text in ("first", "second"):
+        published = answer("publish", "letters", text)
+        answer("ack", "letters", "reader", answer("pull", "letters", "reader")["lease"]["id"], "--reject", "torn")
+    assert answer("dlq", "show", "letters")["message"] == "first"
+    letter = answer("dlq", "show", "letters", published["id"])
+    assert (letter["message"], letter["reason"]) == ("second", "torn")
+    assert answer("dlq", "show", "letters", letter["id"]) == letter
+    assert answer("dlq", "show", "letters", "0.0") == 65
+    assert answer("consumer", "delete", "letters", "reader", "--yes") == {"deleted": "reader"}
+    assert answer("topic", "delete", "letters", "--yes") == {"deleted": "letters"}
 
 
 async def test_the_workers_of_the_kubernetes_example_work_and_an_autoscaler_can_count_their_messages(
