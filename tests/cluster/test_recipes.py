@@ -8,17 +8,24 @@ Must not know: how `make run` installs (tests/cluster/test_readme.py).
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import re
 import sys
 from pathlib import Path
 from typing import Any
 
+import aiohttp
+import yaml
+from cloudevents.core.bindings.http import to_binary_event
+from cloudevents.core.v1.event import CloudEvent
+
 from falconq_cluster.client import AsyncClient
 from falconq_cluster.client.answers import Consumer
 from tests.cluster.harness import Cluster
 from tests.cluster.pages import fenced, put_program, run
-from tests.cluster.waiting import DEADLINE_SECONDS
+from tests.cluster.waiting import DEADLINE_SECONDS, until
+from tests.deploy.tools import running
 
 CHANGES = re.compile(r'(?<="id":")[\d.]+|(?<="index":)\d+|(?<="timestamp":")[^"]+|(?<=published )[\d.]+')
 """Parts of an answer that are others each time."""
@@ -48,13 +55,17 @@ async def test_the_first_ten_minutes_are_as_they_are_shown(cluster: Cluster, tmp
 
 
 async def test_each_recipe_does_what_it_promises(cluster: Cluster, tmp_path: Path) -> None:
-    long_job, crontab, not_for_ever, pipeline, large, tidy = (text for _, text in fenced("recipes.md", cluster))
+    long_job, crontab, not_for_ever, pipeline, large, tidy, *rest = (text for _, text in fenced("recipes.md", cluster))
+    once, monthly, backup, trigger, source = rest
     async with AsyncClient([node.url for node in cluster.nodes.values()]) as client:
         await a_long_job_keeps_its_lease(long_job, client, cluster, tmp_path)
         await a_job_of_several_crontabs_is_stored_once(crontab, client, cluster, tmp_path)
         await run("bash", "-ec", not_for_ever, folder=tmp_path, cluster=cluster)
         assert (await client.topic("tickets")).settings["scheduler"]["overdueAfterMs"] == {"low": 600000}
         await a_large_message_is_a_file(large, tidy, cluster, tmp_path)
+        await a_monthly_job_bills_each_message_once(once, monthly, client, cluster, tmp_path)
+        await the_backup_of_a_night_is_whole(backup, cluster, tmp_path)
+        await an_event_passes_through_a_topic_unchanged(trigger, source, client)
         await each_order_has_one_invoice(pipeline, client, cluster, tmp_path)
 
 
@@ -99,6 +110,48 @@ async def a_large_message_is_a_file(program: str, tidy: str, cluster: Cluster, f
         os.utime(film, times=(film.stat().st_atime, film.stat().st_ctime - age_days * 86400))
         await run("sh", "-c", tidy.replace("/srv/films", str(share)), folder=folder, cluster=cluster)
         assert film.exists() == is_kept
+
+
+async def a_monthly_job_bills_each_message_once(
+    once: str, monthly: str, client: AsyncClient, cluster: Cluster, folder: Path
+) -> None:
+    await run("sh", "-ec", once, folder=folder, cluster=cluster)
+    assert (await client.topic("usage")).settings["retention"]["ms"] == 70 * 86_400_000
+    assert (await client.consumer("usage", "billing")).expire_after_ms == 0
+    put_program(folder / ".venv/bin/bill", "#!/bin/sh\ncat >> billed")
+    await client.publish_batch("usage", range(401))
+    await cluster.converge()
+    await run("sh", "-c", monthly, folder=folder, cluster=cluster)
+    assert [json.loads(line)["message"] for line in (folder / "billed").read_text().splitlines()] == [*range(401)]
+    assert is_done(await client.consumer("usage", "billing"))
+
+
+async def the_backup_of_a_night_is_whole(crontab: str, cluster: Cluster, folder: Path) -> None:
+    (folder / "backups").mkdir()
+    command = crontab.split(maxsplit=5)[5].replace("/var/backups/falconq", "backups")
+    index = await cluster.converge()
+    written = await run("sh", "-ec", f"{command}falconq backup check --json backups/*", folder=folder, cluster=cluster)
+    assert json.loads(written.splitlines()[-1])["index"] >= index
+
+
+async def an_event_passes_through_a_topic_unchanged(trigger: str, source: str, client: AsyncClient) -> None:
+    """It is sent twice, as after a lost answer. The source's sink is another topic."""
+    uri = yaml.safe_load(trigger)["spec"]["subscriber"]["uri"]
+    attributes = {"id": "1", "source": "/depot", "type": "parcel.late", "datacontenttype": "application/json"}
+    sent = to_binary_event(CloudEvent(attributes, {"parcel": 5}))
+    async with aiohttp.ClientSession() as session:
+        for _ in range(2):
+            async with session.post(uri, data=sent.body, headers=sent.headers | {"Prefer": "reply"}) as answer:
+                assert (answer.status, await answer.read()) == (204, b"")
+    await client.put_consumer("parcels", "knative")
+
+    async def is_passed_on() -> bool:
+        return is_done(await client.consumer("parcels", "knative"))
+
+    with running([sys.executable, "-c", source], env=os.environ | {"K_SINK": uri.replace("parcels", "passed")}):
+        await until("the source has acknowledged the event", is_passed_on)
+    assert await stored(client, "parcels") == await stored(client, "passed") == [{"parcel": 5}]
+    assert (await client.peek("parcels")).messages[0].headers == (await client.peek("passed")).messages[0].headers
 
 
 async def each_order_has_one_invoice(program: str, client: AsyncClient, cluster: Cluster, folder: Path) -> None:

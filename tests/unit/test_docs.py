@@ -102,6 +102,15 @@ def test_every_metric_is_documented_with_its_type_and_meaning() -> None:
     assert rows_of("metrics.md") == wanted
 
 
+def test_every_event_of_the_log_is_documented_and_no_other() -> None:
+    sources = "".join(path.read_text() for path in (ROOT / "falconq_cluster").rglob("*.py"))
+    logged = set(re.findall(r'(?:log|\.(?:debug|info|warning|error|exception))\(\s*"([a-z]+(?:_[a-z]+)+)"', sources))
+    documented = set(rows_of("log-events.md"))
+    assert "leader_elected" in logged
+    assert not logged - documented, "add a row for each to docs/log-events.md"
+    assert not [event for event in documented if f'"{event}"' not in sources]
+
+
 def test_every_error_code_is_documented_with_its_status() -> None:
     rows = rows_of("errors.md")
     assert rows.keys() == ERROR_CODES.keys()

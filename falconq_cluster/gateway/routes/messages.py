@@ -10,6 +10,7 @@ Must not know: aiohttp, the log.
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Sequence
 
 import msgspec
@@ -141,6 +142,18 @@ PUBLISH = HttpOperation(
     ),
     problems=PROBLEMS_OF_PUBLISHES,
 )
+SINK = dataclasses.replace(
+    PUBLISH,
+    id="sinkMessage",
+    summary="Append one message, and answer without a body",
+    text="The same as a publish to `/v1/topics/{topic}/messages`, for senders that read the body of an answer as a "
+    "reply. Knative counts any body that is no CloudEvent as a failed delivery.",
+    replies=(
+        HttpReply(
+            text="The message is on the disks of a majority.", status=204, headers=("Idempotency-Replayed", "Location")
+        ),
+    ),
+)
 
 _encoder = msgspec.json.Encoder()
 
@@ -155,7 +168,13 @@ class MessageRoutes:
 
     def routes(self) -> list[Route]:
         describes = {"GET": REPLAY, "POST": PUBLISH}
-        return [Route(("GET", "HEAD", "POST"), "/v1/topics/{topic}/messages", self.messages, describes)]
+        return [
+            Route(("GET", "HEAD", "POST"), "/v1/topics/{topic}/messages", self.messages, describes),
+            Route(("POST",), "/v1/topics/{topic}/sink", self.sink, {"POST": SINK}),
+        ]
+
+    async def sink(self, call: Call) -> Answer:
+        return replace(await self.publish(call), body=b"", status=204)
 
     async def messages(self, call: Call) -> Answer:
         return await (self.publish(call) if call.method == "POST" else replay(self._service, self._gate, call))

@@ -48,11 +48,12 @@ KEYED = {
     "/topic/{topic}/publish": "Idempotency-Key",
     "/topic/{topic}/consume": "attempt",
     "/v1/topics/{topic}/messages": "Idempotency-Key",
+    "/v1/topics/{topic}/sink": "Idempotency-Key",
     "/v1/topics/{topic}/messages:batch": "Idempotency-Key",
     "/v1/topics/{topic}/consumers/{consumer}/pull": "attempt",
     "/v1/topics/{topic}/consumers/{consumer}/forward": "ack",
 }
-"""What test_retries.py and test_forward.py repeat, and by what."""
+"""What test_retries.py, test_forward.py and tests/cluster/test_recipes.py repeat, and by what."""
 OTHER_EACH_TIME = {("POST", "/v1/pull")}
 """What is leased is delivered again when its lease ends, not to a repeat."""
 
