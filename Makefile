@@ -10,6 +10,7 @@ JOBS ?= $(shell expr $$(nproc) + 1)
 
 .DEFAULT_GOAL := help
 .PHONY: help run test prove fuzz chaos power-loss soak stress overload bench bench-compare growth costs lint format site audit clean
+.PHONY: interpreters celery-suites bench-client
 
 help: ## What can be made
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST)
@@ -20,7 +21,8 @@ $(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info >= (3, 15))' || \
 	  echo "LevelDB has no ready package for $(PYTHON): pip will compile it, or fail. Better: make PYTHON=python3.14 ..." >&2
 	@echo "Creating $(VENV) ..."
-	@$(PYTHON) -m venv $(VENV)
+	@$(PYTHON) -m venv $(VENV) || { rm -f $@; \
+	  echo "$(PYTHON) can't create an environment. On Debian and Ubuntu, install python3-venv and run make again."; exit 1; }
 
 # What a node needs, without the tools for tests: a fifth of the size and of the time.
 $(VENV)/.runtime: pyproject.toml falconq_cluster/__init__.py | $(BIN)/python
@@ -42,6 +44,15 @@ test: $(VENV)/.installed ## Lint, types and all tests
 	$(BIN)/ruff check .
 	$(BIN)/mypy
 	$(BIN)/python -m pytest -n $(JOBS) --maxprocesses 8 $(ARGS)
+
+interpreters: $(VENV)/.installed ## Tests of the source distribution on each other Python; ARGS="tests/unit tests/cluster" for more
+	$(BIN)/python -m tests.interpreters $(ARGS)
+
+celery-suites: $(VENV)/.installed ## The integration tests that kombu and Celery publish; five minutes, needs redis-server
+	$(BIN)/python -m tests.upstream $(ARGS)
+
+bench-client: $(VENV)/.installed ## The Python client beside wrk; a minute
+	$(BIN)/python -m bench.client $(ARGS)
 
 prove: $(VENV)/.installed ## The simulation for SECONDS (default an hour), from seed FROM on
 	$(BIN)/python -m tests.sim --seeds $(or $(FROM),1)-$$(( $(or $(FROM),1) + 1000000 )) --jobs 2 --seconds $(or $(SECONDS),3600)

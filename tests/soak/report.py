@@ -65,8 +65,9 @@ def page_of(page: str, report: Report) -> str:
 
 def with_last_run(page: str, text: str) -> str:
     """The page with this text below its last heading, and the commit that it is of."""
-    done = subprocess.run(["git", "rev-parse", "--short", "HEAD"], cwd=ROOT, capture_output=True, check=True)
-    return f"{page[: page.index(HEADING)]}{HEADING}\n\nAt commit {done.stdout.decode().strip()}. {text}"
+    done = subprocess.run(["git", "rev-parse", "--short", "HEAD"], cwd=ROOT, capture_output=True, check=False)
+    commit = done.stdout.decode().strip() or "unknown"  # A source distribution has no history.
+    return f"{page[: page.index(HEADING)]}{HEADING}\n\nAt commit {commit}. {text}"
 
 
 def write_svgs(target: Path, report: Report) -> None:

@@ -53,6 +53,7 @@ class Api:
             with urllib.request.urlopen(request, timeout=API_SECONDS, context=self._context):  # noqa: S310
                 return True
         except urllib.error.HTTPError as error:
+            error.close()
             if error.code == MISSING:
                 return False
             raise

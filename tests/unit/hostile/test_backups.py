@@ -20,7 +20,7 @@ from tests.unit.raft.hand_parts import Files
 
 HEAD = Head("c", "n1", 9, 2, 5)
 NEW = "/restored"
-DEEP = b"\x91" * 50_000 + b"\x01"
+DEEP = b"\x91" * 1_000_000 + b"\x01"
 
 
 def checked(data: bytes) -> bytes:
@@ -46,7 +46,7 @@ HOSTILE = {
     "a part of an unknown kind": (MAGIC + checked(msgspec.msgpack.encode([9])), "damaged at byte 17"),
     "arrays in each other": (
         MAGIC + checked(b"\x97" + msgspec.msgpack.encode(HEAD)[1:] + DEEP),
-        "maximum recursion depth",
+        "maximum recursion depth|Stack overflow",  # The words of Python 3.14.
     ),
     "two heads": (MAGIC + _framed(HEAD) * 2, "does not belong there"),
     "an end without a head": (MAGIC + _framed(End(0, bytes(16))), "does not belong there"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 
 from tests.unit.gateway.rig import Rig
@@ -23,6 +24,16 @@ def host(sent: bytes) -> Attack:
 
 def body(what: str, sent: bytes, stopped_by: str, *, to: str = MESSAGES, method: str = "POST") -> Attack:
     return Attack(what, request(method, to, body=sent), stopped_by, (400, 200))
+
+
+def deep_batch() -> Attack:
+    """Newer Pythons can read this deep; then the message is refused, and not the whole batch."""
+    what, sent = "5000 arrays in a batch", b'[{"message":' + b"[" * 5000 + b"]" * 5000 + b"}]"
+    try:
+        msgspec.json.decode(sent, type=list[msgspec.Raw])
+    except RecursionError:
+        return body(what, sent, NO_ARRAY, to=f"{MESSAGES}:batch")
+    return Attack(what, request("POST", f"{MESSAGES}:batch", body=sent), DEEP, (200, 200))
 
 
 def header(name: str, value: bytes, stopped_by: str, *, to: str = "/topics", status: int = 400) -> Attack:
@@ -117,9 +128,7 @@ BODIES = [
     body("5000 objects in each other", b'{"message":' + b'{"a":' * 5000 + b"1" + b"}" * 5001, DEEP),
     body("200,000 arrays without an end", b'{"message":' + b"[" * 200_000, DEEP),
     body("a batch of arrays without an end", b"[" * 200_000, NO_ARRAY, to=f"{MESSAGES}:batch"),
-    body(
-        "5000 arrays in a batch", b'[{"message":' + b"[" * 5000 + b"]" * 5000 + b"}]", NO_ARRAY, to=f"{MESSAGES}:batch"
-    ),
+    deep_batch(),
     body(
         "100,000 messages", b"[" + b'{"message":1},' * 99_999 + b'{"message":1}]', "more than", to=f"{MESSAGES}:batch"
     ),

@@ -1,0 +1,87 @@
+"""`make interpreters`: the source distribution runs its own tests on each other Python that is promised.
+
+Rules:
+- The package is installed from the unpacked archive, and what a node needs from wheels alone: no compiler.
+- A Python that is not on the machine is fetched from conda-forge if `micromamba` is there, and else named as left out.
+
+Must not know: what the tests check.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from tests.deploy.tools import ROOT, run, tool
+
+PROMISED = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
+TESTS = (
+    # Where interpreters differ: LevelDB's package, stored bytes, private names of PySyncObj, asyncio, TLS, annotations.
+    "tests/unit/storage",
+    "tests/unit/test_stored_versions.py",
+    "tests/unit/test_config.py",
+    "tests/unit/raft/test_library_contract.py",
+    "tests/unit/raft/test_transport_tls.py",
+    "tests/unit/gateway/test_openapi.py",
+    "tests/unit/gateway/test_leases.py",
+    "tests/unit/client",
+    "tests/unit/celery",
+    "tests/cluster/test_recipes.py::test_the_first_ten_minutes_are_as_they_are_shown",
+    "tests/cluster/test_client_one_node.py::test_the_plain_client_produces_works_follows_and_reads",
+)
+
+
+def find(version: str) -> str | None:
+    fetched = ROOT / f"build/python{version}"
+    known: list[str | Path | None] = [
+        shutil.which(f"python{version}"),
+        *Path.home().glob(f".pyenv/versions/{version}.*/bin/python"),
+        *fetched.glob("bin/python"),
+    ]
+    for python in filter(None, known):
+        if subprocess.run([python, "-V"], capture_output=True, check=False).returncode == 0:
+            return str(python)
+    if shutil.which("micromamba") is None:
+        return None
+    run("micromamba", "create", "--yes", "--prefix", fetched, "--channel", "conda-forge", f"python={version}")
+    return str(fetched / "bin/python")
+
+
+def passes(python: str, tests: list[str], folder: Path) -> bool:
+    run(sys.executable, "-m", "hatchling", "build", "--target", "sdist", "--directory", folder)
+    run("tar", "-xf", *folder.glob("*.tar.gz"), "-C", folder)
+    [tree] = (path for path in folder.iterdir() if path.is_dir())
+    own = tree / ".venv/bin/python"
+    install = (tool("uv"), "pip", "install", "--python", own)
+    run(tool("uv"), "venv", "--python", python, tree / ".venv")
+    # PySyncObj has no wheel, and nothing to compile.
+    run(*install, "--only-binary", ":all:", "--no-binary", "pysyncobj", "--requirements", tree / "pyproject.toml")
+    run(*install, "--editable", f"{tree}[dev]")
+    print(f"-- {run(own, '-V')}", end="", flush=True)
+    return subprocess.run([own, "-m", "pytest", "-q", *tests], cwd=tree, check=False).returncode == 0
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description="Other arguments go to pytest, instead of the usual tests.")
+    parser.add_argument("--python", action="append", choices=PROMISED, help="only this one; may be repeated")
+    options, tests = parser.parse_known_args()
+    failed = []
+    for version in options.python or [each for each in PROMISED if not sys.version.startswith(f"{each}.")]:
+        python = find(version)
+        if python is None:
+            print(f"-- Python {version} is left out: neither it nor micromamba is installed")
+            continue
+        with TemporaryDirectory() as folder:
+            if not passes(python, tests or [*TESTS], Path(folder)):
+                failed.append(version)
+    if failed:
+        sys.exit(f"tests failed on Python {', '.join(failed)}")
+
+
+if __name__ == "__main__":
+    main()

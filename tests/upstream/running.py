@@ -1,0 +1,99 @@
+"""A published suite, from its source distribution, against real nodes.
+
+Rules:
+- No line of a suite is changed, and none is in this repository.
+- Its tests mostly wait, so shares of them run at the same time, each with a node and a Redis (for results) of its own.
+
+Must not know: which tests apply.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+
+from tests.cluster.processes import free_ports
+from tests.cluster.single import single_node
+from tests.deploy.tools import ROOT, run, running, tool
+
+HERE = Path(__file__).parent
+BUILD = ROOT / "build/upstream"
+PYTHON = BUILD / "venv/bin/python"
+SHARE_SECONDS = 1200
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Suite:
+    name: str
+    tests: str
+    """A path in its source tree."""
+    share_count: int
+    not_applicable: Mapping[str, str]
+    """Pattern of test ids -> why these can't pass."""
+
+    @property
+    def tree(self) -> Path:
+        [found] = (path for path in BUILD.glob(f"{self.name}-*") if path.is_dir())
+        return found
+
+
+def prepare(python: str) -> None:
+    """Creates the environment, and unpacks both source distributions beside it."""
+    shutil.rmtree(BUILD, ignore_errors=True)
+    run(tool("uv"), "venv", "--python", python, BUILD / "venv")
+    run(tool("uv"), "pip", "install", "--python", PYTHON, "-r", HERE / "requirements.txt", "--editable", ROOT)
+    sources_only = ("--no-deps", "--no-binary", ":all:", "--no-build-isolation")
+    run(PYTHON, "-m", "pip", "download", *sources_only, "-r", HERE / "sources.txt", "--dest", BUILD)
+    for archive in BUILD.glob("*.tar.gz"):
+        run("tar", "-xf", archive, "-C", BUILD)
+        shutil.copy(HERE / "share.py", BUILD / archive.name.removesuffix(".tar.gz"))
+    [kombu] = BUILD.glob("kombu-*/t/integration")
+    shutil.copy(HERE / "kombu_transport.py", kombu / "test_falconq.py")
+
+
+def run_share(suite: Suite, number: int, arguments: Sequence[str]) -> list[tuple[str, str, str]]:
+    """(test, outcome, reason) of each report, in their order; what pytest printed is shown if it failed."""
+    log = BUILD / f"{suite.name}.{number}.log"
+    outcomes = log.with_suffix(".ndjson")
+    outcomes.write_text("")
+    (port,) = free_ports(1)
+    redis = [tool("redis-server"), "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
+    with running(redis), TemporaryDirectory() as folder, single_node(Path(folder)) as node, log.open("wb") as file:
+        environment = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"} | {
+            "PATH": f"{PYTHON.parent}:{os.environ['PATH']}",
+            "TEST_BROKER": node.url.replace("http", "falconq") + "//",
+            "TEST_BACKEND": f"redis://127.0.0.1:{port}",
+            "REDIS_HOST": "127.0.0.1",
+            "REDIS_PORT": str(port),
+            "WORKER_LOGLEVEL": "INFO",  # Two tests read what the worker logs.
+            "SHARE": f"{number}/{suite.share_count}",
+            "OUTCOMES": str(outcomes),
+            "NOT_APPLICABLE": json.dumps(suite.not_applicable),
+        }
+        plugins = ["-p", "share", *(["-p", "celery.contrib.pytest"] if suite.name == "celery" else [])]
+        command = [str(PYTHON), "-m", "pytest", *plugins, "--tb=short", "--durations=5", suite.tests, *arguments]
+        process = subprocess.Popen(
+            command, cwd=suite.tree, env=environment, stdout=file, stderr=file, start_new_session=True
+        )
+        try:
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(SHARE_SECONDS)
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)  # Also the workers that it started.
+            process.wait()
+    reports = [tuple(json.loads(line)) for line in outcomes.read_text().splitlines()]
+    if process.returncode not in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED):
+        print(log.read_text(errors="replace")[-20_000:])
+        reports.append((log.name, "failed", ""))
+    return reports
