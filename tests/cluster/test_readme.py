@@ -7,6 +7,7 @@ Must not know: what the answers mean beyond their fields.
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import re
@@ -15,17 +16,26 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 import urllib.error
 import urllib.request
+from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
+from tests.cluster.pages import put_program
 from tests.cluster.processes import free_ports
+from tests.cluster.waiting import until
+from tests.deploy.tools import leave_out, run
 
 ROOT = Path(__file__).parents[2]
 NODES = 3
+NOBODY = "65534"
+LEADER = re.compile(r"leader\W+http://127.0.0.1:(?P<port>\d+)\W+\S+\W+(?P<pid>\d+)")
+DEMO_END = "Ctrl-C stops all nodes."
 START_SECONDS = 180
 STOP_SECONDS = 60
 INSTALL_SECONDS = 600
@@ -69,41 +79,76 @@ def test_a_local_cluster_answers_the_readmes_commands_and_ends_with_ctrl_c(tmp_p
             up.wait(STOP_SECONDS)
 
 
-def newest_python() -> str:
-    """The newest on this machine that packages are promised for, so that the tests meet more than their own."""
-    known = [shutil.which(f"python3.{minor}") for minor in (14, 13)]
-    known += [str(path) for path in sorted(Path.home().glob(".pyenv/versions/3.1[34].*/bin/python"), reverse=True)]
-    for python in filter(None, known):
-        if subprocess.run([python, "-c", "import ensurepip"], capture_output=True, check=False).returncode == 0:
-            return python
-    return sys.executable
-
-
-def test_make_run_installs_what_a_node_needs_and_no_tools(tmp_path: Path) -> None:
-    """On a fresh copy, from the package registry; `make run` then starts the cluster, and installs nothing more."""
-    for name in ("Makefile", "pyproject.toml", "README.md", "LICENSE"):
-        shutil.copy(ROOT / name, tmp_path)
-    shutil.copytree(
-        ROOT / "falconq_cluster", tmp_path / "falconq_cluster", ignore=shutil.ignore_patterns("__pycache__")
-    )
-
-    def output_of(*command: str) -> str:
-        done = subprocess.run(
-            command, cwd=tmp_path, capture_output=True, text=True, timeout=INSTALL_SECONDS, check=False, env=FRESH
+@pytest.fixture
+def home() -> Iterator[Path]:
+    """A fresh copy that anybody may use; pytest's own folders are closed to other users."""
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        for file in ("Makefile", "pyproject.toml", "README.md", "LICENSE"):
+            shutil.copy(ROOT / file, folder)
+        shutil.copytree(
+            ROOT / "falconq_cluster", folder / "falconq_cluster", ignore=shutil.ignore_patterns("__pycache__")
         )
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout
+        if os.geteuid() == 0:
+            run("chown", "-R", NOBODY, folder)
+        yield folder
 
-    python = f"PYTHON={newest_python()}"
-    shown = output_of("make", python, ".venv/.runtime")
-    assert "  aiohttp" in shown.splitlines(), "the installation shows no progress"
-    assert "usage" in output_of(".venv/bin/falconq", "--help").lower()
+
+def as_newcomer(home: Path, *command: str) -> list[str]:
+    """Without root, without caches, and with the programs of the system alone."""
+    user = ["setpriv", "--reuid", NOBODY, "--regid", NOBODY, "--clear-groups"] if os.geteuid() == 0 else []
+    return [*user, "env", f"--chdir={home}", f"HOME={home}", "PATH=/usr/bin:/bin", *command]
+
+
+def test_a_newcomer_gets_from_nothing_to_a_message_that_survives_the_leader_and_installs_no_tools(home: Path) -> None:
+    usable = "import ensurepip, sys; sys.exit(sys.version_info < (3, 11))"
+    if subprocess.run(as_newcomer(home, "python3", "-c", usable), check=False).returncode:
+        leave_out("the system's own Python is too old, or lacks venv")
+    began, output, port = time.monotonic(), home / "up.log", ports_in_a_row(2 * NODES)
+    command = as_newcomer(home, "make", "run", f"ARGS=--http-port {port} --raft-port {port + NODES}")
+    publish, _, peek, *_ = re.findall(r"^curl .*", (ROOT / "README.md").read_text(), re.MULTILINE)
+    with output.open("wb") as file:
+        up = subprocess.Popen(command, stdout=file, stderr=file, env=FRESH, start_new_session=True)
+
+    async def leaders_row() -> re.Match[str] | None:
+        assert up.poll() is None, output.read_text()
+        return LEADER.search(output.read_text()) if DEMO_END in output.read_text() else None
+
+    try:
+        leader = asyncio.run(until("the table of nodes and the demo", leaders_row, timeout=INSTALL_SECONDS))
+        _shell(publish.replace("8081", str(port)))
+        run(*as_newcomer(home, "kill", "-9", leader["pid"]))
+        other = str(port + (leader["port"] == str(port)))
+        _shell(publish.replace("8081", other).replace("hello", "again") + " --retry 9")
+        assert {"hello", "again"} <= {
+            each["message"] for each in json.loads(_shell(peek.replace("8081", other)))["messages"]
+        }
+        print(f"from nothing to the message that survived: {time.monotonic() - began:.0f} s")
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(up.pid, signal.SIGINT)
+        up.wait(STOP_SECONDS)
+
+    def output_of(*words: str) -> str:
+        return subprocess.check_output(as_newcomer(home, *words), text=True, timeout=INSTALL_SECONDS, env=FRESH)
+
+    assert "  aiohttp" in output.read_text().splitlines(), "the installation shows no progress"
     installed = {package["name"] for package in json.loads(output_of(".venv/bin/pip", "list", "--format", "json"))}
     assert {"falconq-cluster", "pysyncobj"} <= installed
     assert not installed & {"pytest", "mypy", "ruff", "hypothesis", "schemathesis", "playwright"}
-    assert output_of("make", "--dry-run", python, "run").splitlines() == [".venv/bin/falconq dev up --demo "]
+    assert output_of("make", "--dry-run", "run").splitlines() == [".venv/bin/falconq dev up --demo "]
     measured = json.loads(output_of(".venv/bin/falconq", "bench", "publish", "--dev", "--duration", "1", "--json"))
     assert (measured["operations"][0]["requests"] > 0, measured["errors"]) == (True, {})
+
+
+def test_an_environment_that_could_not_be_finished_is_created_again(tmp_path: Path) -> None:
+    """Without python3-venv, Debian's Python leaves one that has an interpreter and no pip."""
+    shutil.copy(ROOT / "Makefile", tmp_path)
+    put_program(tmp_path / "python", f'#!/bin/sh\n[ "$1" = -c ] && exit\n{sys.executable} "$@" --without-pip\nexit 1\n')
+    for _ in range(2):
+        command = ["make", "PYTHON=./python", ".venv/bin/python"]
+        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False, env=FRESH)
+        assert (done.returncode, "install python3-venv" in done.stdout) == (2, True)
 
 
 @pytest.mark.parametrize(
@@ -163,6 +208,8 @@ def _wait_ready(up: subprocess.Popen[bytes], output: Path, port: int) -> None:
         try:
             with urllib.request.urlopen(f"http://localhost:{port}/readyz", timeout=5):
                 return
-        except (urllib.error.URLError, OSError):
+        except OSError as error:
+            if isinstance(error, urllib.error.HTTPError):
+                error.close()
             subprocess.run(["sleep", "0.1"], check=True)
     raise AssertionError(output.read_text())
