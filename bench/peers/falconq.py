@@ -66,6 +66,10 @@ class FalconQ(Servers):
     def release(cls) -> str:
         return __version__
 
+    @property
+    def leader_url(self) -> str:
+        return f"http://127.0.0.1:{self._ports[self.leader]}"
+
     def start(self) -> None:
         ports = free_ports(2 * len(MEMBERS))
         self._ports = ports[: len(MEMBERS)]

@@ -85,6 +85,16 @@ class FailedLease(Answer, frozen=True):
     detail: str = ""
 
 
+class Batch(Answer, frozen=True):
+    """The answer to a worker's pull."""
+
+    deliveries: list[Message] = []
+    leases: list[str] = []
+    """Ids that together stand for all of these deliveries."""
+    failed: list[FailedLease] = []
+    """Of the leases that the pull acknowledged."""
+
+
 class Settled(Answer, frozen=True):
     """What became of leases. After a broken connection, those that its request settled are among `failed`."""
 

@@ -20,8 +20,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
-from falconq_cluster.client.answers import Message
-from falconq_cluster.client.calls.queues import LEASES_MAX, Extend, pull, settle
+from falconq_cluster.client.answers import Batch, Message
+from falconq_cluster.client.calls.queues import LEASES_MAX, Extend, next_batch, settle
 from falconq_cluster.client.errors import ProblemError, UnknownOutcome
 from falconq_cluster.client.exchange import Call
 from falconq_cluster.client.handler_threads import HandlerThreads
@@ -42,6 +42,9 @@ STOP_S = 30.0
 PAUSE_S = 1.0
 CANCEL_S = 5.0
 """How long a cancelled handler may clean up."""
+GATHER_S = 0.003
+"""How long handlers that have ended wait for the others, about the time of a request: else quick handlers split their
+batch into ever smaller pulls and acks."""
 
 
 class Ask(Protocol):
@@ -78,6 +81,7 @@ class AsyncWorker:
         self._has_outcomes = asyncio.Event()
         self._has_moved = asyncio.Event()
         """A handler ended or leases were settled."""
+        self._gathering: asyncio.TimerHandle | None = None
         self._is_stopped = asyncio.Event()
 
     def handler(self, function: Handler) -> Handler:
@@ -142,24 +146,65 @@ class AsyncWorker:
 
     async def _pull(self, handle: Handle) -> None:
         options = self._options
+        last = Batch()
         while not self._is_stopped.is_set():
             free_count = min(options.concurrency - self._running_count, LEASES_MAX)
             if free_count <= 0:
                 self._has_moved.clear()
                 await self._has_moved.wait()
                 continue
-            call = pull(
-                self._topic, self._consumer, count=free_count, wait_ms=options.wait_ms, lease_ms=options.lease_ms
-            )
             try:
-                messages = await self._ask(call, self._timeout_s)
+                last = await self._next_batch(last, free_count)
             except ProblemError as error:
                 if not (error.code.is_retryable or isinstance(error, UnknownOutcome)):
                     raise
                 log.warning("pulling from %s failed and goes on: %s", self._topic, error)
                 await asyncio.sleep(PAUSE_S)
                 continue
-            self._begin(messages, handle)
+            self._begin(last.deliveries, handle)
+            if len(last.deliveries) == free_count:  # More messages wait, so a full batch is worth a moment.
+                self._has_moved.clear()
+                self._gather()
+                await self._has_moved.wait()
+
+    async def _next_batch(self, last: Batch, count: int) -> Batch:
+        """Pulls, and acknowledges the last batch with it if all of its handlers have just returned."""
+        options = self._options
+        pull = partial(next_batch, self._topic, self._consumer, count=count, lease_ms=options.lease_ms)
+        done = [lease_of(message) for message in last.deliveries]
+        if not (last.leases and self._outcomes.take_acks(done)):
+            return await self._ask(pull(ack=(), wait_ms=options.wait_ms), self._timeout_s)
+        try:
+            batch = await self._ask(pull(ack=last.leases, wait_ms=0), self._timeout_s)
+        except BaseException:
+            self._outcomes.ack += done
+            self._wake()
+            raise
+        if batch.failed:  # Perhaps only for the moment: an ack of its own is repeated, and says which are lost.
+            self._outcomes.ack += done
+            self._wake()
+        else:
+            self._forget(done)
+        return batch
+
+    def _gather(self) -> None:
+        """Wakes the pull and the settlement when all handlers have ended, or else after a moment."""
+        if not self._running_count:
+            self._wake()
+        elif self._gathering is None:
+            self._gathering = asyncio.get_running_loop().call_later(GATHER_S, self._wake)
+
+    def _wake(self) -> None:
+        if self._gathering is not None:
+            self._gathering.cancel()
+            self._gathering = None
+        self._has_moved.set()  # First, so that the pull can take acknowledgements along.
+        self._has_outcomes.set()
+
+    def _forget(self, lease_ids: Iterable[str]) -> None:
+        for lease_id in lease_ids:
+            self._held.pop(lease_id, None)
+        self._has_moved.set()
 
     def _begin(self, messages: Sequence[Message], handle: Handle) -> None:
         loop = asyncio.get_running_loop()
@@ -183,7 +228,7 @@ class AsyncWorker:
     def _ended(self, message: Message, error: BaseException | None) -> None:
         """Settles the message by how its handler ended, unless the lease is lost."""
         self._running_count -= 1
-        self._has_moved.set()
+        self._gather()
         if isinstance(error, Exception) and not isinstance(error, RejectMessage | RetryLater):
             log.error("the handler of %s failed for message %s", self._topic, message.id, exc_info=error)
         end = self._held.get(lease_of(message))
@@ -191,7 +236,6 @@ class AsyncWorker:
             if not end.done():
                 end.set_result(None)
             self._outcomes.add(lease_of(message), error)
-            self._has_outcomes.set()
 
     async def _settle(self) -> None:
         """Settles together what ended while the last request was under way."""
@@ -213,9 +257,7 @@ class AsyncWorker:
                         log.warning("a message of %s may be delivered again: %s", self._topic, failed.detail)
                 except ProblemError as error:
                     log.warning("%d messages of %s will be delivered again: %s", len(taken), self._topic, error)
-                for lease_id in taken.lease_ids():
-                    self._held.pop(lease_id, None)
-                self._has_moved.set()
+                self._forget(taken.lease_ids())
 
     async def _extend(self) -> None:
         """Three times in the life of a lease, so that one failure does no harm."""

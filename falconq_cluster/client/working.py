@@ -64,5 +64,13 @@ class Outcomes:
             room = LEASES_MAX - len(taken)
         return taken
 
+    def take_acks(self, lease_ids: list[str]) -> bool:
+        """Takes these out if each of them is to be acknowledged; else none."""
+        wanted = set(lease_ids)
+        if not wanted.issubset(self.ack):
+            return False
+        self.ack = [each for each in self.ack if each not in wanted]
+        return True
+
     def lease_ids(self) -> list[str]:
         return [*self.ack, *(each.id for each in self.nack), *(each.id for each in self.reject), *self.release]

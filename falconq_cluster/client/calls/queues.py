@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
-from falconq_cluster.client.answers import Answer, Message, Settled
+from falconq_cluster.client.answers import Answer, Batch, Message, Settled
 from falconq_cluster.client.calls.building import JSON, body, path, reads
 from falconq_cluster.client.exchange import Call, Reply
 
@@ -60,6 +60,23 @@ def pull(
         path("v1", "topics", topic, "consumers", consumer, "pull"),
         _pulled,
         body(max=count, waitMs=wait_ms or None, leaseMs=lease_ms, minLevel=min_level),
+        JSON,
+        wait_s=wait_ms / 1000,
+    )
+
+
+_read_batch = reads(Batch)
+
+
+def next_batch(
+    topic: str, consumer: str, *, ack: Sequence[str], count: int, wait_ms: int, lease_ms: int
+) -> Call[Batch]:
+    """Acknowledges these leases, and pulls: one request and one log entry for both."""
+    return Call(
+        "POST",
+        path("v1", "topics", topic, "consumers", consumer, "pull"),
+        lambda reply: _read_batch(reply) if reply.body else Batch(),
+        body(ack=ack or None, max=count, waitMs=wait_ms or None, leaseMs=lease_ms),
         JSON,
         wait_s=wait_ms / 1000,
     )

@@ -13,6 +13,7 @@ import pytest
 
 from falconq_cluster.client.answers import Message
 from falconq_cluster.client.async_worker import AsyncWorker, WorkerOptions
+from falconq_cluster.client.errors import NoLeader
 from falconq_cluster.client.exchange import Call
 from tests.unit.client.script import reply
 
@@ -67,6 +68,38 @@ async def test_a_plain_function_gets_each_message_once_and_its_errors_are_those_
     assert seen == dict.fromkeys(range(500), 1)
     assert sorted(map(int, queue.settled["nack"])) == list(range(0, 500, 50))
     assert len(set(queue.settled["ack"])) == 490
+
+
+@pytest.mark.parametrize("trouble", [None, "handler", "ack", "request"])
+async def test_a_pull_acknowledges_the_last_batch_only_if_all_of_it_is_done_and_no_ack_is_lost(
+    trouble: str | None,
+) -> None:
+    queue = Queue(0)
+    pulls: list[dict[str, Any]] = []
+
+    async def ask(call: Call[T], timeout_s: float) -> T:
+        if not call.target.endswith("/pull"):
+            return await queue.ask(call, timeout_s)
+        pulls.append(json.loads(call.body))
+        if len(pulls) == 1:
+            return call.read(reply({"deliveries": [delivery(0), delivery(1)], "leases": ["both"]}))
+        worker.stop()
+        if trouble == "request":
+            raise NoLeader("the leader is gone")
+        return call.read(reply({"failed": [{"id": "both", "code": "overloaded"}] * (trouble == "ack")}))
+
+    worker = AsyncWorker(
+        ask, "t", "c", WorkerOptions(concurrency=2, lease_ms=30_000, wait_ms=0, stop_s=30), timeout_s=60
+    )
+
+    @worker.handler
+    async def build(job: Message) -> None:
+        if trouble == "handler" and job.message == 1:
+            raise ValueError(job.message)
+
+    await worker.run()
+    assert pulls[1].get("ack") == (None if trouble == "handler" else ["both"])
+    assert queue.settled["ack"] == {None: [], "handler": ["0"]}.get(trouble, ["0", "1"])
 
 
 async def test_plain_functions_that_wait_for_each_other_run_at_a_time() -> None:
