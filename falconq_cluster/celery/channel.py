@@ -22,20 +22,15 @@ from typing import Any
 from kombu.exceptions import ChannelError
 from kombu.transport import virtual
 
-from falconq_cluster.celery.leases import Place, Released
 from falconq_cluster.celery.session import Session
 from falconq_cluster.client import Message
 from falconq_cluster.client.errors import ConsumerNotFound, Forbidden, TopicNotFound
 from falconq_cluster.client.working import RejectMessage, RetryLater
+from falconq_cluster.tasks.leases import Place, Released
+from falconq_cluster.tasks.queues import PRIORITIES, QUEUE_SETTINGS
 
 CONSUMER = "celery"
 """The consumer of each queue's own topic."""
-PRIORITIES = 10
-QUEUE_SETTINGS = {
-    "levels": [str(priority) for priority in range(PRIORITIES)],
-    "maxInFlight": 50_000,
-    "retention": {"acked": True},
-}
 EXCHANGE_SETTINGS = {"retention": {"ms": 600_000}, "consumerStart": "latest"}
 """Broadcasts and replies are for those who listen."""
 SUBSCRIPTION = {"start": "latest", "expireAfterMs": 600_000}

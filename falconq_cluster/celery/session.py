@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from falconq_cluster.celery.leases import Leases, Place
 from falconq_cluster.client import Client
+from falconq_cluster.tasks.leases import Leases, Place
 
 
 @dataclass(slots=True)

@@ -24,9 +24,9 @@ from kombu.transport import virtual
 from falconq_cluster import __version__
 from falconq_cluster.celery.background import Background
 from falconq_cluster.celery.channel import CONSUMER, TopicChannel, payload_of
-from falconq_cluster.celery.leases import Leases, Place, Released
 from falconq_cluster.celery.session import Session
 from falconq_cluster.client import Client, Message, ProblemError, RejectMessage
+from falconq_cluster.tasks.leases import Leases, Place, Released
 
 LEASE_S = 60.0
 """How long a task of a dead worker waits, unless `visibility_timeout` says it."""

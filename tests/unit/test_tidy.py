@@ -27,6 +27,7 @@ ROOMS = (
     # be placed here.
     "errors",
     "client",
+    "tasks",
     "celery",
     "clock",
     "telemetry",
@@ -72,6 +73,8 @@ ONLY_IN: dict[str, tuple[str, ...]] = {
     "yaml": ("commands/applying",),
     "cryptography": ("commands/authority",),
     "opentelemetry": ("gateway/telemetry/tracing", "client/tracing"),
+    "dramatiq": ("tasks/dramatiq",),
+    "taskiq": ("tasks/taskiq",),
     "kombu": ("celery",),
     "jwt": ("gateway/http/issuer_keys", "gateway/http/web_tokens"),
 }

@@ -5,7 +5,7 @@ Rules:
 - What is done while a request is under way is settled with the next one.
 - Nothing is locked while a node is asked.
 
-Must not know: kombu.
+Must not know: any task library.
 """
 
 from __future__ import annotations
