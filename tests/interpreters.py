@@ -24,7 +24,7 @@ TESTS = (
     # Where interpreters differ: LevelDB's package, stored bytes, private names of PySyncObj, asyncio, TLS, annotations.
     "tests/unit/storage",
     "tests/unit/test_stored_versions.py",
-    "tests/unit/test_config.py",
+    "tests/unit/test_contexts.py",
     "tests/unit/raft/test_library_contract.py",
     "tests/unit/raft/test_transport_tls.py",
     "tests/unit/gateway/test_openapi.py",

@@ -155,6 +155,8 @@ class Transport:
             parts = []
             while part := response.read1(PART_BYTES):
                 parts.append(part)
+                if response.isclosed():  # Newer Pythons have closed the socket too, after `Connection: close`.
+                    break
                 connection.socket.settimeout(max(deadline - time.monotonic(), 0.001))
             will_close = response.will_close
             # Else the connection takes its next answer for one too many.
