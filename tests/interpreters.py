@@ -43,7 +43,7 @@ def find(version: str) -> str | None:
         *Path.home().glob(f".pyenv/versions/{version}.*/bin/python"),
         *fetched.glob("bin/python"),
     ]
-    for python in filter(None, known):
+    for python in (each for each in known if each):
         if subprocess.run([python, "-V"], capture_output=True, check=False).returncode == 0:
             return str(python)
     if shutil.which("micromamba") is None:

@@ -140,5 +140,5 @@ def _troubles() -> Iterator[None]:
         yield
     except ProblemError as error:
         if error.code.is_retryable or isinstance(error, UnknownOutcome):
-            raise BrokerConnectionError(str(error)) from error
+            raise BrokerConnectionError(str(error)) from error  # type: ignore[no-untyped-call]
         raise
