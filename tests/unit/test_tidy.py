@@ -113,6 +113,7 @@ MAY_AWAIT = (
 CLOCK_READERS = (
     "clock",
     "client",
+    "tasks",
     "celery",
     "commands/publishing",
     "bench/load",
