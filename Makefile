@@ -10,7 +10,7 @@ JOBS ?= $(shell expr $$(nproc) + 1)
 
 .DEFAULT_GOAL := help
 .PHONY: help run test prove fuzz chaos power-loss soak stress overload bench bench-compare growth costs lint format site audit clean
-.PHONY: interpreters celery-suites bench-client
+.PHONY: interpreters celery-suites celery-kills bench-client
 
 help: ## What can be made
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST)
@@ -50,6 +50,9 @@ interpreters: $(VENV)/.installed ## Tests of the source distribution on each oth
 
 celery-suites: $(VENV)/.installed ## The integration tests that kombu and Celery publish; five minutes, needs redis-server
 	$(BIN)/python -m tests.upstream $(ARGS)
+
+celery-kills: $(VENV)/.installed ## 10,000 Celery tasks while a worker and two leaders are killed
+	TASKS=10000 $(BIN)/python -m pytest -q -s tests/cluster/test_celery_kills.py
 
 bench-client: $(VENV)/.installed ## The Python client beside wrk; a minute
 	$(BIN)/python -m bench.client $(ARGS)

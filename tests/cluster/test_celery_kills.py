@@ -1,4 +1,4 @@
-"""10,000 Celery tasks on three nodes, while leaders and a worker are killed.
+"""Celery tasks on three nodes, while leaders and a worker are killed.
 
 Must not know: how the transport pulls.
 """
@@ -17,7 +17,8 @@ from tests.cluster.celery_workers import worker
 from tests.cluster.harness import Cluster
 from tests.cluster.waiting import until
 
-COUNT = 10_000
+COUNT = int(os.environ.get("TASKS", "2000"))
+"""`make celery-kills` has 10,000."""
 TASKS = [f"low{number}" if number % 3 else f"high{number}" for number in range(COUNT)]
 CALLERS = 8
 PREFETCH = 8
@@ -61,12 +62,12 @@ async def test_each_task_is_done_and_urgent_ones_first_though_a_worker_and_two_l
         worker("one", environment, log, *options) as kill,
         worker("two", environment, log, *options),
     ):
-        await until(f"1,000 tasks are done; see {log}", reaches(1000))
+        await until(f"a tenth of the tasks is done; see {log}", reaches(COUNT // 10))
         kill()
         (await cluster.leader()).kill()
         assert not await reaches(COUNT)()
         with worker("three", environment, log, *options):
-            for count in range(2000, COUNT + 1, 1000):
+            for count in (*range(1000, COUNT, 1000), COUNT):
                 await until(f"{count} tasks are done; see {log}", reaches(count))
     seen = done.read_text().split()
     assert {*seen} == {*TASKS}
