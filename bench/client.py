@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import os
 import time
 from collections.abc import Callable
 from dataclasses import replace
@@ -28,6 +29,7 @@ from falconq_cluster.client import AsyncClient, Client, Message
 from falconq_cluster.client.producing import COUNT_MAX
 
 TOPIC = "bench"
+QUIET_S = 0.25
 MESSAGES = texts(COUNT_MAX)
 
 
@@ -61,9 +63,9 @@ def by_producers(url: str, seconds: float, *, count: int, exactly_once: bool) ->
     return Load(asyncio.run(produce_all()), time.monotonic() - began, 0, 0)
 
 
-def by_worker(url: str, seconds: float, *, is_async: bool) -> Load:
-    """One worker, whose handler does nothing, on what the others have published."""
-    consumer, handled = f"async-{is_async}", []
+def by_worker(url: str, seconds: float, *, count: int, is_async: bool) -> Load:
+    """Workers of one consumer in one process, whose handler does nothing, on what the others have published."""
+    consumer, handled = uuid4().hex, []
 
     def handle(message: Message) -> None:
         handled.append(message.offset)
@@ -73,10 +75,11 @@ def by_worker(url: str, seconds: float, *, is_async: bool) -> Load:
 
     async def work() -> None:
         async with AsyncClient(url) as client:
-            worker = client.worker(TOPIC, consumer, concurrency=TAKEN)
-            worker.handler(handle_in_loop if is_async else handle)
-            asyncio.get_running_loop().call_later(seconds, worker.stop)
-            await worker.run()
+            workers = [client.worker(TOPIC, consumer, concurrency=TAKEN) for _ in range(count)]
+            for worker in workers:
+                worker.handler(handle_in_loop if is_async else handle)
+                asyncio.get_running_loop().call_later(seconds, worker.stop)
+            await asyncio.gather(*(worker.run() for worker in workers))
 
     began = time.monotonic()
     asyncio.run(work())
@@ -95,9 +98,23 @@ def ways(url: str, folder: Path) -> dict[str, Callable[[float], Load]]:
         for kind, exactly_once in (("without keys", False), ("exactly once", True))
         for name, publish in publishers.items()
     } | {
-        "1 worker, plain handler": partial(by_worker, url, is_async=False),
-        "1 worker, `async` handler": partial(by_worker, url, is_async=True),
+        "1 worker, plain handler": partial(by_worker, url, count=1, is_async=False),
+        "1 worker, `async` handler": partial(by_worker, url, count=1, is_async=True),
+        "4 workers, plain handler": partial(by_worker, url, count=4, is_async=False),
     }
+
+
+def measured(nodes: FalconQ, way: Callable[[float], Load], seconds: float) -> Figures:
+    """It waits until the stores have compacted what came before: else each way would pay for the last one."""
+
+    def is_quiet() -> bool:
+        before_s = nodes.busy_s()
+        time.sleep(QUIET_S)
+        return nodes.busy_s() - before_s < QUIET_S / 5
+
+    nodes.until("the end of compactions", is_quiet)
+    os.sync()
+    return nodes.measure(way, seconds)
 
 
 def turn(seconds: float) -> dict[str, Figures]:
@@ -105,7 +122,7 @@ def turn(seconds: float) -> dict[str, Figures]:
         nodes = FalconQ(Path(folder))
         try:
             nodes.start()
-            return {name: nodes.measure(way, seconds) for name, way in ways(nodes.leader_url, Path(folder)).items()}
+            return {name: measured(nodes, way, seconds) for name, way in ways(nodes.leader_url, Path(folder)).items()}
         finally:
             nodes.stop()
 
