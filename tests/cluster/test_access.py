@@ -8,6 +8,7 @@ import ssl
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from http.client import HTTPSConnection
 from pathlib import Path
@@ -89,6 +90,23 @@ def test_a_token_made_through_one_node_holds_on_all_until_it_is_revoked(
     secrets = (SECRET, CLUSTER_SECRET, token, (tmp_path / "http/tls.key").read_text().splitlines()[1])
     texts = [text for node in cluster.nodes.values() for text in told_by(node, tmp_path, revoked=token)]
     assert not [text for text in texts if any(secret in text for secret in secrets)]
+
+
+def test_large_requests_of_many_clients_at_once_stay_apart_under_tls(
+    make_cluster: Callable[..., Cluster], authority: Authority, tmp_path: Path
+) -> None:
+    files = authority.write(tmp_path / "http", "127.0.0.1")
+    cluster = make_cluster(count=1, admin_token=SECRET, http_cert_file=files.cert_file, http_key_file=files.key_file)
+    cluster.start()
+
+    def comes_back(number: int) -> bool:
+        sent = os.urandom(60_000 * number + 1).hex()
+        with client(cluster, tmp_path, SECRET) as own:
+            own.publish(f"t{number}", sent)
+            return [each.message for each in own.pull(f"t{number}", "c", wait_ms=10_000)] == [sent]
+
+    with ThreadPoolExecutor(8) as threads:
+        assert all(threads.map(comes_back, range(8)))
 
 
 def told_by(node: Node, directory: Path, *, revoked: str) -> Iterator[str]:

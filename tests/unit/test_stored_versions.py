@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format import keys, rows
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.settings import NO_QUOTAS
@@ -26,6 +26,7 @@ from falconq_cluster.storage.store import Reader
 from tests.memory_store import MemoryStore
 from tests.stored.make import QUOTAS
 from tests.stored.opened import VERSION_1, VERSION_2, VERSION_3, VERSION_4, unpack
+from tests.unit.machine.test_golden import ROWS
 
 HELD = {
     "jobs": ["0", "1", "2", "10", "11", "12", "13", "14", "3", "15", "0", "4"],
@@ -115,3 +116,10 @@ def test_a_backup_is_restored_pair_for_pair(data: Path, tmp_path: Path) -> None:
     assert verify(restored, lambda *_: None).problems == []
     with replica_of(data) as old, replica_of(restored) as new:
         assert pairs_of(new.store) == pairs_of(old.store)
+
+
+def test_every_kind_of_row_has_golden_bytes() -> None:
+    within_others = {rows.RedriveRow, rows.LevelCounts, rows.CursorPosition}
+    in_test_lease_runs = {rows.LeaseRunRow}
+    kinds = {kind for kind in rows.Row.__subclasses__() if kind.__module__ == rows.__name__}
+    assert {type(row) for row, _ in ROWS} | within_others | in_test_lease_runs == kinds

@@ -16,6 +16,8 @@ from collections.abc import Callable
 
 import structlog
 
+from falconq_cluster.gateway.http.decrypted import BUFFER_BYTES, Decrypted
+
 log = structlog.get_logger(__name__)
 
 BACKLOG = 1024
@@ -41,6 +43,7 @@ class ClientListener:
         """`tls` is asked for each connection; without it they are in clear text."""
         self._make_protocol = make_protocol
         self._tls = tls
+        self._decrypted = memoryview(bytearray(0 if tls is None else BUFFER_BYTES))
         self._sockets: list[socket.socket] = []
         self._handshakes: set[asyncio.Task[None]] = set()
         """Accepted connections without a protocol so far."""
@@ -120,7 +123,7 @@ class ClientListener:
                 await loop.connect_accepted_socket(self._make_protocol, accepted)
             else:
                 await loop.connect_accepted_socket(
-                    self._make_protocol,
+                    lambda: Decrypted(self._make_protocol(), self._decrypted),
                     accepted,
                     ssl=self._tls(),
                     ssl_handshake_timeout=HANDSHAKE_SECONDS,
