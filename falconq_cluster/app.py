@@ -27,7 +27,15 @@ from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
 from falconq_cluster import __version__
-from falconq_cluster.assembly import capacity_from, open_tls, open_tracing, open_web_tokens, page_rules, store_opener
+from falconq_cluster.assembly import (
+    advertised_admin,
+    capacity_from,
+    open_tls,
+    open_tracing,
+    open_web_tokens,
+    page_rules,
+    store_opener,
+)
 from falconq_cluster.broker.access import AccessTokens
 from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.limits import BrokerLimits
@@ -137,9 +145,13 @@ class _Process:
         self._service = Broker(self._node.proposals, loop)
         limits = {"topics_max": settings.metrics_topics_max, "consumers_max": settings.metrics_consumers_max}
         NodeMetrics(self._node, self._service, self._metrics, **limits)
-        mailbox, vitals = self._node.driver.core.mailbox, Vitals(self._node, self._metrics, self._clock)
+        vitals = Vitals(self._node, self._metrics, self._clock, advertised_admin(settings))
         self._bulletins = Bulletins(
-            self._history, mailbox, send=self._node.raft.send, report=vitals.report, clock=self._clock
+            self._history,
+            self._node.driver.core.mailbox,
+            send=self._node.raft.send,
+            report=vitals.report,
+            clock=self._clock,
         )
         report = NodeReport(self._node, self._raft_addresses, self._history, self._bulletins)
         monotonic_ms = self._clock.monotonic_ms

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from functools import partial
 
 from falconq_cluster.clock import Clock
+from falconq_cluster.config.addresses import Address
 from falconq_cluster.config.settings import Settings
 from falconq_cluster.config.tls import Tls, TlsFiles
 from falconq_cluster.config.web_tokens import WebTokenSettings
@@ -73,6 +74,14 @@ def store_opener(
         open_tables_max=settings.store_open_tables_max,
         on_trouble=on_trouble,
     )
+
+
+def advertised_admin(settings: Settings) -> str | None:
+    """Where operators reach the node, if they have an address of their own."""
+    address = settings.admin_address
+    if address is None:
+        return None
+    return str(Address(settings.advertised_http.host, address.port) if address.is_wildcard else address)
 
 
 def page_rules(settings: Settings) -> PageRules:

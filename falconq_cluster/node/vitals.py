@@ -24,7 +24,8 @@ WINDOW_MS = 1000
 class Vitals:
     """Reads one node."""
 
-    def __init__(self, node: Node, metrics: Metrics, clock: Clock) -> None:
+    def __init__(self, node: Node, metrics: Metrics, clock: Clock, admin_address: str | None) -> None:
+        self._admin_address = admin_address
         self._node = node
         self._clock = clock
         self._started_at = rfc3339(clock.wall_ms())
@@ -51,6 +52,7 @@ class Vitals:
             waiting_operations=node.proposals.outbox.waiting_count,
             journal_bytes=node.journal.bytes_on_disk,
             disk=self._disk,
+            admin_address=self._admin_address,
         )
 
 

@@ -13,6 +13,9 @@ from playwright.async_api import Page, expect
 
 from tests.cluster.clients import Http
 from tests.cluster.harness import Cluster
+from tests.cluster.processes import free_ports
+from tests.cluster.test_cluster_events import shows_all
+from tests.cluster.waiting import until
 from tests.e2e.browser import browsing, visiting
 from tests.e2e.test_docs_page import CONTRAST, CONTRAST_MIN
 from tests.unit.gateway.rig import running_gateway
@@ -22,9 +25,12 @@ WAIT_MS = 60_000
 
 
 @asynccontextmanager
-async def running_cluster(directory: Path) -> AsyncIterator[Cluster]:
+async def running_cluster(directory: Path, *, has_admin_addresses: bool = False) -> AsyncIterator[Cluster]:
     async with Http() as http:
         cluster = Cluster(directory, http)
+        if has_admin_addresses:
+            for node, port in zip(cluster.nodes.values(), free_ports(3), strict=True):
+                node.settings = node.settings | {"admin_address": f"127.0.0.1:{port}"}
         try:
             cluster.start()
             await cluster.wait_ready()
@@ -127,3 +133,15 @@ async def test_the_page_follows_a_stream_and_asks_again_and_again_only_where_it_
         rig.node.leader = None
         await page.locator(".pill.bad", has_text="No leader").wait_for()
         assert {kind for url, kind in asked if "cluster/overview" in url} == asked_as
+
+
+async def test_where_operators_have_addresses_of_their_own_the_page_moves_to_one_of_those(tmp_path: Path) -> None:
+    async with running_cluster(tmp_path, has_admin_addresses=True) as cluster, Http() as http, visiting() as page:
+        watched = cluster["n1"]
+        await until("all members have reported", lambda: shows_all(http, watched))
+        await opened(page, f"http://{watched.settings['admin_address']}", "#/nodes/n2")
+        await page.get_by_role("link", name=str(cluster["n2"].settings["admin_address"])).wait_for()
+        await page.screenshot(path=Path(os.environ.get("FALCONQ_SHOTS", tmp_path)) / "dashboard-node.png")
+        watched.kill()
+        await page.locator(".moved", has_text="n1 stopped answering").wait_for()
+        await page.get_by_role("heading", name="n2").wait_for()

@@ -39,6 +39,7 @@ class ReportAnswer(msgspec.Struct, frozen=True, rename="camel"):
     waiting_operations: Annotated[int, describe("Operations of its clients that wait to be sent.")]
     journal_bytes: Annotated[int, describe("Size of its journal files.")]
     disk: Annotated[DiskAnswer, describe("File system of its data.")]
+    admin_address: Annotated[str | None, describe("Its address for operators; null if it has none.")] = None
 
 
 class EventAnswer(msgspec.Struct, frozen=True):

@@ -99,8 +99,9 @@ class DashboardRoutes:
         return revalidated(call, found)
 
     def _others(self) -> list[str]:
-        """Addresses of the members for clients."""
+        """Addresses of the members, for clients and for operators."""
         nodes = self._node.status()["nodes"]
         assert isinstance(nodes, list)
         addresses = [str(node["httpAddress"]) for node in nodes]
+        addresses += [str(report.admin_address) for node in nodes if (report := node.get("report"))]
         return [address for address in addresses if _ADDRESS.fullmatch(address)]

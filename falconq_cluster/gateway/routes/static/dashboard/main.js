@@ -4,7 +4,7 @@ import { lives, token } from "./api.js";
 import { closeDialog, openDeed, runDeed } from "./deeds.js";
 import { clock, make, morph, say } from "./dom.js";
 import { nodeView } from "./node.js";
-import { overview, troubles } from "./overview.js";
+import { overview, pageAddress, troubles } from "./overview.js";
 import { raftView } from "./raft.js";
 import { Store } from "./store.js";
 import { topicView } from "./topic.js";
@@ -123,11 +123,11 @@ function alerts() {
 
 // Says that the node is gone, and where else to look: the first member that lives, or else all of them.
 function silence() {
-  const members = (store.cluster?.nodes ?? []).filter((each) => each.httpAddress && each.id !== store.cluster.node);
-  const alive = members.filter((each) => others.get(each.httpAddress));
+  const members = (store.cluster?.nodes ?? []).filter((each) => pageAddress(each) && each.id !== store.cluster.node);
+  const alive = members.filter((each) => others.get(pageAddress(each)));
   const links = (alive.length ? alive : members).map((each) => [
     " ",
-    make("a", { href: dashboardOf(each.httpAddress) }, each.id),
+    make("a", { href: dashboardOf(pageAddress(each)) }, each.id),
   ]);
   return [
     `${store.cluster?.node ?? "The node"} has not answered since ${clock(store.silentSince)}. `,
@@ -174,10 +174,10 @@ const dashboardOf = (address) => `${location.protocol}//${address}/dashboard${lo
 async function moveOn() {
   if (!store.silentSince || Date.now() - store.silentSince < MOVE_MS || !store.cluster) return;
   for (const member of store.cluster.nodes) {
-    if (member.id === store.cluster.node || !member.httpAddress) continue;
-    others.set(member.httpAddress, await lives(member.httpAddress));
-    if (!others.get(member.httpAddress) || token.value || !store.silentSince) continue;
-    location.replace(`${dashboardOf(member.httpAddress)}?from=${encodeURIComponent(store.cluster.node)}`);
+    if (member.id === store.cluster.node || !pageAddress(member)) continue;
+    others.set(pageAddress(member), await lives(pageAddress(member)));
+    if (!others.get(pageAddress(member)) || token.value || !store.silentSince) continue;
+    location.replace(`${dashboardOf(pageAddress(member))}?from=${encodeURIComponent(store.cluster.node)}`);
     return;
   }
 }

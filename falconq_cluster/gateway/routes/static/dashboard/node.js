@@ -2,7 +2,7 @@
 
 import { sparkline } from "./charts.js";
 import { bytes, duration, make, micros, number } from "./dom.js";
-import { disk, events, fact, lagOf, leadAction, role, tile } from "./overview.js";
+import { disk, events, fact, lagOf, leadAction, pageAddress, role, tile } from "./overview.js";
 
 export function nodeView(store, name) {
   const { cluster } = store;
@@ -39,15 +39,17 @@ function tiles({ cluster, curves }, member) {
   );
 }
 
-function facts({ httpAddress, raftAddress, version, report }) {
+function facts(member) {
+  const { httpAddress, raftAddress, version, report } = member;
   const card = (title, ...rows) => make("li", { class: "node" }, make("h2", {}, title), make("dl", {}, rows));
-  const ownPage = make("a", { href: `${location.protocol}//${httpAddress}/dashboard` }, httpAddress);
+  const ownPage = make("a", { href: `${location.protocol}//${pageAddress(member)}/dashboard` }, pageAddress(member));
   const cards = [
     card(
       "Process",
       fact("release", version ?? "–"),
       fact("started", new Date(report.startedAt).toLocaleString("en-GB")),
-      fact("for clients", httpAddress ? ownPage : "–"),
+      fact("its dashboard", httpAddress ? ownPage : "–"),
+      fact("for clients", httpAddress ?? "–"),
       fact("for members", raftAddress ?? "–"),
     ),
     card(

@@ -102,6 +102,9 @@ function nodes({ cluster, events: happened }) {
   );
 }
 
+// A member with an address for operators serves this page only there.
+export const pageAddress = (member) => member.report?.adminAddress ?? member.httpAddress;
+
 export const nodeLink = (id) => make("a", { href: `#/nodes/${encodeURIComponent(id)}` }, id);
 
 export function role(member, cluster) {
