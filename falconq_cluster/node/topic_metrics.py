@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from falconq_cluster.broker.topic_counts import OTHER_PRIORITIES, OTHER_TOPICS, PRIORITIES_MAX, TopicCount
+from falconq_cluster.broker.topic_counts import OTHER_PRIORITIES, OTHER_TOPICS, PRIORITIES_MAX, TopicCount, add_to
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.views.consumers import ConsumerView
 from falconq_cluster.node.node import Node
@@ -106,7 +106,8 @@ class TopicMetrics:
 
     def _show_consumers(self, names: list[str]) -> Iterator[None]:
         metrics, others = self._metrics, _Others()
-        shown_count = in_flight_count = unshown_count = step_levels = 0
+        in_flight: dict[str, int] = {}
+        shown_count = unshown_count = step_levels = 0
         left = LEVELS_MAX
         for number, name in enumerate(names):
             if number % STEP_TOPICS == 0:
@@ -124,9 +125,7 @@ class TopicMetrics:
                     if shown_count < self._consumers_max:
                         self._show_consumer(topic, consumer)
                     else:
-                        in_flight_count += consumer.leased_count + consumer.returned_count
-                        for priority, lag, age_ms in self._waiting(topic, consumer):
-                            others.add(priority, lag, age_ms)
+                        self._add_up(topic, consumer, others, in_flight)
                     shown_count += 1
                 left -= levels * len(found)
                 unshown_count -= len(found)
@@ -141,7 +140,8 @@ class TopicMetrics:
         metrics.unshown_consumers.set(max(unshown_count, 0))
         if others:
             others.show((OTHER_TOPICS, OTHER_TOPICS), metrics.consumer_lag, metrics.consumer_oldest_age)
-            metrics.consumer_in_flight.add(OTHER_TOPICS, OTHER_TOPICS, value=in_flight_count)
+        for priority, count in in_flight.items():
+            metrics.consumer_in_flight.add(OTHER_TOPICS, OTHER_TOPICS, priority, value=count)
 
     def _show_redeliveries(self) -> Iterator[None]:
         """Also forgets the counts of consumers that are gone: others take their places."""
@@ -159,10 +159,17 @@ class TopicMetrics:
 
     def _show_consumer(self, topic: TopicState, consumer: ConsumerView) -> None:
         metrics, labels = self._metrics, (topic.name, consumer.name)
-        metrics.consumer_in_flight.add(*labels, value=consumer.leased_count + consumer.returned_count)
+        for priority, count in _in_flight(topic, consumer):
+            metrics.consumer_in_flight.add(*labels, priority, value=count)
         for priority, lag, age_ms in self._waiting(topic, consumer):
             metrics.consumer_lag.add(*labels, priority, value=lag)
             metrics.consumer_oldest_age.add(*labels, priority, value=age_ms / 1000)
+
+    def _add_up(self, topic: TopicState, consumer: ConsumerView, waiting: _Others, in_flight: dict[str, int]) -> None:
+        for priority, count in _in_flight(topic, consumer):
+            add_to(in_flight, priority, count)
+        for priority, lag, age_ms in self._waiting(topic, consumer):
+            waiting.add(priority, lag, age_ms)
 
     def _waiting(self, topic: TopicState, consumer: ConsumerView) -> Iterator[tuple[str, int, int]]:
         """(priority, messages, age of the oldest one in ms) of what the consumer has left."""
@@ -190,6 +197,13 @@ class _Others:
         for priority, (count, age_ms) in self._found.items():
             counts.add(*labels, priority, value=count)
             ages.add(*labels, priority, value=age_ms / 1000)
+
+
+def _in_flight(topic: TopicState, consumer: ConsumerView) -> Iterator[tuple[str, int]]:
+    """(priority, messages) of what is leased or waits for redelivery."""
+    state = topic.consumers.get(consumer.name)  # The topic may have been replaced between two steps.
+    for number, priority in enumerate(topic.config.levels):
+        yield priority, 0 if state is None else state.in_flight.counts.get(number, 0)
 
 
 def _kept(topic: TopicState) -> Iterator[tuple[str, int, int]]:

@@ -250,7 +250,7 @@ class Metrics:
             GaugeMetricFamily,
             "falconq_consumer_in_flight_messages",
             "On the leader: messages of the consumer that are leased or wait for redelivery; not part of its lag.",
-            ("topic", "consumer"),
+            labels,
         )
         self.consumer_redelivered = self._rows(
             CounterMetricFamily,

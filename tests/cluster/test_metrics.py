@@ -62,7 +62,8 @@ async def test_what_workers_have_in_hand_and_what_is_delayed_is_shown_beside_the
     settled = {"ack": [first], "nack": [{"id": second, "delayMs": 3_600_000}]}
     assert (await http.call("POST", f"{url}/consumers/c/ack", json=settled)).body["ok"] == 2
     text = (await http.get(node, "/metrics")).body["text"]
-    assert 'falconq_consumer_in_flight_messages{consumer="c",shard="shard-0",topic="t"} 2.0' in text
+    in_flight = {priority: value for kind, _, priority, _, value in LINE.findall(text) if kind == "in_flight_messages"}
+    assert in_flight == {"low": "2.0", "high": "0.0"}
     assert 'falconq_delayed_messages{shard="shard-0"} 1.0' in text
     assert (await shown(http, node))["lag_messages"] == {("t", "c", "low"): 0, ("t", "c", "high"): 0}
 

@@ -86,7 +86,11 @@ CONSUMERS = [
     ),
     Panel(
         "In flight",
-        {"{{topic}} {{consumer}}": largest(highest("falconq_consumer_in_flight_messages", "topic, consumer", CHOSEN))},
+        {
+            "{{topic}} {{consumer}} {{priority}}": largest(
+                highest("falconq_consumer_in_flight_messages", "topic, consumer, priority", CHOSEN)
+            )
+        },
         "Leased to workers, or waiting for redelivery. If nothing is acknowledged meanwhile, workers hang.",
         alerts=("FalconQLagGrows",),
     ),

@@ -109,6 +109,7 @@ class InFlight:
         "_queues",
         "_returns",
         "_total",
+        "counts",
         "order_keys",
         "runs",
     )
@@ -128,6 +129,8 @@ class InFlight:
         """Event stream delivery number -> (partition, offset)."""
         self._places: dict[tuple[int, int], list[int]] = {}
         """(partition, level) -> heap of offsets."""
+        self.counts: dict[int, int] = {}
+        """By priority, the number of messages; for metrics."""
         self.order_keys = OrderingKeys()
         self.runs = LeaseRuns()
         """Both are for reading only."""
@@ -203,7 +206,7 @@ class InFlight:
         self._remove(partition, offset)
         self._add_place(partition, row.level, offset)
         held = self._held[partition, offset] = InFlightMessage(partition, offset, row, self._leases)
-        self._total.add(1)
+        self._count(row, 1)
         if row.number:
             self._numbered[row.number] = (partition, offset)
         if row.nonce:
@@ -230,11 +233,15 @@ class InFlight:
             if run.members:
                 self.put(run.partition, run.first_offset, run.lease)
 
+    def _count(self, row: InFlightRow, count: int) -> None:
+        self._total.add(count)
+        self.counts[row.priority] = self.counts.get(row.priority, 0) + count
+
     def _count_implied(self, lease: InFlightRow, count: int) -> None:
         """Count more implied members, or fewer."""
         if count:
             self._implied_count += count
-            self._total.add(count)
+            self._count(lease, count)
             change = Timeline.add if count > 0 else Timeline.remove
             change(self._leases, lease.until_ms, abs(count))
             change(self._returns[lease.priority], lease.until_ms + lease.backoff_ms, abs(count))
@@ -262,6 +269,7 @@ class InFlight:
         """Drop everything, since the consumer is deleted or moved."""
         self._total.add(-len(self))
         self.runs, self._implied_count = LeaseRuns(), 0
+        self.counts.clear()
         self._held.clear()
         self._leases.clear()
         self._returns.clear()
@@ -296,7 +304,7 @@ class InFlight:
         held = self._held.pop((partition, offset), None)
         if held is None:
             return None
-        self._total.add(-1)
+        self._count(held.row, -1)
         self._numbered.pop(held.row.number, None)
         if held.row.nonce:
             self._leases.remove(held.row.until_ms)

@@ -78,6 +78,8 @@ def _broken_in_flight(in_flight: InFlight) -> Iterator[str]:
     leased = sum(held.phase is Phase.LEASED for held in in_flight)
     if in_flight.leased_count != leased:
         yield f"{in_flight.leased_count} leases are counted, and there are {leased}"
+    if sum(in_flight.counts.values()) != len(in_flight) or min(in_flight.counts.values(), default=0) < 0:
+        yield f"by priority {in_flight.counts} are counted in flight, and there are {len(in_flight)}"
     for run in in_flight.runs:
         first = in_flight.lowest(run.partition, run.lease.level)
         if first is None or first.offset > run.first_offset:
