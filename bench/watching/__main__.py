@@ -109,7 +109,8 @@ async def publishes(seconds: int, *, is_traced: bool) -> None:
         f"{'metrics and traces' if is_traced else 'metrics'}: {1e6 * cost_s / load.count:.2f} µs a publish "
         f"(standard error {1e6 * stdev(more_s) / len(more_s) ** 0.5:.2f}) of {1e6 * all_s / load.count:.0f} µs: "
         f"{cost_s / all_s:.1%} of all nodes, {own_cost_s / own_s:.1%} of the asked one; "
-        f"{load.count / load.seconds:,.0f} publishes a second, {len(collector.spans)} spans"
+        f"{load.count / load.seconds:,.0f} publishes a second, {len(collector.spans)} spans, "
+        f"{1000 * sum(each['exporting'] for each in blocks):.0f} ms to send them, {1000 * scrape_s:.0f} ms a scrape"
     )
 
 

@@ -28,12 +28,12 @@ from falconq_cluster.node.node import Node
 from falconq_cluster.telemetry import Metrics
 
 SLICE_S = 0.02
-COUNTING = ((AnsweredRequests, "add"), (BrokerMetrics, "count_published"), (RecentEntries, "applied"))
+COUNTING = (AnsweredRequests.add, BrokerMetrics.count_published, RecentEntries.applied)
 """What a publish runs for metrics, traces and the slow log."""
 START, SCRAPE = Node.start, Metrics.scrape
 
 
-def skip(*_arguments: object, lane: str = "") -> None:
+def skip(*_arguments: object) -> None:
     """Stands in for what counts."""
 
 
@@ -50,13 +50,14 @@ def exporting_s() -> float:
 
 async def alternate(node: Node) -> None:
     """Notes (seconds of the loop, publishes) of both kinds of slices, about once a second."""
-    real = [getattr(owner, name) for owner, name in COUNTING]
+    real = [method.__code__ for method in COUNTING]
     [partition] = node.machine.state.topics["bench"].partitions
     while True:
         sums, exported_s = {"on": [0.0, 0], "off": [0.0, 0]}, exporting_s()
         for kind in (kind for _ in range(25) for kind in random.sample(list(sums), 2)):
-            for (owner, name), method in zip(COUNTING, real, strict=True):
-                setattr(owner, name, method if kind == "on" else skip)
+            # Setting an attribute of a class would make Python drop its specialised code for all of its methods.
+            for method, code in zip(COUNTING, real, strict=True):
+                method.__code__ = code if kind == "on" else skip.__code__
             began_s, offset = time.thread_time(), partition.next_offset
             await asyncio.sleep(SLICE_S)
             last = partition.next_offset
