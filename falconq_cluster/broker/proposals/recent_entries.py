@@ -22,12 +22,12 @@ class RecentEntries:
     def __init__(self, raft: RaftView, clock: Clock) -> None:
         self._raft = raft
         self._clock = clock
-        self._times: dict[int, EntryTimes] = {}
+        self._times: list[EntryTimes | None] = [None] * KEPT
 
     def applied(self, index: int, made_ns: int) -> None:
         """The entry was applied; its command had been made at `made_ns`."""
         progress = self._raft.progress_of(index)
-        self._times[index] = EntryTimes(
+        self._times[index % KEPT] = EntryTimes(
             index,
             made_ns,
             progress.sync_began_ns,
@@ -35,9 +35,8 @@ class RecentEntries:
             progress.apply_began_ns,
             self._clock.monotonic_ns(),
         )
-        if len(self._times) > KEPT:
-            del self._times[next(iter(self._times))]
 
     def times_of(self, index: int) -> EntryTimes | None:
         """None for an entry of other nodes' clients, and for one that is forgotten."""
-        return self._times.get(index)
+        times = self._times[index % KEPT]
+        return times if times is not None and times.index == index else None

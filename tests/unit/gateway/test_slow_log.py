@@ -140,3 +140,16 @@ def test_a_node_samples_a_bounded_number_of_requests_a_second_and_all_that_name_
             requests.add(PUBLISHING, "POST", PUBLISHED, clock.monotonic_ns(), headers)
     tracing.stop(60)
     assert [span.parent is not None for span in exporter.get_finished_spans()] == [False, False, False, True] * 2
+
+
+def test_publishes_with_the_same_head_are_counted_as_if_one_by_one():
+    def scraped(heads: list[CIMultiDict[str]]) -> list[bytes]:
+        clock, metrics = ManualClock(), Metrics(CollectorRegistry())
+        requests = AnsweredRequests(metrics=metrics, clock=clock, entry_times=lambda _: None, slow_ms=0, tracing=None)
+        for number, headers in enumerate(heads):
+            clock.now_ms += 7
+            answer = PUBLISHED if number % 9 else Answer(b"", status=429)
+            requests.add(PUBLISHING, "POST", answer, clock.monotonic_ns() - number**2 * 10 * MS, headers)
+        return [line for line in b"".join(metrics.scrape()).splitlines() if line.startswith(b"falconq_http")]
+
+    assert scraped([CIMultiDict()] * 70) == scraped([CIMultiDict() for _ in range(70)])
