@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import sys
+from functools import partial
 
 from falconq_client import Client
 from falconq_client.api.messages import create_message
@@ -23,10 +26,16 @@ from falconq_client.models import (
 
 
 def main() -> None:
-    """Against the node at the address in the first argument."""
+    """Against the node at the address in the first argument; the second is the pid of the leader."""
     client = Client(base_url=sys.argv[1])
-    published = create_message.sync("orders", client=client, body=PublishBody(message={"order": 17}))
+    body = PublishBody(message={"order": 17})
+    publish = partial(create_message.sync_detailed, "orders", client=client, body=body, idempotency_key="order-17")
+    published = publish().parsed
     assert isinstance(published, PublishAnswer), published
+    os.kill(int(sys.argv[2]), signal.SIGKILL)
+    while (repeated := publish()).status_code in (503, 504):
+        pass
+    assert (repeated.status_code, repeated.parsed.id) == (200, published.id), repeated
     pulled = pull.sync("orders", "billing", client=client, body=PullBody(max_=10, wait_ms=5000))
     assert isinstance(pulled, DeliveriesAnswer), pulled
     [delivery] = pulled.deliveries

@@ -1,4 +1,4 @@
-"""Clients generated from /v1/openapi.json work as they come, against a real node.
+"""Clients generated from /v1/openapi.json work as they come, against real nodes.
 
 What lives here: one test for each generator but that of test_scenario.py, and one for the linters of such documents.
 Rules: generators and linters run with their defaults; each program publishes, receives, acknowledges, and meets a 404
@@ -27,30 +27,35 @@ class Served:
 
     url: str
     directory: Path
+    leader_pid: int
+    """That of another node, if there are several."""
 
 
 @pytest.fixture
-async def served(tmp_path: Path) -> AsyncIterator[Served]:
+async def served(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Served]:
     async with Http() as http:
-        cluster = Cluster(tmp_path / "cluster", http, count=1)
+        cluster = Cluster(tmp_path / "cluster", http, count=getattr(request, "param", 1))
         try:
             cluster.start()
             await cluster.wait_ready()
-            node = cluster["n1"]
+            leader = await cluster.leader()
+            assert leader.process is not None
+            node = next((each for each in cluster.running if each is not leader), leader)
             directory = tmp_path / "client"
             directory.mkdir()
             document = await http.get(node, "/v1/openapi.json")
             (directory / "openapi.json").write_text(json.dumps(document.body))
-            yield Served(node.url, directory)
+            yield Served(node.url, directory, leader.process.pid)
         finally:
             cluster.close()
 
 
-def test_a_client_of_openapi_python_client_works(served: Served) -> None:
+@pytest.mark.parametrize("served", [3], indirect=True)
+def test_a_client_of_openapi_python_client_works_though_the_leader_is_killed(served: Served) -> None:
     options = ("--path", "openapi.json", "--output-path", "falconq_client", "--meta", "none")
     run(served.directory, sys.executable, "-m", "openapi_python_client", "generate", *options)
     (served.directory / "program.py").write_bytes((HERE / "python_program.py").read_bytes())
-    assert run(served.directory, sys.executable, "program.py", served.url) == "done\n"
+    assert run(served.directory, sys.executable, "program.py", served.url, str(served.leader_pid)) == "done\n"
 
 
 def test_a_client_of_openapi_typescript_works(served: Served) -> None:
