@@ -9,7 +9,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 MARGIN = 4
-"""Runs on one busy machine differ by up to half; other processors and interpreters need room too."""
+"""At a load average of 30 on two cores, one connection cost 2.5 times as much, and the others an eighth more."""
 SECONDS_MAX = 600
 ROW = re.compile(r"^\| (.+) \| ([\d,]+) \|$", re.MULTILINE)
 SMALL = """
