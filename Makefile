@@ -79,7 +79,7 @@ stress: $(VENV)/.installed ## 80 % of the highest rate for SECONDS (default an h
 	$(BIN)/python -m tests.stress --seconds $(or $(SECONDS),3600) --write $(ARGS)
 
 overload: $(VENV)/.installed ## Four times the saturating load beside 3,000 slow clients, for docs/overload.md; four minutes
-	$(BIN)/python -m bench.overload batches --write $(ARGS)
+	$(BIN)/python -m bench.overload batches --limits 0 16 16 16 --write $(ARGS)
 	$(BIN)/python -m bench.overload singles --write $(ARGS)
 
 bench: $(VENV)/.installed ## Three nodes in turns with other servers, if installed, into docs/performance.md; six minutes, needs wrk
