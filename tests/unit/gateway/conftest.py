@@ -9,7 +9,7 @@ import pytest
 from tests.unit.gateway.rig import Rig, running_gateway
 
 
-@pytest.fixture
-async def rig() -> AsyncIterator[Rig]:
-    async with running_gateway() as running:
+@pytest.fixture(params=[True, False], ids=["lane", "aiohttp"])
+async def rig(request: pytest.FixtureRequest) -> AsyncIterator[Rig]:
+    async with running_gateway(has_lane=request.param) as running:
         yield running

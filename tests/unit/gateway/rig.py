@@ -40,6 +40,9 @@ from tests.unit.gateway.node_status import SetStatus
 from tests.unit.gateway.recording_service import RAW_HOST, RecordingService
 from tests.unit.gateway.set_tokens import SetTokens
 
+_DESCRIBED: dict[int, Described] = {}
+"""By `long_poll_ms_max`, which the document names: creating it took longer than most tests."""
+
 
 class CheckedGateway(Gateway):
     """A gateway whose answers are held against what it says of itself."""
@@ -47,7 +50,10 @@ class CheckedGateway(Gateway):
     def __init__(self, **arguments: Any) -> None:
         super().__init__(**arguments)
         self.shown_metrics: Metrics = arguments["metrics"]
-        self.described = Described(document(self.router.routes))
+        wait_ms = arguments["limits"].long_poll_ms_max
+        if wait_ms not in _DESCRIBED:
+            _DESCRIBED[wait_ms] = Described(document(self.router.routes))
+        self.described = _DESCRIBED[wait_ms]
         self.mistakes: list[str] = []
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
