@@ -11,16 +11,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from falconq_cluster.broker.api.messages import AppendedRange, AtomicRequest, PackedMessages, Published, PublishRequest
 from falconq_cluster.broker.awaited import AwaitedProposals
 from falconq_cluster.broker.batches import ProposedBatch
-from falconq_cluster.broker.plain_batches import PlainBatch, publish_keyed
+from falconq_cluster.broker.plain_batches import PlainBatch, appended_ranges, publish_keyed
 from falconq_cluster.broker.proposals.pipeline import Proposals
 from falconq_cluster.broker.publishing import Composer, is_misrouted, published, published_all
 from falconq_cluster.broker.single_publishes import SinglePublishes
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.commands.append import AppendKeyed, AppendMany
+from falconq_cluster.machine.commands.append import AppendKeyed, AppendMany, Duplicate
 from falconq_cluster.machine.commands.codec import ClientOperation
 from falconq_cluster.machine.versions import BINARY_VERSION, require_version
 
@@ -51,6 +52,7 @@ class Appends(AwaitedProposals):
         deadline_ms: int,
         is_short: bool,
         key: str | None = None,
+        is_atomic: bool = False,
         may_decline: bool = True,
     ) -> Sequence[Published | FalconQError] | Sequence[AppendedRange] | None:
         """Append messages with nothing beside them; see `gateway.ports.Service`."""
@@ -59,12 +61,22 @@ class Appends(AwaitedProposals):
             return None
         if messages.has_binary:
             require_version(BINARY_VERSION, proposals.views().version, proposals.raft.awaited_upgrades)
+        compose = partial(PlainBatch, topic, messages=messages, composer=composer, key=None if is_atomic else key)
         try:
-            batch, _ = await self.composed(topic, lambda config: PlainBatch(topic, config, messages, composer, key=key))
+            batch, config = await self.composed(topic, compose)
         except FalconQError:
             if may_decline:
                 return None
             raise
+        while is_atomic:
+            append, positions = batch.as_one(key)
+            outcome = await self.outcome(append, deadline_ms)
+            if is_misrouted(outcome):
+                batch, config = await self.composed(topic, compose)
+            elif is_short and not isinstance(outcome.result, Duplicate):
+                return appended_ranges(outcome, config.levels)
+            else:
+                return published_all(outcome, config.levels, positions)
         if key is not None and proposals.views().version < AppendKeyed.since:
             return await publish_keyed(topic, messages, key, composer, proposals, deadline_ms=deadline_ms)
         outcomes = await batch.publish(proposals, deadline_ms=deadline_ms)

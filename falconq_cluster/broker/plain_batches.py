@@ -18,7 +18,7 @@ from itertools import accumulate
 from falconq_cluster.broker.api.messages import AppendedRange, PackedMessages, Published
 from falconq_cluster.broker.batches import ProposedBatch
 from falconq_cluster.broker.proposals.pipeline import Proposals
-from falconq_cluster.broker.publishing import Composer, is_misrouted, published, published_each
+from falconq_cluster.broker.publishing import Composer, check_parts, is_misrouted, published, published_each
 from falconq_cluster.broker.waiting import Outcome, Waiter, accepted
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import (
@@ -26,11 +26,16 @@ from falconq_cluster.machine.commands.append import (
     Append,
     Appended,
     AppendedKeyed,
+    AppendedMany,
     AppendKeyed,
+    AppendMany,
+    DedupeId,
     Duplicate,
+    Part,
     key_in_batch,
 )
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Refused
+from falconq_cluster.machine.operations.dedupe import digest_of
 from falconq_cluster.machine.settings import TopicConfig
 
 
@@ -116,6 +121,23 @@ class PlainBatch:
         for number in wanted:
             places.setdefault(place_of(self._topic, priorities[number], keys[number], config), []).append(number)
         return places
+
+    def as_one(self, key: str | None) -> tuple[AppendMany, list[int]]:
+        """What `Composer.append_of_all` returns for the same messages. Raises: body_too_large."""
+        parts = [Part(each.partition, each.level, each.count, each.records) for each, _ in self.operations]
+        check_parts(parts)
+        order = [number for _, numbers in self.operations for number in numbers]
+        positions = sorted(range(self.count), key=order.__getitem__)
+        dedupe_id = None
+        if key is not None:
+            levels = [level for part in parts for level in [part.level] * part.count]
+            compared = zip(map(levels.__getitem__, positions), self._messages.records, strict=True)
+            dedupe_id = DedupeId(key, digest=digest_of(*compared))
+        first = self.operations[0][0]
+        many = AppendMany(
+            NO_DEADLINE, self._topic, parts, first.may_create, dedupe_id=dedupe_id, routed_by=first.routed_by
+        )
+        return many, positions
 
     async def publish(self, proposals: Proposals, *, deadline_ms: int) -> list[Outcome]:
         """The outcome of each operation, in order. Raises: overloaded, quota_exceeded; then nothing was proposed."""
@@ -210,20 +232,27 @@ class PlainBatch:
 
     def ranges(self, outcomes: Sequence[Outcome]) -> list[AppendedRange]:
         """The positions of messages that are all stored, one range for each record batch."""
-        ranges: list[AppendedRange] = []
-        for outcome in outcomes:
-            appended = accepted(outcome, Appended)
-            ranges.append(
-                AppendedRange(
-                    partition=appended.partition,
-                    priority=self._levels[appended.level],
-                    offset=appended.base_offset,
-                    count=appended.count,
-                    id=f"{outcome.index}.{appended.first_id}",
-                    index=outcome.index,
-                )
+        return [each for outcome in outcomes for each in appended_ranges(outcome, self._levels)]
+
+
+def appended_ranges(outcome: Outcome, levels: Sequence[str]) -> list[AppendedRange]:
+    """One range for each record batch of an append that is no repeat. Raises: FalconQError."""
+    appended = outcome.result if isinstance(outcome.result, AppendedMany) else accepted(outcome, Appended)
+    ranges: list[AppendedRange] = []
+    number = appended.first_id
+    for place in appended.places if isinstance(appended, AppendedMany) else (appended,):
+        ranges.append(
+            AppendedRange(
+                partition=place.partition,
+                priority=levels[place.level],
+                offset=place.base_offset,
+                count=place.count,
+                id=f"{outcome.index}.{number}",
+                index=outcome.index,
             )
-        return ranges
+        )
+        number += place.count
+    return ranges
 
 
 def _result_of(outcome: Outcome, levels: Sequence[str]) -> Published | FalconQError:

@@ -137,12 +137,7 @@ class Composer:
             for number, _ in records:
                 numbers[number] = following
                 following += 1
-        if len(parts) > _PARTS_MAX:
-            text = (
-                f"the batch would become {len(parts)} record batches, in {len(groups)} levels of partitions; an atomic "
-                f"one becomes at most {_PARTS_MAX}: give it fewer partitions, or several requests"
-            )
-            raise FalconQError("body_too_large", text)
+        check_parts(parts)
         operation = AppendMany(
             not_after_ms=NO_DEADLINE,
             topic=request.topic,
@@ -178,6 +173,17 @@ class Composer:
         if request.partition_key is not None:
             return partition_of_key(request.partition_key, count)
         return self._turns.take(request.topic, count)
+
+
+def check_parts(parts: Sequence[Part]) -> None:
+    """Raises: body_too_large if they are more than one operation appends."""
+    if len(parts) > _PARTS_MAX:
+        level_count = len({(part.partition, part.level) for part in parts})
+        text = (
+            f"the batch would become {len(parts)} record batches, in {level_count} levels of partitions; an atomic "
+            f"one becomes at most {_PARTS_MAX}: give it fewer partitions, or several requests"
+        )
+        raise FalconQError("body_too_large", text)
 
 
 def _timing(request: PublishRequest) -> Timing:

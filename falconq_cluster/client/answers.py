@@ -9,6 +9,7 @@ Must not know: requests, transports.
 
 from __future__ import annotations
 
+from base64 import b64decode
 from typing import Any
 
 import msgspec
@@ -59,6 +60,13 @@ class Message(Answer, frozen=True):
     topic: str | None = None
     consumer: str | None = None
     """Both of a pull over several topics alone."""
+
+    @property
+    def data(self) -> bytes:
+        """The bytes of a binary message. Raises: TypeError for any other."""
+        if not isinstance(self.message, str) or (self.headers or {}).get("encoding") != "base64":
+            raise TypeError(f"message {self.id} was not published as bytes; read its value from `message`")
+        return b64decode(self.message)
 
 
 class Page(Answer, frozen=True):

@@ -101,6 +101,7 @@ class AsyncClient:
 
     publish = _asks(of_messages.publish)
     publish_batch = _asks(of_messages.publish_batch)
+    publish_bytes = _asks(of_messages.publish_bytes)
     consume = _asks(of_messages.consume)
     peek = _asks(of_messages.peek)
     replay = _asks(of_messages.replay)

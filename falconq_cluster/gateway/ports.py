@@ -93,11 +93,12 @@ class Service(Protocol):
         deadline_ms: int,
         is_short: bool,
         key: str | None = None,
+        is_atomic: bool = False,
         may_decline: bool = True,
     ) -> Sequence[Published | FalconQError] | Sequence[AppendedRange] | None:
         """Appends messages with nothing beside them: one result each, or with `is_short` ranges if all are stored.
 
-        `key` is that of the batch: then each message is appended at most once.
+        `key` is that of the batch: then each message is appended at most once. With `is_atomic`, all or none are.
 
         With `may_decline`, None when the topic is unknown here or a message does not fit it: they have to be published
         one by one. Raises: FalconQError when none was proposed.

@@ -314,3 +314,13 @@ async def test_the_workers_of_the_kubernetes_example_work_and_an_autoscaler_can_
         if worker.returncode is None:
             worker.kill()
             await worker.wait()
+
+
+async def test_bytes_return_as_they_were(client: AsyncClient) -> None:
+    payloads = [bytes(range(256)) * 12, b""]
+    await client.publish_bytes("binary", payloads, priority="high")
+    await client.publish("binary", "text")
+    *binary, text = (await client.consume("binary", "c", count=3)).messages
+    assert [(each.data, each.priority) for each in binary] == [(each, "high") for each in payloads]
+    with pytest.raises(TypeError, match="was not published as bytes"):
+        _ = text.data

@@ -8,6 +8,7 @@ Must not know: transports.
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, TypedDict
@@ -21,6 +22,10 @@ from falconq_cluster.client.exchange import Call, Reply
 
 MINIMAL = {"Prefer": "return=minimal"}
 LINES = {"Content-Type": "application/x-ndjson"}
+COMPACT = {"Content-Type": "application/vnd.falconq.records"}
+_BINARY_RECORD = struct.Struct("<IHIx")
+"""Lengths of message, key and headers, and the zero byte that begins a binary message (docs/compact.md)."""
+_NO_KEY, _NO_HEADERS = 0xFFFF, 0xFFFFFFFF
 
 
 class NewMessage(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
@@ -88,6 +93,24 @@ def publish_batch(
         _results,
         msgspec.json.encode(new),
         {**JSON, "Idempotency-Key": idempotency_key or new_key()},
+    )
+
+
+def publish_bytes(
+    topic: str,
+    payloads: Sequence[bytes],
+    *,
+    priority: str | int | None = None,
+    atomic: bool = False,
+    idempotency_key: str | None = None,
+) -> Call[list[Published | ProblemError]]:
+    """Like `publish_batch`, for bytes: they are sent and stored without base64. `Message.data` returns them."""
+    return Call(
+        "POST",
+        path("v1", "topics", topic, "messages:batch", priority=priority, atomic=atomic or None),
+        _results,
+        b"".join(_BINARY_RECORD.pack(1 + len(each), _NO_KEY, _NO_HEADERS) + each for each in payloads),
+        {**COMPACT, "Idempotency-Key": idempotency_key or new_key()},
     )
 
 

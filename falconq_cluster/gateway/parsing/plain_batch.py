@@ -14,24 +14,29 @@ from typing import Annotated, cast
 import msgspec
 
 from falconq_cluster.broker.api.messages import PackedMessages
+from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import PARTITION_MAX
 from falconq_cluster.gateway.parsing.json_bounds import depth_exceeds
-from falconq_cluster.gateway.parsing.publish import PARTITION_KEY_CHARS_MAX
+from falconq_cluster.gateway.parsing.publish import PARTITION_KEY_CHARS_MAX, check_headers
 from falconq_cluster.machine.format.records import pack_bare, pack_record
 
 BODY_BYTES_MAX = 1024 * 1024
 """Read in about 4 ms."""
+HEADERS_COUNT_MAX, HEADERS_BYTES_MAX = 1_000, 131_072
+"""Different headers of one batch: checked in about 4 ms."""
 _STRING_QUOTES = 2
+_ABSENT = msgspec.Raw()
 
 
 class PlainBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, gc=False):
-    """A `PublishBody` that has nothing but a message, its priority and its partition key."""
+    """A `PublishBody` that has nothing but a message, its priority, partition key and headers."""
 
     message: msgspec.Raw
     priority: str | Annotated[int, msgspec.Meta(ge=0, le=PARTITION_MAX)] | None = None
     partition_key: Annotated[str, msgspec.Meta(min_length=1, max_length=PARTITION_KEY_CHARS_MAX)] | None = (
         msgspec.field(name="partitionKey", default=None)
     )
+    headers: msgspec.Raw = _ABSENT
 
 
 _array_decoder = msgspec.json.Decoder(list[PlainBody])
@@ -60,10 +65,25 @@ def read_plain(body: bytes, *, is_lines: bool, count_max: int, depth_max: int) -
     key_count = len(keys) - keys.count(None)
     named = [priority for priority in priorities if priority is not None]
     string_count = len(bodies) + len(named) + sum(isinstance(each, str) for each in named) + 2 * key_count
-    if not _is_sound(body, b"".join(messages), string_count, depth_max):
+    headers = [None if each.headers is _ABSENT else bytes(each.headers) for each in bodies]
+    given = list(filter(None, headers))
+    if not _is_sound(body, b"".join(messages + given), string_count + len(given), depth_max) or not _are_valid(given):
         return None
-    records = list(map(pack_record, messages, keys)) if key_count else pack_bare(messages)
+    records = list(map(pack_record, messages, keys, headers)) if key_count or given else pack_bare(messages)
     return PackedMessages(records, priorities, keys)
+
+
+def _are_valid(headers: list[bytes]) -> bool:
+    """Whether all are objects within the limits, and few enough to be checked in one loop iteration."""
+    distinct = set(headers)
+    if b"null" in distinct or len(distinct) > HEADERS_COUNT_MAX or sum(map(len, distinct)) > HEADERS_BYTES_MAX:
+        return False
+    try:
+        for each in distinct:
+            check_headers(each)
+    except FalconQError:
+        return False
+    return True
 
 
 def read_plain_one(data: bytes, *, depth_max: int) -> tuple[bytes, str | int | None, str | None] | None:

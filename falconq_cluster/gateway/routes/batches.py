@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 from msgspec.structs import replace
 
@@ -157,6 +158,19 @@ BATCH = HttpOperation(
 )
 
 
+@dataclass(frozen=True, slots=True)
+class _Asked:
+    """What a request says beside its messages."""
+
+    topic: str
+    key: str | None
+    is_atomic: bool
+
+    @property
+    def count_max(self) -> int:
+        return ATOMIC_MESSAGES_MAX if self.is_atomic else BATCH_MESSAGES_MAX
+
+
 class BatchRoutes:
     """Handler that calls one broker service."""
 
@@ -189,29 +203,28 @@ class BatchRoutes:
             refuse_key([] if key is None else [key])
         self._service.check_room(0)
         call.caller.check(0)
+        asked = _Asked(topic, key + WHOLE if is_atomic and key is not None else key, is_atomic)
         if media_type(call.header("Content-Type") or JSON) == COMPACT:
-            if is_atomic:
-                raise refuse("atomic", "a batch in the compact form can't be atomic; send it as JSON")
-            return await self._publish_compact(call, topic, key, level_of_text(query.text(PRIORITY)))
+            return await self._publish_compact(call, asked, level_of_text(query.text(PRIORITY)))
         if query.text(PRIORITY) is not None:
             raise refuse("priority", "parameter 'priority' is for the compact form; in JSON, each message has its own")
-        if not (is_atomic or has_events or call.headers(TRACEPARENT.name)):
-            answer = await self._publish_plain(call, topic, key)
+        if not (has_events or call.headers(TRACEPARENT.name)):
+            answer = await self._publish_plain(call, asked)
             if answer is not None:
                 return answer
-        parts = await self._parts(call, ATOMIC_MESSAGES_MAX if is_atomic else BATCH_MESSAGES_MAX, has_events=has_events)
+        parts = await self._parts(call, asked.count_max, has_events=has_events)
         await wait_min_index(self._service, call)
         call.caller.spend(len(parts), sum(map(len, parts)))
         async with self._in_flight.passed(len(parts), deadline_ms=call.deadline_ms):
             async with self._gate.passed(1, deadline_ms=call.deadline_ms):
                 requests = await self._requests(call, parts, topic, None if is_atomic else key, is_event=has_events)
             if is_atomic:
-                return await self._publish_atomic(call, topic, key, requests, has_events=has_events)
+                return await self._publish_atomic(call, topic, asked.key, requests, has_events=has_events)
             results = await self._publish_all(call, requests)
         index = max((result.index for result in results if isinstance(result, Published)), default=None)
         return Answer(await self._encoded(call, results), index=index)
 
-    async def _publish_plain(self, call: Call, topic: str, key: str | None) -> Answer | None:
+    async def _publish_plain(self, call: Call, asked: _Asked) -> Answer | None:
         """Publishes messages that have nothing beside them as vectors; None if the batch needs the long way."""
         content_type = call.header("Content-Type")
         is_lines = content_type is not None and media_type(content_type) == NDJSON
@@ -219,31 +232,37 @@ class BatchRoutes:
         body = await call.body()
         self._service.check_room(len(body))
         async with self._gate.passed(1 + len(body) // TURN_PLAIN_BYTES, deadline_ms=call.deadline_ms):
-            messages = read_plain(body, is_lines=is_lines, count_max=BATCH_MESSAGES_MAX, depth_max=self._json_depth_max)
-        return None if messages is None else await self._publish_packed(call, topic, key, messages, len(body))
+            messages = read_plain(body, is_lines=is_lines, count_max=asked.count_max, depth_max=self._json_depth_max)
+        return None if messages is None else await self._publish_packed(call, asked, messages, len(body))
 
-    async def _publish_compact(self, call: Call, topic: str, key: str | None, priority: str | int | None) -> Answer:
+    async def _publish_compact(self, call: Call, asked: _Asked, priority: str | int | None) -> Answer:
         check_encoding(call.header("Content-Encoding"))
         body = await call.body()
         self._service.check_room(len(body))
         async with self._gate.passed(1, deadline_ms=call.deadline_ms):
-            messages = await read_compact(body, priority, count_max=BATCH_MESSAGES_MAX, depth_max=self._json_depth_max)
-        answer = await self._publish_packed(call, topic, key, messages, len(body), may_decline=False)
+            messages = await read_compact(body, priority, count_max=asked.count_max, depth_max=self._json_depth_max)
+        answer = await self._publish_packed(call, asked, messages, len(body), may_decline=False)
         assert answer is not None
         return answer
 
     async def _publish_packed(
-        self, call: Call, topic: str, key: str | None, messages: PackedMessages, size: int, *, may_decline: bool = True
+        self, call: Call, asked: _Asked, messages: PackedMessages, size: int, *, may_decline: bool = True
     ) -> Answer | None:
         """`size` is that of the body, in bytes."""
         count = len(messages.records)
         await wait_min_index(self._service, call)
         call.caller.spend(count, size)
         is_short = "return=minimal" in call.headers(PREFER.name)
-        share = PLAIN_SHARE if key is None else KEYED_SHARE
+        share = PLAIN_SHARE if asked.key is None or asked.is_atomic else KEYED_SHARE
         async with self._in_flight.passed(1 + count // share, deadline_ms=call.deadline_ms):
             results = await self._service.publish_plain(
-                topic, messages, deadline_ms=call.deadline_ms, is_short=is_short, key=key, may_decline=may_decline
+                asked.topic,
+                messages,
+                deadline_ms=call.deadline_ms,
+                is_short=is_short,
+                key=asked.key,
+                is_atomic=asked.is_atomic,
+                may_decline=may_decline,
             )
         if results is None:
             call.caller.take(-count, -size)
@@ -253,7 +272,8 @@ class BatchRoutes:
         if ranges:
             return Answer(answers.encode_ranges(ranges), index=index, headers={"Preference-Applied": "return=minimal"})
         shown = [result for result in results if not isinstance(result, AppendedRange)]
-        return Answer(await self._encoded(call, shown), index=index)
+        is_repeat = asked.is_atomic and isinstance(shown[0], Published) and shown[0].duplicate
+        return Answer(await self._encoded(call, shown), index=index, headers=answers.REPLAYED if is_repeat else {})
 
     async def _requests(
         self, call: Call, parts: Sequence[bytes], topic: str, key: str | None, *, is_event: bool
@@ -305,8 +325,6 @@ class BatchRoutes:
             messages.append(request)
         if has_events:
             key = batch_key([message.idempotency_key for message in messages])
-        elif key is not None:
-            key += WHOLE
         batch = AtomicRequest(topic=topic, messages=messages, idempotency_key=key, deadline_ms=call.deadline_ms)
         async with self._gate.passed(units_of_read(len(messages)), deadline_ms=call.deadline_ms):
             # The operation is built inside the gate; the wait for the log is outside.

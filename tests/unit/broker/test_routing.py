@@ -120,7 +120,7 @@ def test_the_machine_stores_no_message_that_was_routed_by_another_number() -> No
     assert not isinstance(placed.outcome.result, Refused)
 
 
-@pytest.mark.parametrize("kind", ["plain", "atomic"])
+@pytest.mark.parametrize("kind", ["plain", "plain and atomic", "atomic"])
 async def test_a_batch_that_was_under_way_when_partitions_are_added_is_routed_again(kind: str) -> None:
     rig = Rig("n1", "n2")
     await rig.publish()
@@ -130,8 +130,12 @@ async def test_a_batch_that_was_under_way_when_partitions_are_added_is_routed_ag
     keys = [KEYS[number % len(KEYS)] for number in range(20)]
     messages = [rig.request(str(number), partition_key=key) for number, key in enumerate(keys)]
     service = rig.services["n2"]
-    if kind == "plain":
-        results = await rig.run(service.publish_plain("t", packed(messages), deadline_ms=deadline_ms, is_short=False))
+    if kind != "atomic":
+        results = await rig.run(
+            service.publish_plain(
+                "t", packed(messages), deadline_ms=deadline_ms, is_short=False, is_atomic=kind != "plain"
+            )
+        )
     else:
         request = AtomicRequest(topic="t", messages=messages, deadline_ms=deadline_ms)
         results = await rig.run(service.publish_atomic(request))

@@ -164,6 +164,7 @@ class RecordingService(RecordingMessages):
         deadline_ms: int,
         is_short: bool,
         key: str | None = None,
+        is_atomic: bool = False,
         may_decline: bool = True,
     ) -> None:
         """Every batch is published message by message."""

@@ -112,6 +112,26 @@ async def test_a_repeat_with_its_key_stores_nothing_and_keys_choose_partitions_a
     assert [each["partitionID"] for each in first] == [each["partitionID"] for each in in_json["results"]]
 
 
+@pytest.mark.parametrize("query", ["", "?atomic=true"])
+@pytest.mark.parametrize("is_vector_first", [False, True])
+async def test_a_batch_is_the_same_whether_it_is_read_at_once_or_one_by_one(query: str, is_vector_first: bool) -> None:
+    http = Http()
+    http.upgrade()
+    await http.ask(Sent("PUT", "/v1/topics/t", {"partitions": 3}))
+    beside: list[dict[str, Any]] = [{}, {"headers": {}}, {"headers": {"a": "b"}}]
+    plain = [{"message": n, "priority": n % 2, "partitionKey": f"k{n % 5}", **beside[n % 3]} for n in range(20)]
+    bodies = [plain, [each | {"ttlMs": None} for each in plain]][:: 1 if is_vector_first else -1]
+    first, again = [await http.whole_answer(Sent("POST", BATCH + query, b, {"Idempotency-Key": "k"})) for b in bodies]
+    results = json.loads(first.body)["results"]
+    assert json.loads(again.body)["results"] == [each | {"duplicate": True} for each in results]
+    assert ("Idempotency-Replayed" in again.headers) == bool(query)
+    short = await http.ask(Sent("POST", BATCH + query, plain, {"Prefer": "return=minimal"}))
+    stored = {each["id"]: each for each in (await http.ask(Sent("GET", CONSUME)))["messages"]}
+    assert ([stored[each["id"]]["message"] for each in results], short["count"]) == (list(range(20)), 20)
+    for each in results + short["ranges"]:
+        assert all(stored[each["id"]][name] == each[name] for name in ("partitionID", "offset", "priority"))
+
+
 async def test_binary_messages_wait_until_all_members_can_show_them() -> None:
     http = Http()
     assert await http.ask(Sent("POST", BATCH, MIXED, SENDS)) == "operation_unknown"
@@ -151,7 +171,7 @@ async def test_one_wrong_record_refuses_the_batch(name: str) -> None:
 async def test_what_does_not_go_with_the_form_is_refused() -> None:
     http, one = Http(), pack_record(b"1")
     assert await http.ask(Sent("POST", BATCH, b"", SENDS)) == "bad_request"
-    assert await http.ask(Sent("POST", f"{BATCH}?atomic=true", one, SENDS)) == "bad_request"
+    assert await http.ask(Sent("POST", f"{BATCH}?atomic=true", one * 1001, SENDS)) == "bad_request"
     assert await http.ask(Sent("POST", f"{BATCH}?priority=none", one, SENDS)) == "unknown_priority"
     assert await http.ask(Sent("POST", f"{BATCH}?priority=high", [{"message": 1}])) == "bad_request"
 

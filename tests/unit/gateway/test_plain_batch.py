@@ -30,6 +30,10 @@ PARTS = st.sampled_from(
         '{"message": [[[[[[[[1]]]]]]]]}',
         '{"message": 1, "priority": 0, "priority": 1}',
         '{"message": 1, "partitionKey": ""}',
+        '{"message": 1, "headers": {"a": "b"}}',
+        '{"message": 1, "headers": {"a": "b", "a": "c"}}',
+        '{"message": 1, "headers": {}, "headers": {}}',
+        '{"message": 1, "headers": {"a": 1}}',
         '{"message": 1, "ttlMs": 5}',
         '{"message": 1, "x": 5}',
         '{"priority": "low"}',
@@ -47,9 +51,9 @@ def test_what_is_read_at_once_is_what_each_message_is_alone(parts: list[str], is
     assert len(bodies.records) == len(parts) <= 5
     for *read, part in zip(bodies.records, bodies.priorities, bodies.partition_keys, parts, strict=True):
         alone = read_publish(part.encode(), depth_max=DEPTH)
-        assert alone == PublishBody(alone.message, alone.priority, alone.partition_key)
+        assert alone == PublishBody(alone.message, alone.priority, alone.partition_key, None, alone.headers)
         assert tuple(read) == (
-            pack_record(bytes(alone.message), alone.partition_key),
+            pack_record(bytes(alone.message), alone.partition_key, bytes(alone.headers) or None),
             alone.priority,
             alone.partition_key,
         )
@@ -59,6 +63,8 @@ def test_what_is_read_at_once_is_what_each_message_is_alone(parts: list[str], is
 def test_a_single_publish_is_read_like_a_batch_of_one(part: str) -> None:
     one = read_plain_one(part.encode(), depth_max=DEPTH)
     batch = read_plain(part.encode(), is_lines=True, count_max=1, depth_max=DEPTH)
+    if '"headers":' in part:
+        batch = None
     assert (one and ([pack_record(one[0], one[2])], [one[1]])) == (batch and (batch.records, batch.priorities))
 
 
