@@ -64,7 +64,7 @@ def by_producers(url: str, seconds: float, *, count: int, exactly_once: bool) ->
 
 
 def by_worker(url: str, seconds: float, *, count: int, is_async: bool) -> Load:
-    """Workers of one consumer in one process, whose handler does nothing, on what the others have published."""
+    """One worker with `count` pulls at a time, whose handler does nothing, on what the others have published."""
     consumer, handled = uuid4().hex, []
 
     def handle(message: Message) -> None:
@@ -75,11 +75,10 @@ def by_worker(url: str, seconds: float, *, count: int, is_async: bool) -> Load:
 
     async def work() -> None:
         async with AsyncClient(url) as client:
-            workers = [client.worker(TOPIC, consumer, concurrency=TAKEN) for _ in range(count)]
-            for worker in workers:
-                worker.handler(handle_in_loop if is_async else handle)
-                asyncio.get_running_loop().call_later(seconds, worker.stop)
-            await asyncio.gather(*(worker.run() for worker in workers))
+            worker = client.worker(TOPIC, consumer, concurrency=count * TAKEN, pull_max=TAKEN)
+            worker.handler(handle_in_loop if is_async else handle)
+            asyncio.get_running_loop().call_later(seconds, worker.stop)
+            await worker.run()
 
     began = time.monotonic()
     asyncio.run(work())
@@ -98,9 +97,11 @@ def ways(url: str, folder: Path) -> dict[str, Callable[[float], Load]]:
         for kind, exactly_once in (("without keys", False), ("exactly once", True))
         for name, publish in publishers.items()
     } | {
-        "1 worker, plain handler": partial(by_worker, url, count=1, is_async=False),
-        "1 worker, `async` handler": partial(by_worker, url, count=1, is_async=True),
-        "4 workers, plain handler": partial(by_worker, url, count=4, is_async=False),
+        f"worker, {kind} handler, `concurrency={count * TAKEN}`": partial(
+            by_worker, url, count=count, is_async=is_async
+        )
+        for count in (1, 4)
+        for kind, is_async in (("plain", False), ("`async`", True))
     }
 
 

@@ -29,6 +29,7 @@ from falconq_cluster.client.calls import dead_letters as of_dead_letters
 from falconq_cluster.client.calls import messages as of_messages
 from falconq_cluster.client.calls import queues as of_queues
 from falconq_cluster.client.calls import topics as of_topics
+from falconq_cluster.client.calls.queues import LEASES_MAX
 from falconq_cluster.client.credentials import Credentials
 from falconq_cluster.client.exchange import Call
 from falconq_cluster.client.following import PAUSE_S, Following
@@ -171,13 +172,17 @@ class AsyncClient:
         lease_ms: int = LEASE_MS,
         wait_ms: int = WAIT_MS,
         stop_s: float = STOP_S,
+        pull_max: int = LEASES_MAX,
     ) -> AsyncWorker:
         """Runs a function for each message of a consumer, `concurrency` at a time.
 
         Others get a message `lease_ms` after this process died. A node holds a pull for `wait_ms` when there is
-        nothing. After a stop, handlers may go on for `stop_s`.
+        nothing. After a stop, handlers may go on for `stop_s`. One pull asks for at most `pull_max` messages; with a
+        higher `concurrency`, several are under way at a time.
         """
-        options = WorkerOptions(concurrency=concurrency, lease_ms=lease_ms, wait_ms=wait_ms, stop_s=stop_s)
+        options = WorkerOptions(
+            concurrency=concurrency, lease_ms=lease_ms, wait_ms=wait_ms, stop_s=stop_s, pull_max=pull_max
+        )
         return AsyncWorker(self._transport.ask, topic, consumer, options, timeout_s=self._timeout_s)
 
     async def events(

@@ -61,6 +61,12 @@ class WorkerOptions:
     lease_ms: int
     wait_ms: int
     stop_s: float
+    pull_max: int = LEASES_MAX
+
+    def __post_init__(self) -> None:
+        if self.concurrency < 1 or not 1 <= self.pull_max <= LEASES_MAX:
+            given = f"not {self.concurrency} and {self.pull_max}"
+            raise ValueError(f"concurrency is at least 1, and pull_max from 1 to {LEASES_MAX}; {given}")
 
 
 class AsyncWorker:
@@ -77,6 +83,8 @@ class AsyncWorker:
         self._held: dict[str, asyncio.Future[None]] = {}
         """Lease id -> the end of its handler, until the lease is settled."""
         self._running_count = 0
+        self._asked_count = 0
+        """Messages that the pulls under way may bring."""
         self._outcomes = Outcomes()
         self._has_outcomes = asyncio.Event()
         self._has_moved = asyncio.Event()
@@ -131,28 +139,31 @@ class AsyncWorker:
 
         Without a helper, what is pulled could not be settled any more.
         """
-        pulling = asyncio.create_task(self._pull(handle))
+        options = self._options
+        pulls = [asyncio.create_task(self._pull(handle)) for _ in range(0, options.concurrency, options.pull_max)]
         stopped = asyncio.create_task(self._is_stopped.wait())
         try:
-            await asyncio.wait((pulling, stopped, *helpers), return_when=asyncio.FIRST_COMPLETED)
-            await asyncio.wait((pulling,), timeout=self._options.wait_ms / 1000 + PAUSE_S)
+            await asyncio.wait((*pulls, stopped, *helpers), return_when=asyncio.FIRST_COMPLETED)
+            self._is_stopped.set()  # Also if one pull was refused: the others end with it.
+            await asyncio.wait(pulls, timeout=options.wait_ms / 1000 + PAUSE_S)
         finally:
             stopped.cancel()
-            if not pulling.done():
+            for pulling in pulls:
                 pulling.cancel()
-        await asyncio.wait((pulling,))
-        if not pulling.cancelled():
-            pulling.result()
+        for end in await asyncio.gather(*pulls, return_exceptions=True):
+            if isinstance(end, Exception):
+                raise end
 
     async def _pull(self, handle: Handle) -> None:
         options = self._options
         last = Batch()
         while not self._is_stopped.is_set():
-            free_count = min(options.concurrency - self._running_count, LEASES_MAX)
+            free_count = min(options.concurrency - self._running_count - self._asked_count, options.pull_max)
             if free_count <= 0:
                 self._has_moved.clear()
                 await self._has_moved.wait()
                 continue
+            self._asked_count += free_count
             try:
                 last = await self._next_batch(last, free_count)
             except ProblemError as error:
@@ -161,6 +172,8 @@ class AsyncWorker:
                 log.warning("pulling from %s failed and goes on: %s", self._topic, error)
                 await asyncio.sleep(PAUSE_S)
                 continue
+            finally:
+                self._asked_count -= free_count
             self._begin(last.deliveries, handle)
             if len(last.deliveries) == free_count:  # More messages wait, so a full batch is worth a moment.
                 self._has_moved.clear()

@@ -190,3 +190,34 @@ async def test_middleware_of_another_kind_than_the_handler_is_refused() -> None:
 
     with pytest.raises(TypeError, match="must both be async"):
         await worker.run()
+
+
+async def test_several_pulls_are_under_way_and_never_ask_for_more_than_the_worker_can_work_on() -> None:
+    queue, asked, running = Queue(300), list[int](), set[int]()
+    seen: set[tuple[int, int]] = set()
+
+    async def ask(call: Call[T], timeout_s: float) -> T:
+        count = json.loads(call.body).get("max", 0)
+        assert count <= 10
+        asked.append(count)
+        seen.add((sum(asked) + len(running), sum(map(bool, asked))))
+        try:
+            return await queue.ask(call, timeout_s)
+        finally:
+            asked.remove(count)
+
+    options = WorkerOptions(concurrency=25, pull_max=10, lease_ms=30_000, wait_ms=0, stop_s=30)
+    worker = AsyncWorker(ask, "jobs", "builder", options, timeout_s=3600)
+
+    @worker.handler
+    async def build(job: Message) -> None:
+        running.add(job.message)
+        for _ in range(job.message % 7):
+            await asyncio.sleep(0)
+        running.remove(job.message)
+        if job.message == 299:
+            worker.stop()
+
+    await worker.run()
+    assert max(seen) == (25, 3)
+    assert sorted(map(int, queue.settled["ack"])) == list(range(300))
