@@ -30,6 +30,7 @@ ROOMS = (
     "tasks",
     "celery",
     "clock",
+    "decrypted",
     "telemetry",
     "config",
     "storage",

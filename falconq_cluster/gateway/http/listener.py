@@ -16,7 +16,7 @@ from collections.abc import Callable
 
 import structlog
 
-from falconq_cluster.gateway.http.decrypted import BUFFER_BYTES, Decrypted
+from falconq_cluster.decrypted import BUFFER_BYTES, Decrypted
 
 log = structlog.get_logger(__name__)
 

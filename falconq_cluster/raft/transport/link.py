@@ -19,6 +19,7 @@ from collections.abc import Awaitable, Callable, Sequence
 import structlog
 
 from falconq_cluster.config.tls import Tls
+from falconq_cluster.decrypted import reader_for
 from falconq_cluster.raft.transport.connection import ConnectionOwner, PeerConnection, TransportLimits
 from falconq_cluster.raft.transport.handshake import Channel, DiallerHandshake, PeerIdentity
 
@@ -188,7 +189,9 @@ class PeerLink:
             async with asyncio.timeout(self._limits.connect_timeout_ms / 1000):
                 tls = None if self._tls is None else self._tls.client()
                 name = None if tls is None else ""  # The certificate names the node, not its address.
-                await loop.create_connection(lambda: connection, host, port, ssl=tls, server_hostname=name)
+                await loop.create_connection(
+                    lambda: reader_for(connection, has_tls=tls is not None), host, port, ssl=tls, server_hostname=name
+                )
             # The connection has its own deadline for the handshake.
             await connection.settled
             return connection.end_reason, connection.is_ended_here

@@ -22,6 +22,7 @@ from dataclasses import dataclass, field
 import structlog
 
 from falconq_cluster.config.tls import Tls
+from falconq_cluster.decrypted import reader_for
 from falconq_cluster.raft.frames import AppendEntries, Frame, Hello, SharedEntries
 from falconq_cluster.raft.ports import PeerEvents
 from falconq_cluster.raft.transport.connection import PeerConnection, TransportLimits, check_size, encode_checked
@@ -296,7 +297,10 @@ class PeerTransport:
             tls = None if self._tls is None else self._tls.server()
             limit_s = None if tls is None else self._limits.handshake_timeout_ms / 1000
             await asyncio.get_running_loop().connect_accepted_socket(
-                lambda: connection, accepted, ssl=tls, ssl_handshake_timeout=limit_s
+                lambda: reader_for(connection, has_tls=tls is not None),
+                accepted,
+                ssl=tls,
+                ssl_handshake_timeout=limit_s,
             )
         except OSError as error:
             self._pending.pop(connection, None)

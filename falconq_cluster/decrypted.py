@@ -2,7 +2,7 @@
 
 For a plain protocol, the loop allocates 256 KiB for each read; that can cost more than the decryption.
 
-Must not know: HTTP.
+Must not know: what the bytes mean.
 """
 
 from __future__ import annotations
@@ -42,3 +42,8 @@ class Decrypted(asyncio.BufferedProtocol):
 
     def resume_writing(self) -> None:
         self._protocol.resume_writing()
+
+
+def reader_for(protocol: asyncio.Protocol, *, has_tls: bool) -> asyncio.BaseProtocol:
+    """What reads for the protocol, on one of a few connections: with TLS, each has a buffer of its own."""
+    return Decrypted(protocol, memoryview(bytearray(BUFFER_BYTES))) if has_tls else protocol
