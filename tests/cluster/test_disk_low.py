@@ -28,6 +28,7 @@ async def test_full_disks_refuse_new_messages_and_are_emptied_by_consuming(
     url = f"{nodes[0].url}/v1/topics/t"
     answer = await http.call("PUT", url, json={"retention": {"acked": True}})
     assert answer.status == 201, answer
+    assert (await http.call("POST", f"{url}2/messages", json={"message": "small"})).status == 201
     stored = 0
     for number in range(MESSAGES_MAX):
         answer = await http.call("POST", f"{nodes[number % 3].url}/topic/t/publish", json={"message": MESSAGE})
@@ -37,6 +38,8 @@ async def test_full_disks_refuse_new_messages_and_are_emptied_by_consuming(
     assert answer.body["code"] == "disk_low", answer
     assert int(answer.headers["Retry-After"]) == 5
     assert stored
+    assert (await http.call("POST", f"{url}2/purge")).status == 200
+    assert (await http.call("DELETE", f"{url}2")).status == 200
 
     taken = 0
     while taken < stored:
