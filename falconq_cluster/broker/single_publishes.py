@@ -125,6 +125,7 @@ class _Group:
                 member.group = _Group(self._proposals, self._topic, self.config, self._place, self._deadline_ms)
                 member.group.members.append(member)
                 member.group.propose()
+            self._proposals.outbox.partitions_changed(self._topic)
             return
         results: Sequence[Published | FalconQError]
         try:

@@ -313,14 +313,16 @@ def check_headers(raw: bytes) -> None:
     """Raises: bad_request, unless this valid JSON is null, or an object of strings within the limits."""
     if raw in (b"", b"null"):
         return
+    quote_count = raw.replace(b"\\\\", b"").replace(b'\\"', b"").count(b'"')
+    if quote_count > HEADER_COUNT_MAX * _PAIR_QUOTES:  # First: decoding 300,000 names would block the loop for 0.2 s.
+        count = -(-quote_count // _PAIR_QUOTES)
+        raise refuse("headers", f"field 'headers' has {count} names; at most {HEADER_COUNT_MAX} are kept")
     try:
         headers = _headers_decoder.decode(raw)
     except msgspec.ValidationError as error:
         raise refuse("headers", f"field 'headers' is an object of strings: {error}") from error
-    if len(headers) * _PAIR_QUOTES != raw.replace(b"\\\\", b"").replace(b'\\"', b"").count(b'"'):
+    if len(headers) * _PAIR_QUOTES != quote_count:
         raise refuse("headers", "field 'headers' has a name more than once; give it one value")
-    if len(headers) > HEADER_COUNT_MAX:
-        raise refuse("headers", f"field 'headers' has {len(headers)} names; at most {HEADER_COUNT_MAX} are kept")
     for name, value in headers.items():
         if not 1 <= len(name) <= HEADER_NAME_CHARS_MAX or len(value) > HEADER_VALUE_CHARS_MAX:
             raise refuse(

@@ -39,14 +39,12 @@ EVENTS = HttpOperation(
     summary="What happened to the cluster",
     tag="Operations",
     role=Role.ANY,
-    is_probe=True,
     text="New leaders with the reason, members, versions, snapshots, low disks, expired consumers, dead letters, "
     "refusals for quotas, deleted and purged topics. A stream has the past events, and then each new one. "
     "Events about a topic are shown to tokens that have a role for it.",
     parameters=(MAX,),
     headers=(ACCEPT, LAST_EVENT_ID),
     replies=(HttpReply(text="The latest events, the newest first.", body=EventsAnswer), STREAM),
-    problems=("overloaded",),
 )
 AFTER = Name(name="after", text="Last topic on the previous page.")
 TOPIC = Name(name="topic", text="Show this topic alone.")

@@ -73,3 +73,10 @@ async def test_streams_are_bounded_and_one_that_is_closed_makes_room() -> None:
                 assert (first.status, second.status, plain.status) == (200, 429, 200)
                 assert "watchers_max" in await second.text()
             await until(lambda: rig.gateway.inflight_count == 0)
+
+
+async def test_a_stream_takes_no_place_of_the_probes() -> None:
+    async with running_gateway(connections_max=1) as rig:
+        url = f"{rig.url}/v1/cluster/events"
+        async with rig.session.get(url, headers=STREAM) as first, rig.session.get(url, headers=STREAM) as second:
+            assert (first.status, second.content_type) == (200, "application/problem+json")
