@@ -60,6 +60,8 @@ PACE_MS_MIN = 200
 """There are a dozen of them, and a seed has others besides."""
 GROW_MS = 4000
 """Mean pause between two additions of a partition to a topic."""
+BURST_COUNT = 8
+"""Messages right before and right after an addition: only a consumer that is behind can overtake across it."""
 MOVE_MS = 1200
 """The same of an operator's acts."""
 LEAVE_MS = 1500
@@ -172,11 +174,20 @@ class Ordered(Crowd):
         def then(asked: Answered) -> None:
             if isinstance(asked.result, TopicSet):
                 self._partitions[topic] = asked.result.config.partitions
+                self._burst(topic)
             self._soon(partial(self._grow, topic), GROW_MS)
 
+        self._burst(topic)
         self._ask(SetTopic(0, topic, ANY_VERSION, is_change=True, given=TopicSettings(partitions=count)), then)
 
+    def _burst(self, topic: str) -> None:
+        for _ in range(BURST_COUNT if topic == LANES else 0):
+            self._publish_one(topic, ignore)
+
     def _publish(self, topic: str) -> None:
+        self._publish_one(topic, lambda _asked: self._soon(partial(self._publish, topic), self._pace_ms))
+
+    def _publish_one(self, topic: str, then: Callable[[Answered], None]) -> None:
         random = self._random
         token = self._clients.next_token("m")
         key = random.choice((*KEYS, None))
@@ -192,7 +203,7 @@ class Ordered(Crowd):
             may_create=False,
             routed_by=partitions,
         )
-        self._ask_at(host, operation, lambda _asked: self._soon(partial(self._publish, topic), self._pace_ms), token)
+        self._ask_at(host, operation, then, token)
 
     def _partitions_at(self, host: Host, topic: str) -> int:
         """As many as the node knows of."""
