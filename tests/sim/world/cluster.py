@@ -132,6 +132,10 @@ class SimCluster:
         """Start the node, unless one runs."""
         if host.process is not None or host.is_held_down:
             return
+        staying = {each.name for each in self.hosts.values() if not each.is_leaving} - {host.name}
+        if host.is_lossy and staying and staying.isdisjoint(host.peers or self.profile.nodes):
+            # An empty disk knows only `peers`. The operator is as late with the new list as can be (docs/operating.md).
+            host.peers = tuple(sorted(self.hosts))
         host.incarnation += 1
         clock = ProcessClock(self.world, rate=host.rate, wall_offset_us=host.wall_offset_us)
         process = Process(self.world, host.name, clock)
