@@ -43,8 +43,12 @@ KEPT = {
     3031: "log time stepped over a lease after a restart of all under one wrong clock: of 10 s, broken at 8.6",
     3050: "the same: of 5 s, granted again after 2",
     200330: "a leader took a reading of elapsed time that was older than its log: it stepped over a lease by 4.9 s",
-    1012: "a wiped node had only removed members in `peers`, and waited for them: the operator must renew the list",
     71: "a new leader's log time was behind stamps in its own log: everything was refused as expired",
+}
+
+KEPT_WITHOUT_BURSTS = {
+    1012: "a wiped node had only removed members in `peers`, and waited for them: its operator must renew the list",
+    1134: "a node died within a request of a client that it was answering, and went on answering: of the simulation",
 }
 
 KEPT_OF_FIVE = {
@@ -62,6 +66,14 @@ def _check(reports: list[Report], node_count: int) -> None:
     elections = sum(report.elections for report in reports)
     print(f"\n{len(reports)} seeds of {node_count} nodes: {acknowledged} acknowledged, {elections} elections")
     assert acknowledged > 10 * len(reports), "too little was acknowledged to show anything"
+
+
+@pytest.mark.parametrize("seed", KEPT_WITHOUT_BURSTS)
+def test_a_seed_that_found_something_before_messages_came_in_bursts_holds(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tests.sim.clients.ordered.BURST_COUNT", 0)
+    _check([run_seed(seed, 3)], 3)
 
 
 @pytest.mark.parametrize("seed", KEPT)

@@ -159,6 +159,8 @@ class World:
         try:
             call()
         except Crashed:
+            if outer is process:
+                raise  # A client that it was answering asked it again: the answering ends, too.
             self.on_crash(process)
         except Violation:
             raise
