@@ -62,6 +62,9 @@ class Clients:
         self._numbers = count()
         self._clients = count()
         self._session: aiohttp.ClientSession | None = None
+        self._open_attempts: list[int] = []
+        """Ids of requests with an unknown outcome, which may still take messages. As docs/http.md asks, each is used
+        again until an answer has some."""
         self._tasks: list[asyncio.Task[None]] = []
         self._members: dict[int, list[int]] = {}
         """Publisher of batches -> the clients that its messages are of."""
@@ -224,7 +227,8 @@ class Clients:
 
     async def take(self, client: int) -> int:
         """One batch, repeated until it is there; how many it had. -1 when it did not come and time is over."""
-        attempt = self._rng.getrandbits(48)
+        is_open = bool(self._open_attempts)
+        attempt = self._open_attempts.pop(0) if is_open else self._rng.getrandbits(48)
         while True:
             node = self.any_node()
             self.note("invoke", "consume", p=client, topic=self.topic, consumer=CONSUMER, node=node, attempt=attempt)
@@ -236,7 +240,10 @@ class Clients:
                     for m in answer["messages"]
                 ]
                 self.note("ok", "consume", p=client, rows=rows)
+                if is_open and not rows:
+                    self._open_attempts.append(attempt)
                 return len(rows)
+            is_open = True
             self.note("unknown", "consume", p=client, detail=str(answer.get("detail", ""))[:100])
             await asyncio.sleep(TROUBLE_SECONDS)
 
@@ -301,6 +308,8 @@ class Clients:
         client = next(self._clients)
         while await self.take(client):
             pass
+        for _ in range(len(self._open_attempts)):
+            await self.take(client)
         self.note("info", "drained", topic=self.topic, consumer=CONSUMER)
 
     async def store(self, nodes: Sequence[str]) -> None:

@@ -53,11 +53,11 @@ def _begin_with_the_attempt(takings: list[Taking]) -> None:
 
 
 def _given(takings: list[Taking]) -> dict[tuple[int, int], list[Given]]:
-    """(partition, offset) -> its deliveries; of takings with one attempt, the first answered one counts."""
+    """(partition, offset) -> its deliveries; of takings with one attempt, the first with messages counts."""
     given: dict[tuple[int, int], list[Given]] = defaultdict(list)
     seen: set[int] = set()
     for taking in takings:
-        if taking.rows is None or taking.attempt in seen:
+        if not taking.rows or taking.attempt in seen:
             continue
         if taking.attempt >= 0:
             seen.add(taking.attempt)
@@ -94,6 +94,8 @@ def _attempts(history: History, takings: list[Taking]) -> Iterator[Anomaly]:
     for taking in takings:
         if taking.attempt < 0 or taking.rows is None:
             continue
+        if not taking.rows and taking.attempt not in first:
+            continue  # An attempt without messages is not remembered.
         earlier = first.setdefault(taking.attempt, taking)
         if earlier.rows != taking.rows:
             lines = (history.tell_taking(earlier), history.tell_taking(taking))

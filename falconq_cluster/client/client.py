@@ -18,9 +18,10 @@ from pathlib import Path
 from types import TracebackType
 from typing import Concatenate, ParamSpec, Self, TypeVar
 
-from falconq_cluster.client.answers import Message
+from falconq_cluster.client.answers import Consumed, Message
 from falconq_cluster.client.async_client import DELIVERY_S, LOCAL, TIMEOUT_S
 from falconq_cluster.client.async_worker import CONCURRENCY, LEASE_MS, STOP_S, WAIT_MS, WorkerOptions
+from falconq_cluster.client.attempts import OpenAttempts
 from falconq_cluster.client.calls import cluster as of_cluster
 from falconq_cluster.client.calls import consumers as of_consumers
 from falconq_cluster.client.calls import dead_letters as of_dead_letters
@@ -70,6 +71,7 @@ class Client:
         nodes = Nodes(urls, now=time.monotonic, chance=random.random)
         self._transport = Transport(nodes, Credentials(token, ca_file))
         self._timeout_s = timeout_s
+        self._attempts = OpenAttempts()
 
     def __enter__(self) -> Self:
         return self
@@ -96,7 +98,6 @@ class Client:
     publish = _asks(of_messages.publish)
     publish_batch = _asks(of_messages.publish_batch)
     publish_bytes = _asks(of_messages.publish_bytes)
-    consume = _asks(of_messages.consume)
     peek = _asks(of_messages.peek)
     replay = _asks(of_messages.replay)
     message = _asks(of_messages.message)
@@ -132,6 +133,14 @@ class Client:
     tokens = _asks(of_cluster.tokens)
     create_token = _asks(of_cluster.create_token)
     revoke_token = _asks(of_cluster.revoke_token)
+
+    def consume(
+        self, topic: str, consumer: str, *, count: int = 1, wait_ms: int = 0, attempt: str | None = None
+    ) -> Consumed:
+        """Takes the next messages for good: what the caller does not finish is not delivered again."""
+        with self._attempts.next(topic, consumer, attempt) as used:
+            call = of_messages.consume(topic, consumer, count=count, wait_ms=wait_ms, attempt=used.id)
+            return used.answered(self.ask(call))
 
     def producer(
         self,
