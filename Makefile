@@ -82,7 +82,7 @@ overload: $(VENV)/.installed ## Four times the saturating load beside 3,000 slow
 	$(BIN)/python -m bench.overload batches --limits 0 16 16 16 --write $(ARGS)
 	$(BIN)/python -m bench.overload singles --write $(ARGS)
 
-bench: $(VENV)/.installed ## Three nodes in turns with other servers, if installed, into docs/performance.md; six minutes, needs wrk
+bench: $(VENV)/.installed ## Three nodes in turns with other servers, if installed, into docs/performance.md; ten minutes, needs wrk
 	$(BIN)/python -m bench.peers --write $(ARGS)
 
 bench-compare: $(VENV)/.installed ## Processor time per message of the commit REV and of this tree, in pairs; needs wrk
