@@ -43,6 +43,7 @@ KEPT = {
     3031: "log time stepped over a lease after a restart of all under one wrong clock: of 10 s, broken at 8.6",
     3050: "the same: of 5 s, granted again after 2",
     200330: "a leader took a reading of elapsed time that was older than its log: it stepped over a lease by 4.9 s",
+    500635: "a learner refused its vote to the only node that knew it as a member: no leader without a fourth node",
     71: "a new leader's log time was behind stamps in its own log: everything was refused as expired",
 }
 

@@ -315,7 +315,8 @@ class Membership:
         if record.cluster_id:
             # A learner may know already that it is a member; the entry need not be here yet.
             is_new = record.is_learner(peer) and self.disk_of(peer) not in ("", *record.retired)
-            return self.self_counts() and (is_new or self.counts(peer))
+            # Or the candidate knows it of this learner, and needs its vote (Raft thesis, 4.1). It checks the disk.
+            return (self.self_counts() or record.is_learner(self.node_id)) and (is_new or self.counts(peer))
         return self.heard_all_forming() and self._brings_the_data(peer)
 
     def grants_needed(self) -> int:
