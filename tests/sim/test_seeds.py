@@ -44,6 +44,7 @@ KEPT = {
     3050: "the same: of 5 s, granted again after 2",
     200330: "a leader took a reading of elapsed time that was older than its log: it stepped over a lease by 4.9 s",
     500635: "a learner refused its vote to the only node that knew it as a member: no leader without a fourth node",
+    500641: "a pull ended when it had blocked 100 urgent messages, before a redelivery: a limit that the model lacked",
     71: "a new leader's log time was behind stamps in its own log: everything was refused as expired",
 }
 

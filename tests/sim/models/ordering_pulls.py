@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from math import gcd
 
 from falconq_cluster.machine.commands.consumers import Ordering
+from falconq_cluster.machine.machine import DEFAULT_LIMITS
 from falconq_cluster.machine.settings import AGED, WEIGHTED
 from tests.sim.models.ordering_state import Consumer, Held, Lane, Message, Place, Topic
 from tests.sim.world.moment import Moment
@@ -130,9 +131,15 @@ class Giving:
             return
         if left and not self._is_ordered:
             raise Violation(f"{self._count} are given, of at most {count_max}; to come are {left}")
-        if any(not waiting.is_fresh for waiting in left):
+        if any(not waiting.is_fresh and not self._may_end_above(waiting.priority) for waiting in left):
             raise Violation(f"{self._count} are given, of at most {count_max}; what came again is left: {left}")
         self._see_hunger({head.level for head in heads})
+
+    def _may_end_above(self, priority: int) -> bool:
+        """Whether more urgent messages wait for their keys in such numbers that blocking them ends a pull (P12)."""
+        lines = self._consumer.lines.items()
+        count = sum(len(line) for (level, key, _), line in lines if level > priority and key in self._owned)
+        return count > DEFAULT_LIMITS.blocked_max
 
     def _see_hunger(self, levels: set[int]) -> None:
         consumer = self._consumer
