@@ -36,7 +36,7 @@ async def read_compact(body: bytes, priority: str | int | None, *, count_max: in
         except FalconQError as error:
             raise error.at_place(len(reader.records)) from error
         # A body in JSON has an object around each message, which counts.
-        if depth_exceeds(texts, await check_large(texts, depth_max - 1)):
+        if await _is_too_deep(texts, depth_max - 1):
             raise refuse("message", f"a message is nested deeper than {depth_max - 1} levels; flatten it")
         count = len(reader.records)
         if not 1 <= count <= count_max:
@@ -46,6 +46,13 @@ async def read_compact(body: bytes, priority: str | int | None, *, count_max: in
             keys = list(map(reader.keys.get, range(count)))
             return PackedMessages(reader.records, [priority] * count, keys, has_binary=reader.json_count < count)
         await asyncio.sleep(0)
+
+
+async def _is_too_deep(texts: bytes, depth_max: int) -> bool:
+    try:
+        return depth_exceeds(texts, await check_large(texts, depth_max))
+    except FalconQError:
+        return True
 
 
 class _Records:
