@@ -52,10 +52,8 @@ async def test_the_commands_of_the_guide_are_answered_as_it_says(make_cluster: C
     dedupe_id, again, refused = transfers
     assert [status for status, _, _ in later] == [201, 201]
     assert all(body["offset"] is None and body["dueAt"] > body["timestamp"] for _, _, body in later)
-    # One at a time, in any order: on a busy machine both are due by now, and the urgent one goes first.
-    polls = [
-        await cluster.http.get(node, "/topic/reminders/consume", consumerID="c", waitMs=15_000) for node in nodes[::2]
-    ]
+    path = "/topic/reminders/consume"  # One at a time, in any order: on a busy machine both are due by now.
+    polls = [await cluster.http.get(node, path, consumerID="c", waitMs=15_000) for node in nodes[::2]]
     first, message = sorted((each for poll in polls for each in poll.body["messages"]), key=lambda each: each["offset"])
     assert first["id"] == later[1][2]["id"]
     assert (message["id"], message["offset"], message["priority"]) == (later[0][2]["id"], 1, "high")
