@@ -80,8 +80,18 @@ class Overviews:
     def forget(self) -> None:
         self._topics.clear()
 
-    async def read(self, caller: Caller, *, after: str, topic: str | None) -> bytes:
-        """An `OverviewAnswer` on one line. A topic that is missing, or that the caller may not see, is left out."""
+    async def read(self, caller: Caller, *, after: str, topic: str | None, deadline_ms: int) -> bytes:
+        """An `OverviewAnswer` on one line. A topic that is missing, or that the caller may not see, is left out.
+
+        Raises: overloaded, if it is not read by the deadline.
+        """
+        try:
+            async with asyncio.timeout((deadline_ms - self._clock.monotonic_ms()) / 1000):
+                return await self._read(caller, after, topic)
+        except TimeoutError:
+            raise FalconQError("overloaded", "the overview was not read in time; repeat, or ask another node") from None
+
+    async def _read(self, caller: Caller, after: str, topic: str | None) -> bytes:
         found: list[TopicInfo] = []
         if topic is not None and caller.sees(topic):
             with suppress(FalconQError):

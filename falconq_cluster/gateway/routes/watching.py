@@ -2,6 +2,7 @@
 
 Rules:
 - The number of streams is bounded, and all of them wake together.
+- A token gets another stream only while it has fewer than are free: alone it gets half of them.
 - A stream ends when the node stops. One with a token also ends after a minute, so that the token is checked again.
 
 Must not know: aiohttp, where events come from.
@@ -10,14 +11,16 @@ Must not know: aiohttp, where events come from.
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable
+from functools import partial
 from itertools import dropwhile
 
 from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import HttpOperation, HttpReply, Name, Number, Role, Text
-from falconq_cluster.gateway.http.callers import ANYONE
 from falconq_cluster.gateway.http.routing import Answer, Call, Route
+from falconq_cluster.gateway.http.usage import Usage
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.ports import NodeStatus, Service
 from falconq_cluster.gateway.rendering.answers import encode
@@ -74,7 +77,8 @@ class WatchRoutes:
         self._is_draining = is_draining
         self._overviews = Overviews(service, node, clock)
         self._streams_max = streams_max
-        self._streams_count = 0
+        self._streams: Counter[Usage | None] = Counter()
+        """Open ones by token; None while access control is off."""
 
     def routes(self) -> list[Route]:
         return [
@@ -104,38 +108,47 @@ class WatchRoutes:
         query = Query(call.query, call.operation.parameters)
         after, topic = query.name(AFTER) or "", query.name(TOPIC)
         self._overviews.forget()  # Who has just changed something must see it.
+        read = partial(self._overviews.read, call.caller, after=after, topic=topic)
         if not _wants_stream(call):
-            return Answer(await self._overviews.read(call.caller, after=after, topic=topic))
+            return Answer(await read(deadline_ms=call.deadline_ms))
+        timeout_ms = call.deadline_ms - self._clock.monotonic_ms()
 
         async def next_overview() -> bytes:
-            return b"data: %b\n" % await self._overviews.read(call.caller, after=after, topic=topic)
+            try:
+                return b"data: %b\n" % await read(deadline_ms=self._clock.monotonic_ms() + timeout_ms)
+            except FalconQError:
+                return HEARTBEAT  # The next edition has all that this one would have shown.
 
         return await self._stream(call, next_overview)
 
     async def _stream(self, call: Call, next_part: NextPart) -> Answer:
         """Raises: overloaded."""
-        if self._streams_count >= self._streams_max:
+        token, free_count = call.caller.usage, self._streams_max - self._streams.total()
+        if free_count <= 0:
             text = f"{self._streams_max} streams watch this node (watchers_max); ask for JSON, or use another node"
             raise FalconQError("overloaded", text)
-        stream = self._parts(next_part, has_token=call.caller is not ANYONE)
+        if token is not None and self._streams[token] >= free_count:
+            text = f"{token.whose} has {self._streams[token]} of this node's {self._streams_max} streams (watchers_max)"
+            raise FalconQError("overloaded", f"{text}, and the rest is for others; ask for JSON, or use another node")
+        stream = self._parts(next_part, token)
         # A started generator runs its `finally` when it is closed, even if the client reads nothing.
         await anext(stream)
         return Answer(b"", content_type=EVENT_STREAM, headers={"Cache-Control": "no-store"}, stream=stream)
 
-    async def _parts(self, next_part: NextPart, *, has_token: bool) -> AsyncGenerator[bytes, None]:
+    async def _parts(self, next_part: NextPart, token: Usage | None) -> AsyncGenerator[bytes, None]:
         """Yields one empty part, then the stream."""
         now_ms = self._clock.monotonic_ms
         until_ms, shown = now_ms() + TOKEN_CHECK_MS, None
-        self._streams_count += 1
+        self._streams[token] += 1
         try:
             yield b""
             yield RETRY
-            while not self._is_draining() and not (has_token and now_ms() >= until_ms):
+            while not self._is_draining() and (token is None or now_ms() < until_ms):
                 if shown != (shown := self._overviews.edition()):
                     yield await next_part()
                 await asyncio.sleep((LOOK_MS - now_ms() % LOOK_MS + 1) / 1000)
         finally:
-            self._streams_count -= 1
+            self._streams -= Counter([token])  # This also forgets a token that has none left.
 
 
 def _wants_stream(call: Call) -> bool:

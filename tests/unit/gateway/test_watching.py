@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+from functools import partial
 from typing import Any
 
 import aiohttp
 import pytest
 
+from falconq_cluster.errors import FalconQError
+from falconq_cluster.gateway.http.callers import ANYONE
 from falconq_cluster.gateway.ports import ClusterEvent
+from falconq_cluster.gateway.routes.overview import Overviews
+from tests.unit.broker.manual_clock import ManualClock
+from tests.unit.gateway.node_status import SetStatus
+from tests.unit.gateway.recording_service import RecordingService
 from tests.unit.gateway.rig import Rig, running_gateway, until
 
 STREAM = {"Accept": "text/event-stream"}
@@ -80,3 +88,35 @@ async def test_a_stream_takes_no_place_of_the_probes() -> None:
         url = f"{rig.url}/v1/cluster/events"
         async with rig.session.get(url, headers=STREAM) as first, rig.session.get(url, headers=STREAM) as second:
             assert (first.status, second.content_type) == (200, "application/problem+json")
+
+
+async def test_one_token_leaves_streams_for_others_and_gets_back_those_that_it_closes() -> None:
+    async with running_gateway(admin_tokens=["of-admins"], watchers_max=4) as rig:
+        greedy, other = rig.tokens.give("greedy-1", "publish"), rig.tokens.give("other-1", "publish")
+        url = f"{rig.url}/v1/cluster/events"
+        for _ in range(2):
+            streams = [await rig.session.get(url, headers=STREAM | token) for token in (greedy, greedy, greedy, other)]
+            assert [stream.status for stream in streams] == [200, 200, 429, 200]
+            assert "token 'greedy' has 2 of this node's 4 streams" in await streams[2].text()
+            for stream in streams:
+                stream.close()
+            await until(lambda: rig.gateway.inflight_count == 0)
+
+
+async def test_an_overview_waits_for_another_one_only_until_its_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+    service, clock, is_reading = RecordingService(), ManualClock(), asyncio.Event()
+    read = partial(Overviews(service, SetStatus(), clock).read, ANYONE, after="", topic="orders")
+
+    async def stuck(*_: object) -> None:
+        is_reading.set()
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(service, "consumers_after", stuck)
+    first = asyncio.create_task(read(deadline_ms=clock.now_ms + 600_000))
+    async with asyncio.timeout(60):
+        await is_reading.wait()
+        monkeypatch.undo()
+        with pytest.raises(FalconQError, match="not read in time"):
+            await read(deadline_ms=clock.now_ms + 1)
+    first.cancel()
+    assert json.loads(await read(deadline_ms=clock.now_ms + 60_000))["topics"]
