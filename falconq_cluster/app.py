@@ -343,29 +343,9 @@ class _Process:
         return make
 
     def _gateway_limits(self) -> GatewayLimits:
-        settings = self._settings
-        return GatewayLimits(
-            body_bytes_max=settings.body_bytes_max,
-            batch_bytes_max=settings.batch_bytes_max,
-            json_depth_max=settings.json_depth_max,
-            request_line_bytes_max=settings.request_line_bytes_max,
-            header_bytes_max=settings.header_bytes_max,
-            request_timeout_ms=settings.request_timeout_ms,
-            long_poll_ms_max=settings.long_poll_ms_max,
-            connections_max=self._connections_max,
-            requests_max=settings.requests_max,
-            publishes_max=settings.publishes_max,
-            heavy_requests_max=settings.heavy_requests_max,
-            unread_bytes_max=settings.unread_bytes_max,
-            keepalive_ms=settings.keepalive_ms,
-            slow_request_ms=settings.slow_request_ms,
-            watchers_max=settings.watchers_max,
-            token_publishes_per_second=settings.token_publishes_per_second,
-            token_bytes_per_second=settings.token_bytes_per_second,
-            token_requests_max=settings.token_requests_max,
-            token_connections_max=settings.token_connections_max,
-            token_stored_bytes_max=settings.token_stored_bytes_max,
-        )
+        """Each limit is the setting of its name, but open files may allow fewer connections."""
+        limits = {name: getattr(self._settings, name) for name in GatewayLimits.__dataclass_fields__}
+        return GatewayLimits(**limits | {"connections_max": self._connections_max})
 
 
 async def listening(setting: str, address: Address, start: Callable[[Address], Awaitable[Address]]) -> Address:

@@ -21,6 +21,7 @@ from falconq_cluster.broker.api.dead_letters import DeadLetterPage, DeadLettersR
 from falconq_cluster.broker.api.entry_times import EntryTimes
 from falconq_cluster.broker.api.message import ChangeRequest, ExplainedMessage, ExplainRequest, MessageId
 from falconq_cluster.broker.api.messages import (
+    IN_FLIGHT_FULL,
     ConsumedBatch,
     ConsumeRequest,
     Deliveries,
@@ -36,6 +37,7 @@ from falconq_cluster.broker.api.messages import (
     TopicsPullRequest,
 )
 from falconq_cluster.broker.api.reading import PeekRequest, ReplayPage, ReplayRequest
+from falconq_cluster.broker.api.shares import Share, ShareLimits
 from falconq_cluster.broker.api.streams import StreamPart, StreamRequest
 from falconq_cluster.broker.appends import Appends
 from falconq_cluster.broker.consumers import consumer_info, consumers_page, offsets_at, seek_operation, set_operation
@@ -55,6 +57,7 @@ from falconq_cluster.broker.reading import (
     topic_info,
     topic_set,
 )
+from falconq_cluster.broker.shares import share_within
 from falconq_cluster.broker.waiting import Cancellable, Outcome, accepted
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
@@ -67,6 +70,7 @@ from falconq_cluster.machine.commands.consumers import (
 )
 from falconq_cluster.machine.commands.deliver import AckAndAppend, AckRanges, LeaseSettled
 from falconq_cluster.machine.commands.topics import DeleteTopic, Purge, Purged, SetLimitedTopic, SetTopic, TopicSet
+from falconq_cluster.machine.operations.quotas import IN_FLIGHT
 from falconq_cluster.machine.views.leases import LeasesView
 
 T = TypeVar("T")
@@ -102,11 +106,19 @@ class Broker(Appends):
 
     async def pull(self, request: PullRequest) -> Deliveries:
         """Leases the next messages, or settles them on delivery if the request auto-commits."""
+        if request.share is not None and request.share.in_flight is not None and not request.follows_ack:
+            await request.share.in_flight.refresh(request.count)
         answer: Deliveries | FalconQError = await self.answer_to(lambda done: self._pulls.lease(request, done))
+        if request.follows_ack and isinstance(answer, FalconQError) and IN_FLIGHT in answer.details:
+            # The acknowledgements were applied, and an error would hide their results.
+            topic, consumer, index = request.topic, request.consumer, self._proposals.raft.applied_index
+            return Deliveries(topic=topic, consumer=consumer, deliveries=[], index=index, reason=IN_FLIGHT_FULL)
         return _unwrapped(answer)
 
     async def pull_topics(self, request: TopicsPullRequest) -> Sequence[Deliveries]:
         """Leases the next messages of several topics."""
+        if request.each.share is not None and request.each.share.in_flight is not None:
+            await request.each.share.in_flight.refresh(request.each.count)
         answer: Sequence[Deliveries] | FalconQError
         answer = await self.answer_to(lambda done: TopicsPull(self._pulls, self._proposals, request, done))
         return _unwrapped(answer)
@@ -188,6 +200,10 @@ class Broker(Appends):
     def stored_bytes(self, patterns: Sequence[str]) -> int:
         """Bytes in all topics that fit one of these patterns."""
         return self._proposals.views().stored_bytes(patterns)
+
+    def share(self, limits: ShareLimits) -> Share:
+        """Begins to count what a token holds."""
+        return share_within(limits, self._proposals, self)
 
     def topics(self) -> Sequence[str]:
         """Names of all topics, sorted."""

@@ -30,6 +30,8 @@ def create(
     bytes_per_second: Quota = None,
     requests: Quota = None,
     stored_bytes: Quota = None,
+    remembered_keys: Quota = None,
+    in_flight: Quota = None,
     url: Url = LOCAL,
     timeout: Timeout = TIMEOUT_S,
     as_json: AsJson = False,
@@ -40,6 +42,8 @@ def create(
         "bytesPerSecond": bytes_per_second,
         "requests": requests,
         "storedBytes": stored_bytes,
+        "rememberedKeys": remembered_keys,
+        "inFlight": in_flight,
     }
     given = {quota: most for quota, most in quotas.items() if most is not None}
     with asking(url, timeout) as client:

@@ -273,6 +273,9 @@ class Settings(FromAllSources):
     token_requests_max: int = Field(0, ge=0, description="Default quota of tokens: `requests`; 0: none.")
     token_connections_max: int = Field(0, ge=0, description="Open connections of one token; then 429. 0: no limit.")
     token_stored_bytes_max: int = Field(0, ge=0, description="Default quota of tokens: `storedBytes`; 0: none.")
+    token_remembered_keys_max: int = Field(0, ge=0, description="Default quota of tokens: `rememberedKeys`; 0: none.")
+    token_in_flight_max: int = Field(0, ge=0, description="Default quota of tokens: `inFlight`; 0: none.")
+    token_polls_max: int = Field(0, ge=0, description="Waiting polls of one token; then 429. 0: no limit.")
 
     # What is told of the node.
     metrics_topics_max: int = Field(

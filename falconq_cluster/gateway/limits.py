@@ -34,6 +34,9 @@ class GatewayLimits:
     token_requests_max: int
     token_connections_max: int
     token_stored_bytes_max: int
+    token_remembered_keys_max: int
+    token_in_flight_max: int
+    token_polls_max: int
 
     @property
     def token_quotas(self) -> Quotas:
@@ -43,4 +46,6 @@ class GatewayLimits:
             bytes_per_second=self.token_bytes_per_second,
             requests=self.token_requests_max,
             stored_bytes=self.token_stored_bytes_max,
+            remembered_keys=self.token_remembered_keys_max,
+            in_flight=self.token_in_flight_max,
         )

@@ -39,6 +39,7 @@ from falconq_cluster.broker.api.messages import (
     TopicsPullRequest,
 )
 from falconq_cluster.broker.api.reading import PeekRequest, ReplayPage, ReplayRequest
+from falconq_cluster.broker.api.shares import Share, ShareLimits
 from falconq_cluster.broker.api.streams import StreamPart, StreamRequest
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.views.leases import LeasesView
@@ -168,6 +169,9 @@ class Service(Protocol):
 
     def stored_bytes(self, patterns: Sequence[str]) -> int:
         """Bytes in all topics that fit one of these patterns: a name, or its beginning and `*`."""
+
+    def share(self, limits: ShareLimits) -> Share:
+        """Begins to count what a token holds."""
 
     def topics(self) -> Sequence[str]:
         """Names of all topics, sorted."""

@@ -81,7 +81,7 @@ class Gateway:
     ) -> None:
         """Without the lane aiohttp parses all requests; the answers are the same."""
         self._service, self._tls = service, tls
-        self._usages = Usages.within(limits, clock, service.stored_bytes)
+        self._usages = Usages.within(limits, clock, service)
         self.access = Access(tokens, admin_tokens, web_tokens, clock.wall_ms, self._usages)
         self._node, self._clock = node, clock
         self._metrics, self._limits = metrics, limits

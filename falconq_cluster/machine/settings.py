@@ -115,9 +115,9 @@ class Quotas(msgspec.Struct, frozen=True, array_like=True, gc=False):
     stored_bytes: int = 0
     """Packed records; of a token: in all topics to which it may publish."""
     remembered_keys: int = 0
-    """Of a topic: idempotency keys and producers."""
+    """Idempotency keys and producers; of a token: in all topics to which it may publish."""
     in_flight: int = 0
-    """Of a topic: messages in flight of all its consumers."""
+    """Messages in flight of all consumers; of a token: in all topics from which it may consume."""
 
 
 NO_QUOTAS = Quotas()

@@ -155,10 +155,11 @@ def test_commands_take_their_token_from_the_environment(
     assert run("publish", "orders", "hello", FALCONQ_TOKEN=made.stdout.strip()).returncode == 0
     refused = run("topic", "delete", "orders", "--yes", FALCONQ_TOKEN=made.stdout.strip())
     assert (refused.returncode, "lacks the role 'manage'" in refused.stderr) == (os.EX_DATAERR, True), refused
-    small = run("token", "create", "small", "--role", "publish", "--stored-bytes", "10", **admin_token).stdout.strip()
+    quotas = "--stored-bytes", "10", "--remembered-keys", "2", "--in-flight", "3"
+    small = run("token", "create", "small", "--role", "publish", *quotas, **admin_token).stdout.strip()
     full = run("publish", "orders", "hello", "--timeout", "1", FALCONQ_TOKEN=small)
     assert "token 'small' has used up its quota storedBytes, which is 10" in full.stderr
-    assert "app" in run("token", "list", **admin_token).stdout
+    assert {"app", "rememberedKeys=2", "inFlight=3"} <= set(run("token", "list", **admin_token).stdout.split())
     assert run("token", "revoke", "app", **admin_token).returncode == 0
     assert "unauthenticated" not in run("topic", "list", **admin_token).stderr
     assert "wants a token" in run("topic", "list").stderr

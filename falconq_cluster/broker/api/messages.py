@@ -15,6 +15,7 @@ from enum import IntEnum
 
 import msgspec
 
+from falconq_cluster.broker.api.shares import Share
 from falconq_cluster.machine.settings import NO_QUOTAS, Quotas, TopicConfig, TopicSettings
 
 AS_RETRIED = -1
@@ -130,6 +131,8 @@ class ConsumeRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """Names the attempt: a repeat gets the same batch. Empty means at-most-once delivery."""
     worker: str = ""
     """The worker that makes the attempt, which is a number then; empty for an anonymous one."""
+    share: Share | None = None
+    """Of the token that asks; None if it has no such quotas."""
     deadline_ms: int
 
 
@@ -163,6 +166,8 @@ class PullRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The event stream that receives the messages."""
     follows_ack: bool = False
     """Leases were settled just before, so this node can't know yet what there is to deliver."""
+    share: Share | None = None
+    """As in `ConsumeRequest`."""
     deadline_ms: int
 
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import msgspec
 
 from falconq_cluster.broker.api.messages import Deliveries
+from falconq_cluster.broker.api.shares import Share
 
 
 class SeenDelivery(msgspec.Struct, frozen=True, gc=False):
@@ -35,7 +36,8 @@ class StreamRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     is_auto_acked: bool = False
     """Whether the stream ends now and then, so that its client resumes it and thereby acknowledges what it has seen."""
     level_min: str | int | None = None
-    """As in `PullRequest`."""
+    share: Share | None = None
+    """Both as in `PullRequest`."""
     deadline_ms: int
     """Deadline for opening the stream."""
 

@@ -19,6 +19,7 @@ from falconq_cluster.broker.api.messages import (
     Deliveries,
     PullRequest,
 )
+from falconq_cluster.broker.api.shares import Share
 from falconq_cluster.broker.proposals.pipeline import Proposals
 from falconq_cluster.broker.proposals.routing import level_of
 from falconq_cluster.broker.reading import consumed_batch, find_partition, known_config, leased_deliveries
@@ -62,6 +63,7 @@ class Poll(Pending[T | FalconQError], Generic[T]):
         "is_at_once",
         "is_fresh",
         "place",
+        "share",
         "until_ms",
         "waiter",
         "weight",
@@ -77,6 +79,7 @@ class Poll(Pending[T | FalconQError], Generic[T]):
         count: int,
         until_ms: int,
         deadline_ms: int,
+        share: Share | None,
         is_at_once: bool = False,
     ) -> None:
         super().__init__(done)
@@ -89,6 +92,7 @@ class Poll(Pending[T | FalconQError], Generic[T]):
         self.until_ms = until_ms
         """When an empty answer is due."""
         self.deadline_ms = deadline_ms
+        self.share = share
         self.is_at_once = is_at_once
         """Whether it is proposed even when this node sees nothing to deliver."""
         self.awaits_topic = False
@@ -132,7 +136,10 @@ class Poll(Pending[T | FalconQError], Generic[T]):
 
     @abstractmethod
     def operation(self) -> ClientOperation:
-        """The operation to propose."""
+        """The operation to propose. Raises: quota_exceeded."""
+
+    def release_room(self) -> None:
+        """Returns what `operation` reserved of a quota; harmless when there is nothing."""
 
     @abstractmethod
     def ranges(self, result: Result) -> list[Range]:
@@ -166,6 +173,7 @@ class ConsumePoll(Poll[ConsumedBatch]):
             count=request.batch,
             until_ms=min(proposals.clock.monotonic_ms() + request.wait_ms, request.deadline_ms),
             deadline_ms=request.deadline_ms,
+            share=request.share,
             # Another pull of this attempt may be outstanding elsewhere: only the log's order tells which comes first.
             is_at_once=bool(request.attempt),
         )
@@ -211,7 +219,7 @@ class ConsumePoll(Poll[ConsumedBatch]):
 class LeasePoll(Poll[Deliveries]):
     """A pull that leases messages, or settles them on delivery when it auto-commits."""
 
-    __slots__ = ("_bytes_max", "_level_min", "_nonce", "_stream", "request")
+    __slots__ = ("_bytes_max", "_level_min", "_nonce", "_reserved_count", "_stream", "request")
 
     def __init__(
         self,
@@ -222,6 +230,7 @@ class LeasePoll(Poll[Deliveries]):
     ) -> None:
         self.request = request
         self._level_min = 0
+        self._reserved_count = 0
         most = proposals.limits.pull_bytes_max
         self._bytes_max = most if request.bytes_max is None else min(request.bytes_max, most)
         self._nonce = proposals.random_bytes(NONCE_BYTES) if request.stream is None else request.stream.nonce
@@ -236,6 +245,7 @@ class LeasePoll(Poll[Deliveries]):
             count=request.count,
             until_ms=min(proposals.clock.monotonic_ms() + request.wait_ms, request.deadline_ms),
             deadline_ms=request.deadline_ms,
+            share=request.share,
             # As in ConsumePoll: an outstanding pull may get the same batch, and only the log's order tells.
             is_at_once=bool(request.attempt) or request.follows_ack,
         )
@@ -267,12 +277,15 @@ class LeasePoll(Poll[Deliveries]):
         return True
 
     def operation(self) -> ClientOperation:
-        request = self.request
+        request, count = self.request, self.count
+        if self.share is not None and self.share.in_flight is not None and not request.auto_commit:
+            count = self.share.in_flight.reserve(*self.consumer, count=count, level_min=self._level_min)
+            self._reserved_count = count
         return LeasePull(
             not_after_ms=NO_DEADLINE,
             topic=request.topic,
             consumer=request.consumer,
-            count_max=request.count,
+            count_max=count,
             bytes_max=self._bytes_max,
             lease_ms=request.lease_ms or 0,
             level_min=self._level_min,
@@ -284,10 +297,16 @@ class LeasePoll(Poll[Deliveries]):
             worker=request.worker,
         )
 
+    def release_room(self) -> None:
+        if self._reserved_count and self.share is not None and self.share.in_flight is not None:
+            self.share.in_flight.release(*self.consumer, self._reserved_count)
+            self._reserved_count = 0
+
     def ranges(self, result: Result) -> list[Range]:
         return [found.messages for found in result.ranges] if isinstance(result, Leased) else []
 
     def answer(self, views: Views, result: Result | None, index: int) -> Deliveries:
+        self.release_room()  # A pull over several topics goes on at once, and must not count these twice.
         leased = result if isinstance(result, Leased) else None
         return leased_deliveries(views, self.request, leased, index)
 

@@ -165,7 +165,7 @@ class Pulls:
         if is_over or self._is_ending or not self._proposals.is_running:
             self._answer(poll, None, self._proposals.raft.applied_index)
             return
-        if (refusal := self.counts.add(poll.consumer[0])) is not None:
+        if (refusal := self.counts.add(poll.consumer[0], poll.share)) is not None:
             poll.finish(refusal)
             return
         if not self._by_topic:
@@ -184,7 +184,7 @@ class Pulls:
         queue = places.get(poll.place)
         if queue is None or poll not in queue:
             return
-        self.counts.remove(poll.consumer[0])
+        self.counts.remove(poll.consumer[0], poll.share)
         self._deadlines.remove(poll, poll.until_ms)
         del queue[poll]
         if queue:
@@ -216,8 +216,7 @@ class Pulls:
             poll.finish(FalconQError("internal", f"the messages can't be read on this node: {error}"))
         else:
             if result is not None:
-                topic = poll.consumer[0]
-                config = self._proposals.topic_config(topic)
+                config = self._proposals.topic_config(poll.consumer[0])
                 self._proposals.metrics.count_delivered(poll.consumer, poll.ranges(result), result, config)
             poll.finish(answer)
 
@@ -279,6 +278,7 @@ class Pulls:
 
     def _forget(self, poll: AnyPoll) -> None:
         """Removes a pull that is no longer outstanding."""
+        poll.release_room()
         self._read_count -= poll.weight
         poll.weight = 0
         polls = self._under_way[poll.consumer]

@@ -38,6 +38,7 @@ from falconq_cluster.machine.commands.deliver import (
 )
 from falconq_cluster.machine.machine import DEFAULT_LIMITS
 from falconq_cluster.machine.operations.leases.lease import NONCE_BYTES
+from falconq_cluster.machine.operations.quotas import IN_FLIGHT
 from falconq_cluster.machine.operations.stream import LINE_BYTES
 
 PULL_COUNT = 100
@@ -168,6 +169,8 @@ class Stream:
             reason = ENDS.get(error.code.code)
             if reason is not None:
                 return StreamEnd(reason)
+            if IN_FLIGHT in error.details and self._resume_ms is not None:
+                return StreamEnd(RESUME)  # That acknowledges, and so makes room within the quota.
             if not self._is_ending():
                 await self._service.rest(TROUBLE_MS)
             return None
@@ -191,6 +194,7 @@ class Stream:
                 lease_ms=request.lease_ms,
                 level_min=request.level_min,
                 stream=StreamTag(self._nonce, is_shared=request.is_shared),
+                share=request.share,
                 deadline_ms=now_ms + wait_ms + lease_ms,
             )
         )

@@ -121,7 +121,9 @@ class Access:
         return caller
 
     def _remember(self, value: str, caller: Caller, whose: str) -> None:
-        caller.usage = self.usages.of(whose, caller.quotas, caller.topics(Role.PUBLISH))
+        published, consumed = caller.topics(Role.PUBLISH), caller.topics(Role.CONSUME)
+        caller.usage = self.usages.of(whose, caller.quotas, published, consumed=consumed)
+        caller.share = caller.usage.share
         if len(self._known) >= KNOWN_MAX:
             self._known.clear()
         self._known[value] = caller

@@ -5,8 +5,10 @@ Must not know: secrets, requests.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
 
+from falconq_cluster.broker.api.shares import KeyName, Share
 from falconq_cluster.gateway.declarations import Role
 from falconq_cluster.gateway.http.usage import Usage
 from falconq_cluster.machine.settings import NO_QUOTAS, Quotas
@@ -18,7 +20,7 @@ KNOWN_MAX = 10_000
 class Caller:
     """Who asks, and what they may do."""
 
-    __slots__ = ("_known", "_roles", "expires_ms", "name", "quotas", "usage")
+    __slots__ = ("_known", "_roles", "expires_ms", "name", "quotas", "share", "usage")
 
     def __init__(self, name: str, roles: Sequence[str], expires_ms: int = 0, quotas: Quotas | None = NO_QUOTAS) -> None:
         """`roles`: "publish" for all topics, "publish:orders" for one, "publish:orders.*" for those that begin so.
@@ -32,6 +34,8 @@ class Caller:
         self._known: dict[tuple[str, str], bool] = {}
         self.usage: Usage | None = None
         """What the token uses of the node; None while access control is off."""
+        self.share: Share | None = None
+        """That of its usage."""
 
     def may(self, role: str, topic: str) -> bool:
         """Whether a token has this role for the topic; "" is no topic."""
@@ -61,6 +65,16 @@ class Caller:
         """Checks and counts messages that are about to be published. Raises: quota_exceeded."""
         self.check(size)
         self.take(count, size)
+
+    def remembering(self, topic: str, names: Iterable[KeyName]) -> AbstractAsyncContextManager[None]:
+        """Surrounds a publish with these keys, which are read only if there is a quota. Raises: quota_exceeded."""
+        if self.share is None or self.share.keys is None:
+            return nullcontext()
+        return self.share.keys.reserved(topic, names)
+
+    @property
+    def has_in_flight_quota(self) -> bool:
+        return self.share is not None and self.share.in_flight is not None
 
     def sees(self, topic: str) -> bool:
         """Whether it may know that the topic exists."""

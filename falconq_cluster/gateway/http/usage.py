@@ -15,11 +15,13 @@ from typing import Protocol
 
 import msgspec
 
+from falconq_cluster.broker.api.shares import Share, ShareLimits
 from falconq_cluster.broker.rates import Rates, refusal
 from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.intake import Intake
 from falconq_cluster.gateway.limits import GatewayLimits
+from falconq_cluster.gateway.ports import Service
 from falconq_cluster.machine.operations.quotas import STORED_BYTES, no_room
 from falconq_cluster.machine.settings import NO_QUOTAS, Quotas
 
@@ -46,6 +48,7 @@ class Usage:
         "connections",
         "connections_max",
         "requests",
+        "share",
         "whose",
     )
 
@@ -57,6 +60,8 @@ class Usage:
         self.connections = 0
         """Open ones whose last request had this token; counted only while there is a limit."""
         self.connections_max = 0
+        self.share: Share | None = None
+        """None without quotas on keys, messages in flight and polls."""
         self._now_ms = now_ms
         self._stored_now = stored_bytes
         self._stored_bytes = 0
@@ -114,8 +119,12 @@ class Usages:
         *,
         intake: Intake | None = None,
         connections_max: int = 0,
+        polls_max: int = 0,
+        new_share: Callable[[ShareLimits], Share] = Share,
     ) -> None:
-        """`defaults` hold for tokens that have no others; `connections_max` is of each token, 0 for no limit."""
+        """`defaults` hold for tokens that have no others; `connections_max` and `polls_max` are of each, 0 for none."""
+        self._polls_max = polls_max
+        self._new_share = new_share
         self._connections_max = connections_max
         self.intake = intake
         self._defaults = defaults
@@ -127,20 +136,25 @@ class Usages:
         """In progress, of all tokens."""
 
     @classmethod
-    def within(cls, limits: GatewayLimits, clock: Clock, stored_bytes: Callable[[Sequence[str]], int]) -> Usages:
+    def within(cls, limits: GatewayLimits, clock: Clock, service: Service) -> Usages:
         """The usages of a node with these limits."""
         intake = Intake(clock, places_max=limits.publishes_max) if limits.publishes_max else None
         return cls(
             limits.token_quotas,
             limits.requests_max,
             clock.monotonic_ms,
-            stored_bytes,
+            service.stored_bytes,
             intake=intake,
             connections_max=limits.token_connections_max,
+            polls_max=limits.token_polls_max,
+            new_share=service.share,
         )
 
-    def of(self, whose: str, quotas: Quotas | None, topics: Sequence[str]) -> Usage:
-        """The token's usage, with these quotas from now on; None: no limits, not even the defaults."""
+    def of(self, whose: str, quotas: Quotas | None, topics: Sequence[str], *, consumed: Sequence[str] = ()) -> Usage:
+        """The token's usage, with these quotas from now on; None: no limits, not even the defaults.
+
+        `topics` and `consumed` are the patterns of the topics to which it may publish, and from which it may consume.
+        """
         usage = self._usages.get(whose)
         if usage is None:
             if len(self._usages) >= TOKENS_MAX:
@@ -150,6 +164,18 @@ class Usages:
             usage = self._usages[whose] = Usage(whose, self._now_ms, self._stored_bytes)
         usage.limit(NO_QUOTAS if quotas is None else _with_defaults(quotas, self._defaults), topics)
         usage.connections_max = 0 if quotas is None else self._connections_max
+        limits = ShareLimits(
+            whose=whose,
+            keys_max=usage.quotas.remembered_keys,
+            in_flight_max=usage.quotas.in_flight,
+            polls_max=0 if quotas is None else self._polls_max,
+            publish_patterns=tuple(topics),
+            consume_patterns=tuple(consumed),
+        )
+        if not (limits.keys_max or limits.in_flight_max or limits.polls_max):
+            usage.share = None
+        elif usage.share is None or usage.share.limits != limits:
+            usage.share = self._new_share(limits)
         return usage
 
     def begin(self, connection: Counted, usage: Usage | None) -> None:

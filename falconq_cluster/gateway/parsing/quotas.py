@@ -44,6 +44,10 @@ class TokenQuotas(msgspec.Struct, frozen=True, forbid_unknown_fields=True, renam
     stored_bytes: Annotated[
         Most, describe("Bytes in all topics to which it may publish; then it publishes nothing.")
     ] = msgspec.UNSET
+    remembered_keys: Annotated[
+        Most, describe("Idempotency keys and producers in all topics to which it may publish.")
+    ] = msgspec.UNSET
+    in_flight: Annotated[Most, describe("Messages in flight in all topics from which it may consume.")] = msgspec.UNSET
 
 
 QuotasT = TypeVar("QuotasT", TopicQuotas, TokenQuotas)

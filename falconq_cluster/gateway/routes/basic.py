@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from falconq_cluster.broker.api.messages import ConsumedBatch, ConsumeRequest, Producer, PublishRequest
 from falconq_cluster.broker.api.reading import ORDER_DELIVERY, ORDER_OFFSET, PeekRequest
+from falconq_cluster.broker.shares import keys_of
 from falconq_cluster.gateway.declarations import (
     CONSUMER_ID,
     IDEMPOTENCY_KEY,
@@ -219,8 +220,9 @@ class BasicRoutes:
         Query(call.query, call.operation.parameters)
         request = await read_json_publish(call, topic, self._gate, depth_max=self._json_depth_max)
         await wait_min_index(self._service, call)
-        call.caller.spend(1, len(request.message))
-        return answers.published_answer(await self._service.publish(request))
+        async with call.caller.remembering(topic, keys_of(request)):
+            call.caller.spend(1, len(request.message))
+            return answers.published_answer(await self._service.publish(request))
 
     async def consume(self, call: Call) -> Answer:
         """Returns the next messages, with the consumer's position already moved past them."""
@@ -245,6 +247,7 @@ class BasicRoutes:
                 wait_ms=wait_ms,
                 attempt=attempt,
                 worker=worker,
+                share=call.caller.share,
                 deadline_ms=call.deadline_ms + wait_ms,
             )
         )

@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from falconq_cluster.broker.api.messages import AppendedRange, AtomicRequest, PackedMessages, Published, PublishRequest
+from falconq_cluster.broker.shares import keys_of, keys_of_batch
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import (
     COMPACT,
@@ -220,7 +221,7 @@ class BatchRoutes:
                 requests = await self._requests(call, parts, topic, None if is_atomic else key, is_event=has_events)
             if is_atomic:
                 return await self._publish_atomic(call, topic, asked.key, requests, has_events=has_events)
-            results = await self._publish_all(call, requests)
+            results = await self._publish_all(call, topic, requests)
         index = max((result.index for result in results if isinstance(result, Published)), default=None)
         return Answer(await self._encoded(call, results), index=index)
 
@@ -251,19 +252,20 @@ class BatchRoutes:
         """`size` is that of the body, in bytes."""
         count = len(messages.records)
         await wait_min_index(self._service, call)
-        call.caller.spend(count, size)
         is_short = "return=minimal" in call.headers(PREFER.name)
         share = PLAIN_SHARE if asked.key is None or asked.is_atomic else KEYED_SHARE
-        async with self._in_flight.passed(1 + count // share, deadline_ms=call.deadline_ms):
-            results = await self._service.publish_plain(
-                asked.topic,
-                messages,
-                deadline_ms=call.deadline_ms,
-                is_short=is_short,
-                key=asked.key,
-                is_atomic=asked.is_atomic,
-                may_decline=may_decline,
-            )
+        async with call.caller.remembering(asked.topic, keys_of_batch(asked.key, count, is_atomic=asked.is_atomic)):
+            call.caller.spend(count, size)
+            async with self._in_flight.passed(1 + count // share, deadline_ms=call.deadline_ms):
+                results = await self._service.publish_plain(
+                    asked.topic,
+                    messages,
+                    deadline_ms=call.deadline_ms,
+                    is_short=is_short,
+                    key=asked.key,
+                    is_atomic=asked.is_atomic,
+                    may_decline=may_decline,
+                )
         if results is None:
             call.caller.take(-count, -size)
             return None
@@ -326,10 +328,11 @@ class BatchRoutes:
         if has_events:
             key = batch_key([message.idempotency_key for message in messages])
         batch = AtomicRequest(topic=topic, messages=messages, idempotency_key=key, deadline_ms=call.deadline_ms)
-        async with self._gate.passed(units_of_read(len(messages)), deadline_ms=call.deadline_ms):
-            # The operation is built inside the gate; the wait for the log is outside.
-            publishing = asyncio.ensure_future(self._service.publish_atomic(batch))
-        published = await publishing
+        async with call.caller.remembering(topic, keys_of_batch(key, len(messages), is_atomic=True)):
+            async with self._gate.passed(units_of_read(len(messages)), deadline_ms=call.deadline_ms):
+                # The operation is built inside the gate; the wait for the log is outside.
+                publishing = asyncio.ensure_future(self._service.publish_atomic(batch))
+            published = await publishing
         headers = answers.REPLAYED if published[0].duplicate else {}
         return Answer(await self._encoded(call, published), index=published[0].index, headers=headers)
 
@@ -371,15 +374,17 @@ class BatchRoutes:
         return replace(request, idempotency_key=request.idempotency_key or key, traceparent=trace)
 
     async def _publish_all(
-        self, call: Call, requests: Sequence[PublishRequest | FalconQError]
+        self, call: Call, topic: str, requests: Sequence[PublishRequest | FalconQError]
     ) -> list[Published | FalconQError]:
         """One result per message. Raises: overloaded when none was proposed."""
         wanted = [request for request in requests if isinstance(request, PublishRequest)]
-        async with self._gate.passed(1, deadline_ms=call.deadline_ms):
-            proposed = await self._service.propose_all(wanted)
+        async with call.caller.remembering(topic, keys_of(*wanted)):
+            async with self._gate.passed(1, deadline_ms=call.deadline_ms):
+                proposed = await self._service.propose_all(wanted)
+            results = await proposed.results()
         outcomes = (
             refusal_of_event(outcome, request) if isinstance(outcome, FalconQError) else outcome
-            for request, outcome in zip(wanted, await proposed.results(), strict=True)
+            for request, outcome in zip(wanted, results, strict=True)
         )
         return [request if isinstance(request, FalconQError) else next(outcomes) for request in requests]
 

@@ -121,6 +121,7 @@ class EventRoutes:
             is_auto_acked=query.choice(ACK) == "auto",
             lease_ms=query.number(LEASE),
             level_min=level_of_text(query.text(MIN_LEVEL)),
+            share=call.caller.share,
             deadline_ms=call.deadline_ms,
         )
         await wait_min_index(self._service, call)

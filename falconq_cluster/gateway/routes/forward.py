@@ -14,6 +14,7 @@ from typing import Annotated
 import msgspec
 
 from falconq_cluster.broker.api.messages import AtomicRequest, ForwardRequest, PublishRequest
+from falconq_cluster.broker.shares import keys_of_forward
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import (
     JSON,
@@ -106,15 +107,11 @@ class ForwardRoutes:
             raise forbidden(call.caller, Role.PUBLISH, target)
         messages = [self._message(bytes(each), target, place, call) for place, each in enumerate(body.messages)]
         await wait_min_index(self._service, call)
-        call.caller.spend(len(messages), sum(len(each.message) for each in messages))
-        published = await self._service.forward(
-            ForwardRequest(
-                topic=topic,
-                consumer=consumer,
-                lease_ids=body.ack,
-                results=AtomicRequest(topic=target, messages=messages, deadline_ms=call.deadline_ms),
-            )
-        )
+        results = AtomicRequest(topic=target, messages=messages, deadline_ms=call.deadline_ms)
+        request = ForwardRequest(topic=topic, consumer=consumer, lease_ids=body.ack, results=results)
+        async with call.caller.remembering(target, keys_of_forward(request)):
+            call.caller.spend(len(messages), sum(len(each.message) for each in messages))
+            published = await self._service.forward(request)
         headers = answers.REPLAYED if published[0].duplicate else {}
         shown = answers.join_results([answers.encode_results(published)])
         return Answer(shown, index=published[0].index, headers=headers)

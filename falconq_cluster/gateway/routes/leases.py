@@ -288,8 +288,8 @@ class LeaseRoutes:
             raise refuse("attempt", "'attempt' needs 'autoCommit'; leased messages are redelivered automatically")
         await wait_min_index(self._service, call)
         settling = asyncio.ensure_future(self._settle_before(call, topic, consumer, body.ack)) if body.ack else None
-        if settling is not None:
-            await asyncio.sleep(0)  # So it is proposed first, and in the same log entry.
+        if settling is not None:  # It is proposed first: in the same log entry, unless a quota must see its result.
+            await (settling if call.caller.has_in_flight_quota else asyncio.sleep(0))
         request = PullRequest(
             topic=topic,
             consumer=consumer,
@@ -302,6 +302,7 @@ class LeaseRoutes:
             attempt=attempt,
             worker=worker,
             follows_ack=bool(body.ack),
+            share=call.caller.share,
             deadline_ms=call.deadline_ms + body.wait_ms,
         )
         try:
@@ -352,8 +353,7 @@ def _names(call: Call) -> tuple[str, str]:
 
 
 async def _json_body(call: Call) -> bytes:
-    body = await call.body()
-    if body:
+    if body := await call.body():
         check_content_type(call.header("Content-Type"), call.header("Content-Encoding"))
     return body
 

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from falconq_cluster.broker.api.messages import PublishRequest
 from falconq_cluster.broker.api.reading import ReplayPage, ReplayRequest
+from falconq_cluster.broker.shares import keys_of
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import (
     IDEMPOTENCY_KEY,
@@ -194,9 +195,10 @@ class MessageRoutes:
         else:
             request = await _read_raw_publish(call, topic)
         await wait_min_index(self._service, call)
-        call.caller.spend(1, len(request.message))
         try:
-            return answers.created_answer(await self._service.publish(request))
+            async with call.caller.remembering(topic, keys_of(request)):
+                call.caller.spend(1, len(request.message))
+                return answers.created_answer(await self._service.publish(request))
         except FalconQError as error:
             raise refusal_of_event(error, request) from None
 

@@ -142,6 +142,7 @@ class TopicPullRoutes:
             bytes_max=body.bytes_max,
             wait_ms=body.wait_ms,
             lease_ms=body.lease_ms,
+            share=call.caller.share,
             deadline_ms=call.deadline_ms + body.wait_ms,
         )
         asked = self._consumers(body.topics, consumer, call.caller)

@@ -192,6 +192,10 @@ class InFlight:
         """The same for every priority that ever had one."""
         return {priority: returns.past_count for priority, returns in self._returns.items()}
 
+    def ready_count_at(self, now_ms: int, priority_min: int) -> int:
+        """Ready messages from this priority on, at a time that may be after the last `advance`. Reads only."""
+        return sum(line.past_count_at(now_ms) for priority, line in self._returns.items() if priority >= priority_min)
+
     def next_ms(self) -> int | None:
         """Elapsed time at which the next lease or wait ends; None if there is none."""
         timelines = (self._leases, *self._returns.values())

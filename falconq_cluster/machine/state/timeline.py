@@ -73,6 +73,12 @@ class Timeline:
         """Whether an event is later than this time, which must not be past. Reads only."""
         return any(known_ms > at_ms for known_ms in self._counts)
 
+    def past_count_at(self, at_ms: int) -> int:
+        """Events that are past at this time, which must not be past itself. Reads only."""
+        if not self._times or self._times[0] > at_ms:
+            return self.past_count
+        return self.past_count + sum(count for known_ms, count in self._counts.items() if known_ms <= at_ms)
+
     def clear(self) -> None:
         """Remove all events; the current time stays."""
         self.past_count = self.to_come_count = 0

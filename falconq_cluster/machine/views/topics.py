@@ -21,6 +21,7 @@ from falconq_cluster.machine.settings import Quotas, TopicConfig
 from falconq_cluster.machine.state.levels import PartitionState, first_undelivered
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.views.consumers import ConsumerViews
+from falconq_cluster.machine.views.holdings import HoldingViews
 from falconq_cluster.machine.views.messages import MessageViews
 from falconq_cluster.machine.views.reading import StoredMessages, partitions_of
 
@@ -128,6 +129,10 @@ class Views(StoredMessages):
     def messages(self) -> MessageViews:
         """Views of single messages, for the current applied index."""
         return MessageViews(self._machine.state, self._reader, self._machine.ahead_ms)
+
+    def holdings(self, elapsed_ms: int) -> HoldingViews:
+        """Views of keys and messages in flight at this elapsed time, for the current applied index."""
+        return HoldingViews(self._machine, self._reader, elapsed_ms)
 
     def consumer_exists(self, name: str, consumer: str) -> bool:
         topic = self._topic(name)

@@ -31,6 +31,7 @@ from falconq_cluster.broker.api.messages import (
     TopicsPullRequest,
 )
 from falconq_cluster.broker.api.reading import PeekRequest, ReplayPage, ReplayRequest
+from falconq_cluster.broker.api.shares import Share, ShareLimits
 from falconq_cluster.broker.api.streams import StreamEnd, StreamPart, StreamRequest
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.settings import TopicConfig, with_settings
@@ -268,6 +269,9 @@ class RecordingService(RecordingMessages):
 
     def stored_bytes(self, patterns: Sequence[str]) -> int:
         return len(patterns) * self.stored
+
+    def share(self, limits: ShareLimits) -> Share:
+        return Share(limits)
 
     def topics(self) -> Sequence[str]:
         return ["a", "orders"]

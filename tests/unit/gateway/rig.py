@@ -23,14 +23,14 @@ from aiohttp import web
 from prometheus_client import CollectorRegistry
 
 from falconq_cluster.assembly import page_rules
-from falconq_cluster.clock import LoopClock
+from falconq_cluster.clock import Clock, LoopClock
 from falconq_cluster.config.addresses import Address
 from falconq_cluster.config.settings import Settings
 from falconq_cluster.gateway.http.access import WebTokenVerifier
 from falconq_cluster.gateway.http.origins import PageRules
 from falconq_cluster.gateway.http.wire import WireAnswer
 from falconq_cluster.gateway.limits import GatewayLimits
-from falconq_cluster.gateway.ports import TokenService
+from falconq_cluster.gateway.ports import Service, TokenService
 from falconq_cluster.gateway.routes.openapi import document
 from falconq_cluster.gateway.server import Gateway
 from falconq_cluster.gateway.telemetry.requests import RequestTracing
@@ -98,7 +98,7 @@ class Rig:
 
 
 def make_gateway(
-    service: RecordingService,
+    service: Service,
     node: SetStatus,
     pages: PageRules | None = None,
     *,
@@ -108,6 +108,7 @@ def make_gateway(
     tls: Callable[[], SSLContext] | None = None,
     tracing: RequestTracing | None = None,
     has_lane: bool = True,
+    clock: Clock | None = None,
     **limits: int,
 ) -> CheckedGateway:
     """A gateway that does not listen yet, with the default limits, but for those given."""
@@ -117,7 +118,7 @@ def make_gateway(
     return CheckedGateway(
         service=service,
         node=node,
-        clock=LoopClock(asyncio.get_running_loop()),
+        clock=clock or LoopClock(asyncio.get_running_loop()),
         metrics=Metrics(CollectorRegistry()),
         limits=GatewayLimits(**{name: getattr(defaults, name) for name in names} | limits),
         has_lane=has_lane,
@@ -158,6 +159,7 @@ async def running_gateway(
         web_tokens=web_tokens,
         tls=tls,
         tracing=tracing,
+        clock=None,
         has_lane=has_lane,
         **limits,
     )

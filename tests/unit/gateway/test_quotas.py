@@ -75,11 +75,11 @@ async def test_a_full_node_refuses_the_token_that_uses_most_and_serves_others(gu
 
 
 async def test_quotas_are_given_with_a_token_and_shown(guarded: Rig) -> None:
-    quotas = {"publishesPerSecond": 5, "storedBytes": 1000}
+    quotas = {"publishesPerSecond": 5, "storedBytes": 1000, "rememberedKeys": 7, "inFlight": 8}
     body = {"name": "app", "roles": ["publish"], "quotas": quotas}
     async with guarded.session.post(guarded.url + "/v1/tokens", json=body, headers=ADMIN) as answer:
         assert (answer.status, (await answer.json())["quotas"]) == (201, quotas)
-    body["quotas"] = {"inFlight": 5}
+    body["quotas"] = {"topics": 5}
     async with guarded.session.post(guarded.url + "/v1/tokens", json=body, headers=ADMIN) as answer:
         assert (answer.status, (await answer.json())["code"]) == (400, "unknown_field")
 

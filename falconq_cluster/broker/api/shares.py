@@ -1,0 +1,59 @@
+"""A token's share of what all tokens use: remembered keys, messages in flight, and waiting polls.
+
+Must not know: how they are counted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass
+from typing import Protocol
+
+KeyName = tuple[str, bool]
+"""(idempotency key or producer id, whether it is a producer's)."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ShareLimits:
+    """What one token may hold; 0 is no limit."""
+
+    whose: str
+    """Such as "token 'billing'"."""
+    keys_max: int
+    in_flight_max: int
+    polls_max: int
+    publish_patterns: tuple[str, ...]
+    consume_patterns: tuple[str, ...]
+    """Both are of topics, as in roles."""
+
+
+class KeyRoom(Protocol):
+    """Room for keys in the topics to which a token may publish."""
+
+    def reserved(self, topic: str, names: Iterable[KeyName]) -> AbstractAsyncContextManager[None]:
+        """Holds room while they are published. Raises: quota_exceeded if the new ones among them don't fit."""
+
+
+class InFlightRoom(Protocol):
+    """Room for messages in flight in the topics from which a token may consume."""
+
+    async def refresh(self, count: int) -> None:
+        """Learns of acknowledgements through other nodes, unless there is room for `count` messages anyway."""
+
+    def reserve(self, topic: str, consumer: str, *, count: int, level_min: int) -> int:
+        """Holds room for a pull of 1 to `count` messages; returns their number. Raises: quota_exceeded."""
+
+    def release(self, topic: str, consumer: str, count: int) -> None:
+        """Ends a reservation, since its pull is over."""
+
+
+@dataclass(slots=True)
+class Share:
+    """What one token holds, as this node sees it. A room is None without its quota."""
+
+    limits: ShareLimits
+    keys: KeyRoom | None = None
+    in_flight: InFlightRoom | None = None
+    polls_count: int = 0
+    """Its polls that wait at this node."""
