@@ -197,4 +197,5 @@ def test_a_node_with_an_address_for_operators_lets_clients_publish_and_not_manag
         clients.publish("orders", 1)
         assert code_of(lambda: clients.delete_topic("orders")) == "route_not_found"
         operators.delete_topic("orders")
+        assert '"access":"anyone"' in node.log.read_text().replace(": ", ":")
         assert f'"admin":"{operators_url[7:]}"' in node.log.read_text().replace(": ", ":")

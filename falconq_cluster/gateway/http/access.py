@@ -13,11 +13,13 @@ Must not know: aiohttp, what routes do, how tokens are stored.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from contextlib import aclosing
 from hashlib import sha256
 from typing import Protocol
 
 import structlog
+from msgspec.structs import replace
 
 from falconq_cluster.broker.api.access import Token
 from falconq_cluster.errors import FalconQError
@@ -171,7 +173,10 @@ class Access:
         if self.usages.intake is not None and operation.role == Role.PUBLISH and call.method == "POST":
             return await _publish_within(self.usages.intake, call, connection)
         if operation.role not in (Role.MANAGE, Role.ADMIN):
-            return await call.route.handler(call)
+            answer = await call.route.handler(call)
+            if answer.stream is None or operation.role != Role.CONSUME:
+                return answer
+            return replace(answer, stream=self._while_admitted(answer.stream, call, headers, connection.address))
         status = 0
         try:
             answer = await call.route.handler(call)
@@ -189,6 +194,18 @@ class Access:
                 address=connection.address,
                 status=status,
             )
+
+    async def _while_admitted(
+        self, parts: AsyncGenerator[bytes, None], call: Call, headers: Mapping[str, str], address: str
+    ) -> AsyncGenerator[bytes, None]:
+        """The parts of a consumer's event stream, which has no end of its own, until its token is no longer valid."""
+        async with aclosing(parts):
+            async for part in parts:
+                try:
+                    await self._admit(call, self.caller(headers), headers, address)
+                except FalconQError:
+                    return  # The client connects again, and then learns why.
+                yield part
 
     async def _admit(self, call: Call, caller: Caller | None, headers: Mapping[str, str], address: str) -> Caller:
         """Who asks, after a closer look. Raises: unauthenticated, forbidden; both are logged."""

@@ -284,3 +284,20 @@ async def test_a_node_that_lags_catches_up_before_it_refuses(tenants: Tenants, m
     lag()
     _, first = await tenants.keyed("shop.0", "k", token="root")
     assert (await tenants.keyed("shop.0", "k", node=1))[1]["id"] == first["id"]
+
+
+@pytest.mark.parametrize("end", ["revoked", "expired", "created again without the role"])
+async def test_an_open_stream_delivers_nothing_after_its_token_has_ended(tenants: Tenants, end: str) -> None:
+    headers = tenants.tokens.give("brief", "consume", ttl_ms=1000)
+    await tenants.fill("bank", count=1)
+    url = f"{tenants.urls[0]}/v1/topics/bank/consumers/c/events"
+    async with asyncio.timeout(30), tenants.session.get(url, headers=headers) as stream:
+        assert b"event: message" in await stream.content.readuntil(b"\n\n")
+        if end == "revoked":
+            await tenants.tokens.revoke_token("brief", deadline_ms=0)
+        elif end == "expired":
+            tenants.tokens.time_ms += 1000
+        else:
+            tenants.tokens.give("brief", "publish")
+        await tenants.fill("bank", count=1)
+        assert await stream.content.readline() == b""
