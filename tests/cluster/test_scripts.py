@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import time
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
@@ -16,8 +17,9 @@ from typing import Any
 import aiohttp
 
 from tests.cluster.harness import Cluster
+from tests.soak.scripts.client import Client
 from tests.soak.scripts.scripts import SCRIPTS, play
-from tests.soak.world import Outcome, World
+from tests.soak.world import Outcome, World, drain, take
 
 LIES_MAX = 4
 """Of one script; the true answers after them let it end."""
@@ -41,6 +43,21 @@ class Lying(World):
         return replace(outcome)
 
 
+class Delaying(World):
+    """A network that holds back the first request of two attempts, so that their clients give it up."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.held: dict[str, dict[str, str]] = {}
+
+    async def ask(self, method: str, path: str, what: str, **arguments: Any) -> Outcome:
+        query = arguments.get("params", {})
+        if what == "consume" and len(self.held) < 2 and query["attempt"] not in self.held:
+            self.held[query["attempt"]] = query
+            return Outcome("unknown", 0, None, {}, time.monotonic(), time.monotonic())
+        return await super().ask(method, path, what, **arguments)
+
+
 def _other(content: Any) -> Any:
     return {int: -1, list: [-1]}.get(type(content), "lie")
 
@@ -59,6 +76,26 @@ async def test_each_script_of_the_load_holds_for_a_node_that_does_what_it_says_a
         lying = {name: Lying(nodes, session, random.Random(1)) for name in SCRIPTS}
         await asyncio.gather(*(play(world, name) for name, world in _apart(lying, 1)))
         assert [name for name, world in lying.items() if not world.broken] == []
+
+
+async def test_messages_that_a_given_up_consume_takes_after_its_repeat_was_empty_still_arrive(
+    make_cluster: Callable[..., Cluster],
+) -> None:
+    cluster = make_cluster(count=1)
+    cluster.start()
+    await cluster.wait_ready()
+    async with aiohttp.ClientSession() as session:
+        world = Delaying([cluster["n1"]], session, random.Random(1))
+        client = Client(world, "orders", "late")
+        await client.make()
+        await asyncio.gather(*(take(world, "orders", "billing", 1) for _ in range(2)))
+        assert len(world.held) == 2
+        for number, query in enumerate(reversed(world.held.values())):
+            await client.one({"message": number})
+            late = await client.ask("GET", "/topic/{topic}/consume", params=query)
+            assert late.body["count"] == 1
+            found = await drain(world, "orders", "billing")
+            assert [(message["message"], outcome.sent < late.sent) for message, outcome in found] == [(number, True)]
 
 
 def _apart(worlds: dict[str, Any], part: int) -> list[tuple[str, World]]:

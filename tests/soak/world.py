@@ -15,7 +15,7 @@ import time
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import count
 from typing import Any
 
@@ -43,6 +43,8 @@ class Outcome:
     sent: float
     ended: float
     """Both by time.monotonic()."""
+    follows_unknown: bool = False
+    """An earlier try of this request may still take effect."""
 
     @property
     def is_ok(self) -> bool:
@@ -64,6 +66,8 @@ class World:
     done: Counter[str] = field(default_factory=Counter)
     """What -> how often it was answered."""
     numbers: count[int] = field(default_factory=count)
+    open_attempts: dict[tuple[str, str], list[tuple[str, float]]] = field(default_factory=dict)
+    """(topic, consumer) -> (id, when it was first sent) of attempts to use again, in that order."""
 
     def breaks(self, promise: str, example: str) -> None:
         self.broken[promise] += 1
@@ -101,11 +105,13 @@ class World:
     async def insist(self, method: str, path: str, what: str, **arguments: Any) -> Outcome:
         """The same request until it is answered; for what is harmless to repeat. `sent` is that of the first try."""
         first: float | None = None
+        follows_unknown = False
         while True:
             outcome = await self.ask(method, path, what, **arguments)
             first = first or outcome.sent
             if outcome.is_ok or (outcome.status and outcome.status not in SURE and outcome.status != UNKNOWN):
-                return Outcome(outcome.kind, outcome.status, outcome.body, outcome.headers, first, outcome.ended)
+                return replace(outcome, sent=first, follows_unknown=follows_unknown)
+            follows_unknown |= outcome.kind == "unknown"
             await asyncio.sleep(TROUBLE_SECONDS)
 
 
@@ -158,17 +164,28 @@ async def make_topic(world: World, topic: str, **settings: object) -> None:
 
 
 async def take(world: World, topic: str, consumer: str, batch: int) -> tuple[list[dict[str, Any]], Outcome]:
-    """The next messages of a consumer, settled as they are given, repeated until they are there."""
-    query = {"consumerID": consumer, "batch": str(batch), "attempt": f"{world.rng.getrandbits(64):x}"}
+    """The next messages of a consumer, settled as they are given, repeated until they are there.
+
+    A request with an unknown outcome may take messages later, even after its repeat was answered without any. So its
+    attempt stays open until an answer has messages, and `sent` is that of the attempt's first request.
+    """
+    kept = world.open_attempts.get((topic, consumer))
+    is_open = bool(kept)
+    attempt, sent = kept.pop(0) if kept else (f"{world.rng.getrandbits(64):x}", time.monotonic())
+    query = {"consumerID": consumer, "batch": str(batch), "attempt": attempt}
     outcome = await world.insist("GET", f"/topic/{topic}/consume", "consume", params=query)
-    return list(outcome.body["messages"]) if outcome.is_ok else [], outcome
+    messages = list(outcome.body["messages"]) if outcome.is_ok else []
+    if not messages and (is_open or outcome.follows_unknown):
+        world.open_attempts.setdefault((topic, consumer), []).append((attempt, sent))
+    return messages, replace(outcome, sent=sent)
 
 
 async def drain(world: World, topic: str, consumer: str) -> list[tuple[dict[str, Any], Outcome]]:
-    """All that is left for a consumer."""
+    """All that is left for a consumer, also under each of its open attempts."""
     found: list[tuple[dict[str, Any], Outcome]] = []
-    while True:
+    empty_count = 0
+    while empty_count <= len(world.open_attempts.get((topic, consumer), ())):
         messages, outcome = await take(world, topic, consumer, 1000)
-        if not messages:
-            return found
+        empty_count = 0 if messages else empty_count + 1
         found += [(message, outcome) for message in messages]
+    return found

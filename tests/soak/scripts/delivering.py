@@ -1,7 +1,7 @@
 """Scripts of delivering: schedulers, leases, pausing, seeking, and the least urgent level that is wanted.
 
 What lives here: the scripts, by name.
-Rules: those of tests/soak/scripts.py. The answer of a pull with leases may get lost, and takes its messages with it
+Rules: those of scripts.py. The answer of a pull with leases may get lost, and takes its messages with it
 until they come again; so what is said of such pulls holds also when some did.
 Must not know: how a node schedules.
 """

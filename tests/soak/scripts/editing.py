@@ -1,7 +1,7 @@
 """Scripts of one message: explained, changed and cancelled by its id.
 
 What lives here: the scripts, by name.
-Rules: those of tests/soak/scripts.py. Nobody is handed a message before it is changed or cancelled, so both succeed.
+Rules: those of scripts.py. Nobody is handed a message before it is changed or cancelled, so both succeed.
 Must not know: how a node finds a message.
 """
 

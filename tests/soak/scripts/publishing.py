@@ -1,7 +1,7 @@
 """Scripts of publishing: conditions, keys, sequences, and one message that is changed.
 
 What lives here: the scripts, by name.
-Rules: those of tests/soak/scripts.py.
+Rules: those of scripts.py.
 Must not know: how a node remembers.
 """
 

@@ -1,7 +1,7 @@
 """Scripts of reading: peek, replay, long polls, what a message carries.
 
 What lives here: the scripts, by name.
-Rules: those of tests/soak/scripts.py.
+Rules: those of scripts.py.
 Must not know: consumers' leases.
 """
 
@@ -69,9 +69,10 @@ async def polling(client: Client) -> None:
     found: list[Any] = []
 
     async def wait() -> None:
+        # One attempt until it has messages: a request that was given up may still be waiting under it.
+        query = {"consumerID": "waiting", "batch": "1", "waitMs": "2000"}
+        query["attempt"] = f"{client.world.rng.getrandbits(64):x}"
         while not found:
-            query = {"consumerID": "waiting", "batch": "1", "waitMs": "2000"}
-            query["attempt"] = f"{client.world.rng.getrandbits(64):x}"
             outcome = await client.ask("GET", "/topic/{topic}/consume", params=query)
             found.extend(numbers(outcome.body["messages"]))
 

@@ -1,7 +1,7 @@
 """Scripts of what a topic keeps, and of what it refuses.
 
 What lives here: the scripts, by name.
-Rules: those of tests/soak/scripts.py. What is trimmed goes soon, so it is waited for; what is kept is there always.
+Rules: those of scripts.py. What is trimmed goes soon, so it is waited for; what is kept is there always.
 Must not know: how a node trims.
 """
 
