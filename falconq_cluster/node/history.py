@@ -175,7 +175,7 @@ class History:
         elif before != (leader, cluster.term):
             why = f": {self._cause}" if before is not None and self._cause else ""
             if leader == self._node_id:
-                self._tell("leader_changed", f"{leader} is the leader, in term {cluster.term}{why}")
+                self._tell("leader_changed", f"{leader} became the leader in term {cluster.term}{why}")
             self._leader, self._cause = (leader, cluster.term), ""
         self._has_leader = leader is not None
 
@@ -183,7 +183,7 @@ class History:
     def _why_lost(cluster: Cluster, leader: str) -> str:
         """Without a transfer, nodes vote only once a majority has not heard the leader for a while."""
         if not cluster.is_connected(leader):
-            return f"{leader} is unreachable"
+            return f"{leader} was unreachable"
         return f"a majority had not heard {leader} in time"
 
     def _see_members(self, cluster: Cluster) -> None:

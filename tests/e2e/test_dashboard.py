@@ -22,6 +22,9 @@ from tests.unit.gateway.rig import running_gateway
 
 WAIT_MS = 60_000
 """Far beyond what anything here takes: it only bounds a test that fails."""
+DISK = """(disk) => { const width = (part) => disk.querySelector(part).getAttribute("width");
+  return [parseInt(disk.textContent), 100 * width(".used") / width(".rest")]; }"""
+"""Percent in the text, and in the bar."""
 
 
 @asynccontextmanager
@@ -97,13 +100,14 @@ async def test_a_new_leader_is_seen_and_the_page_moves_on_when_its_own_node_dies
         watched = (await cluster.followers())[0]
         await opened(page, watched.url)
         await page.locator(f".node.leads[data-key={first.name}]").wait_for()
-        await page.locator(f".node[data-key={first.name}]", has_text="free of").wait_for()
+        said, drawn = await page.locator(f".node[data-key={first.name}] dd", has_text="% used").evaluate(DISK)
+        assert said == pytest.approx(drawn, abs=1)
         first.kill()
         await page.locator(f".node.gone[data-key={first.name}]").wait_for()
         second = await cluster.leader()
         await page.locator(f".node.leads[data-key={second.name}]").wait_for()
-        await page.locator("ol.events", has_text=f"{second.name} is the leader, in term").first.wait_for()
-        await page.locator("ol.events", has_text=f": {first.name} is unreachable").wait_for()
+        await page.locator("ol.events", has_text=f"{second.name} became the leader in term").first.wait_for()
+        await page.locator("ol.events", has_text=f": {first.name} was unreachable").wait_for()
         await page.get_by_role("link", name=first.name, exact=True).click()
         await page.locator(".note", has_text="This is its last report").wait_for()
         await page.locator("ol.events", has_text=f"can't reach {first.name}").wait_for()
@@ -115,6 +119,7 @@ async def test_a_new_leader_is_seen_and_the_page_moves_on_when_its_own_node_dies
         await page.click("dialog button.main")
         await page.get_by_role("link", name="Raft").click()
         await page.locator("section[aria-label=Elections] tr", has_text=f"{second.name} handed over").wait_for()
+        await expect(page.locator("section[aria-label=Elections] th:has(.badge) a")).to_have_count(1, timeout=WAIT_MS)
         assert errors == []
         watched.kill()
         await page.wait_for_url(lambda url: not url.startswith(watched.url), timeout=WAIT_MS)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 from playwright.async_api import Page, expect
@@ -48,7 +49,7 @@ async def test_a_topic_is_looked_at_and_changed(tmp_path: Path) -> None:
         await expect(messages).to_have_count(4)
         await expect(messages.first).to_contain_text('{"number":12345678901234567890}')
         identifier = await messages.first.locator("button").inner_text()
-        await explained(page, identifier, "ready, but the consumer is paused")
+        await explained(page, identifier, "worker waiting The consumer is paused")
 
         await page.get_by_role("button", name="Resume worker").click()
         await confirm(page, saying="receive messages again")
@@ -71,10 +72,11 @@ async def test_a_topic_is_looked_at_and_changed(tmp_path: Path) -> None:
         await expect(letters).to_have_count(0)
 
         await feed.ask("POST", "/v1/topics/feed/consumers/worker/pull", json={"max": 10, "autoCommit": True})
-        await expect(consumer.locator(".trend")).to_have_text("0")
-        await page.get_by_role("button", name="Move worker").click()
+        await expect(consumer.locator(".trend b")).to_have_text("0")
+        await page.get_by_role("button", name="Rewind or skip worker").click()
         await confirm(page, saying="All its leases end", to="earliest")
-        await expect(consumer.locator(".trend")).to_have_text("5")
+        await expect(consumer.locator(".trend b")).to_have_text("5")
+        await expect(consumer.locator(".scale")).to_have_text(re.compile(r"peak 5, last [1-9]\d* s"))
 
         await page.get_by_role("button", name="Remove all messages feed").click()
         await page.fill("dialog [name=typed]", "food")

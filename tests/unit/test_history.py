@@ -50,19 +50,19 @@ def test_a_new_leader_tells_the_reason() -> None:
     assert watched.texts() == []
     watched.cluster.lost = {"n2"}
     watched.becomes(None, 1)
-    assert watched.texts() == ["n1 has no leader: n2 is unreachable", "n1 can't reach n2"]
+    assert watched.texts() == ["n1 has no leader: n2 was unreachable", "n1 can't reach n2"]
     watched.becomes("n1", 2)
-    assert watched.texts()[0] == "n1 is the leader, in term 2: n2 is unreachable"
+    assert watched.texts()[0] == "n1 became the leader in term 2: n2 was unreachable"
     assert watched.logged == ["member_lost", "leader_lost", "leader_changed"]
     watched.history.log("leader_stepped_down", reason="its disk stalls", term=2)
     watched.becomes("n3", 3)
     assert watched.texts()[0] == "n1 stepped down: its disk stalls"
     watched.becomes("n1", 4)
-    assert watched.texts()[0] == "n1 is the leader, in term 4: a majority had not heard n3 in time"
+    assert watched.texts()[0] == "n1 became the leader in term 4: a majority had not heard n3 in time"
     watched.becomes("n3", 5)
     watched.history.log("leadership_transferred", leader="n3", to="n1", term=6)
     watched.becomes("n1", 6)
-    assert watched.texts()[0] == "n1 is the leader, in term 6: n3 handed over"
+    assert watched.texts()[0] == "n1 became the leader in term 6: n3 handed over"
     watched.cluster.members = ("n1", "n3")
     watched.becomes("n1", 6)
     assert watched.texts()[0] == "the members are n1, n3; they were n1, n2, n3"
@@ -85,7 +85,7 @@ def test_a_transfer_that_failed_is_no_reason_later() -> None:
     watched.becomes("n1", 1)
     watched.becomes(None, 1)
     watched.becomes("n1", 3)
-    assert watched.texts()[0] == "n1 is the leader, in term 3: a majority had not heard n1 in time"
+    assert watched.texts()[0] == "n1 became the leader in term 3: a majority had not heard n1 in time"
 
 
 def test_what_is_logged_is_kept_if_it_is_for_operators() -> None:

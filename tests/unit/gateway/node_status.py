@@ -34,7 +34,7 @@ class SetStatus:
     seen: list[ClusterEvent] = field(
         default_factory=lambda: [
             ClusterEvent(TIME_MS, "", 2, "e2", "topic_deleted", "the topic b was deleted", "b"),
-            ClusterEvent(TIME_MS, "n2", 1, "e1", "leader_changed", "n2 is the leader, in term 3"),
+            ClusterEvent(TIME_MS, "n2", 1, "e1", "leader_changed", "n2 became the leader in term 3"),
         ]
     )
 

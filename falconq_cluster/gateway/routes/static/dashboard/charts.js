@@ -6,8 +6,18 @@ const WIDTH = 120;
 const HEIGHT = 28;
 const SLOTS_MIN = 12; // A new curve fills its picture soon, and is then pressed together.
 
-// The last values as a line; the number beside it says the same to those who don't see it.
-export function sparkline(values, { most = Math.max(...values) } = {}) {
+// A series as a line with its scale; `format` writes a value.
+export function sparkline({ values, spanMs }, format) {
+  const most = Math.max(0, ...values);
+  return make("div", { class: "curve" }, plot(values, most), scale(format(most), spanMs));
+}
+
+// Each line fills its picture from zero to its peak: without this, a lag of 5 looks like one of 5,000.
+const scale = (peak, spanMs) =>
+  make("small", { class: "scale" }, spanMs ? `peak ${peak}, last ${Math.round(spanMs / 1000)} s` : "measuring …");
+
+// The numbers beside the line say the same to those who don't see it.
+function plot(values, most) {
   const picture = {
     class: "spark",
     viewBox: `0 0 ${WIDTH} ${HEIGHT}`,
@@ -34,14 +44,15 @@ export function sparkline(values, { most = Math.max(...values) } = {}) {
 // A line for each priority level, the most urgent first, all to one scale.
 export function levelRates(curves, order) {
   const most = Math.max(0, ...order.flatMap((name) => curves.of(name).values));
+  const spanMs = Math.max(0, ...order.map((name) => curves.of(name).spanMs));
   const line = (name) =>
     make(
       "div",
       { class: "rate" },
-      sparkline(curves.of(name).values, { most }),
+      plot(curves.of(name).values, most),
       make("span", {}, name, " ", make("b", {}, rate(curves.of(name).latest))),
     );
-  return make("div", { class: "rates" }, [...order].reverse().map(line));
+  return make("div", { class: "rates" }, [...order].reverse().map(line), scale(rate(most), spanMs));
 }
 
 // Number for each priority level, the most urgent first, and their shares as a bar.

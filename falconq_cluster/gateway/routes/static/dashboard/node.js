@@ -28,13 +28,13 @@ function notes({ connected, report }) {
 
 function tiles({ cluster, curves }, member) {
   const { id, report } = member;
-  const curve = (name) => sparkline(curves.of(`${id} ${name}`).values);
+  const curve = (name, format) => sparkline(curves.of(`${id} ${name}`).endingAt(report[name]), format);
   return make(
     "section",
     { class: "tiles four curves", "aria-label": "Now" },
-    tile("Sync time", micros(report.syncUs), "mean, of its journal", curve("syncUs")),
-    tile("Loop delay", micros(report.loopDelayUs), "mean, of its event loop", curve("loopDelayUs")),
-    tile("Waiting", number(report.waitingOperations), "operations of its clients", curve("waitingOperations")),
+    tile("Sync time", micros(report.syncUs), "mean, of its journal", curve("syncUs", micros)),
+    tile("Loop delay", micros(report.loopDelayUs), "mean, of its event loop", curve("loopDelayUs", micros)),
+    tile("Waiting", number(report.waitingOperations), "operations of its clients", curve("waitingOperations", number)),
     tile("Replication lag", duration(lagOf(member, cluster)), "as the leader sees it"),
   );
 }
@@ -59,7 +59,12 @@ function facts(member) {
       fact("committed", report.commitIndex),
       fact("applied", report.appliedIndex),
     ),
-    card("Disk", fact("journal", bytes(report.journalBytes)), fact("space", disk(report.disk))),
+    card(
+      "Disk",
+      fact("journal", bytes(report.journalBytes)),
+      fact("size", bytes(report.disk.sizeBytes)),
+      fact("space", disk(report.disk)),
+    ),
   ];
   return make("section", { "aria-label": "Facts" }, make("ul", { class: "nodes" }, cards));
 }

@@ -39,6 +39,7 @@ function tiles(store) {
   const rates = Array.from({ length: longest }, (_, place) =>
     sum(series.map((values) => values[values.length - longest + place] ?? 0)),
   );
+  const spanMs = Math.max(0, ...details.map((each) => each.rate.spanMs));
   const isPart = store.next || store.after || details.some((each) => each.moreConsumers);
   const part = isPart ? "on this page" : "in all topics";
   const lag = sum(all.flatMap((consumer) => Object.values(consumer.lag)));
@@ -46,7 +47,7 @@ function tiles(store) {
   return make(
     "section",
     { class: "tiles", "aria-label": `Totals ${part}` },
-    tile("Published", rate(rates.at(-1)), "per second", sparkline(rates)),
+    tile("Published", rate(rates.at(-1)), "per second", sparkline({ values: rates, spanMs }, rate)),
     tile(
       "Kept",
       number(sum(store.topics.map((topic) => topic.stored.messages))),
@@ -85,7 +86,7 @@ function nodes({ cluster, events: happened }) {
       facts.map(([name, value]) => make("span", { class: "fact" }, name, " ", make("b", {}, value))),
     ),
     election && election.node === cluster.leader
-      ? make("p", { class: "election", "data-key": election.id }, `Since ${clock(election.at)}, ${election.text}.`)
+      ? make("p", { class: "election", "data-key": election.id }, `At ${clock(election.at)}, ${election.text}.`)
       : null,
     cluster.awaitedUpgrades.length
       ? make(
@@ -151,7 +152,8 @@ export const fact = (name, value) => make("div", {}, make("dt", {}, name), make(
 
 export function disk({ freeBytes, sizeBytes }) {
   const share = sizeBytes ? 1 - freeBytes / sizeBytes : 0;
-  return [`${bytes(freeBytes)} free of ${bytes(sizeBytes)}`, meter(share, `${Math.round(share * 100)} percent used`)];
+  const used = `${Math.round(share * 100)} % used`;
+  return [`${used}, ${bytes(freeBytes)} free`, meter(share, `${used} of ${bytes(sizeBytes)}`)];
 }
 
 export function table(label, columns, rows, none) {
@@ -250,7 +252,7 @@ export function consumerRow(topic, consumer, series, { isOfTopic = false } = {})
         : Math.max(...ages) >= LAGGING_MS
           ? make("span", { class: "badge lagging" }, "active, lags")
           : make("span", { class: "badge active" }, "active"),
-      make("div", { class: "trend" }, sparkline(series?.values ?? []), make("b", {}, number(lag))),
+      make("div", { class: "trend" }, sparkline(series?.endingAt(lag) ?? { values: [] }, number), make("b", {}, number(lag))),
       levels(consumer.lag, topic.levels),
       ages.length ? duration(Math.max(...ages)) : "–",
       `${number(consumer.inFlight)} of ${number(consumer.maxInFlight ?? topic.maxInFlight)}`,

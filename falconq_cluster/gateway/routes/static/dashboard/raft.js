@@ -30,7 +30,7 @@ export function raftView({ cluster, curves, events }) {
       tile("Leader", cluster.leader ?? "none", `in term ${cluster.term}`, null, cluster.leader ? "" : "bad"),
       tile("Members", `${reached} of ${cluster.nodes.length}`, `reached by ${cluster.node}`),
       tile("Committed", number(cluster.commitIndex), "entries"),
-      tile("New entries", rate(commits.latest), "per second", sparkline(commits.values)),
+      tile("New entries", rate(commits.latest), "per second", sparkline(commits, rate)),
     ),
     logs(cluster, commits.latest ?? 0),
     elections(cluster, events),
@@ -84,7 +84,7 @@ function elections(cluster, events) {
   const rows = won.map((event, place) => ({
     key: event.id,
     cells: [
-      nodeLink(event.node),
+      [nodeLink(event.node), !place && event.node === cluster.leader ? make("span", { class: "badge leader" }, "now") : null],
       track(`from ${clock(event.at)}`, bar(place ? "shade1" : "shade0", share(times[place]), share(ends[place]))),
       make("time", { datetime: event.at, title: event.at }, clock(event.at)),
       duration(ends[place] - times[place]),

@@ -14,11 +14,12 @@ const HIDDEN_MS = 10000; // While nobody looks.
 
 export class Series {
   values = [];
+  #times = [];
   #last = null;
 
   add(value) {
-    this.values.push(value);
-    if (this.values.length > SAMPLES_MAX) this.values.shift();
+    this.values = [...this.values, value].slice(-SAMPLES_MAX);
+    this.#times = [...this.#times, performance.now()].slice(-SAMPLES_MAX);
   }
 
   // A count that only grows becomes a rate for each second.
@@ -26,6 +27,16 @@ export class Series {
     const last = this.#last;
     this.#last = { total, at };
     if (last && at > last.at) this.add(Math.max(0, (total - last.total) / ((at - last.at) / 1000)));
+  }
+
+  // From the first value to the latest.
+  get spanMs() {
+    return this.#times.length ? this.#times.at(-1) - this.#times[0] : 0;
+  }
+
+  // With a value that is newer than the last sample in its place: the peak is never below the number beside it.
+  endingAt(value) {
+    return { values: [...this.values.slice(0, -1), value], spanMs: this.spanMs };
   }
 
   get latest() {

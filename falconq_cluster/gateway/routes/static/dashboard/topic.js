@@ -84,7 +84,7 @@ function consumers(info, known) {
         "span",
         { class: "actions" },
         consumer.paused ? deed("resume", "Resume", on) : deed("pause", "Pause", on),
-        deed("seek", "Move", on),
+        deed("seek", "Rewind or skip", on),
         deed("forget", "Delete", on),
       ),
     );
@@ -109,7 +109,7 @@ function workers({ held }) {
   const rows = held.list.map((each) => ({
     key: `${each.consumer} ${each.holder}`,
     cells: [
-      [each.stream ? "stream " : "pull ", make("code", {}, each.holder)],
+      [each.stream ? "a worker's stream " : "a worker's pull ", make("small", {}, "id ", make("code", {}, each.holder))],
       each.consumer,
       number(each.messages),
       number(each.redelivered),
@@ -121,7 +121,11 @@ function workers({ held }) {
   return make(
     "section",
     { "aria-label": "Workers" },
-    heading("Workers and their leases", held.isComplete ? null : make("span", { class: "fact" }, "there are more")),
+    heading(
+      "Workers and their leases",
+      make("span", { class: "fact" }, "Workers have no names: each row is a request whose messages are not acknowledged yet."),
+      held.isComplete ? null : make("span", { class: "fact" }, "There are more."),
+    ),
     table("Leases", [["held by"], ["consumer"], ...numbers], rows, held.refused || "No worker holds a message."),
   );
 }
@@ -171,7 +175,7 @@ function deadLetters({ topic, info, letters }) {
         "in ",
         make("a", { href: `#/topics/${encodeURIComponent(info.deadLetterTopic)}` }, info.deadLetterTopic),
       ),
-      deed("redrive", "Move them back …", { topic }),
+      deed("redrive", "Move them back to the topic", { topic }),
     ),
     letters?.refused
       ? make("p", { class: "empty" }, letters.refused)
@@ -257,7 +261,7 @@ function where({ found }) {
               ? make(
                   "ul",
                   { class: "answers" },
-                  make("li", { class: "muted" }, `Message ${found.id}, ${found.priority}`),
+                  make("li", { class: "muted" }, `Message ${found.id}, priority ${found.priority}`),
                   found.answers.map(([who, state, text]) =>
                     make(
                       "li",
@@ -284,7 +288,7 @@ export function reasons(message, { consumers, info } = {}) {
     : [{ ...message, consumer: "any consumer", leaseExpiresAt: null }];
   return all.map((each) => [
     each.consumer,
-    each.state,
+    each.state === "ready" ? "waiting" : each.state, // The API's "ready" reads as if all were well.
     reason(
       each,
       consumers?.find((known) => known.consumer === each.consumer),
@@ -308,10 +312,10 @@ function reason(each, consumer, message, info) {
       return "It is a dead letter; see its reason below.";
     default:
   }
-  if (!consumer) return "It is ready, and nobody has consumed the topic yet.";
-  if (consumer.paused) return "It is ready, but the consumer is paused.";
+  if (!consumer) return "Nobody has consumed the topic yet.";
+  if (consumer.paused) return "The consumer is paused.";
   const isFull = consumer.inFlight >= (consumer.maxInFlight ?? info.maxInFlight);
-  if (isFull) return `It is ready, but the workers hold ${number(consumer.inFlight)}, which is all that maxInFlight allows.`;
+  if (isFull) return `The workers hold ${number(consumer.inFlight)}, which is all that maxInFlight allows.`;
   const ahead =
     each.ahead === null
       ? "Many messages go"
