@@ -13,7 +13,7 @@ from deploy.grafana import runbook
 
 SOURCE = DataSourceRef(type_val="prometheus", uid="${datasource}")
 JOB = 'job="$job",namespace=~"$namespace"'
-PUBLISHES = ',method="POST",route=~".*/(publish|messages|messages:batch)"'
+PUBLISHES = ',method="POST",route=~".*/(publish|messages|messages:batch|sink)"'
 LARGEST = 20
 """Curves of topics or consumers in one picture: of 500, nobody could tell one from another."""
 

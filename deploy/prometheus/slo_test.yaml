@@ -41,6 +41,25 @@ tests:
           - {labels: '{job="falconq", record="namespace_job:falconq_slow_publishes:ratio_rate6h"}', value: 0.25}
           - {labels: '{job="falconq", record="namespace_job:falconq_slow_publishes:ratio_rate3d"}', value: 0.25}
 
+  - name: Events that are sent to a sink are publishes
+    interval: 1m
+    input_series:
+      - series: falconq_http_requests_total{job="falconq", instance="a", method="POST", route="/v1/topics/{topic}/sink", status="204"}
+        values: 0+45x10
+      - series: falconq_http_requests_total{job="falconq", instance="a", method="POST", route="/v1/topics/{topic}/sink", status="503"}
+        values: 0+15x10
+      - series: falconq_http_latency_seconds_count{job="falconq", instance="a", method="POST", route="/v1/topics/{topic}/sink"}
+        values: 0+60x10
+      - series: falconq_http_latency_seconds_bucket{job="falconq", instance="a", method="POST", route="/v1/topics/{topic}/sink", le="0.25"}
+        values: 0+30x10
+    promql_expr_test:
+      - expr: round(label_replace({__name__=~"namespace_job:.*:rate5m"}, "record", "$1", "__name__", "(.*)"), 0.001)
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{job="falconq", record="namespace_job:falconq_publishes:rate5m"}', value: 1}
+          - {labels: '{job="falconq", record="namespace_job:falconq_failed_publishes:rate5m"}', value: 0.25}
+          - {labels: '{job="falconq", record="namespace_job:falconq_slow_publishes:rate5m"}', value: 0.5}
+
   - name: After six good hours 2 % fail for two hours; somebody is woken within one, and it is over half an hour after the last failure
     interval: 1m
     input_series:
