@@ -91,6 +91,9 @@ bench-compare: $(VENV)/.installed ## Processor time per message of the commit RE
 growth: $(VENV)/.installed ## How cost grows and what overload does, before and after, into docs/performance.md; ten minutes
 	$(BIN)/python -m bench.growth --write $(ARGS)
 
+costs: $(VENV)/.installed ## What a node needs to start, when idle and for each message, into docs/costs.md; needs wrk
+	$(BIN)/python -m bench.costs --write $(ARGS)
+
 .PHONY: bench-watching
 bench-watching: $(VENV)/.installed ## What metrics, traces, dashboards and large scrapes cost; five minutes, needs wrk and chromium
 	$(BIN)/python -m bench.watching $(ARGS)

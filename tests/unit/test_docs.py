@@ -189,6 +189,13 @@ def test_links_between_documents_lead_somewhere() -> None:
             assert (document.parent / target).exists(), f"{document.name} links to {target}"
 
 
+def test_every_make_target_that_a_document_names_has_a_recipe() -> None:
+    text = "\n".join(document.read_text() for document in DOCUMENTS)
+    named = set(re.findall(r"(?:`|^    )make ([a-z-]+)", text, re.MULTILINE))
+    assert "run" in named
+    assert named <= set(re.findall(r"^([a-z-]+):.*\n\t", (ROOT / "Makefile").read_text(), re.MULTILINE))
+
+
 def test_the_index_leads_to_every_page() -> None:
     linked = set(LINK.findall((DOCS / "README.md").read_text()))
     assert {page.name for page in DOCS.glob("*.md")} - {"README.md"} <= linked
