@@ -38,6 +38,12 @@ class Clock(Protocol):
         """Runs the callback once, `delay_ms` from now; 0 means in the next loop iteration."""
 
 
+def until_tick_ms(clock: Clock, period_ms: int) -> int:
+    """The delay to the next multiple of the period: periodic tasks that keep to it wake the process together."""
+    early_ms = 2  # A timer of the loop may fire a little before its tick.
+    return period_ms + early_ms - (clock.monotonic_ms() + early_ms) % period_ms
+
+
 class LoopClock:
     """The clock of a process: the timers of an asyncio loop, and the machine's clocks."""
 

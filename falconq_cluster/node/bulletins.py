@@ -15,7 +15,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from falconq_cluster.clock import Clock, Timer
+from falconq_cluster.clock import Clock, Timer, until_tick_ms
 from falconq_cluster.gateway.ports import ClusterEvent
 from falconq_cluster.gateway.rendering.cluster_shapes import ReportAnswer
 from falconq_cluster.node.history import History
@@ -73,7 +73,7 @@ class Bulletins:
         self._write(all_events_to=set())
 
     def _report(self) -> None:
-        self._timer = self._clock.call_later(REPORT_MS, self._report)
+        self._timer = self._clock.call_later(until_tick_ms(self._clock, REPORT_MS), self._report)
         differing, self._differing = self._differing, set()
         self._write(all_events_to=differing)
 

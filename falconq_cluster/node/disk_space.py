@@ -13,7 +13,7 @@ import os
 from collections.abc import Callable
 from typing import NamedTuple
 
-from falconq_cluster.clock import Clock, Timer
+from falconq_cluster.clock import Clock, Timer, until_tick_ms
 from falconq_cluster.raft.ports import EventLog
 
 CHECK_MS = 500
@@ -58,7 +58,7 @@ class DiskWatch:
 
     def start(self) -> None:
         """Measures now, and from now on, also after a measurement that failed."""
-        self._timer = self._clock.call_later(CHECK_MS, self.start)
+        self._timer = self._clock.call_later(until_tick_ms(self._clock, CHECK_MS), self.start)
         space = self._measure()
         mark = min(self._low_bytes, space.size // SHARE_MAX)
         is_low = space.free < mark + (mark // 4 if self._is_low else 0)

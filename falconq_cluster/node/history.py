@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping
 from typing import Protocol, assert_never
 
 from falconq_cluster.broker.upkeep.upkeep import Notable
-from falconq_cluster.clock import Clock, Timer
+from falconq_cluster.clock import Clock, Timer, until_tick_ms
 from falconq_cluster.gateway.ports import ClusterEvent
 from falconq_cluster.machine.events import ConsumerExpired, DeadLettered, TopicDeleted, TopicPurged
 from falconq_cluster.node.events import EVENTS_MAX, EventSet, new_event
@@ -149,7 +149,7 @@ class History:
         self._see_members(cluster)
         self._see_leader(cluster)
         self._cluster = cluster
-        self._timer = self._clock.call_later(PERIOD_MS, lambda: self.watch(cluster))
+        self._timer = self._clock.call_later(until_tick_ms(self._clock, PERIOD_MS), lambda: self.watch(cluster))
 
     def look_soon(self) -> None:
         """Leadership or a connection has changed; what belongs to the same change is seen with it."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import gc
 
-from falconq_cluster.clock import Clock, Timer
+from falconq_cluster.clock import Clock, Timer, until_tick_ms
 from falconq_cluster.telemetry import Metrics
 
 PERIOD_MS = 200
@@ -37,8 +37,9 @@ class PauseWatch:
             gc.callbacks.remove(self._time_collection)
 
     def _set_timer(self) -> None:
-        self._due_ns = self._clock.monotonic_ns() + PERIOD_MS * 1_000_000
-        self._timer = self._clock.call_later(PERIOD_MS, self._time_loop)
+        delay_ms = until_tick_ms(self._clock, PERIOD_MS)
+        self._due_ns = self._clock.monotonic_ns() + delay_ms * 1_000_000
+        self._timer = self._clock.call_later(delay_ms, self._time_loop)
 
     def _time_loop(self) -> None:
         self._delays.add(max(self._clock.monotonic_ns() - self._due_ns, 0))

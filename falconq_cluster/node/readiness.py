@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from falconq_cluster.clock import Clock, Timer
+from falconq_cluster.clock import Clock, Timer, until_tick_ms
 from falconq_cluster.raft.ports import EventLog
 
 PERIOD_MS = 500
@@ -33,7 +33,7 @@ class ReadinessLog:
         if reasons != self._logged:
             self._logged = reasons
             self._log("readiness_changed", is_ready=is_ready, reasons=reasons)
-        self._timer = self._clock.call_later(PERIOD_MS, self.start)
+        self._timer = self._clock.call_later(until_tick_ms(self._clock, PERIOD_MS), self.start)
 
     def stop(self) -> None:
         if self._timer is not None:

@@ -24,6 +24,7 @@ from falconq_cluster.raft.elections.voting import Voting
 from falconq_cluster.raft.leadership.heartbeats import BeatTimer, Heartbeats
 from falconq_cluster.raft.leadership.leader import LeaderDuties
 from falconq_cluster.raft.leadership.read_index import Told
+from falconq_cluster.raft.leadership.rest import LeaderRest
 from falconq_cluster.raft.library import Message, RaftLibrary
 from falconq_cluster.raft.ports import DiskWorker
 from falconq_cluster.raft.replication import Replication
@@ -87,8 +88,9 @@ class RaftDriver:
         )
         self.leading = LeaderDuties(core, self.replication)
         self.comparing = DivergenceReaction(core, self.leading)
-        self.heartbeats = Heartbeats(core, self.leading, stepped_down=self._leadership_given_up)
-        self.beat_timer = BeatTimer(core, self._beat)
+        self.rest = LeaderRest(core, self.leading, self.replication)
+        self.heartbeats = Heartbeats(core, self.leading, self.rest, stepped_down=self._leadership_given_up)
+        self.beat_timer = BeatTimer(core, self.rest, self._beat)
         self.handover = Handover(core, self.leading, self.voting, lambda: self.live_leader, lambda: self.is_stopped)
         self._handlers = self._make_handlers()
 
@@ -384,7 +386,7 @@ class RaftDriver:
         self.replication.offer_again()
         self.installing.beat()
         self.handover.make_way()
-        if self.core.journal.is_dirty or not self.beat_timer.may_rest:
+        if self.core.journal.is_dirty or self.beat_timer.wants_step:
             self.request_step()
 
     def _step_when_due(self) -> None:

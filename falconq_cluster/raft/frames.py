@@ -133,6 +133,10 @@ class PreVoteReply(Frame, frozen=True, tag=7):
     """See `Vote`."""
 
 
+NO_ROUND = 0
+"""Of a keepalive that needs no answer. Older nodes send one, which confirms no read."""
+
+
 class Keepalive(Frame, frozen=True, tag=8):
     """Shows that the leader is alive, and carries its clock readings (P11); promises nothing about the log."""
 

@@ -203,6 +203,14 @@ class Replication:
         """Whether the peer said to have applied this entry."""
         return self._applied.get(peer, 0) >= index
 
+    def have_all_applied(self, index: int, *, heard_since_ms: int) -> bool:
+        """Whether all peers count, said to have applied this entry, and have answered a keepalive since then."""
+        counts, heard_ms = self._core.membership.counts, self._heard_ms
+        return all(
+            self.has_applied(peer, index) and heard_ms.get(peer, 0) > heard_since_ms and counts(peer)
+            for peer in self._core.others
+        )
+
     def lag_of(self, peer: str) -> int:
         """The last index that the peer is known to hold, whether or not it counts."""
         return max(self._learner_match[peer], self._core.library.match_index(peer))

@@ -12,10 +12,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from falconq_cluster.clock import Timer
+from falconq_cluster.clock import Timer, until_tick_ms
 from falconq_cluster.raft.core import Core
-from falconq_cluster.raft.frames import Keepalive, KeepaliveReply, StaleTerm, Status
+from falconq_cluster.raft.frames import NO_ROUND, Keepalive, KeepaliveReply, StaleTerm, Status
 from falconq_cluster.raft.leadership.leader import LeaderDuties
+from falconq_cluster.raft.leadership.rest import LeaderRest
 from falconq_cluster.raft.membership.membership import FORMING_STATUS_MS
 
 DISK_PROBE_MS = 500
@@ -24,9 +25,10 @@ RESTING_BEATS = 5
 
 
 class BeatTimer:
-    """Calls `beat` every heartbeat_ms, and less often on a follower that hears its leader."""
+    """Calls `beat` every heartbeat_ms, and less often on a leader at rest and a follower that hears its leader."""
 
-    def __init__(self, core: Core, beat: Callable[[], None]) -> None:
+    def __init__(self, core: Core, leader_rest: LeaderRest, beat: Callable[[], None]) -> None:
+        self._leader_rest = leader_rest
         self._core = core
         self._beat = beat
         self._rest: Timer | None = None
@@ -41,6 +43,11 @@ class BeatTimer:
             and not (core.membership.is_forming or core.disk_health.is_suspect)
         )
 
+    @property
+    def wants_step(self) -> bool:
+        """Whether a step should follow this beat."""
+        return self._leader_rest.wants_step and not self.may_rest
+
     def _fire(self) -> None:
         self._rest = None
         self._beat()
@@ -51,6 +58,8 @@ class BeatTimer:
         if self.may_rest:
             left_ms = core.election.deadline_ms - core.clock.monotonic_ms()
             self._rest = core.clock.call_later(max(1, min(left_ms, RESTING_BEATS * interval_ms)), self._fire)
+        elif self._leader_rest.is_resting:
+            self._rest = core.clock.call_later(until_tick_ms(core.clock, self._leader_rest.interval_ms), self._fire)
         else:
             core.clock.call_later(interval_ms, self._beat)
 
@@ -65,9 +74,12 @@ class BeatTimer:
 class Heartbeats:
     """One node's periodic tasks, and its answers to those of others."""
 
-    def __init__(self, core: Core, leading: LeaderDuties, *, stepped_down: Callable[[], None]) -> None:
+    def __init__(
+        self, core: Core, leading: LeaderDuties, rest: LeaderRest, *, stepped_down: Callable[[], None]
+    ) -> None:
         self._core = core
         self._leading = leading
+        self._rest = rest
         self._stepped_down = stepped_down
         self._last_status: Status | None = None
         self._last_status_ms = 0
@@ -81,7 +93,8 @@ class Heartbeats:
             core.log("leader_stepped_down", reason="its disk stalls", term=core.library.term)
             core.library.step_down()
             self._stepped_down()
-        self._leading.beat()
+        self._rest.beat()
+        self._leading.beat(wants_answers=self._rest.wants_answers)
         self._send_status()
         if not is_syncing:
             self._probe_disk()
@@ -125,4 +138,5 @@ class Heartbeats:
         if frame.term == library.term and library.leader == peer:
             core.election.leader_heard()
             core.log_time.heard(frame.log_time_ms, frame.elapsed_ms, frame.term)
-        core.network.send(peer, KeepaliveReply(frame.term, frame.round))
+        if frame.round != NO_ROUND:
+            core.network.send(peer, KeepaliveReply(frame.term, frame.round))

@@ -14,7 +14,7 @@ from falconq_cluster.machine.commands.cluster import CountMember, DropMember, Fo
 from falconq_cluster.machine.commands.codec import Command, encode_command, encode_entry
 from falconq_cluster.raft.core import Core
 from falconq_cluster.raft.divergence.check import DivergenceCheck, Verdict
-from falconq_cluster.raft.frames import Diverged, Frame, HashQuery, Keepalive, KeepaliveReply
+from falconq_cluster.raft.frames import NO_ROUND, Diverged, Frame, HashQuery, Keepalive, KeepaliveReply
 from falconq_cluster.raft.leadership.read_index import ReadIndexRounds, Told
 from falconq_cluster.raft.membership.succession import next_change
 from falconq_cluster.raft.replication import Replication
@@ -40,7 +40,8 @@ class LeaderDuties:
         """The membership's stamp when no disk was waiting to go on record."""
         self.is_active = False
         self.is_handing_over = False
-        self._is_paused = False
+        self.is_paused = False
+        """Whether commands wait until the store has merged its tables."""
         self.self_diverged_index = 0
 
     @property
@@ -108,10 +109,10 @@ class LeaderDuties:
             return
         if core.replica.store.is_behind:
             # The next heartbeat asks again. Meanwhile the broker limits its queue and refuses further commands.
-            core.counters.intake_pauses += not self._is_paused
-            self._is_paused = True
+            core.counters.intake_pauses += not self.is_paused
+            self.is_paused = True
             return
-        self._is_paused = False
+        self.is_paused = False
         for command in core.upcalls.collect(core.times.step_bytes_max):
             self._append(command)
 
@@ -181,14 +182,15 @@ class LeaderDuties:
 
     # Keepalives.
 
-    def beat(self) -> None:
+    def beat(self, *, wants_answers: bool = True) -> None:
         """Send keepalives, unless this leader's disk stalls."""
         core = self._core
         if not core.library.leads or core.disk_health.is_stalled():
             return
         self._replication.note_lag()
         log_time_ms, elapsed_ms = core.log_time.lead_ms(), core.log_time.elapsed_ms()
-        core.send_to_others(Keepalive(core.library.term, self.confirming.begin_round(), log_time_ms, elapsed_ms))
+        number = self.confirming.begin_round() if wants_answers else NO_ROUND
+        core.send_to_others(Keepalive(core.library.term, number, log_time_ms, elapsed_ms))
         self.confirming.settle()
         if self._divergence.is_disputed:
             core.send_to_others(HashQuery(self._divergence.disputed_index))

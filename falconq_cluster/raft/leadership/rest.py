@@ -1,0 +1,66 @@
+"""The rest of a leader that has nothing to do: waking is most of what an idle node costs.
+
+Rules:
+- A leader rests only while all members answer and have applied the whole log, which has not grown for a while.
+- Followers still get three keepalives in the shortest election timeout, and answer three in the leader's fallback time.
+- Nothing waits for a rest to end: commands and read index rounds begin by themselves.
+
+Must not know: frames, timers.
+"""
+
+from __future__ import annotations
+
+from falconq_cluster.raft.core import Core
+from falconq_cluster.raft.leadership.leader import LeaderDuties
+from falconq_cluster.raft.replication import Replication
+
+CALM_BEATS = 20
+"""Heartbeats without news after which a rest begins."""
+BEATS_PER_STEP = 30
+SIGNS = 3
+"""Signs of life within a timeout."""
+
+
+class LeaderRest:
+    """Decides what each heartbeat of this node includes; everything unless it leads and rests."""
+
+    def __init__(self, core: Core, leading: LeaderDuties, replication: Replication) -> None:
+        self._core = core
+        self._leading = leading
+        self._replication = replication
+        self.interval_ms = max(core.times.heartbeat_ms, core.times.election_timeout_min_ms // SIGNS)
+        """Between two heartbeats at rest."""
+        self._beats_per_answer = max(1, core.times.leader_fallback_ms // SIGNS // self.interval_ms)
+        self._calm_count = 0
+        self._last_index = 0
+        self._stamp: object = None
+
+    @property
+    def is_resting(self) -> bool:
+        return self._calm_count >= CALM_BEATS
+
+    @property
+    def wants_answers(self) -> bool:
+        return not self.is_resting or self._calm_count % self._beats_per_answer == 0
+
+    @property
+    def wants_step(self) -> bool:
+        """In a step the library sends its own heartbeat, whose answers carry the replicas' hashes (P18)."""
+        return not self.is_resting or self._calm_count % BEATS_PER_STEP == 0
+
+    def beat(self) -> None:
+        """Counts a heartbeat, before it is sent."""
+        last_index, stamp = self._core.journal.last_index, self._core.membership.stamp
+        is_unchanged = last_index == self._last_index and stamp is self._stamp
+        self._last_index, self._stamp = last_index, stamp
+        self._calm_count = self._calm_count + 1 if is_unchanged and self._is_calm() else 0
+
+    def _is_calm(self) -> bool:
+        core = self._core
+        since_ms = core.clock.monotonic_ms() - self._beats_per_answer * self.interval_ms - core.times.heartbeat_ms
+        return (
+            self._leading.may_take_commands
+            and not self._leading.is_paused
+            and core.library.last_applied == core.journal.last_index
+            and self._replication.have_all_applied(core.journal.last_index, heard_since_ms=since_ms)
+        )

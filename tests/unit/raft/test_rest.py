@@ -1,0 +1,62 @@
+"""An idle leader rests, and nothing waits for it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from falconq_cluster.raft.driver import RaftDriver
+from tests.unit.raft.quiet_cluster import QuietCluster
+
+
+@pytest.fixture
+def cluster() -> Iterator[QuietCluster]:
+    """One whose leader has rested for a while."""
+    with QuietCluster.formed() as formed:
+        formed.until(lambda: leader_of(formed).rest.is_resting)
+        formed.run(1000)
+        yield formed
+
+
+def leader_of(cluster: QuietCluster) -> RaftDriver:
+    return cluster.node(cluster.leader.name).node.driver
+
+
+def test_an_idle_cluster_keeps_its_leader_with_a_third_of_the_frames(cluster: QuietCluster) -> None:
+    library, before = leader_of(cluster).core.library, cluster.network.frame_count
+    term = library.term
+    cluster.run(20_000)
+    assert (library.leads, library.term) == (True, term)
+    assert cluster.network.frame_count - before < 20 * 100 / 3
+
+
+def test_a_publish_waits_for_no_heartbeat_and_ends_the_rest(cluster: QuietCluster) -> None:
+    began_us = cluster.world.now_us
+    cluster.publish_many(1)
+    assert cluster.world.now_us - began_us < 5000
+    cluster.run(110)
+    assert not leader_of(cluster).rest.is_resting
+
+
+def test_a_linearizable_read_waits_for_no_heartbeat(cluster: QuietCluster) -> None:
+    told: list[int | None] = []
+    leader = leader_of(cluster)
+    cluster.run_.cluster.run_as(cluster.leader, lambda: leader.ask_read_index(told.append))
+    cluster.run(5)
+    assert told == [leader.core.library.commit_index]
+
+
+def test_there_is_no_rest_while_a_member_is_silent(cluster: QuietCluster) -> None:
+    cluster.isolate(cluster.followers[0])
+    for _ in range(8):
+        cluster.run(450)
+        assert not leader_of(cluster).rest.is_resting
+
+
+@pytest.mark.parametrize("later_ms", range(0, 900, 150))
+def test_a_resting_leader_that_is_cut_off_steps_down_in_time(cluster: QuietCluster, later_ms: int) -> None:
+    cluster.run(later_ms)
+    core = leader_of(cluster).core
+    cluster.isolate(cluster.leader)
+    cluster.until(lambda: not core.library.leads, within_ms=core.times.leader_fallback_ms + core.times.heartbeat_ms)
