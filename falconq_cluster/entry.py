@@ -34,24 +34,33 @@ def main() -> None:
 def import_node() -> None:
     """Imports all that a node needs, and spares its libraries the preparations that a node has no use for."""
     gc.disable()  # Modules are no garbage.
-    _import_without("structlog", "rich")  # For coloured tracebacks; ours are text by then.
+    _import_without("structlog", "rich", "colorama", "greenlet")  # For coloured tracebacks; ours are text by then.
     _import_without("pysyncobj", "cryptography")  # For its own transport.
+    importlib.import_module("mimetypes").knownfiles.clear()  # aiohttp reads them for the files that it could serve.
     # aiohttp reads all of the system's authorities, twice, for its client. Without them that client trusts nobody.
-    authorities = os.environ.get("SSL_CERT_FILE")
-    os.environ["SSL_CERT_FILE"] = os.devnull
-    importlib.import_module("aiohttp")
-    del os.environ["SSL_CERT_FILE"]
-    if authorities is not None:
-        os.environ["SSL_CERT_FILE"] = authorities
-    importlib.import_module("falconq_cluster.app")
+    _import_with("aiohttp", "SSL_CERT_FILE", os.devnull)
+    # pydantic opens the metadata of every installed package to find plugins.
+    _import_with("falconq_cluster.app", "PYDANTIC_DISABLE_PLUGINS", "__all__")
     importlib.import_module("falconq_cluster.commands.serving")
     gc.freeze()
     gc.enable()
 
 
-def _import_without(library: str, optional: str) -> None:
-    """Imports a library as if one that it can do without were not installed; others may import that one later."""
-    if optional not in sys.modules:
-        sys.modules[optional] = None  # type: ignore[assignment]  # makes its import fail
-        importlib.import_module(library)
-        del sys.modules[optional]
+def _import_with(module: str, variable: str, value: str) -> None:
+    """Imports a module while a variable of the environment has this value."""
+    before = os.environ.get(variable)
+    os.environ[variable] = value
+    importlib.import_module(module)
+    del os.environ[variable]
+    if before is not None:
+        os.environ[variable] = before
+
+
+def _import_without(library: str, *optional: str) -> None:
+    """Imports a library as if those that it can do without were not installed; others may import them later."""
+    hidden = [name for name in optional if name not in sys.modules]
+    for name in hidden:
+        sys.modules[name] = None  # type: ignore[assignment]  # makes its import fail
+    importlib.import_module(library)
+    for name in hidden:
+        del sys.modules[name]

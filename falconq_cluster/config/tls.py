@@ -11,9 +11,9 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Callable
-from dataclasses import dataclass
 from pathlib import Path
 
+import msgspec
 import structlog
 
 log = structlog.get_logger(__name__)
@@ -22,8 +22,7 @@ LOOK_MS = 1000
 """How often the files are looked at, at most."""
 
 
-@dataclass(frozen=True, slots=True)
-class TlsFiles:
+class TlsFiles(msgspec.Struct, frozen=True):
     """A certificate with its key, and who signs those of the other side; all in PEM form."""
 
     cert_file: Path

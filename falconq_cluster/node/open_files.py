@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import contextlib
 import resource
-from dataclasses import dataclass
+
+import msgspec
 
 from falconq_cluster.errors import ConfigurationError
 
@@ -21,8 +22,7 @@ CONNECTIONS_MIN = 64
 """Fewer client connections are useless: such a limit is a mistake."""
 
 
-@dataclass(frozen=True, slots=True)
-class OpenFiles:
+class OpenFiles(msgspec.Struct, frozen=True):
     """The limit of open files, before and after it was raised."""
 
     was: int

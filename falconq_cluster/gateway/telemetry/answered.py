@@ -9,7 +9,8 @@ Must not know: who shows it.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+
+import msgspec
 
 from falconq_cluster.broker.api.entry_times import EntryTimes
 from falconq_cluster.broker.api.messages import ConsumedBatch, Deliveries
@@ -30,8 +31,7 @@ def messages_in(taken: Taken) -> int:
     return len(taken.deliveries if isinstance(taken, Deliveries) else taken.messages)
 
 
-@dataclass(frozen=True, slots=True)
-class AnsweredRequest:
+class AnsweredRequest(msgspec.Struct, frozen=True):
     """A request with its answer, and when what happened; times are readings of `Clock.monotonic_ns`."""
 
     method: str

@@ -10,10 +10,10 @@ Must not know: aiohttp, how requests are answered.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
+import msgspec
 import structlog
 from multidict import MultiMapping, istr
 
@@ -43,8 +43,7 @@ _Counted = tuple[Tally, Durations, bool]
 """(requests, their latency, whether they publish)."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Repeats:
+class _Repeats(msgspec.Struct, frozen=True):
     """Publishes with the same head and status that are not counted yet."""
 
     headers: MultiMapping[str]

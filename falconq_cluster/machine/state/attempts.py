@@ -10,7 +10,8 @@ Must not know: the choice of messages, the limits on attempts.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+
+import msgspec
 
 from falconq_cluster.machine.format.rows import AttemptRow
 
@@ -27,8 +28,7 @@ class AttemptCount:
         self.value = 0
 
 
-@dataclass(frozen=True, slots=True)
-class Attempt:
+class Attempt(msgspec.Struct, frozen=True):
     """One remembered pull and its result."""
 
     number: int

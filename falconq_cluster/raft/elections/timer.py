@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from dataclasses import dataclass
+
+import msgspec
 
 LATE_MS = 60
 """A timer this late means that the process was paused: frames may wait in the sockets."""
@@ -23,8 +24,7 @@ TURN_MS = 25
 """The voters take turns in that range, each in the first third of its own: so one asks early, and no two at once."""
 
 
-@dataclass(frozen=True, slots=True)
-class ElectionTimes:
+class ElectionTimes(msgspec.Struct, frozen=True):
     """Limits of the election timer in milliseconds."""
 
     timeout_min_ms: int

@@ -16,6 +16,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
+import msgspec
+
 from falconq_cluster.errors import ConfigurationError, CorruptionError
 from falconq_cluster.raft.journal import segments as fmt
 from falconq_cluster.raft.journal.segments import TEMPORARY_SUFFIX, Segment, Tail, segment_path
@@ -27,8 +29,7 @@ _READ_BYTES = 1024 * 1024
 _ADVICE = "restore this node's data directory as a whole, or wipe it and let the node join again as a learner"
 
 
-@dataclass(frozen=True, slots=True)
-class Recovered:
+class Recovered(msgspec.Struct, frozen=True):
     """The torn tail that recovery cut, for the node's log; a flipped bit in the last group looks the same."""
 
     file: str | None = None
@@ -169,8 +170,7 @@ def corruption(path: str, position: int, what: str) -> CorruptionError:
     return CorruptionError(f"{path} at byte {position}: {what}; {_ADVICE}")
 
 
-@dataclass(frozen=True, slots=True)
-class Recovery:
+class Recovery(msgspec.Struct, frozen=True):
     """The journal as recovery found it."""
 
     replay: Replay

@@ -20,9 +20,10 @@ from __future__ import annotations
 import struct
 import zlib
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
+
+import msgspec
 
 from falconq_cluster.storage.files import File, FileSystem
 
@@ -101,8 +102,7 @@ class FormatError(ValueError):
     """The bytes do not follow the format; the message says why."""
 
 
-@dataclass(frozen=True, slots=True)
-class SegmentHeader:
+class SegmentHeader(msgspec.Struct, frozen=True):
     """The start of a segment: all state that would be lost when earlier segments are removed."""
 
     number: int
@@ -218,8 +218,7 @@ def _group_checksum(sequence: int, payload_bytes: int, position: int, seed: int)
     return zlib.crc32(_GROUP_CHECKED.pack(position, sequence, payload_bytes), seed)
 
 
-@dataclass(frozen=True, slots=True)
-class Segment:
+class Segment(msgspec.Struct, frozen=True):
     """A segment file that belongs to the log."""
 
     number: int
@@ -227,8 +226,7 @@ class Segment:
     bytes: int
 
 
-@dataclass(frozen=True, slots=True)
-class Tail:
+class Tail(msgspec.Struct, frozen=True):
     """The end of the log in a segment."""
 
     position: int

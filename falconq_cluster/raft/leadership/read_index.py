@@ -13,14 +13,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+
+import msgspec
 
 Told = Callable[[int | None], None]
 """Called with the read index, or with None when this node could not prove its leadership."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Question:
+class _Question(msgspec.Struct, frozen=True):
     round: int
     """The first round that starts after the request."""
     index: int

@@ -11,19 +11,19 @@ Must not know: who is connected, the log.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+
+import msgspec
 
 from falconq_cluster.machine.format.rows import ClusterRow, MemberChanges
 from falconq_cluster.raft.frames import Hello, Status
 
 
-@dataclass(frozen=True, slots=True)
-class MembersRecord:
+class MembersRecord(msgspec.Struct, frozen=True):
     """The cluster's members and their disks, as of one applied entry."""
 
     cluster_id: str
     """Empty while forming."""
-    members: Mapping[str, str] = field(default_factory=dict)
+    members: Mapping[str, str] = msgspec.field(default_factory=dict)
     """member -> disk id, "" for a member without one; empty while forming."""
     index: int = 0
     retired: tuple[str, ...] = ()

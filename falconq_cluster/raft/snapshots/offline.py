@@ -12,7 +12,6 @@ Must not know: how a running node works.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 
 import msgspec
 
@@ -33,8 +32,7 @@ RESTORE_FILE = "restore"
 """Contains the id of the recovered data; the cluster that forms with it records it, and has its own id."""
 
 
-@dataclass(frozen=True, slots=True)
-class OfflineReport:
+class OfflineReport(msgspec.Struct, frozen=True):
     """The result of an offline change, for people."""
 
     node_id: str
@@ -46,8 +44,7 @@ class OfflineReport:
     """Number of entries applied by the command: the node had them, and they may have been acknowledged."""
 
 
-@dataclass(frozen=True, slots=True)
-class OfflineNode:
+class OfflineNode(msgspec.Struct, frozen=True):
     """A stopped node's opened data."""
 
     files: FileSystem

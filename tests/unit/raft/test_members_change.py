@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
+from msgspec.structs import replace
 
 from falconq_cluster.machine.commands.cluster import CountMember, DropMember, Form, SetDisk
 from falconq_cluster.machine.format.rows import MemberChanges
