@@ -229,11 +229,19 @@ class Machine:
 
 
 def _apply_operation(tx: Transaction, operation: AnyOperation) -> Result:
-    match operation:
+    match operation:  # The frequent ones first: cases are tried in turn.
         case AppendKeyed():
             return append_keyed(tx, operation)
         case Append():
             return append(tx, operation)
+        case LeasePull():
+            return lease_pull(tx, operation)
+        case Settle():
+            return settle(tx, operation)
+        case AckRanges():
+            return ack_ranges(tx, operation)
+        case Pull():
+            return pull(tx, operation)
         case AppendMany():
             return append_many(tx, operation)
         case AckAndAppend():
@@ -242,8 +250,6 @@ def _apply_operation(tx: Transaction, operation: AnyOperation) -> Result:
             return change_message(tx, operation)
         case CancelMessage():
             return cancel_message(tx, operation)
-        case Pull():
-            return pull(tx, operation)
         case OpenOrigin():
             _open_origin(tx, operation)
         case Form() | SetDisk() | RaiseVersion() | AddMember() | RemoveMember() | CountMember() | DropMember():
@@ -252,14 +258,8 @@ def _apply_operation(tx: Transaction, operation: AnyOperation) -> Result:
             return set_topic(tx, operation)
         case DeleteTopic():
             return delete_topic(tx, operation)
-        case LeasePull():
-            return lease_pull(tx, operation)
         case OpenStream():
             return open_stream(tx, operation)
-        case Settle():
-            return settle(tx, operation)
-        case AckRanges():
-            return ack_ranges(tx, operation)
         case SetConsumer() | DeleteConsumer() | Seek() | PauseConsumer():
             return manage_consumer(tx, operation)
         case Redrive():

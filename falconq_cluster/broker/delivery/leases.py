@@ -151,6 +151,8 @@ class Settlement:
 
 def as_ranges(request: SettleRequest) -> AckRanges | None:
     """The short form of a request that only acknowledges several leases, each once; None if it needs a `Settlement`."""
+    if len(request.actions) == 1 and "-" not in request.actions[0].lease_id:
+        return None
     if any(action.kind is not ActionKind.ACK for action in request.actions):
         return None
     try:

@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 
 from falconq_cluster.broker.limits import BrokerLimits, BrokerMetrics, disk_low
 from falconq_cluster.broker.proposals.batching import cursors_max
+from falconq_cluster.broker.proposals.leaderless import Leaderless
 from falconq_cluster.broker.proposals.outbox import Outbox
 from falconq_cluster.broker.proposals.queue import ProposalQueue, has_header
 from falconq_cluster.broker.proposals.sessions import SessionOpening, is_opening_of
@@ -103,8 +104,8 @@ class Proposals:
         self._rewound_to = self._stuck_at = 0
         self._resend_ms = limits.resend_ms
         self._resend_timer: Timer | None = None
-        self._leaderless_timer: Timer | None = None
-        self._is_leaderless = False
+        self._leaderless = Leaderless(self.outbox, clock, limits)
+        self._shared_views: Views | None = None
 
     @property
     def raft(self) -> RaftView:
@@ -126,7 +127,7 @@ class Proposals:
 
     def views(self) -> Views:
         """The current state; valid in this loop iteration only."""
-        return Views(*self._state())
+        return self._shared_views or Views(*self._state())
 
     def topic_config(self, name: str) -> TopicConfig | None:
         """The topic's settings; None when it does not exist here."""
@@ -153,11 +154,10 @@ class Proposals:
     def stop(self) -> None:
         """Ends every wait; nothing is proposed from now on."""
         self._is_running, self._disks_low = False, None
-        for timer in (self._resend_timer, self._leaderless_timer):
-            if timer is not None:
-                timer.cancel()
-        self._resend_timer = self._leaderless_timer = None
-        waits = self.freshness.stop, self.linearizable.stop, self.index_waits.stop
+        if self._resend_timer is not None:
+            self._resend_timer.cancel()
+        self._resend_timer = None
+        waits = self._leaderless.stop, self.freshness.stop, self.linearizable.stop, self.index_waits.stop
         for stop in (self._opening.stop, self.upkeep.stop, *waits, self.outbox.stop):
             stop()
 
@@ -170,7 +170,7 @@ class Proposals:
         is_promised: bool = False,
     ) -> Waiter:
         """Proposes the operation; `done` is called once, never within this call. Raises: FalconQError if refused."""
-        if self._is_running and self._is_leaderless:
+        if self._leaderless.is_too_long:
             raise self._limits.no_leader("there is no leader with a quorum; nothing was applied")
         if self._disks_low is None:
             if not self._is_running or not self._raft.is_serving:
@@ -273,7 +273,7 @@ class Proposals:
             self.linearizable.leadership_changed()
             self.upkeep.consider()
         elif header.origin == self._raft.node_id and header.epoch == self.outbox.epoch and not applied.is_repeat:
-            self.outbox.applied(header.sequence, applied.index, applied.results)
+            self._answer(header.sequence, applied)
             if self.outbox.waiting_count:
                 self._turn_soon()
         self.index_waits.applied(applied.index)
@@ -281,6 +281,15 @@ class Proposals:
         for listener, kinds in list(self._listeners.items()):
             if not kinds.isdisjoint(heard):
                 listener(applied.events)
+
+    def _answer(self, sequence: int, applied: Applied) -> None:
+        """Pulls of one entry mostly read neighbouring messages, so they share their scans of the store."""
+        self._shared_views = views = self.views()
+        views.readings = {}
+        try:
+            self.outbox.applied(sequence, applied.index, applied.results)
+        finally:
+            self._shared_views = views.readings = None
 
     def _origin_opened(self, event: OriginOpened) -> None:
         self._queue.origin_opened(event.node)
@@ -305,7 +314,7 @@ class Proposals:
         self.linearizable.leadership_changed()
         # New commands may still have been forbidden when its no-op was applied.
         self.upkeep.consider()
-        self._watch_leader()
+        self._leaderless.observe(self._raft.leader)
         self._turn_soon()
 
     def _observe_leadership(self) -> None:
@@ -324,21 +333,6 @@ class Proposals:
         expected = self._queue.expected(node)
         if expected is not None and node != self._raft.node_id:
             self._raft.send(node, Expected(self._queue.term, *expected))
-
-    def _watch_leader(self) -> None:
-        if self._raft.leader is not None:
-            self._is_leaderless = False
-            if self._leaderless_timer is not None:
-                self._leaderless_timer.cancel()
-                self._leaderless_timer = None
-        elif self._leaderless_timer is None and not self._is_leaderless:
-            self._leaderless_timer = self.clock.call_later(self._limits.no_leader_wait_ms, self._leaderless_too_long)
-
-    def _leaderless_too_long(self) -> None:
-        self._leaderless_timer = None
-        self._is_leaderless = True
-        text = f"there has been no leader for {self._limits.no_leader_wait_ms} ms; nothing was applied"
-        self.outbox.refuse_waiting(lambda: self._limits.no_leader(text))
 
     def broker_frame(self, peer: str, frame: Frame) -> None:
         """Handles a frame from another member's broker."""

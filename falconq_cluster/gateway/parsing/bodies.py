@@ -51,8 +51,7 @@ def read_body(data: bytes, shape: type[T], *, depth_max: int, example: str) -> T
     if depth_exceeds(data, depth_max):
         raise _too_deep(depth_max)
     try:
-        # Numbers stay text, because Python refuses to convert very long ones.
-        json.loads(text, object_pairs_hook=_without_repeats, parse_int=str, parse_float=str)
+        _refuse_repeats(text)
     except _RepeatedFieldError as error:
         name = error.name[:SHOWN_CHARS_MAX]
         raise refuse(name, f"field {shown(error.name)} is there more than once; give it one value") from error
@@ -66,6 +65,10 @@ def _without_repeats(pairs: list[tuple[str, object]]) -> dict[str, object]:
             raise _RepeatedFieldError(name)
         values[name] = value
     return values
+
+
+# Numbers stay text, because Python refuses to convert very long ones.
+_refuse_repeats = json.JSONDecoder(object_pairs_hook=_without_repeats, parse_int=str, parse_float=str).decode
 
 
 def _too_deep(depth_max: int) -> FalconQError:

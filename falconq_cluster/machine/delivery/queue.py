@@ -11,6 +11,7 @@ Must not know: the priorities of levels, redeliveries.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from falconq_cluster.errors import CorruptionError
@@ -114,8 +115,8 @@ class Queue:
         self._number = number
         self._level = partition.levels[number]
         self._cursor = cursor
-        self._batches = self._level.batches(tx.reader, cursor.batch_offset)
-        self._batch: RecordBatch | None = None
+        self._batches: Iterator[RecordBatch] | None = None
+        self._batch = cursor.known_batch(self._level)
         """The batch at the cursor, once it is read."""
 
     @property
@@ -141,19 +142,9 @@ class Queue:
 
     @property
     def oldest_ms(self) -> int | None:
-        """Log time of the next message; None without one. Cached for each batch, over several pulls."""
-        cursor = self._cursor
-        if not self.left_count:
-            return None
-        # A cached batch that has expired is skipped like any other, since a restarted node has no cache.
-        is_kept = cursor.head_offset == cursor.batch_offset and cursor.head_splits == self._level.split_count
-        if not is_kept or 0 < cursor.head_expires_ms <= self._tx.log_time_ms:
-            batch = self.first_batch
-            if batch is None:
-                return None
-            cursor.head_offset, cursor.head_ms = cursor.batch_offset, batch.stamp_ms
-            cursor.head_expires_ms, cursor.head_splits = batch.expires_ms, self._level.split_count
-        return cursor.head_ms
+        """Log time of the next message; None without one."""
+        batch = self.first_batch
+        return None if batch is None else batch.stamp_ms
 
     @property
     def left_of_batch(self) -> int:
@@ -214,10 +205,13 @@ class Queue:
             cursor.batch_offset, self._batch = cursor.next_offset, None
 
     def _next_batch(self) -> RecordBatch:
+        level, cursor = self._level, self._cursor
+        if self._batches is None:
+            self._batches = level.batches(self._tx.reader, cursor.batch_offset)
         for batch in self._batches:
             # If the cursor's batch was split, its base offset may point to an earlier part.
-            if batch.end > self._cursor.next_offset:
+            if batch.end > cursor.next_offset:
+                cursor.keep_batch(level, batch)
                 return batch
-        level, cursor = self._level, self._cursor
         message = f"level {level.prefix.hex()} holds {cursor.delivered_count} messages, not {level.appended_count}"
         raise CorruptionError(message)

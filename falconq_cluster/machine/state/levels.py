@@ -34,12 +34,21 @@ class Cursor:
     next_offset: int = 0
     delivered_count: int = 0
     lost_count: int = 0
-    head_offset: int = field(default=-1, compare=False)
-    head_ms: int = field(default=0, compare=False)
-    head_expires_ms: int = field(default=0, compare=False)
+    head: RecordBatch | None = field(default=None, compare=False)
+    head_from: int = field(default=0, compare=False)
     head_splits: int = field(default=0, compare=False)
-    """Cached append time and expiry of the next batch. Valid while `head_offset` equals `batch_offset` and
-    `head_splits` equals the level's `split_count`."""
+    """A cache: the next batch as it was read at this `next_offset` and this `split_count` of the level."""
+
+    def known_batch(self, level: LevelState) -> RecordBatch | None:
+        """The batch of the next message, if it need not be read."""
+        head = self.head
+        if head is None or self.head_splits != level.split_count or not self.head_from <= self.next_offset < head.end:
+            return None
+        return head
+
+    def keep_batch(self, level: LevelState, batch: RecordBatch) -> None:
+        """Remembers the batch of the next message: a seek in the store checks a whole block on each of its levels."""
+        self.head, self.head_from, self.head_splits = batch, self.next_offset, level.split_count
 
 
 @dataclass(slots=True)
@@ -217,7 +226,9 @@ def first_undelivered(reader: Reader, partition: PartitionState, cursors: list[C
         if cursor.next_offset > cursor.batch_offset:
             lowest = min(lowest, cursor.next_offset)
         elif cursor.delivered_count < level.appended_count:
-            lowest = min(lowest, level.first_batch(reader, cursor.next_offset).base)
+            batch = cursor.known_batch(level) or level.first_batch(reader, cursor.next_offset)
+            cursor.keep_batch(level, batch)
+            lowest = min(lowest, batch.base)
     return lowest
 
 

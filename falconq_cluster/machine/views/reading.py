@@ -43,6 +43,8 @@ Order = Literal["offset", "delivery"]
 
 GAP_MAX = 16
 """Largest gap, in messages, that a scan reads through: starting another scan costs as much as 16 record batches."""
+READINGS_MAX = 16
+"""Levels whose readings are kept for the next pull; each holds a record batch."""
 _NO_OFFSET = (1 << 64) - 1
 _BEFORE_ALL, _NO_BATCH = RecordBatch(0, 0, 0, 0), RecordBatch(_NO_OFFSET, 1, 0, 0)
 """Sentinels before and after all batches."""
@@ -168,6 +170,8 @@ class StoredMessages:
     def __init__(self, machine: Machine, reader: Reader) -> None:
         self._machine = machine
         self._reader = reader
+        self.readings: dict[bytes, Reading] | None = None
+        """If set, each read of a level goes on where the last one ended; the store must not change meanwhile."""
 
     def read_ranges(self, name: str, ranges: Sequence[Range]) -> list[DeliveredMessage]:
         """The messages of a pull, in its order. The topic must exist. Raises: CorruptionError, RecordError."""
@@ -177,13 +181,15 @@ class StoredMessages:
         """The same as they are stored, by range."""
         topic = self._machine.state.topics[name]
         found: list[list[RecordSlice]] = [[]] * len(ranges)
-        readings: dict[bytes, Reading] = {}
+        readings = {} if self.readings is None else self.readings
         # Redeliveries come in any order; reading in store order avoids reading a whole batch for each message.
         for place in sorted(range(len(ranges)), key=lambda place: (ranges[place].batch_offset, ranges[place].offset)):
             wanted = ranges[place]
             prefix = topic.partitions[wanted.partition].levels[wanted.level].prefix
             reading = readings.get(prefix)
             if reading is None:
+                if readings is self.readings and len(readings) >= READINGS_MAX:
+                    readings = {}
                 reading = readings[prefix] = Reading(self._reader, prefix)
             found[place] = reading.read(wanted)
         return found

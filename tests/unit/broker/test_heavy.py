@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import patch
 
 import pytest
 
@@ -266,3 +267,18 @@ async def test_messages_that_come_back_in_any_order_are_read_in_one_go(monkeypat
     assert sorted(delivery.message.message for delivery in again) == sorted(message.encode() for message in MESSAGES)
     assert [delivery.message.message for delivery in again] != [message.encode() for message in MESSAGES]
     assert sum(passed) == len(MESSAGES)
+
+
+async def test_the_pulls_of_one_entry_share_a_scan_and_those_of_the_next_have_another():
+    rig = Rig("n1")
+    await proposed(rig, *MESSAGES)
+    like = rig.request("0")
+    request = PullRequest(topic=like.topic, consumer="c", deadline_ms=like.deadline_ms)
+
+    async def five() -> list[str]:
+        taken = await asyncio.gather(*(rig.services["n1"].pull(request) for _ in range(5)))
+        return [each.deliveries[0].message.message.decode() for each in taken]
+
+    with patch.object(reading, "Reading", wraps=reading.Reading) as made:
+        assert await rig.run(five()) + await rig.run(five()) == MESSAGES[:10]
+    assert made.call_count == 2

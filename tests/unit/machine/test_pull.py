@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 
 from falconq_cluster.machine.commands.base import Refused
@@ -237,3 +239,12 @@ def test_batches_in_memory_stay_bounded_however_long_the_backlog():
         node.publish(str(number))
         (level, _) = node.machine.state.topics["t"].partitions[0].levels
         assert len(level.tail) <= 2 * TAIL_KEPT_COUNT
+
+
+def test_pulls_from_one_stored_batch_seek_it_once():
+    node = Node()
+    node.publish(*"abcdef")
+    node.reload()
+    with patch.object(node.store, "scan_keys", wraps=node.store.scan_keys) as scan:
+        assert [node.consume(1) for _ in range(6)] == [[letter] for letter in "abcdef"]
+    assert scan.call_count == 1

@@ -1,0 +1,38 @@
+"""How long a node has been without a leader: after a while, operations are refused instead of waiting for one.
+
+Must not know: what the operations are.
+"""
+
+from __future__ import annotations
+
+from falconq_cluster.broker.limits import BrokerLimits
+from falconq_cluster.broker.proposals.outbox import Outbox
+from falconq_cluster.clock import Clock, Timer
+
+
+class Leaderless:
+    """Ends the waiting operations of an outbox after `no_leader_wait_ms`."""
+
+    def __init__(self, outbox: Outbox, clock: Clock, limits: BrokerLimits) -> None:
+        self._outbox = outbox
+        self._clock = clock
+        self._limits = limits
+        self._timer: Timer | None = None
+        self.is_too_long = False
+
+    def observe(self, leader: str | None) -> None:
+        """Called whenever leadership may have changed."""
+        if leader is not None:
+            self.stop()
+        elif self._timer is None:
+            self._timer = self._clock.call_later(self._limits.no_leader_wait_ms, self._refuse)
+
+    def stop(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer, self.is_too_long = None, False
+
+    def _refuse(self) -> None:
+        self.is_too_long = True
+        text = f"there has been no leader for {self._limits.no_leader_wait_ms} ms; nothing was applied"
+        self._outbox.refuse_waiting(lambda: self._limits.no_leader(text))
