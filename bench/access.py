@@ -136,8 +136,7 @@ class Clients:
     token: str
     sockets: list[socket.socket] = field(default_factory=list)
 
-    def connect(self, trusted: ssl.SSLContext) -> None:
-        """Waits until the node is ready."""
+    def wait_ready(self, trusted: ssl.SSLContext) -> None:
         until = time.monotonic() + READY_SECONDS
         while True:
             try:
@@ -147,6 +146,9 @@ class Clients:
                 if time.monotonic() > until:
                     raise
                 time.sleep(0.2)
+
+    def connect(self, trusted: ssl.SSLContext) -> None:
+        self.wait_ready(trusted)
         for _ in range(CONNECTIONS):
             made = socket.create_connection(("127.0.0.1", self.node.http_port), timeout=READY_SECONDS)
             made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
