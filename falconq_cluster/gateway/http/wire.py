@@ -230,8 +230,8 @@ class WireStream(WireAnswer):
         await self._sender.write(cast(ClientConnection, request.protocol), data)
 
 
-APART_BYTES = 16_384
-"""From this body size on, head and body are written separately, which avoids a copy."""
+APART_BYTES = 65_536
+"""From this body size on, head and body are written separately; below it, a copy costs less than a second write."""
 LEAST_BYTES = 65_536
 """A client that reads fewer bytes than this within the stall time counts as stalled."""
 
