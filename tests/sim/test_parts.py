@@ -13,6 +13,7 @@ from tests.sim.world.disk_tree import SECTOR_BYTES
 from tests.sim.world.network import Link, NodeNetwork, SimNetwork
 from tests.sim.world.store import SimStore
 from tests.sim.world.time import Crashed, Process, ProcessClock, World
+from tests.unit.raft.quiet_cluster import QuietCluster
 
 
 def make_process(world: World, name: str = "n1") -> Process:
@@ -216,3 +217,13 @@ def test_a_dead_process_is_noticed_and_its_last_frames_may_still_come():
     network.detach(nodes["a"].process, is_power_loss=False)
     world.run(world.now_us + 100_000)
     assert ("b", "-a") in log
+
+
+def test_a_joining_node_is_no_reason_to_lose_another_disk_while_all_nodes_are_down():
+    """Seed 1150 once wiped two of four members, since the fifth seemed to have joined."""
+    with QuietCluster.formed() as cluster:
+        turnover = cluster.run_.nemesis.turnover
+        for host in cluster.hosts.values():
+            cluster.run_.cluster.crash(host, restart=False)
+        turnover.make_host("n4")
+        assert turnover.lasting_count() == 3

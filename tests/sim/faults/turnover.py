@@ -89,9 +89,9 @@ class Turnover:
         hosts = self._cluster.hosts
         nodes = [host.node for host in self._cluster.live_hosts()]
         rows = [node.node.machine.cluster for node in nodes if isinstance(node, RunningNode)]
-        joining = {
-            host.name for host in hosts.values() if host.peers and any(host.name not in row.members for row in rows)
-        }
+        # While no node runs, nothing shows that a new one has joined.
+        joined = {name for name in hosts if rows and all(name in row.members for row in rows)}
+        joining = {host.name for host in hosts.values() if host.peers and host.name not in joined}
         return sum(not host.is_leaving and host.name not in joining for host in hosts.values())
 
     # By hand.
