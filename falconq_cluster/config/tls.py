@@ -12,6 +12,7 @@ from __future__ import annotations
 import ssl
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import structlog
@@ -29,6 +30,17 @@ class TlsFiles(msgspec.Struct, frozen=True):
     key_file: Path
     ca_file: Path | None = None
     """One or more certificates; if given, the other side must show one that they have signed."""
+
+
+class _DirectContext(ssl.SSLContext):
+    """Its connections call OpenSSL without the methods of `ssl.SSLObject` in between, four for each request."""
+
+    def wrap_bio(self, *args: Any, **names: Any) -> ssl.SSLObject:
+        wrapped = super().wrap_bio(*args, **names)
+        inner = getattr(wrapped, "_sslobj", None)  # Private: without it, connections are only slower.
+        if inner is not None:
+            vars(wrapped).update(read=inner.read, write=inner.write, pending=inner.pending)
+        return wrapped
 
 
 class Tls:
@@ -59,7 +71,7 @@ class Tls:
 
     def _read(self) -> tuple[ssl.SSLContext, ssl.SSLContext]:
         files = self._files
-        contexts = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        contexts = _DirectContext(ssl.PROTOCOL_TLS_SERVER), _DirectContext(ssl.PROTOCOL_TLS_CLIENT)
         contexts[1].check_hostname = False
         for context in contexts:
             context.minimum_version = ssl.TLSVersion.TLSv1_2
