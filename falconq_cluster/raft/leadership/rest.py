@@ -28,7 +28,8 @@ class LeaderRest:
         self._core = core
         self._leading = leading
         self._replication = replication
-        self.interval_ms = max(core.times.heartbeat_ms, core.times.election_timeout_min_ms // SIGNS)
+        timeout_ms = min(core.times.election_timeout_min_ms, core.times.leader_fallback_ms)
+        self.interval_ms = max(core.times.heartbeat_ms, timeout_ms // SIGNS)
         """Between two heartbeats at rest."""
         self._beats_per_answer = max(1, core.times.leader_fallback_ms // SIGNS // self.interval_ms)
         self._calm_count = 0

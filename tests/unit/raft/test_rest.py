@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 
 import pytest
 
+from falconq_cluster.raft.core import RaftTimes
 from falconq_cluster.raft.driver import RaftDriver
 from tests.unit.raft.quiet_cluster import QuietCluster
 
@@ -60,3 +62,13 @@ def test_a_resting_leader_that_is_cut_off_steps_down_in_time(cluster: QuietClust
     core = leader_of(cluster).core
     cluster.isolate(cluster.leader)
     cluster.until(lambda: not core.library.leads, within_ms=core.times.leader_fallback_ms + core.times.heartbeat_ms)
+
+
+def test_a_resting_leader_stays_when_elections_take_longer_than_its_fallback(monkeypatch: pytest.MonkeyPatch) -> None:
+    patient = partial(RaftTimes, election_timeout_min_ms=1500, election_timeout_max_ms=1600, leader_fallback_ms=300)
+    monkeypatch.setattr("tests.sim.world.nodes.RaftTimes", patient)
+    with QuietCluster.formed() as cluster:
+        leader = leader_of(cluster)
+        term = leader.core.library.term
+        cluster.run(20_000)
+        assert (leader.rest.is_resting, leader.core.library.term) == (True, term)
