@@ -24,11 +24,14 @@ from falconq_cluster.broker.proposals.pipeline import Proposals
 from falconq_cluster.broker.rates import refusal
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import key_in_batch
+from falconq_cluster.machine.commands.base import NO_DEADLINE
+from falconq_cluster.machine.commands.deliver import Settle
 from falconq_cluster.machine.operations.quotas import IN_FLIGHT, REMEMBERED_KEYS
 from falconq_cluster.machine.views.holdings import HoldingViews
 
 SUM_MS = 1000
 """How old the count of a topic may be that the token does not use at this node: a sum visits all its topics."""
+USE_DEADLINE_MS = 5000
 TURN_LOOKUPS = 100
 """Keys that are looked up in the store in one loop iteration."""
 
@@ -160,7 +163,7 @@ class _KeyQuota(_SummedQuota):
     def _refusal(self, count: int) -> FalconQError:
         wait_ms = max(0, self._expiry_ms - self._recount().elapsed_ms)
         # Publishes in progress may turn out to be repeats, and then there is room at once.
-        retry_ms = wait_ms if self._total + count > self._most else None
+        retry_ms = wait_ms if count <= self._most < self._total + count else None
         advice = (
             f"its topics remember {self._total + len(self._reserved)} keys, and {count} more don't fit; "
             "use producers with sequences or a shorter dedupeWindowMs"
@@ -205,11 +208,19 @@ class _InFlightQuota(_SummedQuota):
                 again_count = min(again_count, self._room + excess_max)
             count = min(count, max(self._room, again_count))
         if count < 1:
+            self._show_use(topic, consumer, views.elapsed_ms)
             advice = f"{self._most - self._room} messages of its topics are in flight; settle some"
             raise refusal(self._whose, IN_FLIGHT, self._most, advice)
         self._reserved[topic, consumer] += count
         self._reserved_count += count
         return count
+
+    def _show_use(self, topic: str, consumer: str, elapsed_ms: int) -> None:
+        """A refused pull never reaches the log, so an empty settlement keeps its consumer from expiring as idle."""
+        proposals = self._proposals
+        if proposals.views().consumers.is_to_be_used(topic, consumer, elapsed_ms):
+            deadline_ms = proposals.clock.monotonic_ms() + USE_DEADLINE_MS
+            proposals.submit(Settle(NO_DEADLINE, topic, consumer, []), deadline_ms=deadline_ms, done=lambda _: None)
 
     def release(self, topic: str, consumer: str, count: int) -> None:
         _subtract(self._reserved, (topic, consumer), count)

@@ -48,7 +48,7 @@ class InFlightRoom(Protocol):
         """Ends a reservation, since its pull is over."""
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, weakref_slot=True)
 class Share:
     """What one token holds, as this node sees it. A room is None without its quota."""
 

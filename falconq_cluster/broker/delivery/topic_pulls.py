@@ -141,7 +141,9 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
                 bytes_max=self._bytes_left,
                 wait_ms=0,
             )
-            self._poll = self._pulls.lease(request, partial(self._pulled, (topic, consumer)))
+            poll = self._pulls.lease(request, partial(self._pulled, (topic, consumer)))
+            if poll.done is not None:  # After a refusal, the next topic's poll has begun within that call.
+                self._poll = poll
         elif self._taken or self._error is not None:
             self.finish(self._taken or self._error or [])
         elif self._until_ms > self._proposals.clock.monotonic_ms():

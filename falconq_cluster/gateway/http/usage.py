@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from typing import Protocol
+from weakref import WeakValueDictionary
 
 import msgspec
 
@@ -132,6 +133,8 @@ class Usages:
         self._now_ms = now_ms
         self._stored_bytes = stored_bytes
         self._usages: dict[str, Usage] = {}
+        self._shares: WeakValueDictionary[ShareLimits, Share] = WeakValueDictionary()
+        """Web tokens of one name may differ in their roles; going back to earlier ones begins no new count."""
         self._requests = 0
         """In progress, of all tokens."""
 
@@ -174,8 +177,8 @@ class Usages:
         )
         if not (limits.keys_max or limits.in_flight_max or limits.polls_max):
             usage.share = None
-        elif usage.share is None or usage.share.limits != limits:
-            usage.share = self._new_share(limits)
+        else:
+            usage.share = self._shares[limits] = self._shares.get(limits) or self._new_share(limits)
         return usage
 
     def begin(self, connection: Counted, usage: Usage | None) -> None:

@@ -301,3 +301,21 @@ async def test_an_open_stream_delivers_nothing_after_its_token_has_ended(tenants
             tenants.tokens.give("brief", "publish")
         await tenants.fill("bank", count=1)
         assert await stream.content.readline() == b""
+
+
+async def test_a_consumer_whose_pulls_are_refused_does_not_expire_as_idle(tenants: Tenants) -> None:
+    await tenants.fill("shop.0", "shop.1")
+    url, root = f"{tenants.urls[0]}/v1/topics/shop.1/consumers/c", {"Authorization": "Bearer root"}
+    async with tenants.session.put(url, json={"expireAfterMs": 600_000}, headers=root) as answer:
+        assert answer.status == 201, await answer.text()
+    assert len(leases(await tenants.pull("shop.0", leaseMs=3_600_000))) == QUOTA
+    for _ in range(10):
+        tenants.advance(100_000)
+        assert is_refused(await tenants.pull("shop.1"), "inFlight")
+    assert "c" in tenants.cluster.lead.machine.state.topics["shop.1"].consumers
+
+
+async def test_a_batch_with_more_keys_than_the_quota_is_given_no_time_to_wait_for(tenants: Tenants) -> None:
+    reply = await tenants.post("shop.0/messages:batch", [MESSAGE] * (QUOTA + 1), Idempotency_Key="k")
+    assert is_refused(reply, "rememberedKeys")
+    assert "retryAfterMs" not in reply[1]["details"]
