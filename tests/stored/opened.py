@@ -14,5 +14,6 @@ VERSION_4 = Path(__file__).with_name("version-4.tar.gz")
 def unpack(archive: Path, directory: Path) -> Path:
     """Its `data` directory; `backup` is beside it."""
     with tarfile.open(archive) as opened:
-        opened.extractall(directory, filter="data")
+        opened.extraction_filter = getattr(tarfile, "data_filter", None)  # Python has it from 3.11.4 on.
+        opened.extractall(directory)
     return directory / "data"
