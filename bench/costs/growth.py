@@ -63,7 +63,7 @@ class Side:
         paths = [f"/v1/topics/{topic}/consumers/c{number}" for topic in topics for number in range(case.consumers)]
         with closing(Waves(nodes.by_role()[0], 64)) as waves:
             waves.send([("PUT", f"/v1/topics/{topic}", {}) for topic in topics])
-            waves.send([("PUT", path, {}) for path in paths])
+            waves.send([("PUT", path, {"maxInFlight": self._count}) for path in paths])
         with closing(Waves(nodes.by_role()[0], 4)) as waves:
             # A pull reads its whole record batch: those that are pulled are as small as single publishes make them.
             pulled = min(case.backlog, 3000)

@@ -83,8 +83,8 @@ def answer(connection: socket.socket) -> bytes:
     while part := connection.recv(1 << 16):
         data += part
         head, is_whole, body = data.partition(b"\r\n\r\n")
-        if is_whole and len(body) >= int(LENGTH.findall(head)[0]):
-            if head.startswith(b"HTTP/1.1 2"):
+        if is_whole and len(body) >= sum(map(int, LENGTH.findall(head))):
+            if head.startswith(b"HTTP/1.1 2") and body:
                 return body
             break
     raise RuntimeError(f"the node answered {data[:600]!r}")
