@@ -159,7 +159,10 @@ class PeerLink:
         reason, refusal = "the name has no address", ""
         try:
             host, port = split_address(address)
-            for numeric_host in (await self._look_up(host, port))[:_ADDRESSES_MAX]:
+            found = await self._look_up(host, port)
+            if found is None:
+                return
+            for numeric_host in found[:_ADDRESSES_MAX]:
                 reason, is_refusal = await self._dial_one(numeric_host, port)
                 refusal = reason if is_refusal else ""
                 if self.current is not None or self._welcomed is not None:
@@ -216,19 +219,22 @@ class PeerLink:
         if connection is not self.current:
             connection.end("given up", is_abrupt=True)
 
-    async def _look_up(self, host: str, port: int) -> Sequence[str]:
-        """Resolve the name. A hanging lookup is reused, because the process has few resolver threads."""
+    async def _look_up(self, host: str, port: int) -> Sequence[str] | None:
+        """Resolve the name; None if the peer connected meanwhile.
+
+        A hanging lookup is reused, because the process has few resolver threads.
+        """
         if self._lookup is None:
             self._lookup = asyncio.ensure_future(self._resolve(host, port))
             # No caller awaits a lookup after the deadline; reading its exception keeps asyncio from reporting it.
             self._lookup.add_done_callback(lambda done: done.cancelled() or done.exception())
         lookup = self._lookup
-        try:
-            async with asyncio.timeout(self._limits.connect_timeout_ms / 1000):
-                return await asyncio.shield(lookup)
-        finally:
-            if lookup.done():
-                self._lookup = None
+        async with asyncio.timeout(self._limits.connect_timeout_ms / 1000):
+            await asyncio.wait([lookup])  # Not awaited itself: `take` cancels it, which must not end the dialling.
+        if self._lookup is not lookup:
+            return None
+        self._lookup = None
+        return lookup.result()
 
     def _drop_lookup(self) -> None:
         if self._lookup is not None:
