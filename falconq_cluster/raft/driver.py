@@ -89,7 +89,7 @@ class RaftDriver:
         self.leading = LeaderDuties(core, self.replication)
         self.comparing = DivergenceReaction(core, self.leading)
         self.rest = LeaderRest(core, self.leading, self.replication)
-        self.heartbeats = Heartbeats(core, self.leading, self.rest, stepped_down=self._leadership_given_up)
+        self.heartbeats = Heartbeats(core, self.leading, self.rest, observe=self._observe_and_tell)
         self.beat_timer = BeatTimer(core, self.rest, self._beat)
         self.handover = Handover(core, self.leading, self.voting, lambda: self.live_leader, lambda: self.is_stopped)
         self._handlers = self._make_handlers()
@@ -364,8 +364,7 @@ class RaftDriver:
         return library.leader if library.leads or not self.core.election.leader_is_silent() else None
 
     def _tell_leadership(self, *, is_forced: bool = False) -> None:
-        library = self.core.library
-        seen = (library.term, self.live_leader, self.leading.may_take_commands)
+        seen = (self.core.library.term, self.live_leader, self.leading.may_take_commands, self.core.log_time.is_known)
         if seen != self._seen_leadership or is_forced:
             self._seen_leadership = seen
             self.core.upcalls.leadership_changed()
@@ -393,6 +392,6 @@ class RaftDriver:
         delay_ms = max(0, self.core.election.deadline_ms - self.core.clock.monotonic_ms())
         self.core.clock.call_later(delay_ms + 1, self.request_step)
 
-    def _leadership_given_up(self) -> None:
+    def _observe_and_tell(self) -> None:
         self._observe()
         self._tell_leadership()

@@ -135,7 +135,7 @@ class Upcalls(Protocol):
         """An entry was applied on this node, in log order; the store already shows it and nothing later (P13)."""
 
     def leadership_changed(self) -> None:
-        """Leader, term or the connection to the leader changed; read `RaftView`."""
+        """Leader, term or the connection to the leader changed, or log time became known; read `RaftView`."""
 
     def broker_frame(self, peer: str, frame: Frame) -> None:
         """`peer` sent a Forward, an Expected, a Propose, or a query for an index or its answer."""

@@ -74,13 +74,12 @@ class BeatTimer:
 class Heartbeats:
     """One node's periodic tasks, and its answers to those of others."""
 
-    def __init__(
-        self, core: Core, leading: LeaderDuties, rest: LeaderRest, *, stepped_down: Callable[[], None]
-    ) -> None:
+    def __init__(self, core: Core, leading: LeaderDuties, rest: LeaderRest, *, observe: Callable[[], None]) -> None:
+        """`observe` is called when what this node knows of the leader may have changed outside a step."""
         self._core = core
         self._leading = leading
         self._rest = rest
-        self._stepped_down = stepped_down
+        self._observe = observe
         self._last_status: Status | None = None
         self._last_status_ms = 0
         self._stamp: object = None
@@ -92,7 +91,7 @@ class Heartbeats:
         if core.disk_health.is_stalled() and core.library.leads:
             core.log("leader_stepped_down", reason="its disk stalls", term=core.library.term)
             core.library.step_down()
-            self._stepped_down()
+            self._observe()
         self._rest.beat()
         self._leading.beat(wants_answers=self._rest.wants_answers)
         self._send_status()
@@ -138,5 +137,6 @@ class Heartbeats:
         if frame.term == library.term and library.leader == peer:
             core.election.leader_heard()
             core.log_time.heard(frame.log_time_ms, frame.elapsed_ms, frame.term)
+            self._observe()  # Requests may wait for a leader or its time, and a resting one causes no step.
         if frame.round != NO_ROUND:
             core.network.send(peer, KeepaliveReply(frame.term, frame.round))

@@ -9,6 +9,8 @@ import pytest
 
 from falconq_cluster.raft.core import RaftTimes
 from falconq_cluster.raft.driver import RaftDriver
+from falconq_cluster.raft.frames import Frame, Keepalive
+from tests.sim.clients.publishers import DONE, Asked
 from tests.unit.raft.quiet_cluster import QuietCluster
 
 
@@ -72,3 +74,24 @@ def test_a_resting_leader_stays_when_elections_take_longer_than_its_fallback(mon
         term = leader.core.library.term
         cluster.run(20_000)
         assert (leader.rest.is_resting, leader.core.library.term) == (True, term)
+
+
+def test_a_publish_that_came_before_the_first_keepalive_goes_on_with_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without log time a follower makes no command, and on an idle cluster nothing else would wake it."""
+    receive = RaftDriver.frame_received
+
+    def all_but_keepalives(driver: RaftDriver, peer: str, frame: Frame) -> None:
+        if not isinstance(frame, Keepalive):
+            receive(driver, peer, frame)
+
+    monkeypatch.setattr(RaftDriver, "frame_received", all_but_keepalives)
+    with QuietCluster.formed() as cluster:
+        cluster.run(20)
+        follower = cluster.followers[0]
+        assert cluster.node(follower.name).node.raft.log_time_ms() == 0
+        answers: list[Asked] = []
+        cluster.run_.clients.publish(follower, answers.append, deadline_ms=3000)
+        cluster.run(5)
+        monkeypatch.undo()
+        cluster.run(100)
+        assert [answer.state for answer in answers] == [DONE]
