@@ -156,28 +156,6 @@ async def test_a_lookup_that_hangs_is_not_started_twice():
 
 
 @on_both_loops
-async def test_a_member_that_was_called_during_its_lookup_dials_again_when_the_connection_ends():
-    asked: list[str] = []
-
-    async def resolve(host: str, port: int) -> list[str]:
-        asked.append(host)
-        if len(asked) == 1:
-            await asyncio.Event().wait()
-        return [host]
-
-    a, b = Member("a", "b"), Member("b", "a", resolve=resolve, limits=replace(QUICK, connect_timeout_ms=20_000))
-    await started(a, b, introduce=False)
-    b.knows(a)
-    await until(lambda: asked)
-    caller = await Caller.authenticated(b)
-    await until(lambda: b.transport.is_connected("a"))
-    await caller.close()
-    await until(lambda: b.events.of("a") == ["up", "down", "up"])
-    assert b.events.refusals == {}
-    await stopped(a, b)
-
-
-@on_both_loops
 async def test_a_newer_connection_replaces_the_older_whose_late_frames_never_arrive():
     b = Member("b", "a")
     await started(b)

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from tests.unit.raft.transport_rig import Member, make_frame, on_both_loops, started, stopped, until
+import asyncio
+from dataclasses import replace
+
+from tests.unit.raft.transport_rig import QUICK, Caller, Member, make_frame, on_both_loops, started, stopped, until
 
 
 @on_both_loops
@@ -25,3 +28,25 @@ async def test_peers_that_come_are_connected_and_those_that_go_get_what_was_sent
     await until(lambda: a.transport.is_connected("b"))
     assert a.events.of("c") == ["up"]
     await stopped(a, b, c)
+
+
+@on_both_loops
+async def test_a_member_that_was_called_during_its_lookup_dials_again_when_the_connection_ends():
+    asked: list[str] = []
+
+    async def resolve(host: str, port: int) -> list[str]:
+        asked.append(host)
+        if len(asked) == 1:
+            await asyncio.Event().wait()
+        return [host]
+
+    a, b = Member("a", "b"), Member("b", "a", resolve=resolve, limits=replace(QUICK, connect_timeout_ms=20_000))
+    await started(a, b, introduce=False)
+    b.knows(a)
+    await until(lambda: asked)
+    caller = await Caller.authenticated(b)
+    await until(lambda: b.transport.is_connected("a"))
+    await caller.close()
+    await until(lambda: b.events.of("a") == ["up", "down", "up"])
+    assert b.events.refusals == {}
+    await stopped(a, b)
