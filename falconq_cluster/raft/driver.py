@@ -364,7 +364,8 @@ class RaftDriver:
         return library.leader if library.leads or not self.core.election.leader_is_silent() else None
 
     def _tell_leadership(self, *, is_forced: bool = False) -> None:
-        seen = (self.core.library.term, self.live_leader, self.leading.may_take_commands, self.core.log_time.is_known)
+        heard = self.core.election.silences_count, self.core.log_time.is_known
+        seen = (self.core.library.term, self.live_leader, self.leading.may_take_commands, heard)
         if seen != self._seen_leadership or is_forced:
             self._seen_leadership = seen
             self.core.upcalls.leadership_changed()

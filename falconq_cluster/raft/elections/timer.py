@@ -39,6 +39,8 @@ class Election:
         self._now_ms = now_ms
         self._rng = rng
         self._leader_heard_ms: int | None = None
+        self.silences_count = 0
+        """Silences of leaders that have ended; one begins by time alone, so it may be over before a step sees it."""
         self._round = 0
         self._granted: set[str] = set()
         self._asks_term = 0
@@ -56,6 +58,7 @@ class Election:
 
     def leader_heard(self) -> None:
         """The leader of the current term sent a frame."""
+        self.silences_count += self.leader_is_silent()
         self._leader_heard_ms = self._now_ms()
         self.postpone()
 

@@ -95,3 +95,22 @@ def test_a_publish_that_came_before_the_first_keepalive_goes_on_with_it(monkeypa
         monkeypatch.undo()
         cluster.run(100)
         assert [answer.state for answer in answers] == [DONE]
+
+
+def test_a_publish_that_found_the_leader_silent_goes_on_when_it_is_heard_before_the_next_step(
+    cluster: QuietCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    follower = cluster.followers[0]
+    driver = cluster.node(follower.name).node.driver
+    held: list[tuple[str, Frame]] = []
+    monkeypatch.setattr(driver, "frame_received", lambda peer, frame: held.append((peer, frame)))
+    monkeypatch.setattr(driver, "request_step", lambda: None)
+    cluster.until(lambda: driver.live_leader is None)
+    answers: list[Asked] = []
+    cluster.run_.clients.publish(follower, answers.append, deadline_ms=3000)
+    cluster.run(2)
+    monkeypatch.undo()
+    for peer, frame in held:
+        cluster.run_.cluster.run_as(follower, partial(driver.frame_received, peer, frame))
+    cluster.run(100)
+    assert [answer.state for answer in answers] == [DONE]
