@@ -58,7 +58,8 @@ class AccessTokens(AwaitedProposals):
 
     async def create_token(self, request: TokenRequest) -> tuple[Token, int]:
         """The new token, and the log index from which on it is valid. Raises: already_exists, overloaded."""
-        expires_ms = self.now_ms() + request.ttl_ms if request.ttl_ms else 0
+        now_ms = self.now_ms() or self._proposals.clock.wall_ms()
+        expires_ms = now_ms + request.ttl_ms if request.ttl_ms else 0
         operation = CreateToken(NO_DEADLINE, request.name, request.digest, request.roles, expires_ms)
         if request.quotas != NO_QUOTAS:
             operation = CreateLimitedToken.of(operation, request.quotas)
@@ -68,7 +69,7 @@ class AccessTokens(AwaitedProposals):
             name=request.name,
             digest=request.digest,
             roles=request.roles,
-            created_ms=self.now_ms(),
+            created_ms=now_ms,
             expires_ms=expires_ms,
             quotas=request.quotas,
         )
