@@ -106,6 +106,9 @@ class AsyncProducer:
                 self._has_moved.set()
         except Exception as error:  # noqa: BLE001 (the top of a task: the next publish or flush raises it)
             self._defect = error
+        except asyncio.CancelledError:
+            self._defect = RuntimeError("the producer's task was cancelled; unreported messages may not be stored")
+            raise
         finally:
             self._sending = None
             self._has_moved.set()

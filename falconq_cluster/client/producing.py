@@ -11,6 +11,7 @@ Must not know: connections, time.
 from __future__ import annotations
 
 import logging
+from asyncio import CancelledError
 from collections.abc import Callable, Generator, Sequence
 
 import msgspec
@@ -108,8 +109,8 @@ class Reports:
         if self._on_delivery is not None:
             try:
                 self._on_delivery(new, error)
-            except Exception:
-                # The other messages have to go on.
+            except (Exception, CancelledError):
+                # The other messages have to go on. Nothing is awaited here, so a cancellation is not this task's.
                 log.exception("a delivery callback failed")
         elif error is not None:
             self._failed_count += 1
