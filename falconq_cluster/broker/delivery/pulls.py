@@ -318,6 +318,7 @@ class Pulls:
                 self._topic_deleted(event.topic)
             elif isinstance(event, TopicChanged):
                 self._topic_is_there(event.topic)
+                grown[event.topic] = None  # Its limits may have risen.
             elif isinstance(event, LevelGrew):
                 grown[event.topic] = None
             elif isinstance(event, StreamReplaced):

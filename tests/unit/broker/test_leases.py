@@ -340,3 +340,15 @@ def test_acknowledgements_travel_as_ranges_only_if_these_name_the_same_leases(na
     assert short is None or short.one_by_one() == Settlement(request, ("low",)).operation()
     actions.append(LeaseAction(kind=ActionKind.NACK, lease_id=lease_id(9, 0, NONCE)))
     assert as_ranges(request) is None
+
+
+def test_a_waiting_pull_is_answered_when_its_topic_allows_more_in_flight():
+    rig = Rig()
+    rig.cluster["n1"].submit(SetTopic(0, "t", 0, is_change=False, given=TopicSettings(in_flight_max=1)))
+    rig.publish("a", "b")
+    assert rig.pull().got == ["a"]
+    waiting = rig.pull(wait_ms=10_000)
+    assert not waiting.answers
+    rig.cluster["n1"].submit(SetTopic(0, "t", 0, is_change=True, given=TopicSettings(in_flight_max=2)))
+    rig.cluster.settle()
+    assert waiting.got == ["b"]
