@@ -30,6 +30,7 @@ def main(
 ) -> None:
     """Run the load, and say what was found; exits with 1 when a promise or a bound was broken."""
     drawn = random.SystemRandom().getrandbits(32) if seed is None else seed
+    console.print(f"seed {drawn}")
     target.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="falconq-soak-") as directory:
         plan = Plan(seconds, kill_every, drawn, only or ())

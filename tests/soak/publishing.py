@@ -94,7 +94,7 @@ class Publishing(Actor):
         self.ledger.maybe.update(values)
         while True:
             outcome = await self.world.insist("POST", path, what, **arguments)
-            if outcome.is_ok and outcome.status == 200 and any("code" in row for row in outcome.body["results"]):
+            if outcome.is_ok and ":batch" in path and any("code" in row for row in outcome.body["results"]):
                 continue  # Some of a batch met trouble; the whole is repeated with its key.
             break
         if outcome.is_ok:

@@ -110,12 +110,16 @@ async def _load(
     """All clients at once, until they have ended in a cluster that is whole."""
     tasks = [asyncio.create_task(actor.go_on(copy)) for actor in actors for copy in range(actor.copies)]
     begin = time.monotonic()
-    is_sparing = False
+    is_sparing, shown_count = False, 0
     try:
         while time.monotonic() - begin + plan.kill_every < plan.seconds:
             await asyncio.sleep(plan.kill_every)
-            if any(task.done() for task in tasks):
-                break
+            for example in world.examples[shown_count:]:  # Now, since a run that raises has no report.
+                console.print(example, markup=False)
+            shown_count = len(world.examples)
+            for task in tasks:
+                if task.done():
+                    task.result()
             if not is_sparing and time.monotonic() - begin > SPARED_FROM * plan.seconds:
                 is_sparing = True
                 await kills.spare_one()
