@@ -242,6 +242,7 @@ class RaftDriver:
         self.replication.before_tick()
         core.library.tick()  # Commits, and calls `Applying.apply_committed`.
         self.voting.after_tick()
+        self.leading.check_own_disk()
         self._observe()
         if core.library.leads:
             self.leading.append_commands()

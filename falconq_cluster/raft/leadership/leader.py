@@ -97,6 +97,18 @@ class LeaderDuties:
         if core.election.deadline_ms <= core.clock.monotonic_ms():
             core.election.postpone()
 
+    def check_own_disk(self) -> None:
+        """Step down if the cluster has formed with an earlier disk of this node: only others can record the new one.
+
+        A wiped node can be elected while the entry that forms the cluster is in the log and not yet committed (P5).
+        """
+        core, membership = self._core, self._core.membership
+        if not self.is_active or membership.self_counts() or core.library.last_applied < core.library.no_op_index:
+            return
+        if membership.own_record().members.get(core.node_id) not in (None, membership.disk_id):
+            core.log("leader_stepped_down", reason="its disk is not on record", term=core.library.term)
+            core.library.step_down()
+
     # Commands.
 
     def append_commands(self) -> None:

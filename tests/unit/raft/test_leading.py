@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from falconq_cluster.machine.commands.cluster import SetDisk
-from falconq_cluster.machine.commands.codec import decode_command, decode_entry
+from falconq_cluster.machine.commands.cluster import Form, SetDisk
+from falconq_cluster.machine.commands.codec import Command, decode_command, decode_entry, encode_command, encode_entry
 from falconq_cluster.raft import frames as f
 from falconq_cluster.raft.core import RaftTimes
 from falconq_cluster.raft.leadership.leader import LeaderDuties
-from tests.unit.raft.cluster_helpers import BASE, Bench, entries
+from tests.unit.raft.cluster_helpers import BASE, CLUSTER, Bench, disk, entries
 from tests.unit.raft.conftest import MakeBench
 from tests.unit.raft.hand_parts import HandStore
 
@@ -79,9 +79,7 @@ def test_a_new_disk_is_not_proposed_before_it_holds_all_that_was_committed_a_mom
     assert len(commands_behind_the_no_op(bench)) == 1
 
 
-def test_a_cluster_is_not_formed_while_a_member_is_away(make_bench: MakeBench):
-    bench = make_bench(is_formed=False)
-    bench.connect()
+def elect_while_forming(bench: Bench) -> None:
     asked: list[f.PreVote] = []
     while not asked:
         for peer in bench.others:
@@ -92,6 +90,26 @@ def test_a_cluster_is_not_formed_while_a_member_is_away(make_bench: MakeBench):
         bench.receive(peer, f.PreVoteReply(asked[-1].term, asked[-1].round, granted=True))
     for peer in bench.others:
         bench.receive(peer, f.Vote(asked[-1].term))
+
+
+def test_a_leader_steps_down_when_the_cluster_forms_with_its_earlier_disk(make_bench: MakeBench):
+    bench = make_bench(is_formed=False)
+    bench.connect()
+    form = encode_command(Command("", 0, 0, [Form(CLUSTER, {name: disk(name) for name in bench.members})]))
+    bench.append([(encode_entry(form, 1, 1), 2, 1)], term=1, previous=(1, 0), commit=1)
+    elect_while_forming(bench)
+    assert bench.library.leads
+    bench.broker.publish("x")
+    bench.ack("n2", bench.last_index)
+    assert bench.node.machine.cluster_id == CLUSTER
+    assert bench.node.raft.state() == "learner"
+    assert bench.broker.waiting
+
+
+def test_a_cluster_is_not_formed_while_a_member_is_away(make_bench: MakeBench):
+    bench = make_bench(is_formed=False)
+    bench.connect()
+    elect_while_forming(bench)
     bench.disconnect("n3")
     bench.ack("n2", bench.last_index)
     bench.advance(300)
