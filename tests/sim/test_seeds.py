@@ -45,6 +45,7 @@ KEPT = {
     200330: "a leader took a reading of elapsed time that was older than its log: it stepped over a lease by 4.9 s",
     500635: "a learner refused its vote to the only node that knew it as a member: no leader without a fourth node",
     500641: "a pull ended when it had blocked 100 urgent messages, before a redelivery: a limit that the model lacked",
+    600448: "with an order, `aged` took a message that was not overdue in place of one whose key had just been taken",
     71: "a new leader's log time was behind stamps in its own log: everything was refused as expired",
 }
 
@@ -81,6 +82,11 @@ def test_a_seed_that_found_something_before_messages_came_in_bursts_holds(
 @pytest.mark.parametrize("seed", KEPT)
 def test_a_seed_that_found_something_holds(seed: int) -> None:
     _check([run_seed(seed, 3)], 3)
+
+
+def test_the_seed_in_which_a_leader_with_a_disk_off_the_record_never_served_holds() -> None:
+    """Its cluster forms only after healing, so it acknowledges too little for KEPT."""
+    assert not run_seed(600939, 3).violation
 
 
 @pytest.mark.parametrize("seed", KEPT_OF_FIVE)

@@ -9,6 +9,7 @@ VERSION_1 = Path(__file__).with_name("version-1.tar.gz")
 VERSION_2 = Path(__file__).with_name("version-2.tar.gz")
 VERSION_3 = Path(__file__).with_name("version-3.tar.gz")
 VERSION_4 = Path(__file__).with_name("version-4.tar.gz")
+VERSION_5 = Path(__file__).with_name("version-5.tar.gz")
 
 
 def unpack(archive: Path, directory: Path) -> Path:

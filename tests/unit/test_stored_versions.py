@@ -25,7 +25,7 @@ from falconq_cluster.storage.leveldb import LevelStore
 from falconq_cluster.storage.store import Reader
 from tests.memory_store import MemoryStore
 from tests.stored.make import QUOTAS
-from tests.stored.opened import VERSION_1, VERSION_2, VERSION_3, VERSION_4, unpack
+from tests.stored.opened import VERSION_1, VERSION_2, VERSION_3, VERSION_4, VERSION_5, unpack
 from tests.unit.machine.test_golden import ROWS
 
 HELD = {
@@ -45,7 +45,7 @@ IN_FLIGHT = {
 """Consumer of `jobs` -> (partition, offset, phase) of what it has in flight."""
 
 
-@pytest.fixture(params=[VERSION_1, VERSION_2, VERSION_3, VERSION_4], ids=["1", "2", "3", "4"])
+@pytest.fixture(params=[VERSION_1, VERSION_2, VERSION_3, VERSION_4, VERSION_5], ids=["1", "2", "3", "4", "5"])
 def data(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     return unpack(request.param, tmp_path)
 
@@ -111,7 +111,7 @@ def test_a_journal_writes_the_same_bytes_as_then(data: Path) -> None:
 
 def test_a_backup_is_restored_pair_for_pair(data: Path, tmp_path: Path) -> None:
     backup, restored = data.with_name("backup"), tmp_path / "restored"
-    assert check_backup(backup).head.index in (32, 35, 37, 40)
+    assert check_backup(backup).head.index in (32, 35, 37, 40, 41)
     restore_backup(backup, restored)
     assert verify(restored, lambda *_: None).problems == []
     with replica_of(data) as old, replica_of(restored) as new:

@@ -29,6 +29,7 @@ from falconq_cluster.machine.settings import AGED, WEIGHTED, TopicConfig
 from falconq_cluster.machine.state.levels import first_undelivered
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.machine.versions import AGED_ORDER_VERSION
 
 ALL_PARTITIONS = -1
 
@@ -115,10 +116,13 @@ def _take_overdue(choice: _Choice) -> None:
     overdue: list[tuple[int, int, int]] = []
     for place, line in enumerate(lines):
         line.enter(overdue, place)
+    # With an order, a line loses its first message when another line delivers one with the same key.
+    looks_again = choice.gate is not None and choice.tx.state.cluster.version >= AGED_ORDER_VERSION
     while overdue and not choice.room.is_full:
-        _, _, place = heappop(overdue)
-        if lines[place].take():
-            lines[place].enter(overdue, place)
+        due_ms, _, place = heappop(overdue)
+        line = lines[place]
+        if (looks_again and line.due_ms() != due_ms) or line.take():
+            line.enter(overdue, place)
 
 
 def _shares(config: TopicConfig) -> list[int]:
@@ -270,9 +274,14 @@ class _Line(msgspec.Struct, frozen=True, gc=False):
 
     def enter(self, overdue: list[tuple[int, int, int]], place: int) -> None:
         """Push (end of the limit, -level, place) to the heap if the first message is overdue."""
+        due_ms = self.due_ms()
+        if due_ms is not None and due_ms <= self.choice.tx.log_time_ms:
+            heappush(overdue, (due_ms, -self.level.number, place))
+
+    def due_ms(self) -> int | None:
+        """Log time from which the first message is overdue; None without one."""
         since_ms = self._since_ms()
-        if since_ms is not None and since_ms + self.limit_ms <= self.choice.tx.log_time_ms:
-            heappush(overdue, (since_ms + self.limit_ms, -self.level.number, place))
+        return None if since_ms is None else since_ms + self.limit_ms
 
     def take(self) -> bool:
         """Take the messages as old as the first one; False if none fits, which leaves the line unchanged.

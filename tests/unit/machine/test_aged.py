@@ -10,11 +10,12 @@ from hypothesis import strategies as st
 
 from falconq_cluster.machine.commands.append import Append
 from falconq_cluster.machine.commands.base import Refused
+from falconq_cluster.machine.commands.cluster import Form, RaiseVersion
 from falconq_cluster.machine.commands.consumers import ConsumerSettings, Ordering, SetConsumer
 from falconq_cluster.machine.commands.deliver import Leased, LeasePull, Settle, SettleItem, SettleKind
 from falconq_cluster.machine.commands.topics import Purge, SetTopic
 from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.settings import Scheduler, TopicSettings
+from falconq_cluster.machine.settings import AGED, Scheduler, TopicConfig, TopicSettings
 from tests.unit.machine.helpers import AT_ONCE, Node
 
 LEVELS = ("low", "normal", "high")
@@ -246,3 +247,31 @@ def test_what_is_set_aside_for_its_order_moves_nothing_behind_it(keys: str, expe
     node.now_ms += 4
     publish("d", level=2)
     assert lease(b"n" * 16) == expected
+
+
+@pytest.mark.parametrize(("version", "offsets"), [(4, [3, 1, 4]), (5, [3, 4, 1])])
+def test_a_message_does_not_inherit_the_age_of_one_whose_key_was_just_taken(version: int, offsets: list[int]) -> None:
+    """Until the cluster's version rises it does, as on the members that are not upgraded yet."""
+    node, nonce = Node(), bytes(16)
+    node.command(Form("c", {"n1": "disk"}), *(RaiseVersion(each) for each in range(2, version + 1)))
+    scheduler = Scheduler(AGED, overdue_after_ms=(("low", 50), ("normal", 10)))
+    node.add_topic("t", TopicConfig(1, LEVELS, scheduler=scheduler, retry=AT_ONCE))
+    node.result(SetConsumer(0, "t", "c", ConsumerSettings(ordering=Ordering.KEY)))
+
+    def put(key: str, level: int) -> None:
+        node.result(Append(0, "t", 0, level, 1, pack_record(b"1", key), may_create=False))
+
+    def pull() -> list[int]:
+        leased = node.result(LeasePull(0, "t", "c", 10, 1 << 20, NEVER_MS, 0, nonce, 0, auto_commit=False))
+        assert isinstance(leased, Leased)
+        return [each.messages.offset + number for each in leased.ranges for number in range(each.messages.count)]
+
+    for key in "aba":
+        put(key, 0)
+    assert pull() == [0, 1]
+    put("a", 1)
+    put("c", 2)
+    node.now_ms += 100
+    items = [SettleItem(SettleKind.ACK, 0, 0, nonce, 0), SettleItem(SettleKind.NACK, 0, 1, nonce, 0)]
+    node.result(Settle(0, "t", "c", items))
+    assert pull() == offsets
