@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from falconq_cluster.broker.proposals.pipeline import Proposals
+from falconq_cluster.broker.reads.freshness import unconfirmed
 from falconq_cluster.broker.waiting import Cancellable, Outcome
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.codec import ClientOperation
@@ -46,20 +47,24 @@ class AwaitedProposals:
 
     async def fresh(self) -> None:
         """Returns once this node has applied all that is committed now, or could not find out in time."""
-        future: asyncio.Future[None] = self._loop.create_future()
-        self._proposals.freshness.when_fresh(lambda: None if future.done() else future.set_result(None))
-        await future
+        await self._gets_fresh()
+
+    async def _gets_fresh(self) -> bool:
+        future: asyncio.Future[bool] = self._loop.create_future()
+        self._proposals.freshness.when_fresh(lambda is_sure: None if future.done() else future.set_result(is_sure))
+        return await future
 
     async def composed(self, topic: str, compose: Callable[[TopicConfig], T]) -> tuple[T, TopicConfig]:
         """Calls `compose` with the topic's settings; returns its result and the settings. Raises: FalconQError."""
         try:
             config = self._config_to_publish(topic)
             return compose(config), config
-        except FalconQError:
+        except FalconQError as error:
             if self._proposals.views().topic(topic) is not None:
                 raise
             # The topic may have been created through another node a moment ago.
-            await self.fresh()
+            if not await self._gets_fresh():
+                raise unconfirmed(error) from error
             config = self._config_to_publish(topic)
             return compose(config), config
 

@@ -163,17 +163,22 @@ async def make_topic(world: World, topic: str, **settings: object) -> None:
         raise RuntimeError(f"topic {topic}: {outcome.status} {outcome.body}")
 
 
-async def take(world: World, topic: str, consumer: str, batch: int) -> tuple[list[dict[str, Any]], Outcome]:
+async def take(
+    world: World, topic: str, consumer: str, batch: int, index: str = "0"
+) -> tuple[list[dict[str, Any]], Outcome]:
     """The next messages of a consumer, settled as they are given, repeated until they are there.
 
     A request with an unknown outcome may take messages later, even after its repeat was answered without any. So its
     attempt stays open until an answer has messages, and `sent` is that of the attempt's first request.
+    A node that is behind may answer without messages; not one that has reached `index`, if they came before it.
     """
     kept = world.open_attempts.get((topic, consumer))
     is_open = bool(kept)
     attempt, sent = kept.pop(0) if kept else (f"{world.rng.getrandbits(64):x}", time.monotonic())
     query = {"consumerID": consumer, "batch": str(batch), "attempt": attempt}
-    outcome = await world.insist("GET", f"/topic/{topic}/consume", "consume", params=query)
+    outcome = await world.insist(
+        "GET", f"/topic/{topic}/consume", "consume", params=query, headers={"FalconQ-Min-Index": index}
+    )
     messages = list(outcome.body["messages"]) if outcome.is_ok else []
     if not messages and (is_open or outcome.follows_unknown):
         world.open_attempts.setdefault((topic, consumer), []).append((attempt, sent))

@@ -24,6 +24,7 @@ from falconq_cluster.broker.api.messages import ConsumedBatch, ConsumeRequest, D
 from falconq_cluster.broker.delivery.poll_counts import PollCounts
 from falconq_cluster.broker.delivery.polls import ConsumePoll, ConsumerName, LeasePoll, Poll, Watch
 from falconq_cluster.broker.proposals.pipeline import Proposals
+from falconq_cluster.broker.reads.freshness import unconfirmed
 from falconq_cluster.broker.waiting import Deadlines, Outcome
 from falconq_cluster.clock import Timer
 from falconq_cluster.errors import CorruptionError, FalconQError
@@ -103,7 +104,7 @@ class Pulls:
             if poll.waiter.is_over:
                 self._pull_is_over(poll)
 
-    def begin(self, poll: AnyPoll) -> None:
+    def begin(self, poll: AnyPoll, *, is_sure: bool = True) -> None:
         """Proposes the poll if there is something to deliver; else refreshes this node's state, then waits."""
         if poll.done is None:
             return
@@ -117,7 +118,7 @@ class Pulls:
                 poll.awaits_topic = True
                 self._wait(poll, is_first=False)
             else:
-                poll.finish(error)
+                poll.finish(error if is_sure else unconfirmed(error))
             return
         elapsed_ms = self._proposals.raft.elapsed_ms()
         is_new = not views.consumer_exists(*poll.consumer)
@@ -132,7 +133,7 @@ class Pulls:
 
     def _make_fresh(self, poll: AnyPoll) -> None:
         poll.is_fresh = True
-        self._proposals.freshness.when_fresh(lambda: self.begin(poll))
+        self._proposals.freshness.when_fresh(lambda is_sure: self.begin(poll, is_sure=is_sure))
 
     # Waiting.
 

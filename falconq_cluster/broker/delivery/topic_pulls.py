@@ -107,7 +107,8 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
         self._answers[consumer] = answer
         if self._is_looking:
             return
-        if isinstance(answer, FalconQError) or _may_deliver(answer):
+        is_refused = isinstance(answer, FalconQError) and answer.code.code != "not_ready"  # Else it isn't fresh.
+        if is_refused or _may_deliver(answer):
             # Others may have messages by now, too, and some of them are to be asked first.
             self._look(is_fresh=True)
         else:

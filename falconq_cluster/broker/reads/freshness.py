@@ -110,12 +110,12 @@ class Freshness:
         self._metrics = metrics
         self._waits = waits
         self._round = 0
-        self._asking: list[tuple[int, Callable[[], None]]] = []
-        self._next: list[tuple[int, Callable[[], None]]] = []
+        self._asking: list[tuple[int, Callable[[bool], None]]] = []
+        self._next: list[tuple[int, Callable[[bool], None]]] = []
         self._timer: Timer | None = None
 
-    def when_fresh(self, done: Callable[[], None]) -> None:
-        """Calls `done()` once this node has applied all that is committed now, or could not find out in time."""
+    def when_fresh(self, done: Callable[[bool], None]) -> None:
+        """Calls `done(True)` once this node has applied all that is committed now; with False if it can't in time."""
         give_up_ms = self._clock.monotonic_ms() + self._limits.fresh_wait_ms
         self._next.append((give_up_ms, done))
         self._ask()
@@ -149,7 +149,7 @@ class Freshness:
         waiting = self._asking + self._next
         self._asking, self._next = [], []
         for _, done in waiting:
-            done()
+            done(False)
 
     def _ask(self) -> None:
         if self._asking or not self._next:
@@ -177,16 +177,21 @@ class Freshness:
         self._next = [entry for entry in asking if entry[0] > now_ms] + self._next
         self._ask()
         for done in over:
-            done()
+            done(False)
 
-    def _wait(self, index: int, give_up_ms: int, done: Callable[[], None]) -> None:
+    def _wait(self, index: int, give_up_ms: int, done: Callable[[bool], None]) -> None:
         try:
-            self._waits.wait(index, give_up_ms, lambda _is_reached: done())
+            self._waits.wait(index, give_up_ms, done)
         except FalconQError:
             # Too many waits: an answer that may be stale is better than none.
-            done()
+            done(False)
 
     def _cancel_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
+
+
+def unconfirmed(error: FalconQError) -> FalconQError:
+    """In place of a refusal by a state that may be stale: clients would not repeat that one."""
+    return FalconQError("not_ready", f"this node may be behind; ask another one. As far as it knows, {error}")

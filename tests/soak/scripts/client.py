@@ -59,7 +59,7 @@ class Client:
         return await self.ask("POST", "/messages", also=also, headers=headers, json=body)
 
     async def take(self, consumer: str, batch: int) -> list[dict[str, Any]]:
-        messages, _ = await take(self.world, self.topic, consumer, batch)
+        messages, _ = await take(self.world, self.topic, consumer, batch, self.index)
         return messages
 
     async def take_all(self, consumer: str, batch: int = 100) -> list[dict[str, Any]]:

@@ -181,3 +181,14 @@ def test_a_node_that_stops_answers_at_once():
     worker = rig.ask("a", "b", wait_ms=20_000)
     rig.pulls["n2"].end_waits()
     assert worker.reasons == {"a": "empty", "b": "empty"}
+
+
+def test_a_node_that_may_be_behind_does_not_deny_a_topic():
+    limits = BrokerLimits(auto_create=False)
+    rig = Rig(limits=limits)
+    rig.cluster.elect(None)
+    worker = Worker(rig, "n2", ["a", "b"], 1, 0, is_fair=False)
+    rig.cluster.advance(limits.fresh_wait_ms + 100)
+    (answer,) = worker.answers
+    assert isinstance(answer, FalconQError)
+    assert answer.code.code == "not_ready"

@@ -1,0 +1,39 @@
+"""A node that may be behind does not deny that a topic exists: clients would give up."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from falconq_cluster.broker.awaited import AwaitedProposals
+from falconq_cluster.broker.delivery.pulls import Pulls
+from falconq_cluster.broker.limits import BrokerLimits
+from falconq_cluster.errors import FalconQError
+from tests.unit.broker.loopback import settled
+from tests.unit.broker.test_leases import Worker
+
+LIMITS = BrokerLimits(auto_create=False)
+CASES = pytest.mark.parametrize(("leader", "code"), [("n1", "topic_not_found"), (None, "not_ready")])
+
+
+@CASES
+def test_a_pull_is_refused_for_good_only_if_a_leader_confirms_the_state(leader: str | None, code: str) -> None:
+    cluster = settled("n1", "n2", leader="n1", limits=LIMITS)
+    cluster.elect(leader)
+    worker = Worker(Pulls(cluster["n2"].proposals))
+    cluster.advance(LIMITS.fresh_wait_ms + 100)
+    assert worker.code == code
+
+
+@CASES
+async def test_a_publish_is_refused_for_good_only_if_a_leader_confirms_the_state(leader: str | None, code: str) -> None:
+    cluster = settled("n1", "n2", leader="n1", limits=LIMITS)
+    cluster.elect(leader)
+    proposals = AwaitedProposals(cluster["n2"].proposals, asyncio.get_running_loop())
+    composing = asyncio.create_task(proposals.composed("t", lambda config: config))
+    await asyncio.sleep(0)
+    cluster.advance(LIMITS.fresh_wait_ms + 100)
+    with pytest.raises(FalconQError, match="there is no topic") as raised:
+        await composing
+    assert raised.value.code.code == code
