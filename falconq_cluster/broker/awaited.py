@@ -63,7 +63,7 @@ class AwaitedProposals:
             if self._proposals.views().topic(topic) is not None:
                 raise
             # The topic may have been created through another node a moment ago.
-            if not await self._gets_fresh():
+            if not await self._gets_fresh() and self._proposals.views().topic(topic) is None:
                 raise unconfirmed(error) from error
             config = self._config_to_publish(topic)
             return compose(config), config

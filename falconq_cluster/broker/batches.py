@@ -53,7 +53,7 @@ class ProposedBatch:
         self._done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def propose(self, messages: Sequence[MessageT], compose: Compose[MessageT], *, deadline_ms: int) -> None:
-        """Proposes all messages in order. Raises: FalconQError (overloaded), and then none is proposed."""
+        """Proposes all messages in order. Raises: overloaded, not_ready; and then none is proposed."""
         outbox = self._proposals.outbox
         outbox.promise(len(messages))
         try:
@@ -63,6 +63,8 @@ class ProposedBatch:
                     done = self._callback(place, config.levels)
                     waiter = self._proposals.submit(operation, deadline_ms=deadline_ms, done=done, is_promised=True)
                 except FalconQError as error:
+                    if error.code.code == "not_ready" and not self._waiters:
+                        raise  # Each of the others would wait for the leader again.
                     self._finish(place, error)
                 else:
                     self._waiters.append(waiter)

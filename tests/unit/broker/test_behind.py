@@ -10,7 +10,9 @@ from falconq_cluster.broker.awaited import AwaitedProposals
 from falconq_cluster.broker.delivery.pulls import Pulls
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.errors import FalconQError
+from falconq_cluster.machine.settings import TopicConfig
 from tests.unit.broker.loopback import settled
+from tests.unit.broker.service_rig import Rig
 from tests.unit.broker.test_leases import Worker
 
 LIMITS = BrokerLimits(auto_create=False)
@@ -37,3 +39,20 @@ async def test_a_publish_is_refused_for_good_only_if_a_leader_confirms_the_state
     with pytest.raises(FalconQError, match="there is no topic") as raised:
         await composing
     assert raised.value.code.code == code
+
+
+async def test_a_batch_is_refused_as_a_whole_after_one_wait() -> None:
+    rig = Rig("n1", "n2", limits=LIMITS)
+    rig.cluster.elect(None)
+    batch = rig.services["n2"].propose_all([rig.request()] * 3)
+    assert await rig.refused(asyncio.wait_for(batch, 5), advance_ms=LIMITS.fresh_wait_ms + 100) == "not_ready"
+
+
+async def test_a_topic_that_arrives_during_the_wait_counts() -> None:
+    rig = Rig("n1", "n2", limits=LIMITS)
+    rig.cluster.elect(None)
+    composing = asyncio.create_task(rig.services["n2"].composed("t", lambda config: config.partitions))
+    await asyncio.sleep(0)
+    rig.add_topic("t", TopicConfig(3))
+    rig.cluster.advance(LIMITS.fresh_wait_ms + 100)
+    assert await composing == (3, TopicConfig(3))
