@@ -46,6 +46,7 @@ KEPT = {
     500635: "a learner refused its vote to the only node that knew it as a member: no leader without a fourth node",
     500641: "a pull ended when it had blocked 100 urgent messages, before a redelivery: a limit that the model lacked",
     600448: "with an order, `aged` took a message that was not overdue in place of one whose key had just been taken",
+    800165: "the operator repeated the addition of a node after its removal, and never started it: of the simulation",
     71: "a new leader's log time was behind stamps in its own log: everything was refused as expired",
 }
 

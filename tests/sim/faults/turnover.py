@@ -61,7 +61,9 @@ class Turnover:
         return True
 
     def _again(self, about: Host, operation: ClientOperation, done: Callable[[], None]) -> None:
-        """An operator repeats it until it is done."""
+        """An operator repeats it until it is done, but adds no node whose removal they have asked for since."""
+        if about.is_leaving and isinstance(operation, AddMember):
+            return
         world = self._cluster.world
         live = [host for host in self._cluster.live_hosts() if host is not about]
 
