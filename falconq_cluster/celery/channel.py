@@ -34,6 +34,8 @@ CONSUMER = "celery"
 EXCHANGE_SETTINGS = {"retention": {"ms": 600_000}, "consumerStart": "latest"}
 """Broadcasts and replies are for those who listen."""
 SUBSCRIPTION = {"start": "latest", "expireAfterMs": 600_000}
+MAILBOX = ".pidbox"
+"""How kombu ends the names of exchanges for remote control."""
 DELAY_MS_MAX = 31_536_000_000
 """A year, the most that nodes take; a worker keeps a task whose time has not come then."""
 NOT_IN_NAMES = re.compile(r"[^A-Za-z0-9._-]")
@@ -83,7 +85,9 @@ class TopicChannel(virtual.Channel):
     # Queues and exchanges.
 
     def _new_queue(self, queue: str, **options: Any) -> None:
-        if options.get("durable", True) and not (options.get("auto_delete") or options.get("exclusive")):
+        if options.get("exclusive"):
+            self.session.exclusive.add(queue)
+        elif options.get("durable", True) and not options.get("auto_delete"):
             self.session.lasting.add(queue)
             if self._ensure_topic(name_of(queue), QUEUE_SETTINGS):
                 # One that a pull creates is forgotten after a week without workers.
@@ -112,8 +116,9 @@ class TopicChannel(virtual.Channel):
             return
         self._ensure_topic(place.topic, EXCHANGE_SETTINGS)
         self.session.client.put_consumer(*place, SUBSCRIPTION)
-        # A process that died may have left a queue of this name, with orders that nobody gives any more.
-        self.session.client.seek(*place, "latest")
+        if queue in self.session.exclusive or exchange.endswith(MAILBOX):
+            # A process that died may have left a queue of this name, with orders that nobody gives any more.
+            self.session.client.seek(*place, "latest")
         self.session.subscriptions[queue] = place
 
     def _queue_bind(self, *_binding: Any) -> None:
@@ -146,6 +151,7 @@ class TopicChannel(virtual.Channel):
             return
         self.session.subscriptions.pop(queue, None)
         self.session.lasting.discard(queue)
+        self.session.exclusive.discard(queue)
         for binding in list(self.state.queue_bindings(queue)):
             self.queue_unbind(queue, binding.exchange, binding.routing_key, binding.arguments)
 
@@ -176,7 +182,7 @@ class TopicChannel(virtual.Channel):
         self._inplace_augment_message(message, exchange, routing_key)
         timeout_s = options.get("timeout")
         client = self.session.client.within(timeout_s) if timeout_s else self.session.client
-        for topic in self._targets(exchange, routing_key):
+        for topic in self._targets(exchange, routing_key, is_task="task" in message["headers"]):
             levels = self.session.levels.get(topic, 1)
             client.publish(
                 topic,
@@ -186,15 +192,16 @@ class TopicChannel(virtual.Channel):
                 ttl_ms=ttl_ms_of(message),
             )
 
-    def _targets(self, exchange: str, routing_key: str) -> list[str]:
+    def _targets(self, exchange: str, routing_key: str, *, is_task: bool) -> list[str]:
         """Topics of the lasting queues that are bound so; else that of the exchange. Raises: ChannelError."""
         if not exchange:
             return [self.place_of(routing_key).topic]
-        bound = self._bound(exchange, routing_key) - self.session.subscriptions.keys()
-        if bound:
-            return [name_of(queue) for queue in sorted(bound)]
+        bound = self._bound(exchange, routing_key)
+        if lasting := bound - self.session.subscriptions.keys():
+            return [name_of(queue) for queue in sorted(lasting)]
         declared = self.state.exchanges.get(exchange, {})
-        if declared.get("type", "direct") == "direct" and declared.get("durable", True):
+        kind = declared.get("type", "direct")
+        if not bound and declared.get("durable", True) and (kind == "direct" or (kind == "topic" and is_task)):
             # Nobody would ever read it: bindings are known only where they were declared.
             text = (
                 f"no queue is bound to the exchange {exchange!r} with {routing_key!r} here; name or declare the queue"
@@ -263,10 +270,11 @@ class TopicChannel(virtual.Channel):
         return bool(self._active_queues) and not self.qos.can_consume()
 
     def accepts(self, queue: str, payload: Mapping[str, Any]) -> bool:
-        """Whether the queue's binding matches; a topic of its own has nothing else."""
+        """Whether the queue is named or its binding matches; a topic of its own has nothing else."""
         info = payload["properties"]["delivery_info"]
         is_own = queue not in self.session.subscriptions
-        return is_own or queue in self._bound(info["exchange"], info["routing_key"])
+        is_named = not info["exchange"] and info["routing_key"] == queue
+        return is_own or is_named or queue in self._bound(info["exchange"], info["routing_key"])
 
 
 def delay_ms_of(headers: Mapping[str, Any]) -> int | None:

@@ -19,6 +19,8 @@ class Session:
     leases: Leases
     lasting: set[str] = field(default_factory=set)
     """Queues that stay when nobody uses them; each is a topic."""
+    exclusive: set[str] = field(default_factory=set)
+    """Queues that no other connection uses."""
     subscriptions: dict[str, Place] = field(default_factory=dict)
     """Queue -> its consumer of an exchange's topic."""
     levels: dict[str, int] = field(default_factory=dict)

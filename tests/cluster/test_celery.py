@@ -155,6 +155,41 @@ def test_a_message_that_no_queue_would_get_is_refused(broker: str) -> None:
             producer.publish("x", routing_key="anywhere")
 
 
+def test_a_task_that_no_queue_of_a_topic_exchange_would_get_is_refused(broker: str) -> None:
+    with Connection(broker) as connection:
+        producer = Producer(connection.channel(), Exchange("tasks", type="topic"))
+        with pytest.raises(connection.channel_errors, match="no queue is bound to the exchange 'tasks'"):
+            producer.publish("x", routing_key="feed.import", headers={"task": "feeds.read"})
+
+
+@pytest.mark.parametrize(
+    "queue",
+    [
+        Queue("transient", Exchange("transient"), "transient", durable=False),
+        Queue("brief", Exchange("brief"), "brief", auto_delete=True),
+        Queue("everything", Exchange("everything", type="fanout")),
+    ],
+    ids=lambda queue: queue.name,
+)
+def test_a_queue_without_a_topic_of_its_own_keeps_its_tasks_when_others_declare_it(broker: str, queue: Queue) -> None:
+    with Connection(broker) as one, Connection(broker) as other, Connection(broker) as worker:
+        # Celery names the queue in place of a direct exchange.
+        Producer(one.channel()).publish("by name", routing_key=queue.name, declare=[queue])
+        put(other, queue, "by exchange")
+        bound = queue(worker.channel())
+        bound.declare()
+        assert [each.payload for each in iter(lambda: bound.get(no_ack=True), None)] == ["by name", "by exchange"]
+
+
+def test_a_new_worker_gets_no_orders_that_were_given_to_an_earlier_one_of_its_name(broker: str) -> None:
+    queue = Queue("w1.old.pidbox", Exchange("old.pidbox", type="fanout"), durable=False, auto_delete=True)
+    with Connection(broker) as one, Connection(broker) as worker:
+        put(one, queue, "shutdown")
+        bound = queue(worker.channel())
+        bound.declare()
+        assert bound.get() is None
+
+
 def test_what_a_reader_leaves_goes_to_others(broker: str) -> None:
     queue = queue_of("left")
     with Connection(broker) as one, Connection(broker) as other:
