@@ -157,11 +157,12 @@ class AsyncClient:
         memory_bytes_max: int = MEMORY_BYTES_MAX,
         on_delivery: OnDelivery | None = None,
         exactly_once: bool = True,
+        delivery_s: float = DELIVERY_S,
     ) -> AsyncProducer:
-        """Publishes many messages in few requests; see docs/client.md."""
+        """Publishes many messages in few requests, and tries each for at least `delivery_s`; see docs/client.md."""
 
         async def ask(call: Call[T]) -> T:
-            return await self._transport.ask(call, max(self._timeout_s, DELIVERY_S))
+            return await self._transport.ask(call, max(self._timeout_s, delivery_s))
 
         return AsyncProducer(
             ask,

@@ -149,11 +149,12 @@ class Client:
         linger_ms: int = 5,
         on_delivery: OnDelivery | None = None,
         exactly_once: bool = True,
+        delivery_s: float = DELIVERY_S,
     ) -> Producer:
-        """Publishes many messages in few requests; see docs/client.md."""
+        """Publishes many messages in few requests, and tries each for at least `delivery_s`; see docs/client.md."""
 
         def ask(call: Call[T]) -> T:
-            return self._transport.ask(call, max(self._timeout_s, DELIVERY_S))
+            return self._transport.ask(call, max(self._timeout_s, delivery_s))
 
         return Producer(ask, topic, linger_ms=linger_ms, on_delivery=on_delivery, exactly_once=exactly_once)
 

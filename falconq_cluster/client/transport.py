@@ -10,6 +10,7 @@ Must not know: what is asked for, retries.
 from __future__ import annotations
 
 import http.client
+import os
 import socket
 import time
 from collections import deque
@@ -53,6 +54,8 @@ class Connection:
         # Small requests must not wait for the answer to the last packet.
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.used_at = time.monotonic()
+        self.process_id = os.getpid()
+        """A forked process inherits the socket, and would read the answers to its parent."""
 
     def ask(self, call: Call[T]) -> http.client.HTTPResponse:
         headers = {**self._credentials.headers, **call.headers}
@@ -139,7 +142,7 @@ class Transport:
                 connection = idle.pop()
             except IndexError:
                 return Connection(node, self.credentials)
-            if time.monotonic() - connection.used_at < IDLE_S:
+            if time.monotonic() - connection.used_at < IDLE_S and connection.process_id == os.getpid():
                 return connection
             connection.close()
 

@@ -125,6 +125,13 @@ def _change(
 ) -> Iterator[Change]:
     """Nothing, if all is as it should be."""
     old = before or {}
-    other = {key: value for key, value in settings.items() if before is None or old.get(key) != value}
+    other = {key: value for key, value in settings.items() if before is None or not _is_same(key, old.get(key), value)}
     if other or before is None:
         yield Change(topic, consumer, before is None, other, old)
+
+
+def _is_same(name: str, old: object, new: object) -> bool:
+    """An object may leave out its defaults, so objects are compared as a node reads them."""
+    from falconq_cluster.gateway.parsing.topic_settings import mean_the_same  # noqa: PLC0415 (as in `asking`)
+
+    return old == new or (isinstance(new, dict) and mean_the_same(name, old or {}, new))

@@ -98,7 +98,7 @@ def asking(url: Target, timeout_s: float = TIMEOUT_S) -> Iterator[Client]:
 @contextmanager
 def explained(url: Target) -> Iterator[None]:
     """Errors of any client end the command with a sentence and an exit code."""
-    from falconq_cluster.client import UnknownOutcome, Unreachable  # noqa: PLC0415 (as above)
+    from falconq_cluster.client import Unreachable  # noqa: PLC0415 (as above)
 
     try:
         yield
@@ -107,8 +107,16 @@ def explained(url: Target) -> Iterator[None]:
     except Unreachable as error:
         raise stop(f"{error}; {url.why}, now {url}", EXIT_UNAVAILABLE) from error
     except FalconQError as error:
-        code = EXIT_REFUSED if error.code.status in REFUSALS else EXIT_UNAVAILABLE
-        raise stop(str(error), EXIT_UNKNOWN if isinstance(error, UnknownOutcome) else code) from error
+        raise stop(str(error), exit_code_of(error)) from error
+
+
+def exit_code_of(error: FalconQError) -> int:
+    """For an error of a client; the less is known of the outcome, the higher."""
+    from falconq_cluster.client import UnknownOutcome  # noqa: PLC0415 (as above)
+
+    if isinstance(error, UnknownOutcome):
+        return EXIT_UNKNOWN
+    return EXIT_REFUSED if error.code.status in REFUSALS else EXIT_UNAVAILABLE
 
 
 def line(value: object) -> None:

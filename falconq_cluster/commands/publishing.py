@@ -21,7 +21,7 @@ import msgspec
 import typer
 
 from falconq_cluster.commands.asking import (
-    EXIT_REFUSED,
+    EXIT_UNKNOWN,
     EXIT_USAGE,
     LOCAL,
     TIMEOUT_S,
@@ -30,6 +30,7 @@ from falconq_cluster.commands.asking import (
     Topic,
     Url,
     asking,
+    exit_code_of,
     json_or_text,
     line,
     show,
@@ -38,7 +39,7 @@ from falconq_cluster.commands.asking import (
 from falconq_cluster.errors import FalconQError
 
 if TYPE_CHECKING:
-    from falconq_cluster.client.calls.messages import Beside
+    from falconq_cluster.client.calls.messages import Beside, NewMessage
 
 PART_BYTES = 1024 * 1024
 QUIET_S = 0.02
@@ -47,16 +48,17 @@ PROGRESS_S = 0.5
 SHOWN_FAILURES_MAX = 10
 
 
-def lines_of(descriptor: int) -> Iterator[bytes | None]:
-    """Yields lines that are not empty, and None when no more are there yet."""
-    rest = b""
+def lines_of(descriptor: int) -> Iterator[tuple[int, bytes | None]]:
+    """Yields number and text of lines that are not empty; the text is None when no more are there yet."""
+    rest, first = b"", 1
     while part := os.read(descriptor, PART_BYTES):
         *lines, rest = (rest + part).split(b"\n")
-        yield from (each for each in lines if each.strip())
+        yield from ((number, each) for number, each in enumerate(lines, first) if each.strip())
+        first += len(lines)
         if not select.select([descriptor], [], [], QUIET_S)[0]:
-            yield None
+            yield first, None
     if rest.strip():
-        yield rest
+        yield first, rest
 
 
 class Progress:
@@ -65,16 +67,20 @@ class Progress:
     def __init__(self) -> None:
         self.published_count = 0
         self.failed_count = 0
+        self.exit_code = 0
         self._shown_at = time.monotonic()
         self._is_shown = sys.stderr.isatty()
 
-    def report(self, new: object, error: FalconQError | None) -> None:
+    def report(self, new: NewMessage, error: FalconQError | None) -> None:
         """Says what became of a message."""
-        self.published_count += error is None
-        self.failed_count += error is not None
-        if error is not None and self.failed_count <= SHOWN_FAILURES_MAX:
-            message = msgspec.to_builtins(new)["message"]
-            typer.echo(f"falconq: not published: {str(message)[:80]!r}: {error}", err=True)
+        if error is None:
+            self.published_count += 1
+        else:
+            self.failed_count += 1
+            self.exit_code = max(self.exit_code, code := exit_code_of(error))
+            if self.failed_count <= SHOWN_FAILURES_MAX:
+                message = msgspec.json.encode(new.message).decode()
+                typer.echo(f"falconq: {_fate(code)}: {message[:80]}: {error}", err=True)
         if self._is_shown and time.monotonic() - self._shown_at >= PROGRESS_S:
             self._shown_at = time.monotonic()
             typer.echo(f"\r{self.published_count} published ", nl=False, err=True)
@@ -118,6 +124,8 @@ def publish(
     }
     if idempotency_key is not None and len(messages or []) != 1:
         raise stop("--idempotency-key is for one message, given as an argument", EXIT_USAGE)
+    if messages and file:
+        raise stop("give messages or --file; repeat --file for each file", EXIT_USAGE)
     with asking(url, timeout) as client:
         if messages:
             for message in messages:
@@ -126,7 +134,7 @@ def publish(
                 show(published, as_json=as_json, text=f"published {published.id}")
             return
         progress = Progress()
-        with client.producer(topic, linger_ms=1000, on_delivery=progress.report) as producer:
+        with client.producer(topic, linger_ms=1000, delivery_s=timeout, on_delivery=progress.report) as producer:
             for name, number, each in _numbered(file or []):
                 if each is None:
                     producer.flush()
@@ -139,13 +147,18 @@ def publish(
         else:
             typer.echo(f"published {progress.published_count} messages")
         if progress.failed_count:
-            raise stop(f"{progress.failed_count} of {sum(counts.values())} messages were not published", EXIT_REFUSED)
+            share = f"{progress.failed_count} of {sum(counts.values())} messages"
+            raise stop(f"{share} were {_fate(progress.exit_code)}", progress.exit_code)
+
+
+def _fate(exit_code: int) -> str:
+    return "perhaps not published" if exit_code == EXIT_UNKNOWN else "not published"
 
 
 def _numbered(files: list[Path]) -> Iterator[tuple[str, int, bytes | None]]:
     """Name of the source, number of the line, and the line."""
     if not files:
-        for number, each in enumerate(lines_of(sys.stdin.fileno()), 1):
+        for number, each in lines_of(sys.stdin.fileno()):
             yield "stdin", number, each
     for path in files:
         with path.open("rb") as opened:

@@ -309,6 +309,17 @@ def read_settings(data: bytes, *, depth_max: int) -> tuple[TopicSettings, Quotas
     return settings, quotas
 
 
+def mean_the_same(name: str, one: object, other: object) -> bool:
+    """Whether two JSON values of a setting are equal with their defaults filled in; not if one can't be read."""
+    if name not in SETTINGS:
+        return False
+    try:
+        first, second = map(SETTINGS[name].read, json.loads(msgspec.json.encode([one, other]), object_pairs_hook=Pairs))
+    except WrongKindError:
+        return False
+    return first == second
+
+
 def _refusal(mistakes: list[Mistake], code: str) -> FalconQError:
     reported = mistakes[:_MISTAKES_MAX]
     details: dict[str, object] = {
