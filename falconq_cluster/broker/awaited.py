@@ -45,11 +45,8 @@ class AwaitedProposals:
                 begun.cancel()
             raise
 
-    async def fresh(self) -> None:
-        """Returns once this node has applied all that is committed now, or could not find out in time."""
-        await self._gets_fresh()
-
-    async def _gets_fresh(self) -> bool:
+    async def fresh(self) -> bool:
+        """True once this node has applied all that is committed now; False if it could not find out in time."""
         future: asyncio.Future[bool] = self._loop.create_future()
         self._proposals.freshness.when_fresh(lambda is_sure: None if future.done() else future.set_result(is_sure))
         return await future
@@ -63,7 +60,7 @@ class AwaitedProposals:
             if self._proposals.views().topic(topic) is not None:
                 raise
             # The topic may have been created through another node a moment ago.
-            if not await self._gets_fresh() and self._proposals.views().topic(topic) is None:
+            if not await self.fresh() and self._proposals.views().topic(topic) is None:
                 raise unconfirmed(error) from error
             config = self._config_to_publish(topic)
             return compose(config), config

@@ -243,8 +243,8 @@ class TokenService(Protocol):
     def now_ms(self) -> int:
         """The cluster's clock, by which tokens expire."""
 
-    async def fresh(self) -> None:
-        """Returns once this node knows all tokens that exist now, or could not find out in time."""
+    async def fresh(self) -> bool:
+        """True once this node knows all tokens that exist now; False if it could not find out in time."""
 
     async def create_token(self, request: TokenRequest) -> tuple[Token, int]:
         """The new token, and the log index from which on it is valid. Raises: already_exists, overloaded."""

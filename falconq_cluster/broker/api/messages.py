@@ -10,7 +10,7 @@ Must not know: HTTP, asyncio, the log.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from enum import IntEnum
 
 import msgspec
@@ -133,6 +133,8 @@ class ConsumeRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The worker that makes the attempt, which is a number then; empty for an anonymous one."""
     share: Share | None = None
     """Of the token that asks; None if it has no such quotas."""
+    is_revoked: Callable[[], bool] | None = None
+    """Asked before messages are taken: the token may have been revoked while the request waited."""
     deadline_ms: int
 
 
@@ -167,7 +169,8 @@ class PullRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     follows_ack: bool = False
     """Leases were settled just before, so this node can't know yet what there is to deliver."""
     share: Share | None = None
-    """As in `ConsumeRequest`."""
+    is_revoked: Callable[[], bool] | None = None
+    """Both as in `ConsumeRequest`."""
     deadline_ms: int
 
 

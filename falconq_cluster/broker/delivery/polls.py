@@ -136,7 +136,7 @@ class Poll(Pending[T | FalconQError], Generic[T]):
 
     @abstractmethod
     def operation(self) -> ClientOperation:
-        """The operation to propose. Raises: quota_exceeded."""
+        """The operation to propose. Raises: quota_exceeded, unauthenticated."""
 
     def release_room(self) -> None:
         """Returns what `operation` reserved of a quota; harmless when there is nothing."""
@@ -198,6 +198,7 @@ class ConsumePoll(Poll[ConsumedBatch]):
 
     def operation(self) -> ClientOperation:
         request = self.request
+        _check_token(request)
         return Pull(
             not_after_ms=NO_DEADLINE,
             topic=request.topic,
@@ -278,6 +279,7 @@ class LeasePoll(Poll[Deliveries]):
 
     def operation(self) -> ClientOperation:
         request, count = self.request, self.count
+        _check_token(request)
         if self.share is not None and self.share.in_flight is not None and not request.auto_commit:
             count = self.share.in_flight.reserve(*self.consumer, count=count, level_min=self._level_min)
             self._reserved_count = count
@@ -323,3 +325,8 @@ class Watch(LeasePoll):
     def found(self, index: int) -> None:
         """Ends the wait."""
         self.finish(Deliveries(topic=self.request.topic, consumer=self.request.consumer, deliveries=[], index=index))
+
+
+def _check_token(request: ConsumeRequest | PullRequest) -> None:
+    if request.is_revoked is not None and request.is_revoked():
+        raise FalconQError("unauthenticated", "the token was revoked while the request waited; no message was taken")

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing
+from functools import partial
 from hashlib import sha256
 from typing import Protocol
 
@@ -114,9 +115,11 @@ class Access:
         value = headers.get(AUTHORIZATION, "")
         caller = self._known.get(value)
         if caller is None:
-            caller = callers.get(digest_of(_secret_in(value)))
+            digest = digest_of(_secret_in(value))
+            caller = callers.get(digest)
             if caller is None:
                 return None
+            caller.is_revoked = partial(self._is_unknown, digest)
             self._remember(value, caller, f"token '{caller.name}'")
         if caller.expires_ms and caller.expires_ms <= self._now_ms():
             return None
@@ -131,7 +134,7 @@ class Access:
         self._known[value] = caller
 
     async def _look_further(self, headers: Mapping[str, str]) -> Caller | None:
-        """Who asks, if that takes time to find out. Raises: unauthenticated, for a web token."""
+        """Who asks, if that takes time to find out. Raises: not_ready; unauthenticated, for a web token."""
         value = headers.get(AUTHORIZATION)
         if value is None:
             return None
@@ -140,8 +143,13 @@ class Access:
             caller = await self._web_tokens.caller(secret, self._now_ms())
             self._remember(value, caller, f"web token '{caller.name}'")
             return caller
-        await self._tokens.fresh()  # It may have been created through another node a moment ago.
+        is_sure = await self._tokens.fresh()  # It may have been created through another node a moment ago.
+        if not is_sure and self._is_unknown(digest_of(secret)):
+            raise FalconQError("not_ready", "this node does not know the token, but may be behind; ask another one")
         return self.caller(headers)
+
+    def _is_unknown(self, digest: bytes) -> bool:
+        return digest not in self._current()
 
     def let_through(self, head: Head, connection: Connection) -> Caller | None:
         """Who asks, if the request may be answered without `admit_and_handle`."""
@@ -160,7 +168,7 @@ class Access:
     async def admit_and_handle(self, call: Call, headers: Mapping[str, str], connection: Connection) -> Answer:
         """Runs the route's handler for a caller who may ask.
 
-        Raises: unauthenticated, forbidden, quota_exceeded, overloaded, and what the handler raises.
+        Raises: unauthenticated, forbidden, quota_exceeded, overloaded, not_ready, and what the handler raises.
         """
         operation = call.operation
         if operation.role == Role.EVERYBODY:
@@ -208,7 +216,7 @@ class Access:
                 yield part
 
     async def _admit(self, call: Call, caller: Caller | None, headers: Mapping[str, str], address: str) -> Caller:
-        """Who asks, after a closer look. Raises: unauthenticated, forbidden; both are logged."""
+        """Who asks, after a closer look. Raises: unauthenticated, forbidden, not_ready; all are logged."""
         role = call.operation.role
         try:
             caller = caller or await self._look_further(headers)

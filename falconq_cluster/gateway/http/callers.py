@@ -5,7 +5,7 @@ Must not know: secrets, requests.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 
 from falconq_cluster.broker.api.shares import KeyName, Share
@@ -20,7 +20,7 @@ KNOWN_MAX = 10_000
 class Caller:
     """Who asks, and what they may do."""
 
-    __slots__ = ("_known", "_roles", "expires_ms", "name", "quotas", "share", "usage")
+    __slots__ = ("_known", "_roles", "expires_ms", "is_revoked", "name", "quotas", "share", "usage")
 
     def __init__(self, name: str, roles: Sequence[str], expires_ms: int = 0, quotas: Quotas | None = NO_QUOTAS) -> None:
         """`roles`: "publish" for all topics, "publish:orders" for one, "publish:orders.*" for those that begin so.
@@ -36,6 +36,8 @@ class Caller:
         """What the token uses of the node; None while access control is off."""
         self.share: Share | None = None
         """That of its usage."""
+        self.is_revoked: Callable[[], bool] | None = None
+        """For requests that wait; None without a token, and for a web token."""
 
     def may(self, role: str, topic: str) -> bool:
         """Whether a token has this role for the topic; "" is no topic."""

@@ -248,6 +248,7 @@ class BasicRoutes:
                 attempt=attempt,
                 worker=worker,
                 share=call.caller.share,
+                is_revoked=call.caller.is_revoked,
                 deadline_ms=call.deadline_ms + wait_ms,
             )
         )

@@ -276,9 +276,8 @@ class LeaseRoutes:
     async def pull(self, call: Call) -> Answer:
         """Returns the next messages; 204 if none arrives within `waitMs`."""
         topic, consumer = _names(call)
-        body = PullBody()
-        if data := await _json_body(call):
-            body = read_body(data, PullBody, depth_max=self._json_depth_max, example=_PULL_EXAMPLE)
+        data = await _json_body(call)
+        body = read_body(data, PullBody, depth_max=self._json_depth_max, example=_PULL_EXAMPLE) if data else PullBody()
         if body.wait_ms > self._long_poll_ms_max:
             raise refuse("waitMs", f"field 'waitMs' is {body.wait_ms}; it is at most {self._long_poll_ms_max}")
         form = form_of(call.header(ACCEPT.name))
@@ -303,6 +302,7 @@ class LeaseRoutes:
             worker=worker,
             follows_ack=bool(body.ack),
             share=call.caller.share,
+            is_revoked=call.caller.is_revoked,
             deadline_ms=call.deadline_ms + body.wait_ms,
         )
         try:

@@ -143,6 +143,7 @@ class TopicPullRoutes:
             wait_ms=body.wait_ms,
             lease_ms=body.lease_ms,
             share=call.caller.share,
+            is_revoked=call.caller.is_revoked,
             deadline_ms=call.deadline_ms + body.wait_ms,
         )
         asked = self._consumers(body.topics, consumer, call.caller)

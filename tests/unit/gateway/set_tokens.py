@@ -24,6 +24,7 @@ class SetTokens:
         """Created through another node: known here after the next `fresh`."""
         self.time_ms = NOW_MS
         self.fresh_count = 0
+        self.is_cut_off = False
 
     def tokens(self) -> Mapping[str, Token]:
         return self._tokens
@@ -31,10 +32,13 @@ class SetTokens:
     def now_ms(self) -> int:
         return self.time_ms
 
-    async def fresh(self) -> None:
+    async def fresh(self) -> bool:
         self.fresh_count += 1
+        if self.is_cut_off:
+            return False
         self._tokens = self._tokens | {token.name: token for token in self.late}
         self.late = []
+        return True
 
     def token(self, secret: str, *roles: str, ttl_ms: int = 0, quotas: Quotas = NO_QUOTAS) -> Token:
         """A token whose name is the beginning of its secret."""

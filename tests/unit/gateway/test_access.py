@@ -136,6 +136,14 @@ async def test_a_token_that_another_node_created_a_moment_ago_is_known(guarded: 
     assert guarded.tokens.fresh_count == 1
 
 
+async def test_a_node_that_may_be_behind_sends_a_token_that_it_does_not_know_to_other_nodes(guarded: Rig) -> None:
+    guarded.tokens.is_cut_off = True
+    code, body = await asked(guarded, "POST", PUBLISH, {"Authorization": "Bearer app-1"}, MESSAGE)
+    assert (code, body["code"]) == (503, "not_ready")
+    assert await status(guarded, ("POST", PUBLISH, MESSAGE), {}) == 401
+    assert not guarded.service.requests
+
+
 async def test_tokens_are_created_listed_and_revoked(guarded: Rig) -> None:
     body = {"name": "app", "roles": ["publish:orders.*", "metrics"], "ttlMs": 60_000}
     code, created = await asked(guarded, "POST", "/v1/tokens", ADMIN, body)

@@ -303,6 +303,31 @@ async def test_an_open_stream_delivers_nothing_after_its_token_has_ended(tenants
         assert await stream.content.readline() == b""
 
 
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        ("bank/consumers/c/pull", {"waitMs": 20_000}),
+        ("bank/consumers/c/pull", {"waitMs": 20_000, "autoCommit": True}),
+        ("/v1/pull", {"waitMs": 20_000, "topics": ["bank"], "consumer": "c"}),
+        ("/topic/bank/consume?consumerID=c&waitMs=20000", None),
+    ],
+)
+async def test_a_poll_that_waits_while_its_token_is_revoked_leaves_the_next_message_to_others(
+    tenants: Tenants, path: str, body: object
+) -> None:
+    tenants.tokens.give("brief", "consume")
+    await tenants.fill("bank", count=1)
+    await tenants.pull("bank", token="root", autoCommit=True)
+    revoked = asyncio.create_task(tenants.post(path, body, token="brief"))
+    await until(lambda: tenants.brokers[0]._pulls.counts.total == 1)
+    valid = asyncio.create_task(tenants.pull("bank", token="bank", waitMs=20_000))
+    await until(lambda: tenants.brokers[0]._pulls.counts.total == 2)
+    await tenants.tokens.revoke_token("brief", deadline_ms=0)
+    await tenants.fill("bank", count=1)
+    assert (await revoked)[0] == 401
+    assert len(leases(await valid)) == 1
+
+
 async def test_a_consumer_whose_pulls_are_refused_does_not_expire_as_idle(tenants: Tenants) -> None:
     await tenants.fill("shop.0", "shop.1")
     url, root = f"{tenants.urls[0]}/v1/topics/shop.1/consumers/c", {"Authorization": "Bearer root"}
