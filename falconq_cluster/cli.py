@@ -168,7 +168,7 @@ def reconfigure(
             typer.echo("All nodes must be stopped, and this must be done on every node that holds data.")
             _confirm(node.node_id)
             report = node.reconfigure(names)
-    except (ConfigurationError, CorruptionError) as error:
+    except (ConfigurationError, CorruptionError, OSError) as error:
         raise refuse(error) from error
     typer.echo(f"Done: node {report.node_id} of cluster {report.cluster_id} now has {', '.join(report.members)}.")
 
@@ -193,7 +193,7 @@ def recover(
             typer.echo("Never start another node of the old cluster with its old data again: wipe it first.")
             _confirm(node.node_id)
             report = node.recover(secrets.token_hex(16))
-    except (ConfigurationError, CorruptionError) as error:
+    except (ConfigurationError, CorruptionError, OSError) as error:
         raise refuse(error) from error
     typer.echo(
         f"Done: kept everything up to index {report.applied_index}, of which {report.replayed_count} entries may not "
@@ -215,11 +215,12 @@ def restore(
 
     try:
         checked = maintenance.restore_backup(file, data_dir)
-    except (ConfigurationError, CorruptionError) as error:
+    except (ConfigurationError, CorruptionError, OSError) as error:
         raise refuse(error) from error
     typer.echo(
         f"Done: {data_dir} holds everything up to index {checked.head.index} of cluster {checked.head.cluster_id}. "
-        f"Start all members, the others empty or restored from the same file: they form a new cluster."
+        f"Start all members, the others empty or restored from the same file: they form a new cluster. "
+        f"Tokens that were revoked after the backup are valid again."
     )
 
 

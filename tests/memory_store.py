@@ -83,6 +83,10 @@ class MemoryStore(_View):
                 self._put(key, value)
 
     @property
+    def has_snapshots(self) -> bool:
+        return False
+
+    @property
     def is_behind(self) -> bool:
         return False
 

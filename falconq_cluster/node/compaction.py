@@ -2,6 +2,7 @@
 
 Rules:
 - One compaction of bounded size runs at a time, in the background, so a flush never waits longer than that.
+- It waits while a backup or a transfer reads a snapshot, for which the store would keep everything.
 - Ranges too small to compact are left to LevelDB, which merges its tables as they grow; so are those pending when the
   process ends.
 
@@ -12,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from falconq_cluster.clock import Clock
 from falconq_cluster.errors import StopProcess
 from falconq_cluster.machine.events import Erased, Event
 from falconq_cluster.machine.format import keys
@@ -24,6 +26,9 @@ COMPACTED_BYTES_MIN = 64 << 20
 LAST_BYTES_MIN = 1 << 20
 """Trimmed bytes that start a compaction once nothing is left to trim."""
 RANGES_MAX = 100
+GAP_BYTES_MAX = 64 << 10
+"""Beyond `RANGES_MAX`, a range is joined to the last one if no more than this is stored between them."""
+RETRY_MS = 1000
 
 _Range = tuple[bytes, bytes]
 
@@ -32,10 +37,11 @@ class Compaction:
     """Collects trimmed key ranges from the broker's events and compacts them."""
 
     def __init__(
-        self, store: Callable[[], Store], background: DiskWorker, fatal: Callable[[StopProcess], None]
+        self, store: Callable[[], Store], background: DiskWorker, clock: Clock, fatal: Callable[[StopProcess], None]
     ) -> None:
         self._store = store
         self._background = background
+        self._clock = clock
         self._fatal = fatal
         self._ranges: list[_Range] = []
         self._size_bytes = 0
@@ -66,13 +72,21 @@ class Compaction:
                 return
         if len(self._ranges) < RANGES_MAX:
             self._ranges.append(trimmed)
+            return
+        start, stop = self._ranges[-1]
+        if stop < trimmed[0] and self._store().approximate_bytes(stop, trimmed[0]) <= GAP_BYTES_MAX:
+            self._ranges[-1] = start, trimmed[1]
 
     def _consider(self) -> None:
         least = LAST_BYTES_MIN if self._is_over else COMPACTED_BYTES_MIN
         if self._is_busy or self._is_stopped or self._size_bytes < least:
             return
         store, ranges = self._store(), self._ranges
-        self._ranges, self._size_bytes, self._is_busy = [], 0, True
+        self._is_busy = True
+        if store.has_snapshots:
+            self._clock.call_later(RETRY_MS, lambda: self._compacted(None))
+            return
+        self._ranges, self._size_bytes = [], 0
 
         def compact() -> None:
             for start, stop in ranges:

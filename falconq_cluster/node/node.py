@@ -40,7 +40,7 @@ from falconq_cluster.raft.membership.membership import Membership
 from falconq_cluster.raft.membership.record import AppliedRecord
 from falconq_cluster.raft.membership.versions import Versions
 from falconq_cluster.raft.ports import DiskWorker, EventLog, Network, PeerEvents
-from falconq_cluster.raft.replica import Replica
+from falconq_cluster.raft.replica import Replica, refuse_gap
 from falconq_cluster.raft.snapshots.backup import refuse_unfinished
 from falconq_cluster.raft.snapshots.offline import FLOOR_FILE, RESTORE_FILE
 from falconq_cluster.raft.view import NodeView
@@ -124,6 +124,7 @@ class Node:
             limits=settings.machine,
             reads_version=settings.reads_version,
         )
+        refuse_lost_journal(self.journal.last_index, self.replica.machine, identity.disk_id)
         is_about_to_change = _check_members(self.replica.machine, self.journal, settings, identity.disk_id)
         align_journal(self.journal, self.replica.machine)
         _raise_floor(files, data_dir, self.journal, self.replica.machine)
@@ -140,7 +141,7 @@ class Node:
             random_bytes=parts.rng.randbytes,
         )
         self.driver.core.upcalls = self.proposals
-        self._compaction = Compaction(lambda: self.store, parts.background, parts.on_fatal)
+        self._compaction = Compaction(lambda: self.store, parts.background, parts.clock, parts.on_fatal)
         self.proposals.listen(self._compaction.applied, frozenset((Erased,)))
         self._disk_watch = DiskWatch(
             parts.disk_space,
@@ -286,14 +287,14 @@ def align_journal(journal: Journal, machine: Machine) -> None:
             journal.setCurrentTerm(term, None)
 
 
-def refuse_gap(first_index: int, applied_index: int) -> None:
-    """Raises: CorruptionError when entries between the store and the journal's first one are missing."""
-    if applied_index < first_index - 1:
-        message = (
-            f"the store has applied entry {applied_index}, but the journal begins at {first_index}: files of the store "
-            f"are missing; restore them, or wipe the data directory so that the node gets all from the others"
+def refuse_lost_journal(last_index: int, machine: Machine, disk_id: str) -> None:
+    """Raises: CorruptionError if a disk that counts has forgotten its votes and its acknowledged entries (P4)."""
+    if last_index == 0 and disk_id in machine.members.values():
+        raise CorruptionError(
+            f"the store has applied entry {machine.applied_index}, but the journal is empty: its files are missing; "
+            f"restore them, or wipe the data directory so that the node gets all from the others. If there are no "
+            f"others, 'falconq node recover --sole-survivor' keeps what the store has"
         )
-        raise CorruptionError(message)
 
 
 def _raise_floor(files: FileSystem, data_dir: str, journal: Journal, machine: Machine) -> None:

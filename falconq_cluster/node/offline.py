@@ -8,6 +8,7 @@ Must not know: prompts, what the work means.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -40,6 +41,9 @@ class StoppedNode:
 
 def restore_backup(source: Path, data_dir: Path) -> Checked:
     """Restores a backup as the data of a node that never ran. Raises: ConfigurationError, CorruptionError."""
+    if not source.is_file():
+        raise ConfigurationError(f"{source} can't be read twice, to check and to restore it: write it to a file first")
+    _check_user(data_dir)
     RealFileSystem().make_directory(str(data_dir))
     with DirectoryLock(data_dir), source.open("rb") as opened:
 
@@ -61,8 +65,19 @@ def stopped_node(data_dir: Path) -> Iterator[StoppedNode]:
     """Locks and yields the node in `data_dir`. Raises: ConfigurationError (no node, or it runs), CorruptionError."""
     if not data_dir.is_dir():
         raise ConfigurationError(f"{data_dir} is not a directory: name the --data-dir of a stopped node")
+    _check_user(data_dir)
     with DirectoryLock(data_dir):
         identity = read_identity(RealFileSystem(), str(data_dir))
         if identity is None:
             raise ConfigurationError(f"{data_dir} holds no node: name the --data-dir of a stopped node")
         yield StoppedNode(identity.node_id, str(data_dir))
+
+
+def _check_user(data_dir: Path) -> None:
+    """Raises: ConfigurationError if root would leave files that the node's own user can't read."""
+    existing = next(path for path in (data_dir, *data_dir.absolute().parents) if path.exists())
+    owner = existing.stat().st_uid
+    if os.geteuid() == 0 and owner != 0:
+        raise ConfigurationError(
+            f"{existing} belongs to user {owner}, who could not read what root writes: run this with sudo -u '#{owner}'"
+        )

@@ -25,10 +25,10 @@ from falconq_cluster.machine.state.invariants import broken
 from falconq_cluster.machine.state.references import References
 from falconq_cluster.machine.versions import require_readable
 from falconq_cluster.node.damage import DAMAGE_FILE
-from falconq_cluster.node.node import refuse_gap
+from falconq_cluster.node.node import refuse_lost_journal
 from falconq_cluster.raft.journal.recovery import recover
 from falconq_cluster.raft.membership.disk_identity import FILE_NAME, read_identity
-from falconq_cluster.raft.replica import read_generation
+from falconq_cluster.raft.replica import read_generations, refuse_gap
 from falconq_cluster.raft.snapshots.backup import refuse_unfinished
 from falconq_cluster.raft.snapshots.offline import RESTORE_FILE
 from falconq_cluster.raft.snapshots.transfer import KEY_SPACE_END
@@ -85,6 +85,8 @@ class _Verification:
         self._files = ReadingFileSystem()
         self._progress = progress
         self._found = Verified()
+        self._disk_id = ""
+        """Of the journal, once it has been read."""
 
     def run(self) -> Verified:
         steps = (self._check_notes, self._check_journal, self._check_store)
@@ -133,12 +135,14 @@ class _Verification:
                     f"{directory}: term {after} follows entry {table.first_index + number} of term {before}"
                 )
         self._found.first_index, self._found.last_index = table.first_index, table.last_index
+        self._disk_id = identity.disk_id
         if torn.file is not None:
             self._found.torn_end = f"{torn.file} at byte {torn.position}"
 
     def _check_store(self) -> None:
         directory = f"{self._data_dir}/store"
-        path = f"{directory}/{read_generation(self._files, directory)}"
+        generation, _ = read_generations(self._files, directory)
+        path = f"{directory}/{generation}"
         with open_for_reading(path) as store:
             with suppress(CorruptionError):  # The place is found below.
                 require_readable(read_version(store))
@@ -152,6 +156,8 @@ class _Verification:
         self._found.applied_index = machine.applied_index
         for problem in broken(machine.state):
             self._found.add(f"{path}: {problem}")
+        if self._disk_id:
+            refuse_lost_journal(self._found.last_index, machine, self._disk_id)
         if self._found.first_index:
             refuse_gap(self._found.first_index, machine.applied_index)
 

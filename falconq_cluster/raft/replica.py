@@ -47,8 +47,9 @@ class Replica:
         # The previous process may have ended because this sync failed: its rename is visible but not durable. If a
         # power loss undid it after the journal was cut to match the new store, entries would be missing.
         files.sync_directory(directory)
-        self._generation = read_generation(files, directory)
-        self._remove_leftovers()
+        self._generation, leftovers = read_generations(files, directory)
+        for generation in leftovers:
+            files.remove_tree(self._path(generation))
         # LevelDB creates its directory without syncing the name; a power loss could remove the whole store.
         files.make_directory(self._path(self._generation))
         self.store = open_store(self._path(self._generation))
@@ -145,19 +146,28 @@ class Replica:
     def _path(self, generation: int) -> str:
         return f"{self._directory}/{generation}"
 
-    def _remove_leftovers(self) -> None:
-        """Remove the directories of other generations: unfinished snapshots and old stores."""
-        for name in self._files.list_directory(self._directory):
-            if name.isdigit() and int(name) != self._generation:
-                self._files.remove_tree(f"{self._directory}/{name}")
+
+def read_generations(files: FileSystem, directory: str) -> tuple[int, list[int]]:
+    """The subdirectory with the current store, and those of unfinished snapshots and old stores.
+
+    Raises: CorruptionError.
+    """
+    pointer = f"{directory}/{POINTER}"
+    data = files.read_file(pointer)
+    if data is not None and not data.isdigit():
+        raise CorruptionError(f"{pointer} names no store ({data[:20]!r}); restore it or wipe the data directory")
+    current = int(data or 0)
+    present = [int(name) for name in files.list_directory(directory) if name.isdigit()]
+    if data is None and present and current not in present:
+        raise CorruptionError(f"{pointer} is missing, and there is a store; restore it or wipe the data directory")
+    return current, [generation for generation in present if generation != current]
 
 
-def read_generation(files: FileSystem, directory: str) -> int:
-    """The name of the subdirectory with the current store. Raises: CorruptionError."""
-    data = files.read_file(f"{directory}/{POINTER}")
-    if data is None:
-        return 0
-    if not data.isdigit():
-        message = f"{directory}/{POINTER} names no store ({data[:20]!r}); restore it or wipe the data directory"
+def refuse_gap(first_index: int, applied_index: int) -> None:
+    """Raises: CorruptionError when entries between the store and the journal's first one are missing."""
+    if applied_index < first_index - 1:
+        message = (
+            f"the store has applied entry {applied_index}, but the journal begins at {first_index}: files of the store "
+            f"are missing; restore them, or wipe the data directory so that the node gets all from the others"
+        )
         raise CorruptionError(message)
-    return int(data)

@@ -40,6 +40,7 @@ _LEVEL0_SLOWDOWN = 8
 
 _ERROR_NUMBERS = sorted(errno.errorcode)
 
+TABLE_SUFFIXES = (".ldb", ".sst")
 _FLUSH_ATTEMPTS = 5
 """The log of a finished flush is visible until LevelDB unlinks it; another flush waits for that."""
 
@@ -139,10 +140,12 @@ class LevelSnapshot(_LevelReader):
     def __init__(self, path: str, snapshot: Any, on_trouble: Callable[[Trouble], None]) -> None:
         super().__init__(path, snapshot, on_trouble)
         self._snapshot = snapshot
+        self.is_open = True
 
     def close(self) -> None:
         self.retire()
         self._snapshot.close()
+        self.is_open = False
 
 
 class LevelStore(_LevelReader):
@@ -175,6 +178,7 @@ class LevelStore(_LevelReader):
         Raises: OSError (also when another process has it open), CorruptionError when tables are damaged.
         """
         Path(path).mkdir(parents=True, exist_ok=True)
+        refuse_unnamed_tables(path)
         for log in _log_files(path):
             log.unlink()
         try:
@@ -241,6 +245,10 @@ class LevelStore(_LevelReader):
         self._snapshots.add(snapshot)
         return snapshot
 
+    @property
+    def has_snapshots(self) -> bool:
+        return any(snapshot.is_open for snapshot in self._snapshots)
+
     def approximate_bytes(self, start: bytes, stop: bytes) -> int:
         if start >= stop:
             return 0
@@ -295,6 +303,12 @@ class LevelStore(_LevelReader):
                 finish()
             finally:
                 self._database.close()
+
+
+def refuse_unnamed_tables(path: str) -> None:
+    """Raises: CorruptionError if LevelDB would take the directory for a new store, and remove its tables."""
+    if not Path(path, "CURRENT").exists() and any(file.suffix in TABLE_SUFFIXES for file in Path(path).glob("*")):
+        raise CorruptionError(f"{path}/CURRENT is missing, and there are tables; restore it or wipe the data directory")
 
 
 def trouble_of(path: str, error: Exception) -> Trouble:

@@ -19,9 +19,7 @@ from tempfile import TemporaryDirectory
 
 from falconq_cluster.errors import ConfigurationError, CorruptionError
 from falconq_cluster.storage.files import File, RealFile, RealFileSystem
-from falconq_cluster.storage.leveldb import LevelStore
-
-_TABLES = (".ldb", ".sst")
+from falconq_cluster.storage.leveldb import TABLE_SUFFIXES, LevelStore, refuse_unnamed_tables
 
 
 class ReadingFileSystem(RealFileSystem):
@@ -40,15 +38,14 @@ def open_for_reading(path: str) -> Iterator[LevelStore]:
     """
     source = Path(path).resolve()
     files = sorted(source.iterdir()) if source.is_dir() else []
-    if any(file.suffix in _TABLES for file in files) and not (source / "CURRENT").exists():
-        raise CorruptionError(f"{path}/CURRENT is missing, and there are tables")
+    refuse_unnamed_tables(path)
     try:
         temporary = TemporaryDirectory(prefix="falconq-")
     except OSError as error:
         raise ConfigurationError(f"{error}: TMPDIR must name a directory that can be written") from error
     with temporary as directory:
         for file in files:
-            if file.suffix in _TABLES:
+            if file.suffix in TABLE_SUFFIXES:
                 (Path(directory) / file.name).symlink_to(file)
             elif file.name == "CURRENT" or file.name.startswith("MANIFEST-"):
                 shutil.copyfile(file, Path(directory) / file.name)

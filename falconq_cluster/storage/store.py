@@ -58,6 +58,10 @@ class Store(Reader, Protocol):
     def snapshot(self) -> StoreSnapshot:
         """Freeze the current state."""
 
+    @property
+    def has_snapshots(self) -> bool:
+        """Whether an open snapshot keeps deleted data on the disk."""
+
     def approximate_bytes(self, start: bytes, stop: bytes) -> int:
         """Estimated bytes on disk of the range; 0 when unknown."""
 

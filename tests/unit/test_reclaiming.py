@@ -18,6 +18,7 @@ from falconq_cluster.machine.settings import Retention, TopicSettings
 from falconq_cluster.machine.views.retention_scan import is_due, trim_now
 from falconq_cluster.node.compaction import COMPACTED_BYTES_MIN, Compaction
 from falconq_cluster.storage.leveldb import LevelStore
+from tests.unit.broker.manual_clock import ManualClock
 
 MIB = 1 << 20
 
@@ -37,7 +38,8 @@ class Node:
     def __init__(self, store: LevelStore) -> None:
         self.store = store
         self.machine = Machine.load(store)
-        self.reclaiming = Compaction(lambda: store, AtOnce(), self.fatal)
+        self.clock = ManualClock()
+        self.reclaiming = Compaction(lambda: store, AtOnce(), self.clock, self.fatal)
 
     def fatal(self, error: StopProcess) -> None:
         raise error
@@ -90,4 +92,28 @@ def test_the_files_shrink_when_a_large_topic_is_purged(node: Node) -> None:
     node.store.flush()
     print(f"\n{full / MIB:.0f} MiB before the purge, {node.store.disk_bytes / MIB:.0f} after")
     assert full > 60 * MIB
+    assert node.store.disk_bytes < 4 * MIB
+
+
+def test_the_files_shrink_after_a_backup_that_was_written_during_the_purge(node: Node) -> None:
+    list(publish(node, 20))
+    backup = node.store.snapshot()
+    node.send(Purge(0, "t"))
+    node.trim()
+    node.clock.now_ms += 5_000
+    node.clock.run_due()
+    backup.close()
+    node.clock.now_ms += 5_000
+    node.clock.run_due()
+    assert node.store.disk_bytes < 4 * MIB
+
+
+def test_the_files_shrink_when_a_topic_with_many_partitions_is_purged(node: Node) -> None:
+    node.send(SetTopic(0, "t", 0, is_change=False, given=TopicSettings(partitions=256)))
+    for number in range(512):
+        node.send(Append(0, "t", number // 2, number % 2, 1, pack_record(os.urandom(50_000)), may_create=True))
+    node.store.compact(b"", b"\xff")  # As in a store that has run for a while.
+    assert node.store.disk_bytes > 20 * MIB
+    node.send(Purge(0, "t"))
+    node.trim()
     assert node.store.disk_bytes < 4 * MIB

@@ -21,6 +21,7 @@ from falconq_cluster.machine.commands.codec import (
     decode_entry,
     encode_entry,
 )
+from falconq_cluster.machine.operations.members import RecordOperation
 
 _COMMAND_AT = len(encode_entry(b"", 0, 0))
 _ORIGIN_LENGTH = slice(_COMMAND_AT + 1, _COMMAND_AT + 3)
@@ -120,6 +121,11 @@ class LoggedDisks:
 def asks_for_other_members(entry: bytes) -> bool:
     """Whether the entry adds or removes a member, now or later."""
     return any(isinstance(operation, AddMember | RemoveMember) for operation in _operations_in(entry))
+
+
+def changes_record(entry: bytes) -> bool:
+    """Whether the entry may change the members, their disks or the cluster's version."""
+    return any(isinstance(operation, RecordOperation) for operation in _operations_in(entry))
 
 
 def _operations_in(entry: bytes) -> list[AnyOperation]:

@@ -22,7 +22,8 @@ from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.versions import LATEST_VERSION, require_readable
 from falconq_cluster.raft.journal.journal import Journal
 from falconq_cluster.raft.membership.disk_identity import FILE_NAME, DiskIdentity, read_identity
-from falconq_cluster.raft.replica import Replica
+from falconq_cluster.raft.membership.logged_disks import changes_record
+from falconq_cluster.raft.replica import Replica, refuse_gap
 from falconq_cluster.storage.files import FileSystem
 from falconq_cluster.storage.store import Store
 
@@ -99,6 +100,7 @@ def reconfigure(
     try:
         machine = node.replica.machine
         _check_growth(node, machine.cluster_id, machine.members, members)
+        _check_applied(node)
         node.raise_floor()
         recorded = {name: machine.members.get(name, "") for name in sorted(members)}
         node.write_cluster(msgspec.structs.replace(machine.cluster, members=recorded))
@@ -112,6 +114,17 @@ def reconfigure(
         )
     finally:
         node.close()
+
+
+def _check_applied(node: OfflineNode) -> None:
+    """An entry that changes the record must find the same members in it on every node, or their hashes differ."""
+    applied_index = node.replica.machine.applied_index
+    refuse_gap(node.journal.first_index, applied_index)
+    if any(changes_record(entry) for entry, _, _ in node.journal.entries(applied_index + 1, node.journal.last_index)):
+        raise ConfigurationError(
+            f"{node.data_dir} has not stored a change of the cluster's members or version yet: start the cluster once "
+            f"with its old members, stop every node with SIGTERM, and try again"
+        )
 
 
 def _check_growth(node: OfflineNode, cluster_id: str, recorded: dict[str, str], members: tuple[str, ...]) -> None:
@@ -153,6 +166,7 @@ def recover(
     node = OfflineNode.open(files, data_dir, open_store, reads_version)
     try:
         machine = node.replica.machine
+        refuse_gap(node.journal.first_index, machine.applied_index)
         first = machine.applied_index + 1
         for entry, index, term in node.journal.entries(first, node.journal.last_index):
             node.replica.apply(index, term, entry)

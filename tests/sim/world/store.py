@@ -129,6 +129,10 @@ class SimStore(_Reads):
         return sum(len(key) + len(self._data[key]) for key in self.scan_keys(start, stop))
 
     @property
+    def has_snapshots(self) -> bool:
+        return False
+
+    @property
     def is_behind(self) -> bool:
         return False
 

@@ -20,9 +20,10 @@ from falconq_cluster.machine.commands.cluster import Form
 from falconq_cluster.machine.commands.codec import Command, encode_command, encode_entry
 from falconq_cluster.machine.machine import NO_OP, Machine
 from falconq_cluster.machine.versions import LATEST_VERSION
-from falconq_cluster.node.node import Node, NodeParts, NodeSettings
+from falconq_cluster.node.node import Node, NodeParts, NodeSettings, align_journal
 from falconq_cluster.raft import frames as f
 from falconq_cluster.raft.core import RaftTimes
+from falconq_cluster.raft.journal.journal import Journal
 from falconq_cluster.raft.library import RaftLibrary
 from falconq_cluster.raft.membership.disk_identity import load_or_create_identity
 from falconq_cluster.raft.ports import PeerEvents
@@ -82,7 +83,7 @@ class Bench:
             own = self.disk_id if is_on_record else "the disk before this one"
             self.record = {name: own if name == "n1" else disk(name) for name in self.members}
             if is_on_record:
-                self.form_store(self.files.open_store(f"{DATA_DIR}/store/0"))
+                self._form_journal(self.form_store(self.files.open_store(f"{DATA_DIR}/store/0")))
         self.start()
 
     # Life.
@@ -94,6 +95,15 @@ class Bench:
         store.write(machine.apply(1, 0, NO_OP).changes)
         store.write(machine.apply(2, 1, encode_entry(form, START_MS, START_MS)).changes)
         return machine
+
+    def _form_journal(self, machine: Machine) -> None:
+        journal = Journal.open(
+            self.files, f"{DATA_DIR}/journal", node_id="n1", disk_id=self.disk_id, segment_bytes=8192
+        )
+        align_journal(journal, machine)
+        for step in journal.begin_sync().steps:
+            step()
+        journal._destroy()
 
     def start(self) -> None:
         self.disk = HandDisk()

@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 
 from falconq_cluster.errors import ConfigurationError
+from falconq_cluster.machine.commands.cluster import RaiseVersion
+from falconq_cluster.machine.commands.codec import Command, encode_command, encode_entry
 from falconq_cluster.raft import frames as f
 from falconq_cluster.raft.snapshots.offline import FLOOR_FILE, RESTORE_FILE, OfflineReport, reconfigure, recover
 from tests.unit.raft.cluster_helpers import CLUSTER, DATA_DIR, Bench, disk, entries
@@ -59,6 +61,15 @@ def test_entries_from_before_the_change_are_never_sent_to_the_new_members(stoppe
     stopped.start()
     assert stopped.node.journal.first_index == 6
     assert stopped.last_index == 9
+
+
+def test_it_is_refused_while_a_change_of_the_record_is_not_applied(bench: Bench):
+    command = encode_command(Command("", 0, 0, [RaiseVersion(2)]))
+    bench.append([(encode_entry(command, 0, 0), 3, 2)], term=2, commit=2)
+    stop(bench)
+    with pytest.raises(ConfigurationError, match="has not stored a change"):
+        run_reconfigure(bench, *FIVE)
+    assert not bench.files.exists(f"{DATA_DIR}/{FLOOR_FILE}")
 
 
 def test_it_can_be_run_again(stopped: Bench):

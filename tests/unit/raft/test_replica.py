@@ -81,7 +81,8 @@ def test_before_the_switch_the_old_store_is_opened_and_the_unfinished_one_remove
     apply_some(replica, 3)
     path = replica.incoming_path()
     replica.open_incoming(path)
-    files.open_file(f"{path}/000001.ldb", create=True)
+    for directory in (f"{STORE}/0", path):
+        files.open_file(f"{directory}/000001.ldb", create=True)
     assert open_replica(files).machine.applied_index == 3
     assert path not in files.stores
 
