@@ -26,7 +26,7 @@ from bench.peers.falconq import FalconQ
 from bench.peers.http import post, wrk
 from bench.peers.servers import BATCH_CONNECTIONS, TAKEN, Figures, Load, texts
 from falconq_cluster.client import AsyncClient, Client, Message
-from falconq_cluster.client.producing import COUNT_MAX
+from falconq_cluster.client.producers.producing import COUNT_MAX
 
 TOPIC = "bench"
 QUIET_S = 0.25

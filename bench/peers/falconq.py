@@ -36,7 +36,7 @@ from falconq_cluster import __version__
 from falconq_cluster.bench.load import Load as Plan
 from falconq_cluster.bench.load import run
 from falconq_cluster.bench.workloads import Plan as Workload
-from falconq_cluster.client.credentials import Credentials
+from falconq_cluster.client.connections.credentials import Credentials
 from falconq_cluster.gateway.declarations import COMPACT, JSON
 from falconq_cluster.machine.format.records import BINARY, pack_bare
 from tests.cluster.processes import free_ports, node_environment

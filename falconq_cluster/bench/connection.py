@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import NamedTuple, cast
 from urllib.parse import urlsplit
 
-from falconq_cluster.client.credentials import Credentials
+from falconq_cluster.client.connections.credentials import Credentials
 
 CONNECT_S = 2.0
 HEAD_END = b"\r\n\r\n"

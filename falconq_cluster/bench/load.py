@@ -25,7 +25,7 @@ from falconq_cluster.bench.connection import Connection, Request
 from falconq_cluster.bench.figures import Event, Figures
 from falconq_cluster.bench.workloads import Plan, step_of
 from falconq_cluster.client import AsyncClient, ProblemError
-from falconq_cluster.client.credentials import Credentials
+from falconq_cluster.client.connections.credentials import Credentials
 
 REQUEST_S = 15.0
 """Longer than a node waits for a leader."""

@@ -25,7 +25,7 @@ from kombu.transport import virtual
 from falconq_cluster.celery.session import Session
 from falconq_cluster.client import Message
 from falconq_cluster.client.errors import ConsumerNotFound, Forbidden, TopicNotFound
-from falconq_cluster.client.working import RejectMessage, RetryLater
+from falconq_cluster.client.workers.working import RejectMessage, RetryLater
 from falconq_cluster.tasks.leases import Place, Released
 from falconq_cluster.tasks.queues import PRIORITIES, QUEUE_SETTINGS
 

@@ -2,15 +2,15 @@
 
 from falconq_cluster.client.answers import Consumer, DeadLetter, Lease, Message, Page, Published, Settled, Topic
 from falconq_cluster.client.async_client import AsyncClient
-from falconq_cluster.client.async_producer import AsyncProducer
-from falconq_cluster.client.async_worker import AsyncWorker
 from falconq_cluster.client.calls.messages import NewMessage
 from falconq_cluster.client.calls.queues import Extend, Nack, Reject
 from falconq_cluster.client.client import Client
 from falconq_cluster.client.errors import ProblemError, UnknownOutcome, Unreachable
-from falconq_cluster.client.producer import Producer
-from falconq_cluster.client.worker import Worker
-from falconq_cluster.client.working import RejectMessage, RetryLater
+from falconq_cluster.client.producers.async_producer import AsyncProducer
+from falconq_cluster.client.producers.producer import Producer
+from falconq_cluster.client.workers.async_worker import AsyncWorker
+from falconq_cluster.client.workers.worker import Worker
+from falconq_cluster.client.workers.working import RejectMessage, RetryLater
 
 __all__ = (
     "AsyncClient",

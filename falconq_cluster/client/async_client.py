@@ -20,9 +20,6 @@ from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
 from falconq_cluster.client.answers import Consumed, Message
-from falconq_cluster.client.async_producer import AsyncProducer
-from falconq_cluster.client.async_transport import AsyncTransport
-from falconq_cluster.client.async_worker import CONCURRENCY, LEASE_MS, STOP_S, WAIT_MS, AsyncWorker, WorkerOptions
 from falconq_cluster.client.attempts import OpenAttempts
 from falconq_cluster.client.calls import cluster as of_cluster
 from falconq_cluster.client.calls import consumers as of_consumers
@@ -31,11 +28,21 @@ from falconq_cluster.client.calls import messages as of_messages
 from falconq_cluster.client.calls import queues as of_queues
 from falconq_cluster.client.calls import topics as of_topics
 from falconq_cluster.client.calls.queues import LEASES_MAX
-from falconq_cluster.client.credentials import Credentials
-from falconq_cluster.client.exchange import Call
+from falconq_cluster.client.connections.async_transport import AsyncTransport
+from falconq_cluster.client.connections.credentials import Credentials
+from falconq_cluster.client.connections.exchange import Call
+from falconq_cluster.client.connections.nodes import Nodes
 from falconq_cluster.client.following import PAUSE_S, Following
-from falconq_cluster.client.nodes import Nodes
-from falconq_cluster.client.producing import OnDelivery
+from falconq_cluster.client.producers.async_producer import AsyncProducer
+from falconq_cluster.client.producers.producing import OnDelivery
+from falconq_cluster.client.workers.async_worker import (
+    CONCURRENCY,
+    LEASE_MS,
+    STOP_S,
+    WAIT_MS,
+    AsyncWorker,
+    WorkerOptions,
+)
 
 P = ParamSpec("P")
 T = TypeVar("T")

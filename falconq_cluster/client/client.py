@@ -20,7 +20,6 @@ from typing import Concatenate, ParamSpec, Self, TypeVar
 
 from falconq_cluster.client.answers import Consumed, Message
 from falconq_cluster.client.async_client import DELIVERY_S, LOCAL, TIMEOUT_S
-from falconq_cluster.client.async_worker import CONCURRENCY, LEASE_MS, STOP_S, WAIT_MS, WorkerOptions
 from falconq_cluster.client.attempts import OpenAttempts
 from falconq_cluster.client.calls import cluster as of_cluster
 from falconq_cluster.client.calls import consumers as of_consumers
@@ -29,14 +28,15 @@ from falconq_cluster.client.calls import messages as of_messages
 from falconq_cluster.client.calls import queues as of_queues
 from falconq_cluster.client.calls import topics as of_topics
 from falconq_cluster.client.calls.queues import LEASES_MAX
-from falconq_cluster.client.credentials import Credentials
-from falconq_cluster.client.exchange import Call
+from falconq_cluster.client.connections.credentials import Credentials
+from falconq_cluster.client.connections.exchange import Call
+from falconq_cluster.client.connections.nodes import Nodes
+from falconq_cluster.client.connections.transport import Transport
 from falconq_cluster.client.following import PAUSE_S, Following
-from falconq_cluster.client.nodes import Nodes
-from falconq_cluster.client.producer import Producer
-from falconq_cluster.client.producing import OnDelivery
-from falconq_cluster.client.transport import Transport
-from falconq_cluster.client.worker import Worker
+from falconq_cluster.client.producers.producer import Producer
+from falconq_cluster.client.producers.producing import OnDelivery
+from falconq_cluster.client.workers.async_worker import CONCURRENCY, LEASE_MS, STOP_S, WAIT_MS, WorkerOptions
+from falconq_cluster.client.workers.worker import Worker
 
 P = ParamSpec("P")
 T = TypeVar("T")

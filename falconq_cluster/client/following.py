@@ -15,7 +15,7 @@ import msgspec
 
 from falconq_cluster.client.answers import Message
 from falconq_cluster.client.calls.queues import LEASES_MAX, events
-from falconq_cluster.client.exchange import Call
+from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.reading import reader
 
 STOPPED = 204

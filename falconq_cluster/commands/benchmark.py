@@ -97,8 +97,8 @@ def bench(
         sure(f"Put load on the cluster at {url}?", yes=yes)
     from falconq_cluster.bench.load import Load, run  # noqa: PLC0415 (the other commands start faster without it)
     from falconq_cluster.bench.workloads import READING, Plan  # noqa: PLC0415 (as above)
-    from falconq_cluster.client.credentials import Credentials  # noqa: PLC0415 (as above)
-    from falconq_cluster.client.nodes import Nodes  # noqa: PLC0415 (as above)
+    from falconq_cluster.client.connections.credentials import Credentials  # noqa: PLC0415 (as above)
+    from falconq_cluster.client.connections.nodes import Nodes  # noqa: PLC0415 (as above)
 
     plan = Plan(
         workload=workload.value, topic=f"{TOPIC}{secrets.token_hex(4)}", message_bytes=size, batch=batch

@@ -61,8 +61,8 @@ def add(
     as_json: AsJson = False,
 ) -> None:
     """Name a cluster, or change what a name stands for; `use` makes it the one that commands ask."""
-    from falconq_cluster.client.credentials import Credentials  # noqa: PLC0415 (the other commands start faster)
-    from falconq_cluster.client.nodes import Nodes  # noqa: PLC0415 (as above)
+    from falconq_cluster.client.connections.credentials import Credentials  # noqa: PLC0415 (the other commands start faster)
+    from falconq_cluster.client.connections.nodes import Nodes  # noqa: PLC0415 (as above)
 
     token = None if token_file else os.environ.get(targets.TOKEN)
     with _explained():

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 
 from falconq_cluster.client import AsyncClient, Consumer, ProblemError, Topic
 from falconq_cluster.client.answers import Cluster, Disk
-from falconq_cluster.client.credentials import Credentials
-from falconq_cluster.client.nodes import Nodes
+from falconq_cluster.client.connections.credentials import Credentials
+from falconq_cluster.client.connections.nodes import Nodes
 
 NODE_S = 1.0
 """How long one node may take; a frame waits for it."""

@@ -60,7 +60,7 @@ def top(
 
 
 async def _top(url: Target, timeout_s: float, every_s: float, *, is_once: bool) -> None:
-    from falconq_cluster.client.credentials import Credentials  # noqa: PLC0415 (the other commands start faster)
+    from falconq_cluster.client.connections.credentials import Credentials  # noqa: PLC0415 (the other commands start faster)
     from falconq_cluster.commands.overview import Watch  # noqa: PLC0415 (as above)
 
     watch = Watch(url.url, Credentials(url.token, url.ca_file), timeout_s=timeout_s if is_once else every_s)

@@ -42,8 +42,8 @@ from falconq_cluster.gateway.ports import Begun, NodeStatus, Service, TokenServi
 from falconq_cluster.gateway.rendering.answers import created_answer, published_answer
 from falconq_cluster.gateway.rendering.problems import NO_ROUTE, defect, problem
 from falconq_cluster.gateway.routes.basic import PUBLISH
-from falconq_cluster.gateway.routes.messages import PUBLISH as CREATE
-from falconq_cluster.gateway.routes.plain_publish import PlainPublishes
+from falconq_cluster.gateway.routes.publishing.messages import PUBLISH as CREATE
+from falconq_cluster.gateway.routes.publishing.plain_publish import PlainPublishes
 from falconq_cluster.gateway.routes.routes import all_routes
 from falconq_cluster.gateway.telemetry.requests import GENERAL, AnsweredRequests, RequestTracing
 from falconq_cluster.machine.operations.quotas import QUOTA_EXCEEDED

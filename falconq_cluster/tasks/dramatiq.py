@@ -19,8 +19,8 @@ import dramatiq
 from dramatiq.errors import BrokerConnectionError, DecodeError
 
 from falconq_cluster.client import Client, ProblemError, RejectMessage, UnknownOutcome
-from falconq_cluster.client.async_worker import WAIT_MS, lease_of
 from falconq_cluster.client.errors import TopicNotFound
+from falconq_cluster.client.workers.async_worker import WAIT_MS, lease_of
 from falconq_cluster.tasks.leases import Leases, Place, Released
 from falconq_cluster.tasks.queues import LEASE_MS, ensure_queue, message_of, task_of
 

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from falconq_cluster.client import Client, Extend, ProblemError, UnknownOutcome
 from falconq_cluster.client.calls.queues import LEASES_MAX
-from falconq_cluster.client.working import Outcomes
+from falconq_cluster.client.workers.working import Outcomes
 
 log = logging.getLogger(__name__)
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from taskiq import AckableMessage, AsyncBroker, BrokerMessage
 
 from falconq_cluster.client import AsyncClient, Client, Message, ProblemError, RejectMessage, UnknownOutcome
-from falconq_cluster.client.async_worker import PAUSE_S, WAIT_MS, lease_of
+from falconq_cluster.client.workers.async_worker import PAUSE_S, WAIT_MS, lease_of
 from falconq_cluster.tasks.leases import Leases, Place
 from falconq_cluster.tasks.queues import LEASE_MS, ensure_queue, message_of, task_of
 

@@ -18,8 +18,8 @@ import pytest
 
 from falconq_cluster.client import AsyncClient
 from falconq_cluster.client.calls.building import nothing, path
+from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import OperationUnknown
-from falconq_cluster.client.exchange import Call
 from falconq_cluster.errors import EXIT_CONFIGURATION
 from tests.cluster.harness import Cluster, store_dump
 from tests.cluster.ledger import Ledger

@@ -18,7 +18,7 @@ from contextlib import suppress
 
 from falconq_cluster.bench.connection import Connection, Request
 from falconq_cluster.bench.figures import Figures
-from falconq_cluster.client.credentials import Credentials
+from falconq_cluster.client.connections.credentials import Credentials
 
 TOPIC = "stress"
 MESSAGE_BYTES = 256

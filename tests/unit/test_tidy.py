@@ -61,7 +61,7 @@ ROOMS = (
 )
 ONLY_IN: dict[str, tuple[str, ...]] = {
     # Library -> the parts that may import it.
-    "aiohttp": ("gateway", "client/async_transport"),
+    "aiohttp": ("gateway", "client/connections/async_transport"),
     "plyvel": ("storage/library",),
     "plyvel_next": ("storage/library",),
     "pysyncobj": ("raft",),

@@ -15,7 +15,7 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 
-from falconq_cluster.client.exchange import Reply
+from falconq_cluster.client.connections.exchange import Reply
 from falconq_cluster.client.reading import reader
 
 T = TypeVar("T")

@@ -11,7 +11,7 @@ import msgspec
 
 from falconq_cluster.client.answers import Cluster, NewToken, Token
 from falconq_cluster.client.calls.building import JSON, body, nothing, path, reads
-from falconq_cluster.client.exchange import Call
+from falconq_cluster.client.connections.exchange import Call
 
 
 def cluster() -> Call[Cluster]:

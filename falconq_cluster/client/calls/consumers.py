@@ -15,7 +15,7 @@ import msgspec
 
 from falconq_cluster.client.answers import Answer, Consumer
 from falconq_cluster.client.calls.building import JSON, body, nothing, path, reads
-from falconq_cluster.client.exchange import Call, Reply
+from falconq_cluster.client.connections.exchange import Call, Reply
 
 
 class _Consumers(Answer, frozen=True):

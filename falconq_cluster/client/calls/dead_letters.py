@@ -9,7 +9,7 @@ import msgspec
 
 from falconq_cluster.client.answers import Answer, DeadLetter, Redriven
 from falconq_cluster.client.calls.building import JSON, body, path, reads
-from falconq_cluster.client.exchange import Call
+from falconq_cluster.client.connections.exchange import Call
 
 
 class DeadLetterPage(Answer, frozen=True):

@@ -17,8 +17,8 @@ import msgspec
 
 from falconq_cluster.client.answers import Consumed, Page, Published
 from falconq_cluster.client.calls.building import JSON, body, index_header, new_key, nothing, path, reads
+from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.errors import ProblemError, problem_of
-from falconq_cluster.client.exchange import Call, Reply
 
 MINIMAL = {"Prefer": "return=minimal"}
 LINES = {"Content-Type": "application/x-ndjson"}

@@ -11,7 +11,7 @@ import msgspec
 
 from falconq_cluster.client.answers import Answer, Batch, Message, Settled
 from falconq_cluster.client.calls.building import JSON, body, path, reads
-from falconq_cluster.client.exchange import Call, Reply
+from falconq_cluster.client.connections.exchange import Call, Reply
 
 OK = 200
 LEASES_MAX = 400

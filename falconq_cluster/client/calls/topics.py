@@ -15,7 +15,7 @@ import msgspec
 
 from falconq_cluster.client.answers import Answer, Topic
 from falconq_cluster.client.calls.building import JSON, nothing, path, reads
-from falconq_cluster.client.exchange import Call, Reply
+from falconq_cluster.client.connections.exchange import Call, Reply
 
 NOT_SETTINGS = frozenset({"topic", "version", "createdAt", "stored", "deadLetters", "holdsDeadLetters"})
 

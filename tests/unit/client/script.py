@@ -6,8 +6,8 @@ import json
 from collections.abc import Iterable, Mapping
 from typing import Any, TypeVar
 
-from falconq_cluster.client.exchange import Broken, Call, Pause, Reply, Send, exchange
-from falconq_cluster.client.nodes import Nodes
+from falconq_cluster.client.connections.exchange import Broken, Call, Pause, Reply, Send, exchange
+from falconq_cluster.client.connections.nodes import Nodes
 from falconq_cluster.errors import ERROR_CODES
 
 T = TypeVar("T")

@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from falconq_cluster.client.async_producer import AsyncProducer
-from falconq_cluster.client.exchange import Call
-from falconq_cluster.client.producing import Failures
+from falconq_cluster.client.connections.exchange import Call
+from falconq_cluster.client.producers.async_producer import AsyncProducer
+from falconq_cluster.client.producers.producing import Failures
 
 PATIENCE_S = 5
 

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from falconq_cluster.client import AsyncClient, Client
+from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import NoLeader
-from falconq_cluster.client.exchange import Call
 from tests.unit.client.script import reply
 from tests.unit.client.test_worker import delivery
 

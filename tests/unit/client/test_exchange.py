@@ -6,7 +6,7 @@ import pytest
 
 from falconq_cluster.client import errors
 from falconq_cluster.client.calls import cluster, messages, queues, topics
-from falconq_cluster.client.nodes import Nodes
+from falconq_cluster.client.connections.nodes import Nodes
 from falconq_cluster.errors import ERROR_CODES
 from tests.unit.client.script import LOST, REFUSED, Script, problem, reply
 

@@ -12,9 +12,9 @@ from typing import Any, TypeVar
 import pytest
 
 from falconq_cluster.client.answers import Message
-from falconq_cluster.client.async_worker import AsyncWorker, WorkerOptions
+from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import NoLeader
-from falconq_cluster.client.exchange import Call
+from falconq_cluster.client.workers.async_worker import AsyncWorker, WorkerOptions
 from tests.unit.client.script import reply
 
 T = TypeVar("T")

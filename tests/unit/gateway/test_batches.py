@@ -10,8 +10,8 @@ import pytest
 
 from falconq_cluster.broker.api.messages import PublishRequest
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.routes import batches
 from falconq_cluster.gateway.routes.basic import publish_request
+from falconq_cluster.gateway.routes.publishing import batches
 from tests.unit.gateway.rig import Rig, running_gateway
 
 PATH = "/v1/topics/t/messages:batch"

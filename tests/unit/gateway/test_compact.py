@@ -18,7 +18,7 @@ from falconq_cluster.gateway.declarations import COMPACT
 from falconq_cluster.gateway.parsing.compact import read_compact
 from falconq_cluster.gateway.parsing.publish import read_publish
 from falconq_cluster.gateway.rendering.answers import encode, message_answer
-from falconq_cluster.gateway.routes.leases import delivery_answer
+from falconq_cluster.gateway.routes.consuming.leases import delivery_answer
 from falconq_cluster.machine.format.records import LENGTHS, NO_HEADERS, as_json, iter_records, pack_record
 from tests.unit.gateway.test_retries import PULL, Http, Sent
 

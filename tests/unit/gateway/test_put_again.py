@@ -11,7 +11,11 @@ from msgspec.structs import replace
 from falconq_cluster.broker.api.messages import TopicInfo
 from falconq_cluster.gateway.parsing.topic_settings import SETTINGS, read_settings
 from falconq_cluster.gateway.rendering.answers import encode_topic
-from falconq_cluster.gateway.routes.consumer_shapes import ConsumerBody, read_consumer_settings, shown_consumer
+from falconq_cluster.gateway.routes.consuming.consumer_shapes import (
+    ConsumerBody,
+    read_consumer_settings,
+    shown_consumer,
+)
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.consumers import (
     ConsumerConfig,

@@ -15,7 +15,7 @@ from falconq_cluster.broker.api.messages import Deliveries, Delivery, Published
 from falconq_cluster.gateway.http.routing import Answer, Route
 from falconq_cluster.gateway.rendering.answers import published_answer
 from falconq_cluster.gateway.routes.basic import PUBLISH
-from falconq_cluster.gateway.routes.leases import PULL
+from falconq_cluster.gateway.routes.consuming.leases import PULL
 from falconq_cluster.gateway.telemetry.requests import AnsweredRequests
 from falconq_cluster.gateway.telemetry.slow_log import LINES_MAX
 from falconq_cluster.gateway.telemetry.tracing import Tracing

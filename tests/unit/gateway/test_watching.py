@@ -13,7 +13,7 @@ import pytest
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.callers import ANYONE
 from falconq_cluster.gateway.ports import ClusterEvent
-from falconq_cluster.gateway.routes.overview import Overviews
+from falconq_cluster.gateway.routes.operating.overview import Overviews
 from tests.unit.broker.manual_clock import ManualClock
 from tests.unit.gateway.node_status import SetStatus
 from tests.unit.gateway.recording_service import RecordingService
@@ -62,7 +62,7 @@ async def test_tokens_that_watch_together_each_see_their_own_share() -> None:
 
 
 async def test_the_stream_of_a_token_ends_so_that_the_token_is_checked_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("falconq_cluster.gateway.routes.watching.TOKEN_CHECK_MS", 1)
+    monkeypatch.setattr("falconq_cluster.gateway.routes.operating.watching.TOKEN_CHECK_MS", 1)
     async with running_gateway(admin_tokens=["of-admins"]) as rig:
         headers = STREAM | {"Authorization": "Bearer of-admins"}
         async with rig.session.get(f"{rig.url}/v1/cluster/events", headers=headers) as stream:

@@ -16,8 +16,8 @@ from typing import Generic, TypeVar
 
 import msgspec
 
+from falconq_cluster.client.connections.nodes import Node, Nodes
 from falconq_cluster.client.errors import ProblemError, UnknownOutcome, Unreachable, problem_of
-from falconq_cluster.client.nodes import Node, Nodes
 from falconq_cluster.client.tracing import trace_headers
 
 T = TypeVar("T")

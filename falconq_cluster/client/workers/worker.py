@@ -17,8 +17,8 @@ from typing import Any, TypeVar
 
 from falconq_cluster.client.answers import Message
 from falconq_cluster.client.async_client import AsyncClient
-from falconq_cluster.client.async_worker import Handle, Middleware, WorkerOptions
-from falconq_cluster.client.credentials import Credentials
+from falconq_cluster.client.connections.credentials import Credentials
+from falconq_cluster.client.workers.async_worker import Handle, Middleware, WorkerOptions
 
 Handler = TypeVar("Handler", bound=Callable[[Message], Any])
 

@@ -36,7 +36,13 @@ from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.routes.consistency import wait_min_index
-from falconq_cluster.gateway.routes.leases import LEASES_MAX, BytesMax, DeliveryAnswer, LeaseMs, delivery_answer
+from falconq_cluster.gateway.routes.consuming.leases import (
+    LEASES_MAX,
+    BytesMax,
+    DeliveryAnswer,
+    LeaseMs,
+    delivery_answer,
+)
 
 TOPICS_MAX = 100
 """Each topic has a wait of its own, so a pull of 100 topics costs as much as 100 pulls."""

@@ -15,9 +15,9 @@ from types import TracebackType
 from typing import Any, Self, Unpack
 
 from falconq_cluster.client.calls.messages import Beside, NewMessage
+from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import ProblemError
-from falconq_cluster.client.exchange import Call
-from falconq_cluster.client.producing import Collected, Failures, OnDelivery, Reports, Waiting, deliver
+from falconq_cluster.client.producers.producing import Collected, Failures, OnDelivery, Reports, Waiting, deliver
 
 Ask = Callable[[Call[Failures]], Awaitable[Failures]]
 

@@ -17,9 +17,9 @@ from typing import TypeVar
 import aiohttp
 from yarl import URL
 
-from falconq_cluster.client.credentials import Credentials
-from falconq_cluster.client.exchange import Broken, Call, Pause, Reply, Send, exchange
-from falconq_cluster.client.nodes import Node, Nodes
+from falconq_cluster.client.connections.credentials import Credentials
+from falconq_cluster.client.connections.exchange import Broken, Call, Pause, Reply, Send, exchange
+from falconq_cluster.client.connections.nodes import Node, Nodes
 
 T = TypeVar("T")
 

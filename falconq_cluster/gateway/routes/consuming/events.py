@@ -35,7 +35,7 @@ from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.parsing.raw import level_of_text
 from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.routes.consistency import wait_min_index
-from falconq_cluster.gateway.routes.leases import delivery_answer
+from falconq_cluster.gateway.routes.consuming.leases import delivery_answer
 from falconq_cluster.machine.settings import LEASE_MS_MAX, LEASE_MS_MIN
 
 EVENT_STREAM = "text/event-stream"

@@ -25,8 +25,8 @@ from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.ports import NodeStatus, Service
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.cluster_shapes import EventsAnswer
-from falconq_cluster.gateway.routes.events import EVENT_STREAM, HEARTBEAT, RETRY
-from falconq_cluster.gateway.routes.overview import EVENTS_MAX, OverviewAnswer, Overviews, shown_event
+from falconq_cluster.gateway.routes.consuming.events import EVENT_STREAM, HEARTBEAT, RETRY
+from falconq_cluster.gateway.routes.operating.overview import EVENTS_MAX, OverviewAnswer, Overviews, shown_event
 
 READ = ("GET", "HEAD")
 LOOK_MS = 250

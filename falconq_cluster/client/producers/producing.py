@@ -18,8 +18,8 @@ import msgspec
 
 from falconq_cluster.client.calls.building import new_key
 from falconq_cluster.client.calls.messages import NewMessage, publish_lines
+from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import BodyTooLarge, ProblemError
-from falconq_cluster.client.exchange import Call
 from falconq_cluster.client.tracing import trace_headers
 
 log = logging.getLogger("falconq.client")

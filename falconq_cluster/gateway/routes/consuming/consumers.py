@@ -30,7 +30,7 @@ from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.routes.consistency import CONSISTENCY, next_page, wait_min_index, wait_to_read
-from falconq_cluster.gateway.routes.consumer_shapes import (
+from falconq_cluster.gateway.routes.consuming.consumer_shapes import (
     DELETED,
     ConsumerAnswer,
     ConsumerBody,

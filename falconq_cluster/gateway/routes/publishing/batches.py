@@ -70,7 +70,7 @@ from falconq_cluster.gateway.rendering import answers
 from falconq_cluster.gateway.rendering.shapes import BatchResultsAnswer
 from falconq_cluster.gateway.routes.basic import PROBLEMS_OF_PUBLISHES, PUBLISH_EXAMPLE, publish_request
 from falconq_cluster.gateway.routes.consistency import wait_min_index
-from falconq_cluster.gateway.routes.messages import RAW_HEADERS, refuse_raw_headers, refuse_two_partitions
+from falconq_cluster.gateway.routes.publishing.messages import RAW_HEADERS, refuse_raw_headers, refuse_two_partitions
 from falconq_cluster.machine.commands.append import key_in_batch
 
 BATCH_MESSAGES_MAX = 10_000

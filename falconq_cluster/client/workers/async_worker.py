@@ -22,11 +22,11 @@ from typing import Any, Protocol, TypeVar
 
 from falconq_cluster.client.answers import Batch, Message
 from falconq_cluster.client.calls.queues import LEASES_MAX, Extend, next_batch, settle
+from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import ProblemError, UnknownOutcome
-from falconq_cluster.client.exchange import Call
-from falconq_cluster.client.handler_threads import HandlerThreads
 from falconq_cluster.client.tracing import in_trace_of_message
-from falconq_cluster.client.working import Outcomes, RejectMessage, RetryLater
+from falconq_cluster.client.workers.handler_threads import HandlerThreads
+from falconq_cluster.client.workers.working import Outcomes, RejectMessage, RetryLater
 
 T = TypeVar("T")
 Handler = TypeVar("Handler", bound=Callable[[Message], Any])

@@ -1,0 +1,1 @@
+"""Producers: many messages in few requests."""

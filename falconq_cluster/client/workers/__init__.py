@@ -1,0 +1,1 @@
+"""Workers: they pull messages, run a handler for each, and settle them."""

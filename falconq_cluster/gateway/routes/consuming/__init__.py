@@ -1,0 +1,1 @@
+"""Routes of consumers: pulls, leases, event streams, dead letters."""

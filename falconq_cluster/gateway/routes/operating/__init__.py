@@ -1,0 +1,1 @@
+"""Routes for operators: the cluster, its members, its tokens, and what happens to it."""

@@ -1,0 +1,1 @@
+"""Routes that publish, and that read or change what was published."""
