@@ -158,8 +158,11 @@ def read_generations(files: FileSystem, directory: str) -> tuple[int, list[int]]
         raise CorruptionError(f"{pointer} names no store ({data[:20]!r}); restore it or wipe the data directory")
     current = int(data or 0)
     present = [int(name) for name in files.list_directory(directory) if name.isdigit()]
-    if data is None and present and current not in present:
-        raise CorruptionError(f"{pointer} is missing, and there is a store; restore it or wipe the data directory")
+    if present and current not in present:
+        fault = "is missing" if data is None else f"names the missing store {current}"
+        raise CorruptionError(
+            f"{pointer} {fault}, and there is store {present[0]}; restore it or wipe the data directory"
+        )
     return current, [generation for generation in present if generation != current]
 
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from pathlib import Path
+from random import Random
 
 import aiohttp
 import pytest
@@ -67,3 +69,51 @@ async def test_clear_text_and_clients_that_say_nothing_harm_nobody(secure: Rig, 
     for _, writer in silent:
         writer.close()
         await writer.wait_closed()
+
+
+async def test_requests_that_are_sent_ahead_are_all_answered_although_reading_pauses(
+    secure: Rig, authority: Authority
+) -> None:
+    reader, writer = await asyncio.open_connection(secure.address.host, secure.address.port, ssl=trusting(authority))
+    head = b"POST /topic/orders/publish HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
+    body = b'{"message": "%b"}' % (b"x" * 7000)
+    async with asyncio.timeout(30):
+        for count in range(1, 60, 3):
+            writer.write(count * (head + b"Content-Length: %d\r\n\r\n" % len(body) + body))
+            for _ in range(count):
+                await reader.readuntil(b"HTTP/1.1 200")
+    writer.close()
+    await writer.wait_closed()
+
+
+async def damaged_visit(rig: Rig, context: ssl.SSLContext, chance: Random) -> None:
+    """The hello, the end of the handshake or a request breaks off, or has another byte."""
+    reader, writer = await asyncio.open_connection(rig.address.host, rig.address.port)
+    heard, said = ssl.MemoryBIO(), ssl.MemoryBIO()
+    side = context.wrap_bio(heard, said, server_hostname="localhost")
+    for step in range(chance.randint(1, 3)):
+        if step:
+            writer.write(said.read())
+        while not said.pending:
+            if step == 1:
+                heard.write(await reader.read(65_536))
+            with suppress(ssl.SSLWantReadError):
+                side.write(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n")
+    data = said.read()
+    place = chance.randrange(len(data))
+    writer.write(data[:place] + chance.choice([b"", chance.randbytes(1) + data[place + 1 :]]))
+    with suppress(OSError):
+        writer.write_eof()
+        await reader.read()
+    writer.close()
+
+
+async def test_damaged_bytes_end_their_connection_and_are_nothing_to_log(secure: Rig, authority: Authority) -> None:
+    reported: list[dict[str, object]] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context))
+    context, chance = trusting(authority), Random(1)
+    async with asyncio.timeout(60):
+        for _ in range(300):
+            await damaged_visit(secure, context, chance)
+    assert await published(secure, context) == 201
+    assert reported == []

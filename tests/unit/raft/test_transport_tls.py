@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from unittest.mock import patch
 
 import pytest
 
@@ -46,6 +47,16 @@ async def test_members_of_one_authority_connect():
     a, b = certified(authority, tmp_path, "a"), certified(authority, tmp_path, "b", "b.falconq.svc")
     await started(a, b)
     await until(lambda: are_connected(a, b))
+    await stopped(a, b)
+
+
+@on_both_loops
+async def test_members_connect_although_no_temporary_file_can_be_written():
+    authority, tmp_path = Authority(), directory()
+    a, b = certified(authority, tmp_path, "a"), certified(authority, tmp_path, "b")
+    with patch("tempfile.tempdir", str(tmp_path / "missing")):
+        await started(a, b)
+        await until(lambda: are_connected(a, b))
     await stopped(a, b)
 
 
