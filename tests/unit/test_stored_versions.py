@@ -25,7 +25,7 @@ from falconq_cluster.storage.leveldb import LevelStore
 from falconq_cluster.storage.store import Reader
 from tests.memory_store import MemoryStore
 from tests.stored.make import QUOTAS
-from tests.stored.opened import VERSION_1, VERSION_2, VERSION_3, VERSION_4, VERSION_5, unpack
+from tests.stored.opened import VERSION_1, VERSION_2, VERSION_3, VERSION_4, VERSION_5, VERSION_6, unpack
 from tests.unit.machine.test_golden import ROWS
 
 HELD = {
@@ -45,7 +45,9 @@ IN_FLIGHT = {
 """Consumer of `jobs` -> (partition, offset, phase) of what it has in flight."""
 
 
-@pytest.fixture(params=[VERSION_1, VERSION_2, VERSION_3, VERSION_4, VERSION_5], ids=["1", "2", "3", "4", "5"])
+@pytest.fixture(
+    params=[VERSION_1, VERSION_2, VERSION_3, VERSION_4, VERSION_5, VERSION_6], ids=["1", "2", "3", "4", "5", "6"]
+)
 def data(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     return unpack(request.param, tmp_path)
 
@@ -83,7 +85,9 @@ def test_a_data_directory_is_read_with_all_that_it_holds(data: Path) -> None:
             for name, consumer in state.topics["jobs"].consumers.items()
         }
         assert in_flight == IN_FLIGHT
-        assert (state.delays.count, len(state.deletions)) == (2, 2)
+        has_sizes = state.cluster.version >= 6
+        assert (state.delays.count, len(state.deletions)) == (2 + has_sizes, 2)
+        assert bool(state.topics["shares"].delayed_bytes) == has_sizes
         tokens = {name: token.quotas for name, token in state.tokens.items()}
         assert tokens == {"ci": NO_QUOTAS} | ({"limited": QUOTAS} if state.cluster.version > 1 else {})
         assert state.topics["shares"].quotas == tokens.get("limited", NO_QUOTAS)
@@ -111,7 +115,7 @@ def test_a_journal_writes_the_same_bytes_as_then(data: Path) -> None:
 
 def test_a_backup_is_restored_pair_for_pair(data: Path, tmp_path: Path) -> None:
     backup, restored = data.with_name("backup"), tmp_path / "restored"
-    assert check_backup(backup).head.index in (32, 35, 37, 40, 41)
+    assert check_backup(backup).head.index in (32, 35, 37, 40, 41, 43)
     restore_backup(backup, restored)
     assert verify(restored, lambda *_: None).problems == []
     with replica_of(data) as old, replica_of(restored) as new:

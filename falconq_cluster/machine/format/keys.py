@@ -13,7 +13,7 @@
     30 topic number, consumer number, partition, offset          message in flight
     31 topic number, partition                                   addition of this and later partitions
     32 topic number, consumer number, partition, offset          lease run: messages in flight from this offset on
-    40 due time, topic number, log index, first number, count    due scheduled messages: topic name
+    40 due time, topic number, log index, first number, count    due scheduled messages: topic name, size
     41 topic number, log index, first number, count, due time    scheduled messages
     42 topic number, log index, first number, count              position of messages that entered with existing ids
     43 topic number, partition, level, offset, consumer number   message that the consumer dead-lettered
@@ -279,6 +279,16 @@ def due_key(waiting: Waiting) -> bytes:
 
 def read_due_key(key: bytes) -> Waiting:
     return Waiting._make(_DUE.unpack_from(key, 1))
+
+
+def due_value(topic: str, size: int) -> bytes:
+    """`size` is of the records, in bytes; 0 before version 6."""
+    return (f"{topic} {size}" if size else topic).encode()
+
+
+def read_due_value(value: bytes) -> tuple[str, int]:
+    topic, _, size = value.decode().partition(" ")
+    return topic, int(size or 0)
 
 
 def ids_range(prefix: bytes, topic: int, log_index: int, number: int) -> tuple[bytes, bytes]:

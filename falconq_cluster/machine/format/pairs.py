@@ -62,8 +62,10 @@ def read_pair(key: bytes, value: bytes) -> rows.Row | BatchHeader | None:
             if isinstance(row, rows.DelayedRow):
                 _count(sum(1 for _ in iter_records(row.records)), keys.read_delayed_key(key).record_count)
             return row
+        if key.startswith(keys.DUE):
+            keys.read_due_value(value)
         return _read_batch(keys.read_batch_key(key), value) if key.startswith(keys.BATCH) else None
-    except (RecordError, struct.error, TypeError) as error:  # a key of another length gives the last two
+    except (RecordError, ValueError, struct.error, TypeError) as error:  # a key of another length gives the last two
         raise CorruptionError(str(error)) from error
 
 

@@ -18,6 +18,7 @@ from falconq_cluster.machine.events import Erased
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.state.state import Deletion
 from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.machine.versions import DELAY_ACCOUNTING_VERSION
 
 
 @dataclass(slots=True)
@@ -50,7 +51,8 @@ def _trim_deletion(tx: Transaction, number: int, deletion: Deletion, taken: _Tak
         start = max(first, deletion.next_key)
         has_any = False
         for key in tx.reader.scan_keys(start, stop):
-            if taken.is_full:
+            waiting = _still_waiting(tx, key)
+            if taken.is_full or (waiting is not None and taken.keys_left == 1):
                 deletion.next_key = key
                 tx.put(keys.deletion_key(number), deletion.row())
                 if has_any:
@@ -59,12 +61,24 @@ def _trim_deletion(tx: Transaction, number: int, deletion: Deletion, taken: _Tak
             tx.delete(key)
             taken.keys_left -= 1
             has_any = True
-            if key.startswith(keys.BATCH):
+            if waiting is not None:
+                tx.delete(keys.due_key(waiting))
+                tx.state.delays.removed(waiting.record_count)
+                taken.keys_left -= 1
+            elif key.startswith(keys.BATCH):
                 taken.size_bytes += keys.read_batch_key(key).size
         if has_any:
             taken.ranges.append((start, stop))
     del tx.state.deletions[number]
     tx.delete(keys.deletion_key(number))
+
+
+def _still_waiting(tx: Transaction, key: bytes) -> keys.Waiting | None:
+    """The key's scheduled messages, if their due time goes with them; one that is reached is left to the release."""
+    if not key.startswith(keys.DELAYED) or tx.state.cluster.version < DELAY_ACCOUNTING_VERSION:
+        return None
+    waiting = keys.read_delayed_key(key)
+    return waiting if waiting.due_ms > tx.log_time_ms else None
 
 
 def _ranges(deletion: Deletion) -> list[tuple[bytes, bytes]]:

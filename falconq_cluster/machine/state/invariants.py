@@ -34,8 +34,8 @@ def _broken(state: State, topics: Iterable[TopicState]) -> Iterator[str]:
 
 
 def _broken_topic(topic: TopicState) -> Iterator[str]:
-    if topic.delayed_count < 0:
-        yield f"it has {topic.delayed_count} delayed messages"
+    if topic.delayed_count < 0 or topic.delayed_bytes < 0 or (topic.delayed_bytes and not topic.delayed_count):
+        yield f"it has {topic.delayed_count} delayed messages of {topic.delayed_bytes} bytes"
     levels = [level for partition in topic.partitions for level in partition.levels]
     retained = sum(level.retained_count for level in levels), sum(level.retained_bytes for level in levels)
     if (topic.retained_count, topic.retained_bytes) != retained:

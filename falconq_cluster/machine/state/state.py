@@ -132,6 +132,8 @@ class TopicState:
     version: int
     """Version of the settings, unique over all topics and changes."""
     consumers: Named[ConsumerState] = field(default_factory=Named)
+    delayed_bytes: int = 0
+    """Of the scheduled messages, without those from before version 6."""
     delayed_count: int = 0
     """Scheduled messages."""
     additions: dict[int, tuple[int, ...]] = field(default_factory=dict)
@@ -208,7 +210,7 @@ class Delays:
     """Totals of the scheduled messages of all topics."""
 
     count: int = 0
-    """Includes messages of deleted topics until they are due."""
+    """Includes messages of deleted topics until they are erased or due."""
     next_ms: int | None = None
     """Earliest due time, or an earlier time; None if nothing is scheduled."""
     front: bytes = field(default=keys.DUE, compare=False)
@@ -304,11 +306,12 @@ def read_state(reader: Reader) -> State:
     _read_consumers(reader, topics, state)
     for topic in state.topics.values():
         state.watch(topic)
-    for key in reader.scan_keys(keys.DUE, keys.prefix_end(keys.DUE)):
+    for key, value in reader.scan(keys.DUE, keys.prefix_end(keys.DUE)):
         waiting = keys.read_due_key(key)
         state.delays.added(waiting.record_count, key)
         if waiting.topic in topics:
             topics[waiting.topic].delayed_count += waiting.record_count
+            topics[waiting.topic].delayed_bytes += keys.read_due_value(value)[1]
     return state
 
 

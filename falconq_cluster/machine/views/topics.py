@@ -109,7 +109,7 @@ class Views(StoredMessages):
     def stored_bytes(self, patterns: Sequence[str]) -> int:
         """Bytes that all topics hold whose names fit one of the patterns."""
         topics = self._machine.state.topics
-        return sum(topics[name].retained_bytes for name in topics.matching(patterns))
+        return sum(topics[name].retained_bytes + topics[name].delayed_bytes for name in topics.matching(patterns))
 
     def partition_status(self, name: str) -> list[PartitionView]:
         """One per partition, in order; empty for an unknown topic."""

@@ -34,6 +34,7 @@ from falconq_cluster.machine.settings import dead_letter_topic
 from falconq_cluster.machine.state.levels import LevelState
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.machine.versions import CHECKED_REDRIVE_VERSION
 
 RATE_MAX = 10_000
 """Messages a second: about what redrives without a rate reach."""
@@ -135,7 +136,7 @@ def _move(
     record = mover.read(level, base, offset).record
     headers = read_headers(record.headers)
     origin = tx.state.topics.get(headers.get(TOPIC, ""))
-    if origin is None or origin is dead_topic:
+    if origin is None or origin is dead_topic or _is_foreign(tx, origin, dead_topic):
         origin = tx.state.topics[dead_topic.redrive_to]
     partition = _known_partition(origin, headers.get(PARTITION, ""))
     kept = without_marks(headers)
@@ -143,6 +144,12 @@ def _move(
         kept[CONSUMER] = headers[CONSUMER]
     packed = pack_record(record.message, record.key, write_headers(kept))
     mover.add(origin, partition, min(number, len(origin.config.levels) - 1), packed)
+
+
+def _is_foreign(tx: Transaction, origin: TopicState, dead_topic: TopicState) -> bool:
+    """Whether the topic's dead letters go elsewhere: the header that names it may come from a publisher."""
+    is_checked = tx.state.cluster.version >= CHECKED_REDRIVE_VERSION
+    return is_checked and dead_letter_topic(origin.name, origin.config) != dead_topic.name
 
 
 def _known_partition(topic: TopicState, number: str) -> int:

@@ -3,7 +3,7 @@
 Rules (P14):
 - A scheduled message gets its id when published, and its offset when it enters its level.
 - Bodies are stored below the topic's number; due times are stored in one order for all topics.
-- A deleted topic's bodies are erased with it, its due times when they are reached.
+- A deleted topic's bodies and due times are erased with it; a due time that is left goes when it is reached.
 
 Must not know: the content of records, the release into levels.
 """
@@ -23,6 +23,7 @@ from falconq_cluster.machine.format.records import cut_records
 from falconq_cluster.machine.format.rows import DelayedRow, decode_row
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.machine.versions import DELAY_ACCOUNTING_VERSION
 
 DELAY_MS_MAX = 31_536_000_000
 """One year."""
@@ -83,9 +84,11 @@ def delay(tx: Transaction, topic: TopicState, part: Part) -> BatchPosition:
 def wait(tx: Transaction, topic: TopicState, waiting: Waiting, row: DelayedRow) -> None:
     """Stores scheduled messages that already have their ids."""
     key = keys.due_key(waiting)
-    tx.changes.append((key, topic.name.encode()))
+    size = len(row.records) if tx.state.cluster.version >= DELAY_ACCOUNTING_VERSION else 0
+    tx.changes.append((key, keys.due_value(topic.name, size)))
     tx.put(keys.delayed_key(waiting), row)
     topic.delayed_count += waiting.record_count
+    topic.delayed_bytes += size
     if tx.state.delays.added(waiting.record_count, key):
         tx.events.append(Scheduled())
 
@@ -100,6 +103,7 @@ def find_waiting(last_key: LastKey, topic: TopicState, log_index: int, number: i
 def take_out(tx: Transaction, topic: TopicState, waiting: Waiting, number: int) -> DelayedRow:
     """Removes one message from its scheduled group; returns its own row. Raises: CorruptionError."""
     row = decode_row(tx.latest(keys.delayed_key(waiting)), DelayedRow)
+    topic.delayed_bytes -= keys.read_due_value(tx.latest(keys.due_key(waiting)))[1]
     tx.delete(keys.due_key(waiting))
     tx.delete(keys.delayed_key(waiting))
     topic.delayed_count -= waiting.record_count

@@ -32,7 +32,7 @@ def release_scheduled(tx: Transaction) -> None:
         return
     keys_left, bytes_left = tx.limits.release_keys_max, tx.limits.release_bytes_max
     delays, next_ms, front = tx.state.delays, None, keys.prefix_end(keys.DUE)
-    for key, name in tx.reader.scan(delays.front, front):
+    for key, value in tx.reader.scan(delays.front, front):
         waiting = keys.read_due_key(key)
         if waiting.due_ms > tx.log_time_ms or keys_left < _KEYS_EACH or bytes_left < 1:
             next_ms, front = waiting.due_ms, key
@@ -40,8 +40,10 @@ def release_scheduled(tx: Transaction) -> None:
         tx.delete(key)
         keys_left -= _KEYS_EACH
         delays.count -= waiting.record_count
-        topic = tx.state.topics.get(name.decode())
+        name, size = keys.read_due_value(value)
+        topic = tx.state.topics.get(name)
         if topic is not None and topic.number == waiting.topic:
+            topic.delayed_bytes -= size
             bytes_left -= _enter(tx, topic, waiting)
     delays.next_ms, delays.front = next_ms, front
 
