@@ -282,6 +282,15 @@ def _key(attributes: Mapping[str, str]) -> str:
     return f"{_KEY_PREFIX}{blake2b(both, digest_size=_DIGEST_BYTES).hexdigest()}"
 
 
+def is_event(attributes: Mapping[str, str]) -> bool:
+    """Whether these are the attributes of a valid event."""
+    try:
+        _check(attributes)
+    except FalconQError:
+        return False
+    return True
+
+
 def _check(attributes: Mapping[str, str]) -> None:
     for name in REQUIRED:
         if not attributes.get(name):

@@ -87,7 +87,7 @@ def raw_message(body: bytes, content_type: str) -> tuple[bytes, dict[str, str]]:
     if name == FORM and body.lstrip()[:1] in (b"{", b"["):
         text = f"the body is JSON and 'Content-Type' says '{FORM}'; send 'Content-Type: application/json'"
         raise FalconQError("unsupported_media_type", text + CURL_SAYS_FORM)
-    if name.startswith("text/") or name == FORM:
+    if (name.startswith("text/") and not name.endswith(("/json", "+json"))) or name == FORM:
         try:
             return _encoder.encode(body.decode()), headers
         except UnicodeDecodeError:

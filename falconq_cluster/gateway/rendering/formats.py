@@ -24,7 +24,7 @@ from falconq_cluster.broker.api.messages import EMPTY, Delivery, Message
 from falconq_cluster.broker.api.slices import Sliced
 from falconq_cluster.gateway.declarations import COMPACT, JSON, NDJSON, HttpReply, Text
 from falconq_cluster.gateway.http.routing import Answer
-from falconq_cluster.gateway.parsing.cloudevents import CLOUDEVENT_BATCH_JSON, PREFIX, SPECVERSION, is_json
+from falconq_cluster.gateway.parsing.cloudevents import CLOUDEVENT_BATCH_JSON, PREFIX, SPECVERSION, is_event, is_json
 from falconq_cluster.gateway.parsing.publish import media_type, refuse
 from falconq_cluster.gateway.rendering.answers import encode, encode_lines, message_answer
 from falconq_cluster.gateway.rendering.shapes import MessageAnswer
@@ -63,6 +63,8 @@ _VISIBLE = string.punctuation.replace("%", "").replace('"', "") + " "
 """Left as they are in header values (CloudEvents HTTP binding, section 3.1.3.2); spaces at the ends are encoded."""
 _OWN = ("traceparent", "tracestate")
 """Message headers that keep their names."""
+_NOT_OF_PUBLISHERS = ("data", "falconqlease", "falconqleaseexpiresat", "falconqdeliverycount")
+"""Members of an event that no message header sets."""
 
 _headers_decoder: msgspec.json.Decoder[dict[str, str]] = msgspec.json.Decoder(dict[str, str])
 
@@ -137,13 +139,22 @@ def _headers_of(message: Message) -> dict[str, str]:
 def _raw(message: Message) -> tuple[bytes, str]:
     """(body, content type) as the message was published, which `parsing.raw.raw_message` recorded."""
     headers = _headers_of(message)
-    content_type = headers.get("contentType", JSON)
-    is_text = message.message[:1] == b'"'
-    if is_text and headers.get("encoding") == "base64":
-        return b64decode(msgspec.json.decode(message.message, type=str)), _safe(content_type) or RAW
-    if is_text and not is_json(content_type):
-        return msgspec.json.decode(message.message, type=str).encode(), _safe(content_type) or RAW
-    return message.message, _safe(content_type) if is_json(content_type) else JSON
+    content_type = quote(headers.get("contentType", JSON), safe=string.punctuation + " ").strip()
+    if (binary := _binary(message, headers)) is not None:
+        return binary, content_type if content_type and "contentType" in headers else RAW
+    if message.message[:1] == b'"' and not is_json(content_type):
+        return msgspec.json.decode(message.message, type=str).encode(), content_type or RAW
+    return message.message, content_type if is_json(content_type) else JSON
+
+
+def _binary(message: Message, headers: Mapping[str, str]) -> bytes | None:
+    """The bytes of a message in base64; None for others, since any publisher may set the header."""
+    if headers.get("encoding") != "base64":
+        return None
+    try:
+        return b64decode(msgspec.json.decode(message.message, type=str), validate=True)
+    except (ValueError, msgspec.MsgspecError):
+        return None
 
 
 def _http_headers(delivery: Delivery) -> dict[str, str]:
@@ -180,10 +191,10 @@ def _event(topic: str, delivery: Delivery) -> dict[str, object]:
     """The message as a CloudEvent in the JSON format; `falconq…` attributes say how it was delivered."""
     message = delivery.message
     headers = _headers_of(message)
-    event: dict[str, object] = {
-        name.removeprefix(PREFIX): value for name, value in headers.items() if name.startswith(PREFIX)
-    }
-    if not event.keys() >= {"id", "source", "type", "specversion"}:
+    named = ((name.removeprefix(PREFIX), value) for name, value in headers.items() if name.startswith(PREFIX))
+    attributes = {name: value for name, value in named if name not in _NOT_OF_PUBLISHERS}
+    event: dict[str, object] = {**attributes}
+    if not is_event(attributes):
         event = {"specversion": SPECVERSION, "id": message.id, "source": f"/v1/topics/{topic}", "type": EVENT_TYPE}
         event["time"] = rfc3339(message.timestamp_ms)
         if message.partition_key is not None:
@@ -197,6 +208,6 @@ def _event(topic: str, delivery: Delivery) -> dict[str, object]:
     if "contentType" in headers:
         event["datacontenttype"] = headers["contentType"]
     if message.message != b"null":
-        is_base64 = headers.get("encoding") == "base64" and message.message[:1] == b'"'
+        is_base64 = _binary(message, headers) is not None
         event["data_base64" if is_base64 else "data"] = msgspec.Raw(message.message)
     return event

@@ -52,7 +52,13 @@ async def test_a_line_is_what_the_json_answer_has(rig: Rig, route: tuple[str, st
 @ROUTES
 @pytest.mark.parametrize(
     ("body", "content_type"),
-    [("größe\n".encode(), "text/plain; charset=utf-8"), (b"\x00\xff", "image/png"), (b"", "text/csv")],
+    [
+        ("größe\n".encode(), "text/plain; charset=utf-8"),
+        (b"\x00\xff", "image/png"),
+        (b"", "text/csv"),
+        (b"--a", 'multipart/mixed; boundary="a"'),
+        (b'{"a": 1}', "text/json"),
+    ],
 )
 async def test_a_raw_message_comes_back_byte_for_byte(
     rig: Rig, route: tuple[str, str, str], body: bytes, content_type: str
@@ -107,3 +113,20 @@ async def test_an_event_comes_back_as_the_event_it_was(rig: Rig) -> None:
     (event,) = json.loads(body)
     assert {name: event[name] for name in told} == told
     assert (event["data_base64"], event["datacontenttype"], "data" in event) == ("AAE=", "image/png", False)
+
+
+@pytest.mark.parametrize("text", ["a", "ä", "----AAAA"])
+async def test_a_message_that_only_claims_to_be_base64_is_delivered_as_it_is(rig: Rig, text: str) -> None:
+    message = json.dumps(text).encode()
+    rig.service.messages = [replace(MESSAGE, message=message, headers=b'{"encoding": "base64"}')]
+    assert (await ask(rig, CONSUME, RAW))[:2] == (200, message)
+    [event] = json.loads((await ask(rig, CONSUME, EVENTS))[1])
+    assert event["data"] == text
+
+
+@pytest.mark.parametrize("name", ["specversion", "time", "data_base64", "falconqlease"])
+async def test_headers_of_a_message_neither_spoil_nor_forge_its_event(rig: Rig, name: str) -> None:
+    headers = {"ce-id": "1", "ce-source": "s", "ce-type": "t", "ce-specversion": "1.0", f"ce-{name}": "forged"}
+    rig.service.messages = [replace(MESSAGE, headers=json.dumps(headers).encode())]
+    status, body, _ = await ask(rig, CONSUME, EVENTS)
+    assert (status, b"forged" in body) == (200, False)
