@@ -32,6 +32,15 @@ async def explained(page: Page, message: str, text: str) -> None:
     await expect(page.locator("#found")).to_contain_text(text)
 
 
+async def rewind_after_two_mistakes(page: Page) -> None:
+    for to, place, refusal in (("earliest", "3", "Choose a time or an offset"), ("offset", "", "a whole number")):
+        await page.select_option("dialog [name=to]", to)
+        await page.fill("dialog [name=place]", place)
+        await page.press("dialog [name=place]", "Enter")
+        await expect(page.locator("dialog .refused")).to_contain_text(refusal)
+    await confirm(page, saying="All its leases end", to="earliest")
+
+
 async def test_a_topic_is_looked_at_and_changed(tmp_path: Path) -> None:
     async with feeding(tmp_path) as feed, browsing(feed.node.url) as (page, complaints):
         await opened(page, feed.node.url, "#/topics/feed")
@@ -74,7 +83,7 @@ async def test_a_topic_is_looked_at_and_changed(tmp_path: Path) -> None:
         await feed.ask("POST", "/v1/topics/feed/consumers/worker/pull", json={"max": 10, "autoCommit": True})
         await expect(consumer.locator(".trend b")).to_have_text("0")
         await page.get_by_role("button", name="Rewind or skip worker").click()
-        await confirm(page, saying="All its leases end", to="earliest")
+        await rewind_after_two_mistakes(page)
         await expect(consumer.locator(".trend b")).to_have_text("5")
         await expect(consumer.locator(".scale")).to_have_text(re.compile(r"peak 5, last [1-9]\d* s"))
 

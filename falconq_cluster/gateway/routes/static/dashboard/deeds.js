@@ -63,6 +63,8 @@ const DEEDS = {
     role: "manage",
     isDangerous: true,
     run: (on, { to, place }) => {
+      if (to === "offset" && !/^\d+$/.test(place.trim())) throw new Error("Write the offset as a whole number.");
+      if (place && to !== "time" && to !== "offset") throw new Error("Choose a time or an offset, or empty that field.");
       const position = to === "time" ? { time: place } : to === "offset" ? { offset: Number(place) } : to;
       return ask(topicPath(on.topic, "consumers", on.consumer, "seek"), { method: "POST", body: { to: position } });
     },
