@@ -62,6 +62,11 @@ class PublishRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """Delivered as a header, unless the headers have their own; repeats may differ in it."""
     deadline_ms: int
 
+    @property
+    def size(self) -> int:
+        """Bytes of message, headers and key, as the quotas of a token count them."""
+        return len(self.message) + len(self.headers or b"") + len(self.partition_key or "")
+
 
 class AtomicRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """Messages for one topic, of which all or none are appended."""

@@ -221,7 +221,7 @@ class BasicRoutes:
         request = await read_json_publish(call, topic, self._gate, depth_max=self._json_depth_max)
         await wait_min_index(self._service, call)
         async with call.caller.remembering(topic, keys_of(request)):
-            call.caller.spend(1, len(request.message))
+            call.caller.spend(1, request.size)
             return answers.published_answer(await self._service.publish(request))
 
     async def consume(self, call: Call) -> Answer:

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from urllib.parse import urlencode
 
+from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import MIN_INDEX, Choice
 from falconq_cluster.gateway.http.routing import Call
 from falconq_cluster.gateway.parsing.query import Query, read_number
@@ -33,6 +34,7 @@ async def wait_to_read(service: Service, call: Call, query: Query) -> None:
     await wait_min_index(service, call)
     if choice == LINEARIZABLE:
         await service.confirm_read(call.deadline_ms)
+        _check_token(call)
 
 
 def next_page(path: str, parameters: Mapping[str, int | str], asked: Query) -> dict[str, str]:
@@ -47,3 +49,10 @@ async def wait_min_index(service: Service, call: Call) -> None:
     value = call.header(MIN_INDEX.name)
     if value is not None:
         await service.wait_index(read_number(value, MIN_INDEX), call.deadline_ms)
+        _check_token(call)
+
+
+def _check_token(call: Call) -> None:
+    """A node that was behind may have learnt of a revocation during the wait."""
+    if call.caller.is_revoked is not None and call.caller.is_revoked():
+        raise FalconQError("unauthenticated", "the token was revoked; nothing was done")

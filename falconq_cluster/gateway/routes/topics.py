@@ -11,6 +11,9 @@ Must not know: aiohttp, the log.
 from __future__ import annotations
 
 import re
+from contextlib import suppress
+
+from msgspec.structs import replace
 
 from falconq_cluster.broker.api.messages import TopicInfo, TopicRequest
 from falconq_cluster.errors import FalconQError
@@ -38,7 +41,7 @@ from falconq_cluster.gateway.rendering import answers
 from falconq_cluster.gateway.rendering.shapes import TopicAnswer, TopicDeletedAnswer, TopicPageAnswer, TopicPurgedAnswer
 from falconq_cluster.gateway.routes.consistency import CONSISTENCY, next_page, wait_min_index, wait_to_read
 from falconq_cluster.machine.commands.topics import ANY_VERSION, EXISTING_VERSION, MISSING_VERSION
-from falconq_cluster.machine.settings import NO_QUOTAS, Quotas
+from falconq_cluster.machine.settings import DEAD_SUFFIX, NO_QUOTAS, Quotas
 
 READ = ("GET", "HEAD")
 COUNT_DEFAULT = 100
@@ -196,6 +199,8 @@ class TopicRoutes:
             check_content_type(call.header("Content-Type"), call.header("Content-Encoding"))
         given, quotas = read_settings(body, depth_max=self._json_depth_max)
         await wait_min_index(self._service, call)
+        if given.dead_letter_topic and not await self._may_name(call, topic, given.dead_letter_topic):
+            given = replace(given, dead_letter_topic=None)
         if quotas is not None and not await self._changes(call, topic, quotas):
             quotas = None
         info = await self._service.set_topic(
@@ -209,6 +214,22 @@ class TopicRoutes:
             )
         )
         return _shown(info)
+
+    async def _may_name(self, call: Call, topic: str, name: str) -> bool:
+        """Whether the caller may send the topic's dead letters there; False if not, but they go there already.
+
+        Messages then move between the two, so each role that the token has anywhere must hold for both.
+        Raises: forbidden.
+        """
+        caller = call.caller
+        roles = [role for role in (Role.MANAGE, Role.CONSUME, Role.PUBLISH) if caller.topics(role)]
+        lacking = [(role, each) for role in roles for each in (name, topic) if not caller.may(role, each)]
+        if not lacking or name == topic + DEAD_SUFFIX:
+            return True
+        with suppress(FalconQError):
+            if (await self._service.topic(topic)).config.dead_letter_topic == name:
+                return False
+        raise forbidden(caller, *lacking[0])
 
     async def _changes(self, call: Call, topic: str, quotas: Quotas) -> bool:
         """Whether the topic has other quotas now; who puts back what a GET shows needs no role for it.

@@ -144,6 +144,16 @@ async def test_a_node_that_may_be_behind_sends_a_token_that_it_does_not_know_to_
     assert not guarded.service.requests
 
 
+@pytest.mark.parametrize("wait", ["wait_index", "confirm_read"])
+async def test_a_read_is_refused_if_the_node_learns_of_the_revocation_while_it_catches_up(
+    guarded: Rig, wait: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    headers = guarded.tokens.give("app-1", "consume") | {"FalconQ-Min-Index": "1"}
+    monkeypatch.setattr(guarded.service, wait, lambda *_: guarded.tokens.revoke_token("app", deadline_ms=0))
+    consistency = "local" if wait == "wait_index" else "linearizable"
+    assert await status(guarded, ("GET", f"/topic/orders/peek?consistency={consistency}", None), headers) == 401
+
+
 async def test_tokens_are_created_listed_and_revoked(guarded: Rig) -> None:
     body = {"name": "app", "roles": ["publish:orders.*", "metrics"], "ttlMs": 60_000}
     code, created = await asked(guarded, "POST", "/v1/tokens", ADMIN, body)

@@ -55,6 +55,11 @@ class Tenants:
         async with asyncio.timeout(30), self.session.post(url, json=body, headers=sent) as answer:
             return answer.status, json.loads(await answer.read() or "{}")
 
+    async def patch(self, path: str, body: object, *, token: str) -> Reply:
+        url, sent = f"{self.urls[0]}/v1/topics/{path}", {"Authorization": f"Bearer {token}"}
+        async with asyncio.timeout(30), self.session.patch(url, json=body, headers=sent) as answer:
+            return answer.status, json.loads(await answer.read())
+
     async def keyed(self, topic: str, key: str, *, token: str = "shop", node: int = 0) -> Reply:
         return await self.post(f"{topic}/messages", MESSAGE, token=token, node=node, Idempotency_Key=key)
 
@@ -344,3 +349,33 @@ async def test_a_batch_with_more_keys_than_the_quota_is_given_no_time_to_wait_fo
     reply = await tenants.post("shop.0/messages:batch", [MESSAGE] * (QUOTA + 1), Idempotency_Key="k")
     assert is_refused(reply, "rememberedKeys")
     assert "retryAfterMs" not in reply[1]["details"]
+
+
+async def test_a_token_can_not_make_the_dead_letters_of_others_its_own(tenants: Tenants) -> None:
+    async def named(name: str, token: str) -> int:
+        return (await tenants.patch("shop.0", {"deadLetterTopic": name}, token=token))[0]
+
+    tenants.tokens.give("owner", "manage:shop.0", "consume:shop.0")
+    tenants.tokens.give("reader", "manage", "consume:shop.*")
+    await tenants.fill("shop.0", count=1)
+    assert [await named("bank.dead", token) for token in ("owner", "reader", "root", "owner")] == [403, 403, 200, 200]
+    assert tenants.cluster.lead.machine.state.topics["shop.0"].config.dead_letter_topic == "bank.dead"
+    assert [await named("shop.failed", "reader"), await named("shop.0.dead", "owner")] == [200, 200]
+    assert (await tenants.patch("bank", {"deadLetterTopic": "shop.failed"}, token="reader"))[0] == 403
+
+
+@pytest.mark.parametrize("path", ["bank/messages", "/topic/bank/publish"])
+@pytest.mark.parametrize("beside", [{"headers": {"h": "x" * 200}}, {"partitionKey": "x" * 200}])
+async def test_headers_and_keys_count_as_bytes(tenants: Tenants, path: str, beside: dict[str, Any]) -> None:
+    await tenants.fill("bank", count=1)
+    tenants.tokens.give("small", "publish", quotas=Quotas(stored_bytes=100))
+    assert (await tenants.post(path, MESSAGE | beside, token="small"))[0] == 429
+
+
+async def test_a_change_shows_the_message_only_to_a_token_that_may_consume(tenants: Tenants) -> None:
+    tenants.tokens.give("writer", "publish")
+    secret = {"message": "secret", "headers": {"h": "secret"}, "partitionKey": "secret"}
+    _, published = await tenants.post("bank/messages", secret, token="bank")
+    for token, count in (("writer", 0), ("bank", 3)):
+        status, shown = await tenants.patch(f"bank/messages/{published['id']}", {"priority": "high"}, token=token)
+        assert (status, str(shown).count("secret")) == (200, count)

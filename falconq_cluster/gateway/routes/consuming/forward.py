@@ -110,7 +110,7 @@ class ForwardRoutes:
         results = AtomicRequest(topic=target, messages=messages, deadline_ms=call.deadline_ms)
         request = ForwardRequest(topic=topic, consumer=consumer, lease_ids=body.ack, results=results)
         async with call.caller.remembering(target, keys_of_forward(request)):
-            call.caller.spend(len(messages), sum(len(each.message) for each in messages))
+            call.caller.spend(len(messages), sum(each.size for each in messages))
             published = await self._service.forward(request)
         headers = answers.REPLAYED if published[0].duplicate else {}
         shown = answers.join_results([answers.encode_results(published)])

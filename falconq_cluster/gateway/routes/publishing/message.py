@@ -208,7 +208,7 @@ MESSAGE: dict[str, HttpOperation] = {
         summary="Change the priority or due time of a message that was never delivered",
         tag="Messages",
         role=Role.PUBLISH,
-        text="Omitted fields stay unchanged. Safe to repeat.",
+        text="Omitted fields stay unchanged. Safe to repeat. Content and consumers are shown to the role `consume`.",
         headers=(MIN_INDEX,),
         body=Body(content={JSON: MessageChangeBody}, examples={JSON: {"priority": "high"}}),
         replies=(HttpReply(text="The changed message.", body=ExplainedMessageAnswer),),
@@ -286,7 +286,12 @@ class SingleMessageRoutes:
             due_ms=due_ms,
             deadline_ms=call.deadline_ms,
         )
-        return _answer(await self._service.change_message(request))
+        changed = await self._service.change_message(request)
+        if not call.caller.may(Role.CONSUME, topic):  # It may be another publisher's.
+            changed = msgspec.structs.replace(
+                changed, message=b"null", headers=None, partition_key=None, consumers=(), has_more=False
+            )
+        return _answer(changed)
 
     async def _cancel(self, call: Call, topic: str, message: MessageId) -> Answer:
         if await call.body():

@@ -197,7 +197,7 @@ class MessageRoutes:
         await wait_min_index(self._service, call)
         try:
             async with call.caller.remembering(topic, keys_of(request)):
-                call.caller.spend(1, len(request.message))
+                call.caller.spend(1, request.size)
                 return answers.created_answer(await self._service.publish(request))
         except FalconQError as error:
             raise refusal_of_event(error, request) from None

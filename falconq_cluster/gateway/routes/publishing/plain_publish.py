@@ -48,15 +48,16 @@ class PlainPublishes:
         if read is None:
             return None
         message, priority, partition_key = read
+        size = len(message) + len(partition_key or "")
         try:
-            caller.check(len(message))
+            caller.check(size)
             begun = self._service.begin_publish(
                 topic, message, priority, partition_key, deadline_ms=deadline_ms, done=done
             )
         except FalconQError:
             return None
         if begun is not None:
-            caller.take(1, len(message))
+            caller.take(1, size)
         return begun
 
 
