@@ -47,6 +47,7 @@ KEPT = {
     500641: "a pull ended when it had blocked 100 urgent messages, before a redelivery: a limit that the model lacked",
     600448: "with an order, `aged` took a message that was not overdue in place of one whose key had just been taken",
     800165: "the operator repeated the addition of a node after its removal, and never started it: of the simulation",
+    802000: "a node that was behind refused its vote to a new member that it knew only from another's record",
     71: "a new leader's log time was behind stamps in its own log: everything was refused as expired",
 }
 
@@ -58,6 +59,7 @@ KEPT_WITHOUT_BURSTS = {
 KEPT_OF_FIVE = {
     4017: "a node with an empty disk that was told three members of five joined, counted majorities of three, and led",
     4040: "the same",
+    900398: "a removed node on an empty disk can't know that it should end: a demand of the simulation",
     410029: "keys expired in the last half second, and the end did not wait for their erasure: of the simulation",
 }
 

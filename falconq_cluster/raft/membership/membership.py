@@ -311,10 +311,11 @@ class Membership:
 
     def may_vote_for(self, peer: str) -> bool:
         """Whether disks and the state of forming let this node vote for the peer."""
-        record = self.record()
+        record, disk_id = self.record(), self.disk_of(peer)
         if record.cluster_id:
-            # A learner may know already that it is a member; the entry need not be here yet.
-            is_new = record.is_learner(peer) and self.disk_of(peer) not in ("", *record.retired)
+            # The entry that makes a learner a member need not be here yet, even if others have applied it.
+            is_new = record.is_learner(peer) and disk_id not in ("", *record.retired)
+            is_new |= peer not in self.own_record().members and self._has_disk_on_record(record, peer, disk_id)
             # Or the candidate knows it of this learner, and needs its vote (Raft thesis, 4.1). It checks the disk.
             return (self.self_counts() or record.is_learner(self.node_id)) and (is_new or self.counts(peer))
         return self.heard_all_forming() and self._brings_the_data(peer)
@@ -338,8 +339,7 @@ class Membership:
 
     def walls_ms(self) -> list[int]:
         """Current wall clocks of the connected members, extrapolated from their last reports."""
-        now = self._now_ms()
-        return [peer.wall_ms + now - peer.heard_ms for _, peer in sorted(self._peers.items())]
+        return [peer.wall_ms + self._now_ms() - peer.heard_ms for _, peer in sorted(self._peers.items())]
 
     def status(self, wall_ms: int) -> Status:
         """This node's status for the other members."""

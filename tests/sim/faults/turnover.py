@@ -2,7 +2,7 @@
 
 What lives here: the fault, and the lines of stories that do the same by hand.
 Rules: a new node gets a new name and an empty disk, and is told all members that there are. It is started once the
-cluster has heard of it. A removed node must end by itself, and is taken away then.
+cluster has heard of it. A removed node must end by itself, unless it has lost its disk; it is taken away then.
 Must not know: how the cluster changes its members.
 """
 
@@ -117,7 +117,15 @@ class Turnover:
         hosts = self._cluster.hosts
         nodes = [host.node for host in self._cluster.live_hosts() if not host.is_leaving]
         rows = [node.node.machine.cluster for node in nodes if isinstance(node, RunningNode)]
-        for host in [host for host in hosts.values() if host.is_leaving and host.process is None]:
+        for host in [host for host in hosts.values() if host.is_leaving and not _will_end(host)]:
             if rows and all(host.name not in row.members for row in rows):
                 host.is_held_down = True
+                if host.process is not None:
+                    self._cluster.crash(host, restart=False)
                 del hosts[host.name]
+
+
+def _will_end(host: Host) -> bool:
+    """Whether it runs, and can learn of its removal: on an empty disk it is like a node that waits to be added."""
+    is_empty = host.is_lossy and isinstance(host.node, RunningNode) and not host.node.node.machine.cluster_id
+    return host.process is not None and not is_empty

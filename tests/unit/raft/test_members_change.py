@@ -81,6 +81,15 @@ def test_a_member_votes_for_a_learner_that_may_know_more_and_not_for_one_whose_d
     assert not hand.membership.may_vote_for("n4")
 
 
+def test_a_node_that_is_behind_votes_for_a_new_member_with_the_disk_on_record():
+    hand = heard(JOINING, "n2")
+    newer = MembersRecord("c", {**FORMED, "n4": "d4"}, 9, (), MemberChanges(9, {"n4": "there:1"}))
+    hand.hear("n4", "d4", newer)
+    assert hand.membership.may_vote_for("n4")
+    hand.hear("n4", "another disk", newer)
+    assert not hand.membership.may_vote_for("n4")
+
+
 # What the settings say.
 
 
