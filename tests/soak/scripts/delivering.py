@@ -137,7 +137,8 @@ async def limiting(client: Client) -> None:
     counts: Counter[Any] = Counter(numbers(first) + numbers(_deliveries(more)))
     end = time.monotonic() + COMES_AGAIN_SECONDS
     acked: set[Any] = set()
-    while len(acked) < 10 and time.monotonic() < end and not client.is_wrong:
+    unsure: set[Any] = set()
+    while len(acked | unsure) < 10 and time.monotonic() < end and not client.is_wrong:
         given = _deliveries(await _pull(client, {"max": 10, "leaseMs": LEASE_MS, "waitMs": 1000}))
         for delivery in given:
             number = delivery["message"]
@@ -150,7 +151,9 @@ async def limiting(client: Client) -> None:
         settled = await client.ask("POST", "/consumers/worker/ack", json=body, also={CONFLICT})
         failed = failed_leases(settled)
         acked |= {delivery["message"] for delivery in given if delivery["lease"]["id"] not in failed}
-    client.equal("what was not settled comes again", len(acked), 10)
+        if settled.follows_unknown:  # The first try may have settled them.
+            unsure.update(numbers(given))
+    client.equal("what was not settled comes again", len(acked | unsure), 10)
 
 
 async def choosing(client: Client) -> None:

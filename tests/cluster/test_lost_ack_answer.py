@@ -1,0 +1,36 @@
+"""A script of the soak does not wait for messages whose acknowledgement was applied and never answered."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+from typing import Any
+
+from aiohttp import ClientSession
+
+from tests.cluster.single import single_node
+from tests.soak.scripts.client import Client
+from tests.soak.scripts.delivering import limiting
+from tests.soak.world import Outcome, World
+
+
+class LosingOneAnswer(World):
+    has_lost = False
+
+    async def ask(self, method: str, path: str, what: str, **arguments: Any) -> Outcome:
+        outcome = await super().ask(method, path, what, **arguments)
+        if path.endswith("/ack") and arguments["json"]["ack"] and not self.has_lost:
+            self.has_lost = True
+            return replace(outcome, kind="unknown", status=0, body=None)
+        return outcome
+
+
+async def test_a_repeated_ack_that_finds_its_leases_gone_breaks_no_promise(tmp_path: Path) -> None:
+    """The soak of seed 303848008 missed four messages, as many as one ack has."""
+    with single_node(tmp_path) as node:
+        async with ClientSession() as session:
+            world = LosingOneAnswer([node], session, Random(1))
+            await limiting(Client(world, "t", "limiting"))
+    assert world.has_lost
+    assert world.examples == []
