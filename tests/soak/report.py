@@ -31,7 +31,7 @@ def table_of(report: Report) -> str:
     """The run as Markdown."""
     plan, kept = report.plan, max((each.size_bytes for each in report.kept), default=0)
     answers, broken = sum(report.done.values()), sum(report.broken.values())
-    verdict = "**no promise broken**, stores equal" if not broken else f"**{broken} breaches**"
+    verdict = "**no promise broken**, stores equal" if not broken else f"**failed checks: {broken}**"
     kills = ", ".join(f"{what}: {count}" for what, count in sorted(report.kills.items()))
     written = written_bytes(report.samples)
     lines = [
@@ -52,8 +52,11 @@ def table_of(report: Report) -> str:
     rows = [f"{what} | {count:,}" for what, count in sorted(report.done.items())]
     half = (len(rows) + 1) // 2
     lines += [f"| {one} | | {two} |" for one, two in zip_longest(rows[:half], rows[half:], fillvalue=" | ")]
-    lines += ["", *(f"BROKEN {count} times: {promise}" for promise, count in sorted(report.broken.items()))]
-    lines += [f"  {example}" for example in report.examples]
+    lines += [
+        "",
+        *(f"- Failures of the check that {promise}: {count}" for promise, count in sorted(report.broken.items())),
+    ]
+    lines += [f"- Example: {example}" for example in report.examples]
     return "\n".join(lines).rstrip() + "\n"
 
 

@@ -73,7 +73,7 @@ class Client:
         """Says what is wrong when they are not."""
         if given != wanted:
             self.is_wrong = True
-            self.world.breaks(promise, f"{self.topic} ({self.script}): {given!r}, not {wanted!r}")
+            self.world.breaks(promise, f"{self.topic} ({self.script}): got {given!r}, expected {wanted!r}")
 
 
 Script = Callable[[Client], Awaitable[None]]

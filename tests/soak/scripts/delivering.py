@@ -153,7 +153,7 @@ async def limiting(client: Client) -> None:
         acked |= {delivery["message"] for delivery in given if delivery["lease"]["id"] not in failed}
         if settled.follows_unknown:  # The first try may have settled them.
             unsure.update(numbers(given))
-    client.equal("what was not settled comes again", len(acked | unsure), 10)
+    client.equal("unacknowledged messages are redelivered", len(acked | unsure), 10)
 
 
 async def choosing(client: Client) -> None:
