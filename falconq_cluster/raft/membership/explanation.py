@@ -47,7 +47,8 @@ def _explain_quorum(membership: Membership, record: MembersRecord) -> list[str]:
         # A record that was only heard may be lost with its sender, so this node must have applied it.
         is_own = membership.own_record().members.get(membership.node_id) == membership.disk_id
         return [] if is_own else ["this node has not applied the record of the members yet: catching up"]
-    strangers = [name for name in membership.learners() if record.members.get(name)]
+    disks = {name: ("", membership.disk_of(name)) for name in membership.learners()}
+    strangers = [name for name, own in disks.items() if record.members.get(name, "") not in own]
     text = f"only {counted} of {count} members are connected with a disk on record, {needed} are needed"
     if strangers:
         text += f"; {', '.join(strangers)} came back with another disk: {_way_out()}"

@@ -310,15 +310,14 @@ class Membership:
         return self.heard_all_forming() and self._brings_the_data(self.node_id)
 
     def may_vote_for(self, peer: str) -> bool:
-        """Whether disks and the state of forming let this node vote for the peer."""
-        record, disk_id = self.record(), self.disk_of(peer)
-        if record.cluster_id:
-            # The entry that makes a learner a member need not be here yet, even if others have applied it.
-            is_new = record.is_learner(peer) and disk_id not in ("", *record.retired)
-            is_new |= peer not in self.own_record().members and self._has_disk_on_record(record, peer, disk_id)
-            # Or the candidate knows it of this learner, and needs its vote (Raft thesis, 4.1). It checks the disk.
-            return (self.self_counts() or record.is_learner(self.node_id)) and (is_new or self.counts(peer))
-        return self.heard_all_forming() and self._brings_the_data(peer)
+        """Whether disks and forming let this node vote for the peer; who the voters are, the candidate decides."""
+        record = self.record()
+        if not record.cluster_id:
+            return self.heard_all_forming() and self._brings_the_data(peer)
+        # This log may lack a change of the members, or have one that was never committed (Raft thesis, 4.1).
+        disks = {self.node_id: self.disk_id, peer: self.disk_of(peer)}
+        are_known = (record.is_learner(name) or self._has_disk_on_record(record, name, disks[name]) for name in disks)
+        return all(are_known) and disks[peer] not in ("", *record.retired)
 
     def grants_needed(self) -> int:
         """Number of pre-votes needed, this node's included: all while forming, otherwise a majority."""

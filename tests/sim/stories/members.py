@@ -55,6 +55,17 @@ class MemberLines(ABC):
         if not is_true() and not self._pass(float(seconds), is_true):
             raise Violation(self.run.states())
 
+    def _expect_counted(self, name: str, seconds: str) -> None:
+        """Stops in the moment in which the leader's log has the entry that makes the node a member."""
+
+        def is_true() -> bool:
+            leader = self.run.leader()
+            node = None if leader is None else leader.node
+            return isinstance(node, RunningNode) and self._host(name).name in node.node.driver.core.membership.voters
+
+        if not self._pass(float(seconds), is_true):
+            raise Violation(self.run.states())
+
     def _expect_dropped(self, name: str, seconds: str) -> None:
         """Stops in the moment in which the leader's log has the entry that drops the node."""
         dropped = self._host(name).name

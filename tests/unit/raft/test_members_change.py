@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from falconq_cluster.machine.commands.cluster import CountMember, DropMember, Form, SetDisk
 from falconq_cluster.machine.format.rows import MemberChanges
+from falconq_cluster.raft.membership.explanation import explain
 from falconq_cluster.raft.membership.record import MembersRecord
 from falconq_cluster.raft.membership.succession import must_hand_over, next_change
 from tests.unit.raft.membership_hand import FORMED, Hand
@@ -88,6 +89,13 @@ def test_a_node_that_is_behind_votes_for_a_new_member_with_the_disk_on_record():
     assert hand.membership.may_vote_for("n4")
     hand.hear("n4", "another disk", newer)
     assert not hand.membership.may_vote_for("n4")
+
+
+def test_a_member_that_only_this_log_drops_gets_a_vote_and_is_not_said_to_have_another_disk():
+    hand = heard(LEAVING, "n3")
+    hand.logged.appended(6, logged(DropMember("n3")))
+    assert hand.membership.may_vote_for("n3")
+    assert explain(hand.membership) == ["only 1 of 2 members are connected with a disk on record, 2 are needed"]
 
 
 # What the settings say.
