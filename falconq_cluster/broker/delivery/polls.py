@@ -13,6 +13,8 @@ from abc import abstractmethod
 from collections.abc import Callable, Hashable
 from typing import Any, Generic, Protocol, TypeVar
 
+import structlog
+
 from falconq_cluster.broker.api.messages import (
     ConsumedBatch,
     ConsumeRequest,
@@ -24,7 +26,7 @@ from falconq_cluster.broker.proposals.pipeline import Proposals
 from falconq_cluster.broker.proposals.routing import level_of
 from falconq_cluster.broker.reading import consumed_batch, find_partition, known_config, leased_deliveries
 from falconq_cluster.broker.waiting import Pending, Waiter
-from falconq_cluster.errors import FalconQError
+from falconq_cluster.errors import CorruptionError, FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.codec import ClientOperation, Result
 from falconq_cluster.machine.commands.deliver import (
@@ -35,6 +37,7 @@ from falconq_cluster.machine.commands.deliver import (
     Range,
     StreamKind,
 )
+from falconq_cluster.machine.format.records import RecordError
 from falconq_cluster.machine.operations.leases.lease import NONCE_BYTES
 from falconq_cluster.machine.views.topics import Views
 
@@ -148,6 +151,16 @@ class Poll(Pending[T | FalconQError], Generic[T]):
     @abstractmethod
     def answer(self, views: Views, result: Result | None, index: int) -> T:
         """The answer; `result` is None for an empty one. Raises: FalconQError, CorruptionError, RecordError."""
+
+    def answer_or_error(self, views: Views, result: Result | None, index: int) -> T | FalconQError:
+        """The same without raising: it is read while an entry is applied."""
+        try:
+            return self.answer(views, result, index)
+        except FalconQError as error:
+            return error
+        except (CorruptionError, RecordError) as error:
+            structlog.get_logger().error("delivered_messages_not_readable", topic=self.consumer[0], error=str(error))
+            return FalconQError("internal", f"the messages can't be read on this node: {error}")
 
 
 class ConsumePoll(Poll[ConsumedBatch]):

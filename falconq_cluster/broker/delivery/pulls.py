@@ -18,8 +18,7 @@ from collections.abc import Callable, Hashable, Sequence
 from itertools import islice
 from typing import Any
 
-import structlog
-
+import falconq_cluster.machine.events as e
 from falconq_cluster.broker.api.messages import ConsumedBatch, ConsumeRequest, Deliveries, PullRequest
 from falconq_cluster.broker.delivery.poll_counts import PollCounts
 from falconq_cluster.broker.delivery.polls import ConsumePoll, ConsumerName, LeasePoll, Poll, Watch
@@ -27,14 +26,14 @@ from falconq_cluster.broker.proposals.pipeline import Proposals
 from falconq_cluster.broker.reads.freshness import unconfirmed
 from falconq_cluster.broker.waiting import Deadlines, Outcome
 from falconq_cluster.clock import Timer
-from falconq_cluster.errors import CorruptionError, FalconQError
+from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.codec import Result
-from falconq_cluster.machine.events import Event, InFlightChanged, LevelGrew, StreamReplaced, TopicChanged, TopicDeleted
-from falconq_cluster.machine.format.records import RecordError
 
 AnyPoll = Poll[Any]
-HEARD: frozenset[type[Event]] = frozenset((InFlightChanged, LevelGrew, StreamReplaced, TopicChanged, TopicDeleted))
+HEARD = frozenset(
+    (e.ConsumerUnlinked, e.InFlightChanged, e.LevelGrew, e.StreamReplaced, e.TopicChanged, e.TopicDeleted)
+)
 """Events for waiting polls."""
 WAKES_MAX = 200
 """Consumers woken in one loop iteration: one publish may wake thousands of them."""
@@ -58,7 +57,7 @@ class Pulls:
         self._waiting: dict[ConsumerName, dict[Hashable, OrderedDict[AnyPoll, None]]] = {}
         self._by_topic: dict[str, dict[ConsumerName, None]] = {}
         self._under_way: dict[ConsumerName, list[AnyPoll]] = {}
-        self._deadlines: Deadlines[AnyPoll] = Deadlines(proposals.clock, self._time_is_up)
+        self._deadlines: Deadlines[AnyPoll] = Deadlines(proposals.clock, self._answer_empty)
         self._returns: Deadlines[ConsumerName] = Deadlines(proposals.clock, self._returned)
         self._held_back: dict[AnyPoll, None] = {}
         """Large pulls that wait until others are answered, in order."""
@@ -87,10 +86,9 @@ class Pulls:
     def end_waits(self) -> None:
         """Answers every waiting poll empty, and lets none wait from now on: the node stops."""
         self._is_ending = True
-        for places in list(self._waiting.values()):
-            for poll in [poll for queue in places.values() for poll in queue]:
-                self._leave(poll)
-                self._answer(poll, None, self._proposals.raft.applied_index)
+        for consumer in list(self._waiting):
+            for poll in self._polls_of(consumer):
+                self._answer_empty(poll)
 
     def cancelled(self, poll: AnyPoll) -> None:
         """Removes the poll; a pull without a sequence is withdrawn, so that no cursor moves for an absent client."""
@@ -114,8 +112,8 @@ class Pulls:
         except FalconQError as error:
             if not poll.is_fresh:
                 self._make_fresh(poll)
-            elif error.code.code == "topic_not_found" and self._may_wait_for_topic(poll):
-                poll.awaits_topic = True
+            elif error.code.code == "topic_not_found" and poll.may_precede_topic and self._proposals.limits.auto_create:
+                poll.awaits_topic = True  # A worker may come before the first message, which creates the topic.
                 self._wait(poll, is_first=False)
             else:
                 poll.finish(error if is_sure else unconfirmed(error))
@@ -137,9 +135,8 @@ class Pulls:
 
     # Waiting.
 
-    def _may_wait_for_topic(self, poll: AnyPoll) -> bool:
-        """A worker may come before the first message, which creates the topic."""
-        return poll.may_precede_topic and self._proposals.limits.auto_create
+    def _polls_of(self, consumer: ConsumerName) -> list[AnyPoll]:
+        return [poll for queue in self._waiting.get(consumer, {}).values() for poll in queue]
 
     def _topic_is_there(self, topic: str) -> None:
         """Proposes one pull for each consumer that waited for the topic: it creates the consumer."""
@@ -147,7 +144,7 @@ class Pulls:
         if views.topic(topic) is None:
             return
         for consumer in list(self._by_topic.get(topic, ())):
-            polls = [poll for queue in self._waiting[consumer].values() for poll in queue if poll.awaits_topic]
+            polls = [poll for poll in self._polls_of(consumer) if poll.awaits_topic]
             for poll in polls:
                 poll.awaits_topic = False
                 try:
@@ -201,25 +198,18 @@ class Pulls:
                 self._proposals.ignore(self._applied)
             self._watch_returns(poll.consumer)
 
-    def _time_is_up(self, poll: AnyPoll) -> None:
+    def _answer_empty(self, poll: AnyPoll) -> None:
         self._leave(poll)
         self._answer(poll, None, self._proposals.raft.applied_index)
 
     def _answer(self, poll: AnyPoll, result: Result | None, index: int) -> None:
         if poll.done is None:
             return
-        try:
-            answer = poll.answer(self._proposals.views(), result, index)
-        except FalconQError as error:
-            poll.finish(error)
-        except (CorruptionError, RecordError) as error:
-            structlog.get_logger().error("delivered_messages_not_readable", topic=poll.consumer[0], error=str(error))
-            poll.finish(FalconQError("internal", f"the messages can't be read on this node: {error}"))
-        else:
-            if result is not None:
-                config = self._proposals.topic_config(poll.consumer[0])
-                self._proposals.metrics.count_delivered(poll.consumer, poll.ranges(result), result, config)
-            poll.finish(answer)
+        answer = poll.answer_or_error(self._proposals.views(), result, index)
+        if result is not None and not isinstance(answer, FalconQError):
+            config = self._proposals.topic_config(poll.consumer[0])
+            self._proposals.metrics.count_delivered(poll.consumer, poll.ranges(result), result, config)
+        poll.finish(answer)
 
     # Pulling.
 
@@ -309,23 +299,25 @@ class Pulls:
 
     # Waking.
 
-    def _applied(self, events: Sequence[Event]) -> None:
+    def _applied(self, events: Sequence[e.Event]) -> None:
         changed: dict[ConsumerName, None] = {}
         grown: dict[str, None] = {} if events else dict.fromkeys(self._by_topic)  # Without any: after a snapshot.
         for topic in grown:
             self._topic_is_there(topic)
         for event in events:
-            if isinstance(event, TopicDeleted):
+            if isinstance(event, e.TopicDeleted):
                 self._topic_deleted(event.topic)
-            elif isinstance(event, TopicChanged):
+            elif isinstance(event, e.TopicChanged):
                 self._topic_is_there(event.topic)
                 grown[event.topic] = None  # Its limits may have risen.
-            elif isinstance(event, LevelGrew):
+            elif isinstance(event, e.LevelGrew):
                 grown[event.topic] = None
-            elif isinstance(event, StreamReplaced):
+            elif isinstance(event, e.StreamReplaced):
                 self._stream_replaced((event.topic, event.consumer), event.nonce)
-            elif isinstance(event, InFlightChanged):
+            elif isinstance(event, e.InFlightChanged):
                 changed[event.topic, event.consumer] = None
+            elif isinstance(event, e.ConsumerUnlinked):
+                self._unlinked((event.topic, event.consumer))
         for topic in grown:
             changed.update(self._by_topic.get(topic, {}))
         self._to_wake |= changed
@@ -351,13 +343,19 @@ class Pulls:
     def _topic_deleted(self, topic: str) -> None:
         """Fails the topic's polls: a new topic of the same name is a different one."""
         for consumer in list(self._by_topic.get(topic, ())):
-            for poll in [poll for queue in self._waiting[consumer].values() for poll in queue]:
+            for poll in self._polls_of(consumer):
                 self._leave(poll)
                 poll.finish(FalconQError("topic_not_found", f"topic {topic!r} was deleted meanwhile"))
 
+    def _unlinked(self, consumer: ConsumerName) -> None:
+        """Ends the polls of a deleted consumer: one that the next message created anew could start after it."""
+        if not self._proposals.views().consumer_exists(*consumer):
+            for poll in self._polls_of(consumer):
+                self._answer_empty(poll)
+
     def _stream_replaced(self, consumer: ConsumerName, nonce: bytes) -> None:
         """Fails the polls of an event stream that has been replaced."""
-        for poll in [poll for queue in self._waiting.get(consumer, {}).values() for poll in queue]:
+        for poll in self._polls_of(consumer):
             error = poll.is_replaced_by(nonce)
             if error is not None:
                 self._leave(poll)

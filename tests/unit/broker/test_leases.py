@@ -8,6 +8,7 @@ from falconq_cluster.broker.api.messages import ActionKind, Deliveries, LeaseAct
 from falconq_cluster.broker.delivery.leases import Settlement, as_ranges, joint_lease_ids, lease_id, read_lease_id
 from falconq_cluster.broker.delivery.pulls import Pulls
 from falconq_cluster.errors import FalconQError
+from falconq_cluster.machine.commands.consumers import DeleteConsumer, Seek, Start, StartKind
 from falconq_cluster.machine.commands.deliver import LeasePull, LeaseSettled, Range, Settle, SettleItem, SettleKind
 from falconq_cluster.machine.commands.topics import SetTopic
 from falconq_cluster.machine.settings import Retry, TopicSettings
@@ -352,3 +353,16 @@ def test_a_waiting_pull_is_answered_when_its_topic_allows_more_in_flight():
     rig.cluster["n1"].submit(SetTopic(0, "t", 0, is_change=True, given=TopicSettings(in_flight_max=2)))
     rig.cluster.settle()
     assert waiting.got == ["b"]
+
+
+def test_a_waiting_pull_ends_when_its_consumer_is_deleted_and_goes_on_after_a_seek():
+    rig = Rig()
+    rig.publish("a")
+    assert rig.pull().got == ["a"]
+    waiting = rig.pull(wait_ms=10_000)
+    rig.cluster["n1"].submit(Seek(0, "t", "c", Start(StartKind.LATEST)))
+    rig.cluster.settle()
+    assert not waiting.answers
+    rig.cluster["n1"].submit(DeleteConsumer(0, "t", "c"))
+    rig.cluster.settle()
+    assert waiting.got == []
