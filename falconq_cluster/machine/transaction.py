@@ -13,6 +13,7 @@ import struct
 from collections.abc import Iterable
 from dataclasses import dataclass
 from hashlib import blake2b
+from zlib import crc32
 
 from falconq_cluster.errors import CorruptionError
 from falconq_cluster.machine.commands.capacity import RETENTION_DEFAULT_MS
@@ -23,12 +24,15 @@ from falconq_cluster.machine.state.dedupe_table import Generation
 from falconq_cluster.machine.state.lease_runs import LeaseRun
 from falconq_cluster.machine.state.levels import Cursor, PartitionState, cursor_row
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
+from falconq_cluster.machine.versions import CHECKSUM_VERSION
 from falconq_cluster.storage.store import Change, Reader
 
 DIGEST_BYTES = 16
 
 _ORDINAL_BITS = 20
 """A number is log index and ordinal: 2^20 numbers per entry, more than an entry's size allows, and 2^44 entries."""
+_HASHED_BYTES_MAX = 1024
+"""Larger values enter the hash by their CRC-32, which is four times as fast; members differ by bugs, not by design."""
 _HEAD = struct.Struct("<QQQ")
 _LENGTHS = struct.Struct("<II")
 
@@ -203,9 +207,13 @@ class Transaction:
     def digest(self, previous: bytes) -> bytes:
         """The new rolling hash: over the previous one, the index, both times, and every key and value (P18)."""
         parts = [previous, _HEAD.pack(self.index, self.log_time_ms, self.elapsed_ms)]
+        has_checksums = self.state.cluster.version >= CHECKSUM_VERSION
         for key, value in self.changes:
             # Lengths of values are stored plus one, so a deletion differs from an empty value.
-            parts += (_LENGTHS.pack(len(key), 0 if value is None else len(value) + 1), key, value or b"")
+            parts += (_LENGTHS.pack(len(key), 0 if value is None else len(value) + 1), key)
+            if value:
+                is_large = has_checksums and len(value) > _HASHED_BYTES_MAX
+                parts.append(crc32(value).to_bytes(4) if is_large else value)
         return blake2b(b"".join(parts), digest_size=DIGEST_BYTES).digest()
 
 

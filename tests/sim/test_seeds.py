@@ -24,7 +24,7 @@ BASE = int(os.environ.get("FALCONQ_SIM_BASE", "1000"))
 BATCH_SEEDS = [11 * number + BATCHES_IN for number in (90, 91)]
 KEEPER_SEEDS = [17 * number + KEEPERS_IN[0] for number in (60, 61)]
 ORDER_SEEDS = [seed for seed in range(19 * 60, 19 * 61) if seed % 19 in ORDERS_IN]
-UPGRADE_SEEDS = [23 * 45 + UPGRADES_IN[1], 23 * 46 + UPGRADES_IN[0]]
+UPGRADE_SEEDS = [23 * 45 + UPGRADES_IN[1], 23 * 47 + UPGRADES_IN[1]]
 TESTED_ALONE = {*BATCH_SEEDS, *KEEPER_SEEDS, *ORDER_SEEDS, *UPGRADE_SEEDS}
 """Seeds with tests of their own: the new seeds leave them out."""
 KEPT = {
@@ -48,6 +48,7 @@ KEPT = {
     600448: "with an order, `aged` took a message that was not overdue in place of one whose key had just been taken",
     800165: "the operator repeated the addition of a node after its removal, and never started it: of the simulation",
     802000: "a node that was behind refused its vote to a new member that it knew only from another's record",
+    1150: "the operator took away a member because the only running node, a new one, listed none: of the simulation",
     71: "a new leader's log time was behind stamps in its own log: everything was refused as expired",
 }
 

@@ -1,6 +1,6 @@
 """Writes a data directory and its backup with every kind of stored pair, to be read by all later releases.
 
-    python -m tests.stored.make tests/stored/version-6.tar.gz
+    python -m tests.stored.make tests/stored/version-7.tar.gz
 
 Run it only for a new cluster version, with a new name: a file that is here once is never written again.
 """
@@ -129,6 +129,8 @@ def commands(disk_id: str) -> list[list[AnyOperation]]:
         [RaiseVersion(5)],
         [RaiseVersion(6)],
         [AppendMany(0, "shares", [Part(0, 0, 1, pack_record(b"6"), delay_ms=10**10)], may_create=True)],
+        [RaiseVersion(7)],
+        [append("runs", "7" * 2000)],
     ]
 
 

@@ -11,6 +11,7 @@ VERSION_3 = Path(__file__).with_name("version-3.tar.gz")
 VERSION_4 = Path(__file__).with_name("version-4.tar.gz")
 VERSION_5 = Path(__file__).with_name("version-5.tar.gz")
 VERSION_6 = Path(__file__).with_name("version-6.tar.gz")
+VERSION_7 = Path(__file__).with_name("version-7.tar.gz")
 
 
 def unpack(archive: Path, directory: Path) -> Path:

@@ -25,7 +25,7 @@ from falconq_cluster.storage.leveldb import LevelStore
 from falconq_cluster.storage.store import Reader
 from tests.memory_store import MemoryStore
 from tests.stored.make import QUOTAS
-from tests.stored.opened import VERSION_1, VERSION_2, VERSION_3, VERSION_4, VERSION_5, VERSION_6, unpack
+from tests.stored.opened import VERSION_1, VERSION_2, VERSION_3, VERSION_4, VERSION_5, VERSION_6, VERSION_7, unpack
 from tests.unit.machine.test_golden import ROWS
 
 HELD = {
@@ -46,7 +46,7 @@ IN_FLIGHT = {
 
 
 @pytest.fixture(
-    params=[VERSION_1, VERSION_2, VERSION_3, VERSION_4, VERSION_5, VERSION_6], ids=["1", "2", "3", "4", "5", "6"]
+    params=[VERSION_1, VERSION_2, VERSION_3, VERSION_4, VERSION_5, VERSION_6, VERSION_7], ids=list("1234567")
 )
 def data(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     return unpack(request.param, tmp_path)
@@ -77,7 +77,8 @@ def test_a_data_directory_is_read_with_all_that_it_holds(data: Path) -> None:
             for name, topic in state.topics.items()
         }
         if state.cluster.version >= 4:
-            assert held.pop("runs") == ["60", "61", "62", "63", '"YmluYXJ5"']
+            large = ["7" * 2000] if state.cluster.version >= 7 else []
+            assert held.pop("runs") == ["60", "61", "62", "63", '"YmluYXJ5"', *large]
             assert [each.offset for each in state.topics["runs"].consumers["c"].in_flight] == [0, 3, 4]
         assert held == HELD
         in_flight = {
@@ -115,7 +116,7 @@ def test_a_journal_writes_the_same_bytes_as_then(data: Path) -> None:
 
 def test_a_backup_is_restored_pair_for_pair(data: Path, tmp_path: Path) -> None:
     backup, restored = data.with_name("backup"), tmp_path / "restored"
-    assert check_backup(backup).head.index in (32, 35, 37, 40, 41, 43)
+    assert check_backup(backup).head.index in (32, 35, 37, 40, 41, 43, 45)
     restore_backup(backup, restored)
     assert verify(restored, lambda *_: None).problems == []
     with replica_of(data) as old, replica_of(restored) as new:

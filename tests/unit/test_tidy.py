@@ -96,6 +96,7 @@ MACHINE_MAY_IMPORT = frozenset(
         "re",
         "struct",
         "typing",
+        "zlib",
     ]
 ) | {"msgspec", PACKAGE}
 NOT_IN_MACHINE = frozenset(("hash", "id", "open", "input", "eval", "exec"))

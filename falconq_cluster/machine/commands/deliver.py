@@ -140,11 +140,11 @@ class Settle(Operation, frozen=True, tag=21):
     def keys_written(self, partitions: int) -> KeysWritten:
         """A lease each, with its run or the cursors of a trimmed message, and the consumer.
 
-        A dead message adds a record batch, its partition and a mark; all together their topic and its consumer.
+        A dead message adds a record batch, its partition and a mark; all together both topics and a consumer.
         """
         del partitions
         dead_count = sum(item.kind in (SettleKind.NACK, SettleKind.REJECT) for item in self.items)
-        return KeysWritten(2 * len(self.items) + 1 + 3 * min(dead_count, _MOVED_MAX) + (2 if dead_count else 0))
+        return KeysWritten(2 * len(self.items) + 1 + 3 * min(dead_count, _MOVED_MAX) + (3 if dead_count else 0))
 
 
 class LeaseRange(msgspec.Struct, frozen=True, array_like=True, gc=False):

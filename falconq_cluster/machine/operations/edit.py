@@ -31,6 +31,7 @@ from falconq_cluster.machine.operations.delayed.scheduled import (
     take_out,
     wait,
 )
+from falconq_cluster.machine.operations.quotas import refusal_of_moved
 from falconq_cluster.machine.state.levels import PartitionState
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
@@ -239,6 +240,9 @@ def _change_stored(
     if level == found.level and not is_delayed:
         return MessageChanged(topic.name, found.partition.number, level, found.offset, 0)
     refusal = refusal_of_more(tx, topic, 1) if is_delayed else None
+    # The tombstone keeps the size of the message, which so counts twice.
+    place = found.offset - found.batch.base
+    refusal = refusal or refusal_of_moved(tx, topic, found.batch.size_of(place, place + 1))
     record = refusal or _take_stored(tx, topic, found)
     if isinstance(record, Refused):
         return record

@@ -9,6 +9,8 @@ from collections.abc import Mapping
 
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.state.state import TopicState
+from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.machine.versions import BOUNDED_MOVES_VERSION
 
 QUOTA_EXCEEDED = "quota_exceeded"
 STORED_BYTES, REMEMBERED_KEYS, IN_FLIGHT = "storedBytes", "rememberedKeys", "inFlight"
@@ -31,6 +33,11 @@ def refusal_of_stored(topic: TopicState, size: int) -> Refused | None:
     if not most or stored_bytes + size <= most:
         return None
     return _refused(topic.name, STORED_BYTES, most, no_room(stored_bytes, size))
+
+
+def refusal_of_moved(tx: Transaction, topic: TopicState, size: int) -> Refused | None:
+    """The same for a message that a redrive or a change stores again."""
+    return refusal_of_stored(topic, size) if tx.state.cluster.version >= BOUNDED_MOVES_VERSION else None
 
 
 def refusal_of_keys(topic: str, most: int, retry: dict[str, int]) -> Refused:

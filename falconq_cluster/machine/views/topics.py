@@ -17,7 +17,7 @@ from falconq_cluster.machine.commands.capacity import Capacity
 from falconq_cluster.machine.delivery.consumers import in_flight_max_of
 from falconq_cluster.machine.format.rows import TokenRow
 from falconq_cluster.machine.operations.topics import dead_letter_count
-from falconq_cluster.machine.settings import Quotas, TopicConfig
+from falconq_cluster.machine.settings import Quotas, TopicConfig, dead_letter_topic
 from falconq_cluster.machine.state.levels import PartitionState, first_undelivered
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.views.consumers import ConsumerViews
@@ -107,9 +107,12 @@ class Views(StoredMessages):
         return own_count + MANY_DELAYED <= own_max and state.delays.count + MANY_DELAYED <= all_max
 
     def stored_bytes(self, patterns: Sequence[str]) -> int:
-        """Bytes that all topics hold whose names fit one of the patterns."""
+        """Bytes that all topics hold whose names fit one of the patterns, with their dead letters."""
         topics = self._machine.state.topics
-        return sum(topics[name].retained_bytes + topics[name].delayed_bytes for name in topics.matching(patterns))
+        names = set(topics.matching(patterns))
+        dead = (topics.get(dead_letter_topic(name, topics[name].config)) for name in names)
+        names |= {topic.name for topic in dead if topic is not None and topic.is_dead_letters}
+        return sum(topics[name].retained_bytes + topics[name].delayed_bytes for name in names)
 
     def partition_status(self, name: str) -> list[PartitionView]:
         """One per partition, in order; empty for an unknown topic."""

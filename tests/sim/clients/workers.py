@@ -17,7 +17,7 @@ from falconq_cluster.machine.commands.deliver import Leased, LeasePull, Pull, Se
 from falconq_cluster.machine.commands.topics import ANY_VERSION, SetTopic, TopicSet
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.settings import AGED, STRICT, WEIGHTED, Retry, Scheduler, TopicSettings
-from tests.sim.clients.crowd import Answered, Crowd, ignore
+from tests.sim.clients.crowd import DEADLINES_MS, Answered, Crowd, ignore
 from tests.sim.world.time import US_PER_MS
 
 QUEUES = ("tasks", "shares", "ages")
@@ -36,6 +36,10 @@ SETTLED_AS = {
     SettleKind.REJECT: 5,
 }
 """In percent; who extends a lease acknowledges later."""
+ALL_DONE = {SettleKind.ACK: 100}
+"""Such a settlement travels as ranges."""
+
+BURST_COUNTS = (1, 1, 1, 4)
 
 AT_ONCE = Retry(min_ms=0)
 """What fails comes again at once, so that a short run sees it often."""
@@ -88,18 +92,20 @@ class Workers(Crowd):
         )
 
     def _publish(self, topic: str) -> None:
+        """Messages of a burst share a record batch, so that a pull leases them as a run."""
+        if self._is_over:
+            return
         random = self._random
-        token = self._clients.next_token("m")
-        operation = Append(
-            not_after_ms=0,
-            topic=topic,
-            partition=random.randrange(PARTITIONS),
-            level=random.randrange(len(LEVELS)),
-            count=1,
-            records=pack_record(b'"' + token + b'"'),
-            may_create=False,
-        )
-        self._ask(operation, lambda _asked: self._soon(partial(self._publish, topic), self._pace_ms), token)
+        host, deadline_ms, count = self._any_host(), random.choice(DEADLINES_MS), random.choice(BURST_COUNTS)
+        partition, level = random.randrange(PARTITIONS), random.randrange(len(LEVELS))
+
+        def go_on(_asked: Answered) -> None:
+            self._soon(partial(self._publish, topic), count * self._pace_ms)
+
+        for number in range(count):
+            token = self._clients.next_token("m")
+            operation = Append(0, topic, partition, level, 1, pack_record(b'"' + token + b'"'), may_create=False)
+            self._clients.ask(host, operation, token, deadline_ms, ignore if number else go_on)
 
     # Consumers without leases.
 
@@ -136,7 +142,8 @@ class Workers(Crowd):
         self._ask(operation, then, token)
 
     def _settle_later(self, leased: Leased, lease_ms: int) -> None:
-        for after_ms, operation in settlements(self._random, leased, lease_ms, SETTLED_AS):
+        settled_as = self._random.choice((SETTLED_AS, SETTLED_AS, ALL_DONE))
+        for after_ms, operation in settlements(self._random, leased, lease_ms, settled_as):
             self._world.at(int(after_ms * US_PER_MS), partial(self._settle, operation))
 
     def _settle(self, operation: Settle) -> None:

@@ -117,6 +117,7 @@ class Turnover:
         hosts = self._cluster.hosts
         nodes = [host.node for host in self._cluster.live_hosts() if not host.is_leaving]
         rows = [node.node.machine.cluster for node in nodes if isinstance(node, RunningNode)]
+        rows = [row for row in rows if row.cluster_id]  # An empty disk lists nobody, which says nothing.
         for host in [host for host in hosts.values() if host.is_leaving and not _will_end(host)]:
             if rows and all(host.name not in row.members for row in rows):
                 host.is_held_down = True

@@ -1,20 +1,24 @@
-"""One topic can't reach into another, or use up what all share; until version 6 it can, as on older members."""
+"""One topic can't reach into another, or use up what all share; before versions 6 and 7 it can, as on older members."""
 
 from __future__ import annotations
+
+from functools import partial
 
 import pytest
 
 from falconq_cluster.machine.commands.append import Append, Appended, AppendMany, Part, ReleaseScheduled
+from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.cluster import Form, RaiseVersion
 from falconq_cluster.machine.commands.consumers import Redrive
-from falconq_cluster.machine.commands.edit import CancelMessage
+from falconq_cluster.machine.commands.deliver import SettleKind
+from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, MessageChanged
 from falconq_cluster.machine.commands.topics import DeleteTopic, EraseDeleted, SetTopic
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.settings import Quotas, TopicSettings
 from falconq_cluster.machine.views.topics import Views
-from tests.unit.machine.dead_topics import node_with, stored
+from tests.unit.machine.dead_topics import lease, node_with, put, settle, stored
 from tests.unit.machine.helpers import Node
 
 RECORD = pack_record(b"1" * 80)
@@ -83,3 +87,63 @@ def test_a_deleted_topic_leaves_its_room_for_delayed_messages_to_others(version:
     node.reload()
     assert delays(node, 9) == has_room
     assert not delays(node, 2)
+
+
+def reject_all(node: Node) -> None:
+    settle(node, SettleKind.REJECT, *(offset for _, offset in lease(node)))
+    node.now_ms += 1
+
+
+@pytest.mark.parametrize(("version", "left"), [(6, []), (7, [b'"foreign"'])])
+def test_a_topic_with_the_name_of_deleted_dead_letters_keeps_its_messages(version: int, left: list[bytes]) -> None:
+    node = node_at(version)
+    node.result(SetTopic(0, "t", 0, is_change=True, given=TopicSettings(dead_letter_topic="jobs")))
+    node.result(DeleteTopic(0, "jobs", 0))
+    node.publish('"foreign"', topic="jobs")
+    put(node, b"1")
+    reject_all(node)
+    node.reload()
+    assert len(stored(node, "t.dead")) == len(left)
+    node.result(Redrive(0, "t", 0))
+    assert [each.message for each in stored(node, "jobs")] == left
+
+
+@pytest.mark.parametrize(("version", "changed_count"), [(6, 10), (7, 2)])
+def test_changes_of_a_message_stay_within_the_quota(version: int, changed_count: int) -> None:
+    node = node_at(version)
+    node.machine.state.topics["t"].quotas = Quotas(stored_bytes=3 * len(RECORD))
+    node.result(Append(0, "t", 0, 0, 1, RECORD, may_create=False))
+    change = partial(ChangeMessage, 0, "t", node.machine.applied_index, 0, partition=0, offset=0)
+    results = [node.result(change(level=1 + number % 2)) for number in range(10)]
+    assert all(isinstance(each, MessageChanged) for each in results[:changed_count])
+    assert node.machine.state.topics["t"].retained_bytes == (1 + changed_count) * len(RECORD)
+
+
+@pytest.mark.parametrize(("version", "left_count"), [(6, 0), (7, 3)])
+def test_a_redrive_ends_at_the_quota_and_leaves_the_other_dead_letters(version: int, left_count: int) -> None:
+    node = node_at(version)
+    node.result(Append(0, "t", 0, 0, 5, RECORD * 5, may_create=False))
+    reject_all(node)
+    topic = node.machine.state.topics["t"]
+    topic.quotas = Quotas(stored_bytes=8 * len(RECORD))
+    node.result(Redrive(0, "t", 0))
+    assert (len(stored(node)), len(stored(node, "t"))) == (left_count, 10 - left_count)
+    assert not node.machine.state.topics["t.dead"].redrive_left
+    topic.quotas = Quotas(stored_bytes=topic.retained_bytes)
+    assert isinstance(node.result(Redrive(0, "t", 0)), Refused) == bool(left_count)
+
+
+def test_dead_letters_count_once_for_those_who_publish_to_their_topic() -> None:
+    node = node_at(7)
+    put(node, b"1")
+    reject_all(node)
+    both = sum(topic.retained_bytes for topic in node.machine.state.topics.values())
+    assert [Views(node.machine, node.store).stored_bytes([pattern]) for pattern in ("t", "t*")] == [both, both]
+
+
+@pytest.mark.parametrize("size", [10, 5000])
+def test_nodes_that_store_another_last_byte_have_another_hash(size: int) -> None:
+    nodes = node_at(7), node_at(7), node_at(7)
+    for node, last in zip(nodes, (b"1", b"1", b"2"), strict=True):
+        put(node, b"1" * size + last)
+    assert nodes[0].machine.digest == nodes[1].machine.digest != nodes[2].machine.digest

@@ -11,6 +11,7 @@ Must not know: the cause of the failure, the proposer.
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass
 
 import msgspec
@@ -29,6 +30,7 @@ from falconq_cluster.machine.state.in_flight import InFlightMessage
 from falconq_cluster.machine.state.levels import LevelState
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.machine.versions import OWN_MESSAGES_VERSION
 
 REASON_CHARS_MAX = 1024
 TOO_OFTEN = "maxDeliveries"
@@ -121,6 +123,11 @@ def _dead_topic_of(tx: Transaction, topic: TopicState) -> TopicState:
     """The topic's dead-letter topic: created if missing, and extended by levels that the topic gained."""
     name = dead_letter_topic(topic.name, topic.config)
     dead_topic = tx.state.topics.get(name)
+    if dead_topic is not None and topic.config.dead_letter_topic and _is_taken(tx, dead_topic):
+        topic.configure(replace(topic.config, dead_letter_topic=""), tx.next_number())
+        tx.put(keys.topic_key(topic.name), topic.row())
+        tx.events.append(TopicChanged(topic.name))
+        return _dead_topic_of(tx, topic)
     if dead_topic is None:
         dead_topic = create_topic(tx, name, dead_letter_config(topic.config.levels), is_dead_letters=True)
     levels = topic.config.levels
@@ -133,6 +140,11 @@ def _dead_topic_of(tx: Transaction, topic: TopicState) -> TopicState:
         tx.put(keys.topic_key(name), dead_topic.row())
         tx.events.append(TopicChanged(name))
     return dead_topic
+
+
+def _is_taken(tx: Transaction, named: TopicState) -> bool:
+    """Whether publishers use the name of a deleted dead-letter topic: a redrive would take their messages."""
+    return tx.state.cluster.version >= OWN_MESSAGES_VERSION and not named.is_dead_letters and named.has_had_messages
 
 
 _headers_decoder: msgspec.json.Decoder[dict[str, str]] = msgspec.json.Decoder(dict[str, str])
@@ -162,6 +174,8 @@ class Mover:
         self._read: dict[bytes, tuple[str, int, list[Record]]] = {}
         """Batch key -> (log index, first id, records)."""
         self._piles: dict[tuple[int, int, int], _Pile] = {}
+        self._added_bytes: Counter[int] = Counter()
+        """By the number of the topic."""
 
     def has_room_for(self, level: LevelState, batch_offset: int, offset: int, *, is_first_free: bool) -> bool:
         """Whether the entry may move this message. With `is_first_free`, its first move is always allowed."""
@@ -192,8 +206,13 @@ class Mover:
         """Collect the record for this level of this partition."""
         self._tx.move_count_left -= 1
         self._tx.move_bytes_left -= len(record)
+        self._added_bytes[topic.number] += len(record)
         pile = self._piles.setdefault((topic.number, partition, level), _Pile(topic, []))
         pile.records.append(record)
+
+    def bytes_for(self, topic: TopicState) -> int:
+        """Size of the records that were added for the topic."""
+        return self._added_bytes[topic.number]
 
     def close(self) -> None:
         """Append all that was added."""

@@ -29,6 +29,7 @@ from falconq_cluster.machine.operations.dead_letters.dead_letters import (
     without_marks,
     write_headers,
 )
+from falconq_cluster.machine.operations.quotas import refusal_of_moved
 from falconq_cluster.machine.operations.retention import Trimming
 from falconq_cluster.machine.settings import dead_letter_topic
 from falconq_cluster.machine.state.levels import LevelState
@@ -61,6 +62,8 @@ def redrive(tx: Transaction, operation: Redrive) -> Redriven | Refused:
         return Redriven(topic.name, name, 0)
     waiting = dead_topic.retained_count
     count = 0 if operation.count_max == NOTHING else min(operation.count_max or waiting, waiting)
+    if count and (refusal := refusal_of_moved(tx, topic, 1)) is not None:
+        return refusal
     if count or dead_topic.redrive_left:
         dead_topic.redrive_left, dead_topic.redrive_to = count, topic.name
         dead_topic.redrive = RedriveRow(tx.log_time_ms, operation.rate, _ONE, tx.elapsed_ms)
@@ -123,7 +126,9 @@ def _move_oldest(tx: Transaction, dead_topic: TopicState, count_max: int) -> tup
                 tx.move_count_left -= 1
                 trimming.drop(place, level, batch.end - offset)
                 continue
-            _move(tx, dead_topic, place[1], level, offset, batch.base, mover)
+            if not _move(tx, dead_topic, place[1], level, offset, batch.base, mover):
+                mover.close()
+                return count, False
             trimming.drop(place, level, 1)
             count += 1
     mover.close()
@@ -132,7 +137,8 @@ def _move_oldest(tx: Transaction, dead_topic: TopicState, count_max: int) -> tup
 
 def _move(
     tx: Transaction, dead_topic: TopicState, number: int, level: LevelState, offset: int, base: int, mover: Mover
-) -> None:
+) -> bool:
+    """False if the dead letter does not fit into its topic's quota, which ends the redrive."""
     record = mover.read(level, base, offset).record
     headers = read_headers(record.headers)
     origin = tx.state.topics.get(headers.get(TOPIC, ""))
@@ -143,7 +149,10 @@ def _move(
     if CONSUMER in headers:
         kept[CONSUMER] = headers[CONSUMER]
     packed = pack_record(record.message, record.key, write_headers(kept))
+    if refusal_of_moved(tx, origin, mover.bytes_for(origin) + len(packed)) is not None:
+        return False
     mover.add(origin, partition, min(number, len(origin.config.levels) - 1), packed)
+    return True
 
 
 def _is_foreign(tx: Transaction, origin: TopicState, dead_topic: TopicState) -> bool:
