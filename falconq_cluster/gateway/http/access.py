@@ -25,6 +25,7 @@ from msgspec.structs import replace
 from falconq_cluster.broker.api.access import Token
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import Role
+from falconq_cluster.gateway.http.audit import handle_audited
 from falconq_cluster.gateway.http.callers import ANYONE, Caller
 from falconq_cluster.gateway.http.heads import Head
 from falconq_cluster.gateway.http.intake import Intake
@@ -185,23 +186,7 @@ class Access:
             if answer.stream is None or operation.role != Role.CONSUME:
                 return answer
             return replace(answer, stream=self._while_admitted(answer.stream, call, headers, connection.address))
-        status = 0
-        try:
-            answer = await call.route.handler(call)
-            status = answer.status
-            return answer
-        except FalconQError as error:
-            status = error.code.status
-            raise
-        finally:
-            log.info(
-                "administrative_request",
-                request=operation.id,
-                topic=call.topic[:200],
-                caller=caller.name,
-                address=connection.address,
-                status=status,
-            )
+        return await handle_audited(call, connection.address)
 
     async def _while_admitted(
         self, parts: AsyncGenerator[bytes, None], call: Call, headers: Mapping[str, str], address: str

@@ -28,6 +28,7 @@ from falconq_cluster.gateway.declarations import (
     Text,
     describe,
 )
+from falconq_cluster.gateway.http.audit import NAME_CHARS_MAX, acts_on
 from falconq_cluster.gateway.http.routing import Answer, Call, Route
 from falconq_cluster.gateway.parsing.bodies import read_body
 from falconq_cluster.gateway.parsing.publish import check_content_type
@@ -184,6 +185,7 @@ class ClusterRoutes:
         if data:
             check_content_type(call.header("Content-Type"), call.header("Content-Encoding"))
         body = read_body(data or b"{}", LeaderBody, depth_max=self._json_depth_max, example=_LEADER_EXAMPLE)
+        acts_on(member=body.to[:NAME_CHARS_MAX])
         if await self._node.move_leader(body.to):
             return Answer(answers.encode_cluster(self._node.status()))
         text = (

@@ -22,6 +22,7 @@ from falconq_cluster.gateway.declarations import (
     Role,
     describe,
 )
+from falconq_cluster.gateway.http.audit import acts_on
 from falconq_cluster.gateway.http.routing import Answer, Call, Route
 from falconq_cluster.gateway.parsing.bodies import read_body
 from falconq_cluster.gateway.parsing.publish import check_content_type, read_name, refuse
@@ -98,6 +99,7 @@ class MembersRoutes:
         replaced = None if body.replaces is None else read_name(body.replaces, "replaces")
         if replaced == name:
             raise refuse("replaces", f"{name} can't replace itself: choose another id for the new node")
+        acts_on(member=name, member_address=str(address), replaces=replaced)
         await self._node.add_member(name, str(address), replaced=replaced, deadline_ms=call.deadline_ms)
         return Answer(answers.encode_cluster(self._node.status()))
 

@@ -29,6 +29,7 @@ from falconq_cluster.gateway.declarations import (
     describe,
 )
 from falconq_cluster.gateway.http.access import digest_of
+from falconq_cluster.gateway.http.audit import acts_on
 from falconq_cluster.gateway.http.callers import ANYONE
 from falconq_cluster.gateway.http.routing import Answer, Call, Route
 from falconq_cluster.gateway.parsing.bodies import read_body
@@ -179,6 +180,7 @@ class TokenRoutes:
             text = f"'roles' has {len(body.roles)} entries; it has 1 to {ROLES_MAX}, such as {_EXAMPLE_TEXT}"
             raise refuse("roles", text)
         roles = read_roles(body.roles, field="roles")
+        acts_on(token_name=name, roles=list(roles))
         await wait_min_index(self._service, call)
         secret = PREFIX + secrets.token_urlsafe(SECRET_BYTES)
         request = TokenRequest(
@@ -201,7 +203,10 @@ class TokenRoutes:
         if await call.body():
             raise refuse("body", "a token is revoked without a body; send an empty one")
         await wait_min_index(self._service, call)
+        if name in self._tokens.tokens():  # Any other name may be a secret that was sent by mistake.
+            acts_on(token_name=name)
         index = await self._tokens.revoke_token(name, deadline_ms=call.deadline_ms)
+        acts_on(token_name=name)  # This node may not have known it before.
         return Answer(encode(TokenRevokedAnswer(REVOKED, name)), index=index)
 
 

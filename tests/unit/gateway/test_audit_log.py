@@ -1,0 +1,70 @@
+"""What the log says of administrative requests and of refused access."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+from structlog.testing import capture_logs
+
+from falconq_cluster.errors import FalconQError
+from tests.unit.gateway.rig import Rig, running_gateway
+from tests.unit.gateway.test_access import ADMIN, SECRET, Ask, status
+
+OF_EVERY_LINE = ("event", "log_level", "request", "caller", "address", "status")
+
+
+@pytest.fixture(params=[True, False], ids=["lane", "aiohttp"])
+async def guarded(request: pytest.FixtureRequest) -> AsyncIterator[Rig]:
+    async with running_gateway(admin_tokens=[SECRET], has_lane=request.param) as rig:
+        yield rig
+
+
+async def audited(rig: Rig, ask: Ask) -> tuple[int, dict[str, Any]]:
+    """The status in the line of an administrator's request, and the fields that name its object."""
+    with capture_logs() as logs:
+        await status(rig, ask, ADMIN)
+    [line] = [line for line in logs if line["event"] == "administrative_request"]
+    return line["status"], {name: value for name, value in line.items() if value != "" and name not in OF_EVERY_LINE}
+
+
+@pytest.mark.parametrize(
+    ("ask", "named"),
+    [
+        (
+            ("POST", "/v1/tokens", {"name": "new", "roles": ["publish:a", "metrics"]}),
+            {"token_name": "new", "roles": ["publish:a", "metrics"]},
+        ),
+        (("DELETE", "/v1/tokens/app", None), {"token_name": "app"}),
+        (
+            ("POST", "/v1/cluster/members", {"id": "n4", "address": "10.0.0.4:7000", "replaces": "n3"}),
+            {"member": "n4", "member_address": "10.0.0.4:7000", "replaces": "n3"},
+        ),
+        (("DELETE", "/v1/cluster/members/n3", None), {"member": "n3"}),
+        (("POST", "/v1/cluster/leader", {"to": "n2"}), {"member": "n2"}),
+        (("POST", "/v1/topics/orders/consumers/billing/pause", None), {"topic": "orders", "consumer": "billing"}),
+    ],
+)
+async def test_an_administrative_request_is_logged_with_its_object(guarded: Rig, ask: Ask, named: object) -> None:
+    guarded.tokens.give("app-1", "publish")
+    assert (await audited(guarded, ask))[1] == named
+    assert await audited(guarded, ("GET", "/v1/tokens", None)) == (200, {})
+
+
+async def test_a_request_with_an_unknown_outcome_is_logged_with_its_object(
+    guarded: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def time_out(*_: object, **__: object) -> None:
+        raise FalconQError("unknown_outcome", "the outcome is unknown")
+
+    guarded.tokens.give("app-1", "publish")
+    monkeypatch.setattr(guarded.tokens, "create_token", time_out)
+    monkeypatch.setattr(guarded.tokens, "revoke_token", time_out)
+    create = ("POST", "/v1/tokens", {"name": "new", "roles": ["admin"]})
+    assert await audited(guarded, create) == (504, {"token_name": "new", "roles": ["admin"]})
+    assert await audited(guarded, ("DELETE", "/v1/tokens/app", None)) == (504, {"token_name": "app"})
+
+
+async def test_a_secret_that_is_sent_in_place_of_a_name_is_not_logged(guarded: Rig) -> None:
+    assert await audited(guarded, ("DELETE", f"/v1/tokens/{SECRET}", None)) == (404, {})
