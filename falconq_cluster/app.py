@@ -154,21 +154,8 @@ class _Process:
             clock=self._clock,
         )
         report = NodeReport(self._node, self._raft_addresses, self._history, self._bulletins)
-        monotonic_ms = self._clock.monotonic_ms
         self._tracing = open_tracing(settings, self._clock)
-        self._gateway = Gateway(
-            service=self._service,
-            node=report,
-            clock=self._clock,
-            metrics=self._metrics,
-            limits=self._gateway_limits(),
-            pages=page_rules(settings),
-            tokens=AccessTokens(self._node.proposals, loop),
-            admin_tokens=settings.admin_tokens,
-            web_tokens=open_web_tokens(settings.web_tokens, self._clock),
-            tls=None if settings.http_tls is None else open_tls("http", settings.http_tls, monotonic_ms).server,
-            tracing=self._tracing,
-        )
+        self._gateway = self._new_gateway(report)
         self._damage.is_serving = True
         if self._transport is not None:
             await self._transport.start()
@@ -185,6 +172,24 @@ class _Process:
         )
         await self._watch_until(stop, report)
         await self._stop()
+
+    def _new_gateway(self, report: NodeReport) -> Gateway:
+        settings, monotonic_ms = self._settings, self._clock.monotonic_ms
+        gateway = Gateway(
+            service=self._service,
+            node=report,
+            clock=self._clock,
+            metrics=self._metrics,
+            limits=self._gateway_limits(),
+            pages=page_rules(settings),
+            tokens=AccessTokens(self._node.proposals, asyncio.get_running_loop()),
+            admin_tokens=settings.admin_tokens,
+            web_tokens=open_web_tokens(settings.web_tokens, self._clock),
+            tls=None if settings.http_tls is None else open_tls("http", settings.http_tls, monotonic_ms).server,
+            tracing=self._tracing,
+        )
+        gateway.access.refusals.limit(settings.refusal_lines_max, self._clock)
+        return gateway
 
     def _last_entry(self) -> tuple[int, int]:
         return self._node.machine.applied_index, self._node.machine.log_time_ms
@@ -211,6 +216,7 @@ class _Process:
         self._bulletins.stop()
         await self._transfer_leadership()
         await self._gateway.drain(self._settings.drain_ms)
+        self._gateway.access.refusals.end_second()
         closed: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
         self._node.stop(lambda error: None if closed.done() else closed.set_result(error))
         if self._transport is not None:

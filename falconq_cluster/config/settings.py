@@ -286,6 +286,7 @@ class Settings(FromAllSources):
     slow_request_ms: int = Field(
         1000, ge=0, description="Requests that take longer are logged with where the time went; 0: none."
     )
+    refusal_lines_max: int = Field(10, ge=0, description="Refusals of access logged in a second; 0: every one.")
     traces_url: UrlField = Field(
         "",
         description="Where spans are sent (OTLP over HTTP), such as http://collector:4318/v1/traces; unset: nowhere.",

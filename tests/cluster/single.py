@@ -12,13 +12,13 @@ from tests.cluster.waiting import DEADLINE_SECONDS
 
 
 @contextmanager
-def single_node(directory: Path, **settings: object) -> Iterator[Node]:
-    """A node that is ready; it is killed in the end."""
+def single_node(directory: Path, *, token: str | None = None, **settings: object) -> Iterator[Node]:
+    """A node that is ready; it is killed in the end. `token` is needed if the settings turn access control on."""
     (port,) = free_ports(1)
     node = Node("n1", directory, port, 0, settings=settings)
     node.start()
     try:
-        with Client(node.url, timeout_s=DEADLINE_SECONDS) as waiting:
+        with Client(node.url, token=token, timeout_s=DEADLINE_SECONDS) as waiting:
             waiting.topics(fresh=True)
         yield node
     finally:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import ssl
 import subprocess
@@ -199,3 +200,15 @@ def test_a_node_with_an_address_for_operators_lets_clients_publish_and_not_manag
         operators.delete_topic("orders")
         assert '"access":"anyone"' in node.log.read_text().replace(": ", ":")
         assert f'"admin":"{operators_url[7:]}"' in node.log.read_text().replace(": ", ":")
+
+
+def test_a_node_that_stops_has_logged_or_counted_every_refusal(tmp_path: Path) -> None:
+    with (
+        single_node(tmp_path, token=SECRET, admin_token=SECRET, refusal_lines_max=1) as node,
+        Client(node.url, timeout_s=60) as anybody,
+    ):
+        assert {code_of_publish(anybody) for _ in range(10)} == {"unauthenticated"}
+        assert node.terminate() == 0
+    lines = [json.loads(line) for line in node.log.read_text().splitlines()]
+    unlogged_count = sum(line["count"] for line in lines if line["event"] == "access_refusals_unlogged")
+    assert [line["event"] for line in lines].count("access_refused") == 10 - unlogged_count < 10

@@ -6,7 +6,7 @@ Rules:
 - Secrets are compared by their SHA-256, so neither the state nor the time of an answer tells anything about them.
 - A web token is verified once, and again after some minutes; requests between cost no signature.
 - A request counts in the usage of its token (usage.py).
-- Refusals and administrative requests are logged with who and from where, and never with a secret.
+- Refusals and administrative requests are logged (audit.py).
 
 Must not know: aiohttp, what routes do, how tokens are stored.
 """
@@ -19,13 +19,12 @@ from functools import partial
 from hashlib import sha256
 from typing import Protocol
 
-import structlog
 from msgspec.structs import replace
 
 from falconq_cluster.broker.api.access import Token
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import Role
-from falconq_cluster.gateway.http.audit import handle_audited
+from falconq_cluster.gateway.http.audit import RefusalLog, handle_audited
 from falconq_cluster.gateway.http.callers import ANYONE, Caller
 from falconq_cluster.gateway.http.heads import Head
 from falconq_cluster.gateway.http.intake import Intake
@@ -33,14 +32,12 @@ from falconq_cluster.gateway.http.routing import Answer, Call
 from falconq_cluster.gateway.http.usage import Counted, Usages
 from falconq_cluster.gateway.ports import TokenService
 
-log = structlog.get_logger(__name__)
-
 AUTHORIZATION = "Authorization"
 SCHEME = "bearer "
 KNOWN_MAX = 4096
 """Remembered values of the header: 32 MiB at most, and usually 4 MiB."""
-REFUSALS_LOGGED = 10
-"""Lines a second about refused requests: nobody may fill the disk with them."""
+REFUSALS = ("unauthenticated", "forbidden")
+"""Codes by which a handler refuses access: for a topic that the body names, or a token that was revoked meanwhile."""
 
 
 def digest_of(secret: str) -> bytes:
@@ -86,7 +83,7 @@ class Access:
         self._callers: dict[bytes, Caller] = self._admins
         self._known: dict[str, Caller] = {}
         """Value of the header -> who sends it; of valid tokens alone."""
-        self._logged = (0, 0)
+        self.refusals = RefusalLog()
 
     @property
     def is_on(self) -> bool:
@@ -179,14 +176,19 @@ class Access:
             caller = await self._admit(call, caller, headers, connection.address)
         self.usages.begin(connection, caller.usage)
         call.caller = caller
-        if self.usages.intake is not None and operation.role == Role.PUBLISH and call.method == "POST":
-            return await _publish_within(self.usages.intake, call, connection)
-        if operation.role not in (Role.MANAGE, Role.ADMIN):
+        try:
+            if self.usages.intake is not None and operation.role == Role.PUBLISH and call.method == "POST":
+                return await _publish_within(self.usages.intake, call, connection)
+            if operation.role in (Role.MANAGE, Role.ADMIN):
+                return await handle_audited(call, connection.address)
             answer = await call.route.handler(call)
-            if answer.stream is None or operation.role != Role.CONSUME:
-                return answer
-            return replace(answer, stream=self._while_admitted(answer.stream, call, headers, connection.address))
-        return await handle_audited(call, connection.address)
+        except FalconQError as error:
+            if error.code.code in REFUSALS:
+                self.refusals.add(call, error, caller.name, connection.address)
+            raise
+        if answer.stream is None or operation.role != Role.CONSUME:
+            return answer
+        return replace(answer, stream=self._while_admitted(answer.stream, call, headers, connection.address))
 
     async def _while_admitted(
         self, parts: AsyncGenerator[bytes, None], call: Call, headers: Mapping[str, str], address: str
@@ -210,24 +212,9 @@ class Access:
             if not caller.may(role, call.topic):
                 raise forbidden(caller, role, call.topic)
         except FalconQError as error:
-            self._log_refusal(call, error, "" if caller is None else caller.name, address)
+            self.refusals.add(call, error, "" if caller is None else caller.name, address)
             raise
         return caller
-
-    def _log_refusal(self, call: Call, error: FalconQError, caller: str, address: str) -> None:
-        second, count = self._logged
-        now = call.deadline_ms // 1000
-        count = count + 1 if second == now else 1
-        self._logged = now, count
-        if count <= REFUSALS_LOGGED:
-            log.warning(
-                "access_refused",
-                request=call.operation.id,
-                topic=call.topic[:200],
-                code=error.code.code,
-                caller=caller,
-                address=address,
-            )
 
 
 async def _publish_within(intake: Intake, call: Call, connection: Connection) -> Answer:

@@ -3,6 +3,7 @@
 Rules:
 - A line says who asked, from where, for what, and about which object. It never has a secret.
 - A request that fails names its object too, since its outcome may be unknown.
+- Each refusal has a line of its own, or is counted in one at the end of its second.
 
 Must not know: who may do what.
 """
@@ -14,6 +15,7 @@ from contextvars import ContextVar
 
 import structlog
 
+from falconq_cluster.clock import Clock, Timer
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.routing import Answer, Call
 
@@ -23,9 +25,51 @@ NAME_CHARS_MAX = 200
 """Names in a path are not validated yet."""
 NAMED_IN_PATH = ("consumer", "member")
 """Not `token`: somebody may put the secret there by mistake."""
+SECOND_MS = 1000
 
 _object: ContextVar[dict[str, object]] = ContextVar("object")
 """Fields that name the object of the administrative request of this task."""
+
+
+class RefusalLog:
+    """Logs refused requests: each one, unless it is limited."""
+
+    def __init__(self) -> None:
+        self._clock: Clock | None = None
+        """None without a limit."""
+        self._lines_max = 0
+        self._count = 0
+        """Refusals in the current second."""
+        self._second: Timer | None = None
+
+    def limit(self, lines_max: int, clock: Clock) -> None:
+        """Sets the lines of one second, so that nobody can fill the disk with them; 0 is no limit."""
+        self._lines_max, self._clock = lines_max, clock if lines_max else None
+
+    def add(self, call: Call, error: FalconQError, caller: str, address: str) -> None:
+        """Logs or counts a refusal; `caller` is "" without a valid token."""
+        if self._clock is not None:
+            if self._second is None:
+                self._second = self._clock.call_later(SECOND_MS, self.end_second)
+            self._count += 1
+            if self._count > self._lines_max:
+                return
+        log.warning(
+            "access_refused",
+            request=call.operation.id,
+            topic=error.details.get("topic", call.topic[:NAME_CHARS_MAX]),
+            code=error.code.code,
+            caller=caller,
+            address=address,
+        )
+
+    def end_second(self) -> None:
+        """Logs the number of refusals that got no line; a node that stops calls it early."""
+        if self._second is not None:
+            self._second.cancel()
+        if self._count > self._lines_max:
+            log.warning("access_refusals_unlogged", count=self._count - self._lines_max)
+        self._second, self._count = None, 0
 
 
 def acts_on(**fields: str | Sequence[str] | None) -> None:

@@ -9,10 +9,12 @@ import pytest
 from structlog.testing import capture_logs
 
 from falconq_cluster.errors import FalconQError
+from tests.unit.broker.manual_clock import ManualClock
 from tests.unit.gateway.rig import Rig, running_gateway
-from tests.unit.gateway.test_access import ADMIN, SECRET, Ask, status
+from tests.unit.gateway.test_access import ADMIN, SECRET, Ask, asked, status
 
 OF_EVERY_LINE = ("event", "log_level", "request", "caller", "address", "status")
+FORWARD = {"ack": ["0.4." + "ab" * 16], "topic": "bills", "messages": [{"message": 1}]}
 
 
 @pytest.fixture(params=[True, False], ids=["lane", "aiohttp"])
@@ -68,3 +70,47 @@ async def test_a_request_with_an_unknown_outcome_is_logged_with_its_object(
 
 async def test_a_secret_that_is_sent_in_place_of_a_name_is_not_logged(guarded: Rig) -> None:
     assert await audited(guarded, ("DELETE", f"/v1/tokens/{SECRET}", None)) == (404, {})
+
+
+async def test_a_forward_needs_the_role_publish_for_its_target(guarded: Rig) -> None:
+    path = "/v1/topics/orders/consumers/c/forward"
+    headers = guarded.tokens.give("app-1", "consume", "publish:orders", "publish:invoices")
+    code, body = await asked(guarded, "POST", path, headers, FORWARD)
+    assert (code, body["code"], body["details"]) == (403, "forbidden", {"role": "publish", "topic": "bills"})
+    assert not guarded.service.batches
+    assert await status(guarded, ("POST", path, FORWARD | {"topic": "invoices"}), headers) == 200
+
+
+@pytest.mark.parametrize(
+    ("ask", "operation", "topic"),
+    [
+        (("POST", "/v1/topics/orders/consumers/c/forward", FORWARD), "forward", "bills"),
+        (("POST", "/v1/pull", {"topics": ["orders", "bills"], "consumer": "c"}), "pullTopics", "bills"),
+        (("PUT", "/v1/topics/orders", {"deadLetterTopic": "bills"}), "putTopic", "bills"),
+        (("PUT", "/v1/topics/orders", {"quotas": {"storedBytes": 9}}), "putTopic", "orders"),
+    ],
+)
+async def test_a_refusal_for_what_the_body_names_is_logged_once(
+    guarded: Rig, ask: Ask, operation: str, topic: str
+) -> None:
+    headers = guarded.tokens.give("app-1", "consume:orders", "manage:orders")
+    with capture_logs() as logs:
+        assert await status(guarded, ask, headers) == 403
+    [line] = [line for line in logs if line["event"] == "access_refused"]
+    assert (line["request"], line["topic"], line["caller"], line["code"]) == (operation, topic, "app", "forbidden")
+
+
+@pytest.mark.parametrize(("lines_max", "logged", "counts"), [(3, 3, [17]), (20, 20, []), (0, 20, [])])
+async def test_refusals_beyond_the_limit_are_counted_at_the_end_of_their_second(
+    guarded: Rig, lines_max: int, logged: int, counts: list[int]
+) -> None:
+    clock = ManualClock()
+    guarded.gateway.access.refusals.limit(lines_max, clock)
+    for _ in range(2):
+        with capture_logs() as logs:
+            for _ in range(20):
+                assert await status(guarded, ("GET", "/v1/topics", None), {}) == 401
+            clock.now_ms += 1000
+            clock.run_due()
+        assert [line["event"] for line in logs].count("access_refused") == logged
+        assert [line["count"] for line in logs if line["event"] == "access_refusals_unlogged"] == counts
