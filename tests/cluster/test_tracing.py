@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 import socket
 import sys
@@ -91,3 +92,31 @@ async def test_the_trace_of_an_exemplar_is_among_the_spans_that_a_collector_of_o
             [trace] = re.findall(r'/publish"\} \S+ # \{trace_id="(\w+)"', shown.body["text"])
             await until("the spans arrived", lambda: behind.has("apply"))
             assert behind.tree(trace, "")[:3] == ["POST /topic/{topic}/publish", "  queue", "  replicate"]
+
+
+async def test_the_span_of_a_batch_is_a_send_with_the_number_of_its_messages(
+    make_cluster: Callable[..., Cluster], http: Http
+) -> None:
+    """Each of the four ways that a batch takes through its route."""
+    plain, delayed = {"message": 1}, {"message": 1, "delayMs": 1}
+    batches = [
+        ("", [plain] * 2, {}),
+        ("", [plain] * 3, {"Prefer": "return=minimal"}),
+        ("", [delayed] * 4, {}),
+        ("?atomic=true", [plain] * 5, {"traceparent": f"00-{TRACE}-{SPAN}-01"}),
+    ]
+    async with running_collector() as collector:
+        cluster = make_cluster(count=1, traces_url=collector.url, traces_ratio=1, traces_per_second_max=10_000)
+        node = cluster["n1"]
+        node.start()
+        await cluster.wait_ready()
+        assert (await http.publish(node, "orders", "a")).kind == "acknowledged"
+        for query, messages, headers in batches:
+            url = f"{node.url}/v1/topics/orders/messages:batch{query}"
+            assert (await http.call("POST", url, json=messages, headers=headers)).status == 200
+        assert await asyncio.to_thread(node.terminate) == 0
+    names = "messaging.operation.name", "messaging.operation.type", "messaging.batch.message_count"
+    spans = collector.named("POST /v1/topics/{topic}/messages:batch")
+    assert [[span.attributes[name] for name in names] for span in spans] == [
+        ["publish", "send", n] for n in (2, 3, 4, 5)
+    ]

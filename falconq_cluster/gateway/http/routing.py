@@ -19,14 +19,30 @@ from urllib.parse import unquote
 
 import msgspec
 
-from falconq_cluster.broker.api.messages import ConsumedBatch, Deliveries, Published, Settled, SettleRequest
+from falconq_cluster.broker.api.messages import (
+    ConsumedBatch,
+    Deliveries,
+    ForwardRequest,
+    Published,
+    Settled,
+    SettleRequest,
+)
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import JSON, HttpOperation
 from falconq_cluster.gateway.http.callers import Caller
 
-Subject = Published | ConsumedBatch | Deliveries | list[Deliveries] | tuple[SettleRequest, Settled]
+Settlement = tuple[SettleRequest, Settled]
 NO_VARIABLES: Mapping[str, str] = {}
 NO_HEADERS: Mapping[str, str] = MappingProxyType({})
+
+
+class PublishedBatch(msgspec.Struct, frozen=True, gc=False):
+    """A batch that was published; its refused messages count too."""
+
+    count: int
+
+
+Subject = Published | PublishedBatch | ConsumedBatch | Deliveries | list[Deliveries] | ForwardRequest
 
 
 class Answer(msgspec.Struct, frozen=True, gc=False):
@@ -41,6 +57,8 @@ class Answer(msgspec.Struct, frozen=True, gc=False):
     """Parts sent in place of `body`; the connection closes after the last one."""
     about: Subject | None = None
     """What traces say of it; no part of the answer."""
+    settlement: Settlement | None = None
+    """For traces too: what an ack settled, or a pull before it took messages."""
 
 
 class Call(Protocol):

@@ -42,6 +42,8 @@ class AnsweredRequest(msgspec.Struct, frozen=True):
     ended_ns: int
     entry: EntryTimes | None
     """The log entry that carried it, the last one of a batch; None for reads and refusals."""
+    settled_entry: EntryTimes | None = None
+    """The log entry that carried its settlement, while its times are known."""
 
     @property
     def operation(self) -> HttpOperation:

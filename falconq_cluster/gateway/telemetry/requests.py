@@ -183,7 +183,8 @@ class AnsweredRequests:
         ended_ns: int,
     ) -> AnsweredRequest:
         entry = self._entry_of(route, method, answer, started_ns)
-        return AnsweredRequest(method, route, variables, answer, started_ns, ended_ns, entry)
+        settled_entry = None if answer.settlement is None else self._entry_times(answer.settlement[1].index)
+        return AnsweredRequest(method, route, variables, answer, started_ns, ended_ns, entry, settled_entry)
 
     def _entry_of(self, route: Route, method: str, answer: Answer, started_ns: int) -> EntryTimes | None:
         """The log entry that carried the request.

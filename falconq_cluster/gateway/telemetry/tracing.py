@@ -42,16 +42,15 @@ from falconq_cluster.broker.api.entry_times import EntryTimes
 from falconq_cluster.broker.api.messages import (
     ActionKind,
     Deliveries,
+    ForwardRequest,
     LeaseAction,
     Message,
     Published,
-    Settled,
-    SettleRequest,
 )
 from falconq_cluster.broker.delivery.leases import lease_id, read_lease_id
 from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.http.routing import Answer
+from falconq_cluster.gateway.http.routing import Answer, PublishedBatch
 from falconq_cluster.gateway.parsing.publish import TRACEPARENT, read_traceparent
 from falconq_cluster.gateway.telemetry.answered import AnsweredRequest, Taken, messages_in, taken_of
 
@@ -124,15 +123,16 @@ class Tracing:
         is_traced = parent.trace_flags.sampled if parent else self._sample()
         about = answer.about
         taken = taken_of(about)
-        if not is_traced and taken is None and not (self._leased and isinstance(about, tuple)):
+        may_settle = self._leased and (answer.settlement is not None or isinstance(about, ForwardRequest))
+        if not is_traced and taken is None and not may_settle:
             return None  # As most requests.
         self._follow_clock()
         request = described()
         span = self._request_span(request, parent) if is_traced else None
+        if may_settle:
+            self._settle(request, span)
         for part in taken or ():
             self._deliver(request, part, span)
-        if isinstance(about, tuple):
-            self._settle(request, about, span)
         return None if span is None else format_trace_id(span.trace_id)
 
     def _sample(self) -> bool:
@@ -214,17 +214,17 @@ class Tracing:
                 if len(self._leased) > LEASES_MAX:
                     del self._leased[next(iter(self._leased))]
 
-    def _settle(self, request: AnsweredRequest, about: tuple[SettleRequest, Settled], span: SpanContext | None) -> None:
-        asked, settled = about
-        failed = {action.lease_id for action in settled.failed}
+    def _settle(self, request: AnsweredRequest, span: SpanContext | None) -> None:
+        topic, consumer = request.variables["topic"], request.variables["consumer"]
+        actions, failed = _actions_of(request.answer)
         links = [] if span is None else [Link(span)]
-        for kind, lease in _leases_in(asked.actions):
+        for kind, lease in _leases_in(actions):
             name = SETTLEMENTS.get(kind)
             delivered = None if name is None or lease in failed else self._leased.pop(lease, None)
             if name is not None and delivered is not None:
-                attributes = _named(asked.topic, name, asked.consumer) | {"messaging.operation.type": "settle"}
-                times = request.started_ns, request.ended_ns
-                self._span(f"{name} {asked.topic}", delivered, *times, attributes, links)
+                attributes = _named(topic, name, consumer) | {"messaging.operation.type": "settle"}
+                times = request.started_ns, _settled_ns(request)
+                self._span(f"{name} {topic}", delivered, *times, attributes, links)
 
     # Spans.
 
@@ -282,6 +282,22 @@ def _traced(taken: Taken) -> Iterator[tuple[Message, str | None, SpanContext]]:
                 return
 
 
+def _actions_of(answer: Answer) -> tuple[Sequence[LeaseAction], set[str]]:
+    """What the request did with leases, and the ids for which that failed."""
+    if isinstance(answer.about, ForwardRequest):
+        return [LeaseAction(kind=ActionKind.ACK, lease_id=each) for each in answer.about.lease_ids], set()
+    assert answer.settlement is not None
+    asked, settled = answer.settlement
+    return asked.actions, {action.lease_id for action in settled.failed}
+
+
+def _settled_ns(request: AnsweredRequest) -> int:
+    """When its settlement ended: a pull goes on to wait for messages, perhaps until that time is forgotten."""
+    if not request.may_have_waited:
+        return request.ended_ns
+    return max(request.started_ns, 0 if request.settled_entry is None else request.settled_entry.applied_ns)
+
+
 def _leases_in(actions: Sequence[LeaseAction]) -> Iterator[tuple[ActionKind, str]]:
     """(kind, lease id) of each lease that the actions are about; an id of several does not mean those named alone."""
     named = {action.lease_id for action in actions}
@@ -306,7 +322,7 @@ def _of_request(request: AnsweredRequest) -> dict[str, str | int]:
     }
     about, variables = request.answer.about, request.variables
     if "topic" in variables:
-        name = "publish" if isinstance(about, Published) else request.operation.id
+        name = "publish" if isinstance(about, Published | PublishedBatch) else request.operation.id
         found |= _named(variables["topic"], name, variables.get("consumer"))
     if isinstance(about, Published):
         found["messaging.operation.type"] = "send"
@@ -314,14 +330,19 @@ def _of_request(request: AnsweredRequest) -> dict[str, str | int]:
             found["messaging.message.id"] = about.id
         if about.partition is not None:
             found["messaging.destination.partition.id"] = str(about.partition)
+    elif isinstance(about, PublishedBatch):
+        found["messaging.operation.type"] = "send"
+        found["messaging.batch.message_count"] = about.count
     elif taken := taken_of(about):
         found["messaging.operation.type"] = "receive"
         if taken[0].consumer is not None:
             found["messaging.consumer.group.name"] = taken[0].consumer
         found["messaging.batch.message_count"] = sum(map(messages_in, taken))
-    elif isinstance(about, tuple):
+    elif isinstance(about, ForwardRequest):
         found["messaging.operation.type"] = "settle"
-        found["messaging.batch.message_count"] = about[1].ok_count
+    elif request.answer.settlement is not None:
+        found["messaging.operation.type"] = "settle"
+        found["messaging.batch.message_count"] = request.answer.settlement[1].ok_count
     return found
 
 

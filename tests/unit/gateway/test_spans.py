@@ -164,3 +164,35 @@ async def test_a_lost_lease_was_not_settled_and_an_error_is_one():
     assert collector.tree(TRACE, SPAN) == ["deliver t", "POST /v1/topics/{topic}/messages"]
     [request] = collector.named("POST /v1/topics/{topic}/messages")
     assert request.attributes["error.type"] == "503"
+
+
+@pytest.mark.parametrize(
+    ("path", "more"),
+    [(PULL, {}), ("/v1/topics/t/consumers/c/forward", {"topic": "results", "messages": [{"message": 1}]})],
+    ids=["pull", "forward"],
+)
+async def test_an_ack_that_another_request_carries_is_a_settlement_unless_it_fails(path: str, more: dict[str, object]):
+    async with traced() as (rig, collector):
+        for error in (None, FalconQError("lease_lost", "it is over")):
+            rig.service.messages = [replace(MESSAGE, headers=json.dumps(RECORDED).encode())]
+            await post(rig, PULL, {"max": 1})
+            rig.service.messages, rig.service.is_lost = [], error is not None
+            rig.service.error = None if path == PULL else error
+            await post(rig, path, {"ack": [LEASE]} | more)
+    assert collector.tree(TRACE, SPAN) == ["deliver t", "  ack t", "deliver t"]
+    [ack] = collector.named("ack t")
+    assert (ack.attributes["messaging.operation.type"], ack.attributes["messaging.consumer.group.name"]) == (
+        "settle",
+        "c",
+    )
+
+
+async def test_the_span_of_an_ack_within_a_pull_ends_with_its_log_entry_and_not_with_the_wait():
+    async with traced() as (rig, collector):
+        rig.service.messages = [replace(MESSAGE, headers=json.dumps(RECORDED).encode())]
+        await post(rig, PULL, {"max": 1})
+        rig.service.entries[15] = rig.service.entries[9]
+        await post(rig, PULL, {"ack": [LEASE]})
+        await post(rig, PUBLISH, **RECORDED)
+    [ack], [apply] = collector.named("ack t"), collector.named("apply")
+    assert abs(ack.ended_ns - apply.ended_ns) < 10**11  # The entry is 1000 s ahead of all requests.

@@ -114,7 +114,7 @@ class ForwardRoutes:
             published = await self._service.forward(request)
         headers = answers.REPLAYED if published[0].duplicate else {}
         shown = answers.join_results([answers.encode_results(published)])
-        return Answer(shown, index=published[0].index, headers=headers)
+        return Answer(shown, index=published[0].index, headers=headers, about=request)
 
     def _message(self, data: bytes, topic: str, place: int, call: Call) -> PublishRequest:
         try:

@@ -21,6 +21,7 @@ from falconq_cluster.broker.api.messages import (
     EMPTY,
     ActionKind,
     Delivery,
+    FailedAction,
     LeaseAction,
     PullRequest,
     Settled,
@@ -38,7 +39,7 @@ from falconq_cluster.gateway.declarations import (
     Role,
     describe,
 )
-from falconq_cluster.gateway.http.routing import Answer, Call, Route
+from falconq_cluster.gateway.http.routing import Answer, Call, Route, Settlement
 from falconq_cluster.gateway.parsing.bodies import read_body
 from falconq_cluster.gateway.parsing.publish import check_content_type, read_attempt, read_name, refuse
 from falconq_cluster.gateway.parsing.query import Query
@@ -308,27 +309,27 @@ class LeaseRoutes:
         try:
             taken = await self._service.pull(request)
         finally:
-            failed = [] if settling is None else await settling
+            settlement = None if settling is None else await settling
+        failed = [] if settlement is None else _failed(settlement[1])
         if not taken.deliveries and (not failed or form is not Form.JSON):
             reason = {"FalconQ-Reason": taken.reason or EMPTY}
-            return Answer(b"", status=204, index=taken.index, headers=reason, about=taken)
+            return Answer(b"", status=204, index=taken.index, headers=reason, about=taken, settlement=settlement)
         if form is not Form.JSON:
             answer = answer_as(form, topic, taken.deliveries, delivery_answer, index=taken.index, headers={})
-            return msgspec.structs.replace(answer, about=taken)
+            return msgspec.structs.replace(answer, about=taken, settlement=settlement)
         deliveries = shown_all(taken.deliveries, delivery_answer, shows_leases=True)
         shown = DeliveriesAnswer(deliveries, taken.lease_ids, failed or msgspec.UNSET)
-        return Answer(encode(shown), index=taken.index, about=taken)
+        return Answer(encode(shown), index=taken.index, about=taken, settlement=settlement)
 
-    async def _settle_before(
-        self, call: Call, topic: str, consumer: str, lease_ids: Sequence[str]
-    ) -> list[FailedAnswer]:
-        """Acknowledges these leases; returns those that were not, for whatever reason."""
+    async def _settle_before(self, call: Call, topic: str, consumer: str, lease_ids: Sequence[str]) -> Settlement:
+        """Acknowledges these leases; an error of the whole is one of each lease."""
         actions = [LeaseAction(kind=ActionKind.ACK, lease_id=lease_id) for lease_id in lease_ids]
         request = SettleRequest(topic=topic, consumer=consumer, actions=actions, deadline_ms=call.deadline_ms)
         try:
-            return _failed(await self._service.settle(request))
+            return request, await self._service.settle(request)
         except FalconQError as error:
-            return [FailedAnswer(lease_id, error.code.code, error.message) for lease_id in lease_ids]
+            failed = [FailedAction(lease_id, error.code.code, error.message) for lease_id in lease_ids]
+            return request, Settled(ok_count=0, failed=failed, index=0)
 
     async def ack(self, call: Call) -> Answer:
         """Settles or extends leases; failed ones are listed in the answer."""
@@ -342,7 +343,8 @@ class LeaseRoutes:
         settled = await self._service.settle(request)
         if settled.failed and not settled.ok_count:
             raise _nothing_settled(settled)
-        return Answer(encode(_settled(settled)), index=settled.index, about=(request, settled))
+        shown = SettledAnswer(settled.ok_count, _failed(settled))
+        return Answer(encode(shown), index=settled.index, settlement=(request, settled))
 
 
 def _names(call: Call) -> tuple[str, str]:
@@ -383,10 +385,6 @@ def delivery_answer(delivery: Delivery) -> DeliveryAnswer:
     """The JSON form of a delivery."""
     lease = None if delivery.lease_id is None else LeaseAnswer(delivery.lease_id, rfc3339(delivery.expires_ms))
     return DeliveryAnswer(**msgspec.structs.asdict(message_answer(delivery.message)), lease=lease)
-
-
-def _settled(settled: Settled) -> SettledAnswer:
-    return SettledAnswer(settled.ok_count, _failed(settled))
 
 
 def _failed(settled: Settled) -> list[FailedAnswer]:

@@ -37,7 +37,7 @@ from falconq_cluster.gateway.declarations import (
     reference,
 )
 from falconq_cluster.gateway.http.gate import LoadGate, units_of_read
-from falconq_cluster.gateway.http.routing import Answer, Call, Route
+from falconq_cluster.gateway.http.routing import Answer, Call, PublishedBatch, Route
 from falconq_cluster.gateway.parsing.cloudevents import (
     CLOUDEVENT,
     CLOUDEVENT_BATCH_JSON,
@@ -103,6 +103,7 @@ PREFER = Text(
     text="`return=minimal` answers with ranges of positions instead of one result per message, if all are stored "
     "(RFC 7240).",
 )
+MINIMAL = {"Preference-Applied": "return=minimal"}
 
 ATOMIC = Choice(
     name="atomic",
@@ -223,7 +224,7 @@ class BatchRoutes:
                 return await self._publish_atomic(call, topic, asked.key, requests, has_events=has_events)
             results = await self._publish_all(call, topic, requests)
         index = max((result.index for result in results if isinstance(result, Published)), default=None)
-        return Answer(await self._encoded(call, results), index=index)
+        return Answer(await self._encoded(call, results), index=index, about=PublishedBatch(len(results)))
 
     async def _publish_plain(self, call: Call, asked: _Asked) -> Answer | None:
         """Publishes messages that have nothing beside them as vectors; None if the batch needs the long way."""
@@ -272,10 +273,11 @@ class BatchRoutes:
         index = max((result.index for result in results if not isinstance(result, FalconQError)), default=None)
         ranges = [result for result in results if isinstance(result, AppendedRange)]
         if ranges:
-            return Answer(answers.encode_ranges(ranges), index=index, headers={"Preference-Applied": "return=minimal"})
+            return Answer(answers.encode_ranges(ranges), index=index, headers=MINIMAL, about=PublishedBatch(count))
         shown = [result for result in results if not isinstance(result, AppendedRange)]
         is_repeat = asked.is_atomic and isinstance(shown[0], Published) and shown[0].duplicate
-        return Answer(await self._encoded(call, shown), index=index, headers=answers.REPLAYED if is_repeat else {})
+        headers = answers.REPLAYED if is_repeat else {}
+        return Answer(await self._encoded(call, shown), index=index, headers=headers, about=PublishedBatch(count))
 
     async def _requests(
         self, call: Call, parts: Sequence[bytes], topic: str, key: str | None, *, is_event: bool
@@ -334,7 +336,8 @@ class BatchRoutes:
                 publishing = asyncio.ensure_future(self._service.publish_atomic(batch))
             published = await publishing
         headers = answers.REPLAYED if published[0].duplicate else {}
-        return Answer(await self._encoded(call, published), index=published[0].index, headers=headers)
+        body = await self._encoded(call, published)
+        return Answer(body, index=published[0].index, headers=headers, about=PublishedBatch(len(published)))
 
     async def _parts(self, call: Call, count_max: int, *, has_events: bool) -> list[bytes]:
         """Splits the body into raw messages. Raises: bad_request."""
