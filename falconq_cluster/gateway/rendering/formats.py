@@ -142,6 +142,9 @@ def _raw(message: Message) -> tuple[bytes, str]:
     content_type = quote(headers.get("contentType", JSON), safe=string.punctuation + " ").strip()
     if (binary := _binary(message, headers)) is not None:
         return binary, content_type if content_type and "contentType" in headers else RAW
+    is_declared_json = "contentType" in headers and is_json(content_type)
+    if message.message == b"null" and f"{PREFIX}specversion" in headers and not is_declared_json:
+        return b"", content_type if content_type and "contentType" in headers else RAW  # An event without data.
     if message.message[:1] == b'"' and not is_json(content_type):
         return msgspec.json.decode(message.message, type=str).encode(), content_type or RAW
     return message.message, content_type if is_json(content_type) else JSON

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from falconq_cluster.gateway.parsing.cloudevents import read_binary
 from falconq_cluster.gateway.parsing.raw import raw_message
 from falconq_cluster.gateway.rendering.formats import Form, form_of
 from tests.unit.gateway.recording_service import MESSAGE
@@ -69,6 +70,21 @@ async def test_a_raw_message_comes_back_byte_for_byte(
     assert (status, found, headers["Content-Type"]) == (200, body, content_type)
     assert (headers["FalconQ-Id"], headers["FalconQ-Priority"], headers["FalconQ-Offset"]) == ("9.0", "high", "4")
     assert ("FalconQ-Lease" in headers) == (route is PULL)
+
+
+@pytest.mark.parametrize(
+    ("body", "content_type"),
+    [(b"", "text/plain"), (b"", "image/png"), (b"", None), (b"null", "text/plain"), (b"null", "application/json")],
+)
+async def test_an_event_without_data_comes_back_raw_without_a_body(
+    rig: Rig, body: bytes, content_type: str | None
+) -> None:
+    attributes = {"specversion": "1.0", "id": "1", "source": "/s", "type": "t"}
+    attributes |= {} if content_type is None else {"datacontenttype": content_type}
+    event = read_binary(attributes, body, "orders", depth_max=8, deadline_ms=0)
+    rig.service.messages = [replace(MESSAGE, message=event.message, headers=event.headers)]
+    status, found, headers = await ask(rig, PULL, RAW)
+    assert (status, found, headers["Content-Type"], headers["ce-id"]) == (200, body, content_type or RAW, "1")
 
 
 async def test_a_json_message_is_raw_too_and_its_headers_can_forge_nothing(rig: Rig) -> None:
