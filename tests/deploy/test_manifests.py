@@ -15,6 +15,7 @@ from typer.testing import CliRunner
 from falconq_cluster.cli import app
 from falconq_cluster.config.addresses import parse_peers
 from tests.clients.tools import MODULES
+from tests.deploy import crds
 from tests.deploy.podspec import VARIABLE, pod_spec
 from tests.deploy.tools import ROOT, leave_out, only, peers_of, render, rendered_with, run, settings_of, tool
 
@@ -213,7 +214,7 @@ def test_a_secured_cluster_is_valid_and_each_member_is_named_in_the_certificate(
     file.write_text(yaml.safe_dump_all(one for one in resources if not one["apiVersion"].startswith("cert-manager.io")))
     run(tool("kubernetes-validate"), "--strict", "-k", "1.32", file)
     named = only(resources, "Certificate")["spec"]["dnsNames"]
-    assert {address.host for address in parse_peers(peers_of(resources)).values()} <= set(named)
+    assert {"falconq.falconq.svc", *(each.host for each in parse_peers(peers_of(resources)).values())} <= set(named)
 
 
 def overlay_of_the_guide() -> dict[str, Any]:
@@ -356,6 +357,20 @@ def test_operators_have_a_port_of_their_own_which_clients_do_not_reach(tmp_path:
     assert not may_ask(resources, space=None, pod={"falconq.io/client": "true"}, port="admin")
     assert not may_ask(resources, space={"falconq.io/clients": "true"}, pod={"app": "shop"}, port="admin")
     assert may_ask(resources, space=None, pod={"falconq.io/client": "true"})
+
+
+@pytest.mark.parametrize("secured", ["", "access", "service-accounts", "tls-secret", "access tls operators"])
+def test_prometheus_uses_a_token_and_the_certificate_where_there_are_any(tmp_path: Path, secured: str) -> None:
+    monitor = only(rendered_with(tmp_path, components=["monitoring", *secured.split()]), "ServiceMonitor")
+    assert crds.mistakes(monitor) == []
+    (endpoint,) = monitor["spec"]["endpoints"]
+    has_tokens = "access" in secured or "service-accounts" in secured
+    token = {"type": "Bearer", "credentials": {"name": "falconq-metrics-token", "key": "token"}}
+    assert endpoint.get("authorization") == (token if has_tokens else None)
+    trust = {"serverName": "falconq.falconq.svc", "ca": {"secret": {"name": "falconq-tls", "key": "ca.crt"}}}
+    assert (endpoint.get("scheme"), endpoint.get("tlsConfig")) == (
+        ("https", trust) if "tls" in secured else (None, None)
+    )
 
 
 def test_the_command_of_backups_is_one_that_the_program_knows(tmp_path: Path) -> None:

@@ -1,5 +1,6 @@
 # Access control: clients need a token. The admin token is the key "token" of the secret "falconq-admin-token".
-# Name it under components: in an overlay.
+# Prometheus takes its token from the secret "falconq-metrics-token".
+# Name it under components: in an overlay, after monitoring and backup.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:
@@ -53,3 +54,14 @@ patches:
             items:
               - key: token
                 path: token
+  - target:
+      kind: ServiceMonitor
+      name: falconq
+    patch: |-
+      - op: add
+        path: /spec/endpoints/0/authorization
+        value:
+          type: Bearer
+          credentials:
+            name: falconq-metrics-token
+            key: token

@@ -1,6 +1,7 @@
 # Pods show the tokens of their service accounts. The issuer's public keys are the key "keys.json" of the ConfigMap
 # "falconq-issuer-keys"; who issues and who may do what are settings: FALCONQ_JWT_ISSUER and FALCONQ_JWT_ROLES.
-# Name it under components: in an overlay.
+# Prometheus takes its token from the secret "falconq-metrics-token".
+# Name it under components: in an overlay, after monitoring.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:
@@ -25,3 +26,14 @@ patches:
           name: issuer-keys
           configMap:
             name: falconq-issuer-keys
+  - target:
+      kind: ServiceMonitor
+      name: falconq
+    patch: |-
+      - op: add
+        path: /spec/endpoints/0/authorization
+        value:
+          type: Bearer
+          credentials:
+            name: falconq-metrics-token
+            key: token

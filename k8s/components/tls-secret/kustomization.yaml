@@ -1,5 +1,5 @@
 # TLS for clients and between nodes, from the secret "falconq-tls", which k8s/scripts/certificates.sh writes. Name it
-# under components: in an overlay, instead of tls.
+# under components: in an overlay, instead of tls, after monitoring and backup.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:
@@ -82,3 +82,19 @@ patches:
             items:
               - key: ca.crt
                 path: ca.crt
+  - target:
+      kind: ServiceMonitor
+      name: falconq
+    patch: |-
+      - op: add
+        path: /spec/endpoints/0/scheme
+        value: https
+      # Prometheus connects to the address of a pod, which the certificate does not name.
+      - op: add
+        path: /spec/endpoints/0/tlsConfig
+        value:
+          serverName: falconq.falconq.svc
+          ca:
+            secret:
+              name: falconq-tls
+              key: ca.crt
