@@ -1,7 +1,8 @@
 """Looks for known weaknesses in the code and in what the image is made of, and writes a bill of materials.
 
 Run by `make audit`, which installs the tools. It fails for what bandit finds, and with `--strict` for published
-advisories. Without that it only lists them: a build must not depend on what others publish meanwhile.
+advisories and for packages that could not be checked. Without that it only lists them:
+a build must not depend on what others publish meanwhile.
 """
 
 from __future__ import annotations
@@ -57,10 +58,10 @@ def advisories() -> tuple[str, str]:
 
 
 def verdict(report: str, said: str) -> tuple[bool, str]:
-    """Whether the audit fails, and what to print."""
+    """Whether a strict audit fails, and what to print."""
     if not report:
         if any(words in said for words in UNREACHABLE):
-            return False, "NOT CHECKED, the advisory service can't be reached"
+            return True, "NOT CHECKED, the advisory service can't be reached"
         return True, f"pip-audit failed: {said.strip()}"
     packages = json.loads(report)["dependencies"]
     skipped = [each["name"] for each in packages if "skip_reason" in each]
@@ -72,9 +73,9 @@ def verdict(report: str, said: str) -> tuple[bool, str]:
     if found:
         return True, "\n  ".join([f"{len(found)} found", *found])
     if len(skipped) == len(packages):
-        return False, f"NOT CHECKED, the advisory service knows none of the {len(packages)} packages"
+        return True, f"NOT CHECKED, the advisory service knows none of the {len(packages)} packages"
     text = f"none for {len(packages) - len(skipped)} packages"
-    return False, f"{text}; NOT CHECKED: {', '.join(skipped)}" if skipped else text
+    return bool(skipped), f"{text}; NOT CHECKED: {', '.join(skipped)}" if skipped else text
 
 
 if __name__ == "__main__":

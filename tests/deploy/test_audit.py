@@ -1,4 +1,4 @@
-"""The audit fails for what was published, and says when it could not look."""
+"""A strict audit fails for what was published, and when it could not look."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ BAD = {"name": "c", "version": "2", "vulns": [{"id": "PYSEC-1", "fix_versions": 
     ("packages", "said", "fails", "text"),
     [
         ([GOOD], "", False, "none for 1 packages"),
-        ([GOOD, SKIPPED], "", False, "none for 1 packages; NOT CHECKED: b"),
-        ([SKIPPED], "", False, "NOT CHECKED, the advisory service knows none of the 1 packages"),
+        ([GOOD, SKIPPED], "", True, "none for 1 packages; NOT CHECKED: b"),
+        ([SKIPPED], "", True, "NOT CHECKED, the advisory service knows none of the 1 packages"),
         ([GOOD, SKIPPED, BAD], "", True, "1 found\n  c 2: PYSEC-1, mended in 3"),
-        (None, "ERROR: Could not connect to the feed", False, "NOT CHECKED, the advisory service can't be reached"),
+        (None, "ERROR: Could not connect to the feed", True, "NOT CHECKED, the advisory service can't be reached"),
         (None, "invalid requirements input", True, "pip-audit failed: invalid requirements input"),
     ],
 )
