@@ -50,3 +50,11 @@ def test_the_autoscaler_asks_prometheus_for_metrics_that_a_node_has(name: str) -
     asked = set(METRIC.findall((EXAMPLE / name).read_text()))
     assert asked
     assert asked <= exported()
+
+
+def test_the_autoscaler_of_kubernetes_divides_the_lag_among_workers_and_takes_the_age_as_it_is() -> None:
+    metrics = [each["external"] for each in read("hpa.yaml")["spec"]["metrics"]]
+    assert {each["metric"]["name"]: each["target"]["type"] for each in metrics} == {
+        "falconq_consumer_lag_messages": "AverageValue",
+        "falconq_consumer_oldest_age_seconds": "Value",
+    }

@@ -23,3 +23,16 @@ spec:
         target:
           type: AverageValue
           averageValue: "10"
+    # Twice as many workers if the oldest urgent message is twice as old as 30 seconds. The larger answer counts.
+    - type: External
+      external:
+        metric:
+          name: falconq_consumer_oldest_age_seconds
+          selector:
+            matchLabels:
+              topic: orders
+              consumer: billing
+              priority: high
+        target:
+          type: Value
+          value: "30"
