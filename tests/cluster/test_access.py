@@ -8,6 +8,7 @@ import os
 import ssl
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
@@ -24,6 +25,7 @@ from tests.cluster.processes import SECRET as CLUSTER_SECRET
 from tests.cluster.processes import Node, free_ports, node_environment
 from tests.cluster.single import single_node
 from tests.cluster.waiting import until
+from tests.issuer import ISSUER, Issuer
 
 SECRET = "the-admin-token-of-these-tests"
 
@@ -212,3 +214,16 @@ def test_a_node_that_stops_has_logged_or_counted_every_refusal(tmp_path: Path) -
     lines = [json.loads(line) for line in node.log.read_text().splitlines()]
     unlogged_count = sum(line["count"] for line in lines if line["event"] == "access_refusals_unlogged")
     assert [line["event"] for line in lines].count("access_refused") == 10 - unlogged_count < 10
+
+
+async def test_a_node_with_an_issuer_and_no_admin_token_wants_web_tokens(tmp_path: Path, http: Http) -> None:
+    issuer = Issuer(tmp_path / "keys.json")
+    token = issuer.token(time.time_ns() // 1_000_000)
+    settings = {"jwt_issuer": ISSUER, "jwt_keys": issuer.file, "jwt_roles": "sub=app -> publish:orders"}
+    with single_node(tmp_path, token=token, **settings) as node:
+        bearer = {"Authorization": f"Bearer {token}"}
+        for topic, headers, status in (("orders", {}, 401), ("orders", bearer, 201), ("bills", bearer, 403)):
+            url = f"{node.url}/v1/topics/{topic}/messages"
+            assert (await http.call("POST", url, json={"message": 1}, headers=headers)).status == status
+    lines = [json.loads(line) for line in node.log.read_text().splitlines()]
+    assert [line["access"] for line in lines if line["event"] == "node_started"] == ["tokens"]

@@ -4,16 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import os
+import pty
 import subprocess
+import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
+from falconq_cluster.client import Client
 from tests.cluster.clients import Http, Publishers
 from tests.cluster.harness import Cluster
 from tests.cluster.ledger import Ledger
+from tests.cluster.processes import node_environment
+from tests.cluster.single import single_node
 
 
 def download(url: str, file: Path) -> int:
@@ -90,3 +96,24 @@ async def test_a_file_that_was_cut_off_is_not_restored(
     cluster.start()
     await cluster.wait_ready()
     await cluster.verify(ledger, "t")
+
+
+def test_a_backup_shows_its_megabytes_on_a_terminal_and_nowhere_else(tmp_path: Path) -> None:
+    with single_node(tmp_path) as node, Client(node.url, timeout_s=60) as client:
+        for _ in range(5):
+            client.publish("t", os.urandom(250_000).hex())
+        command = [sys.executable, "-m", "falconq_cluster", "cluster", "backup", "-", "--url", node.url]
+        environment = node_environment({})
+        piped = subprocess.run(command, env=environment, capture_output=True, check=True, timeout=120)
+        terminal, theirs = pty.openpty()
+        with os.fdopen(terminal, "rb", buffering=0) as screen:
+            with os.fdopen(theirs, "wb") as errors:
+                subprocess.run(
+                    command, env=environment, stdout=subprocess.DEVNULL, stderr=errors, check=True, timeout=120
+                )
+            shown = b""
+            with suppress(OSError):  # So a terminal ends.
+                while part := screen.read(1024):
+                    shown += part
+    assert piped.stderr == b""
+    assert shown.endswith(b"\r2 MB \r")

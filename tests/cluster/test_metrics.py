@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from datetime import datetime
 
+from falconq_cluster.node.topic_metrics import CONSUMER_LEVELS_MAX
 from tests.cluster.clients import Http
 from tests.cluster.harness import Cluster
 from tests.cluster.processes import Node
+from tests.cluster.waiting import until
 
 LINE = re.compile(r'falconq_consumer_(\w+)\{consumer="(\w+)",priority="(\w+)",shard="shard-0",topic="(\w+)"\} (\S+)')
 
@@ -106,3 +109,76 @@ async def test_topics_and_consumers_beyond_the_limits_are_added_up_and_no_messag
         2,
         2,
     )
+
+
+async def value_of(http: Http, node: Node, name: str, **labels: str) -> float:
+    """Of the one row that has these labels."""
+    rows = re.findall(rf"^{name}\{{(.*)\}} (\S+)$", (await http.get(node, "/metrics")).body["text"], re.MULTILINE)
+    [value] = [value for own, value in rows if all(f'{label}="{text}"' in own for label, text in labels.items())]
+    return float(value)
+
+
+async def test_consumers_of_a_topic_that_is_too_wide_for_a_scrape_are_counted_as_not_shown(
+    make_cluster: Callable[..., Cluster], http: Http
+) -> None:
+    cluster = make_cluster(count=1)
+    cluster.start()
+    await cluster.wait_ready()
+    node = cluster["n1"]
+    # Each partition has two levels.
+    for topic, partitions, unshown in (
+        ("fits", CONSUMER_LEVELS_MAX // 2, 0),
+        ("wide", CONSUMER_LEVELS_MAX // 2 + 1, 2),
+    ):
+        url = f"{node.url}/v1/topics/{topic}"
+        assert (await http.call("PUT", url, json={"partitions": partitions})).status == 201
+        for consumer in ("a", "b"):
+            assert (await http.call("PUT", f"{url}/consumers/{consumer}", json={})).status == 201
+        assert await value_of(http, node, "falconq_consumer_unshown_consumers") == unshown
+    assert {topic for topic, _, _ in (await shown(http, node))["lag_messages"]} == {"fits"}
+
+
+async def test_dead_letters_are_counted_for_the_topic_that_they_left(
+    make_cluster: Callable[..., Cluster], http: Http
+) -> None:
+    cluster = make_cluster(count=1)
+    cluster.start()
+    await cluster.wait_ready()
+    node = cluster["n1"]
+    for topic, count in (("a", 2), ("b", 0)):
+        url = f"{node.url}/v1/topics/{topic}"
+        await http.call("POST", f"{url}/messages:batch", json=[{"message": 1}] * 3)
+        pulled = await http.call("POST", f"{url}/consumers/c/pull", json={"max": 3})
+        leases = [each["lease"]["id"] for each in pulled.body["deliveries"]]
+        settled = {"reject": [{"id": lease} for lease in leases[:count]], "ack": leases[count:]}
+        assert (await http.call("POST", f"{url}/consumers/c/ack", json=settled)).body["ok"] == 3
+        assert await value_of(http, node, "falconq_topic_dead_letters_total", topic=topic) == count
+
+
+async def test_the_age_of_a_topic_is_that_of_the_oldest_message_that_a_level_keeps(
+    make_cluster: Callable[..., Cluster], http: Http
+) -> None:
+    cluster = make_cluster(count=1)
+    cluster.start()
+    await cluster.wait_ready()
+    node = cluster["n1"]
+    url = f"{node.url}/v1/topics/t"
+
+    async def publish() -> float:
+        """The cluster's time of a new message, in seconds."""
+        answer = await http.call("POST", f"{url}/messages", json={"message": 1})
+        return datetime.fromisoformat(answer.body["timestamp"]).timestamp()
+
+    async def age(priority: str = "low") -> float:
+        return await value_of(http, node, "falconq_topic_oldest_age_seconds", topic="t", priority=priority)
+
+    async def has_aged() -> bool:
+        return await age() > 0.2
+
+    first = await publish()
+    await until("the first message has aged", has_aged)
+    before, seen, after = await publish(), await age(), await publish()
+    assert round(before - first, 3) <= seen <= round(after - first, 3)
+    assert await age("high") == 0
+    assert (await http.call("POST", f"{url}/purge")).status == 200
+    assert await age() == 0

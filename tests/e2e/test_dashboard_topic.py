@@ -7,6 +7,7 @@ from pathlib import Path
 
 from playwright.async_api import Page, expect
 
+from falconq_cluster.gateway.routes.operating.overview import TOPICS_SHOWN
 from tests.e2e.browser import browsing
 from tests.e2e.test_dashboard import opened
 from tests.e2e.test_pages import feeding
@@ -129,4 +130,39 @@ async def test_messages_are_shown_from_a_time_on(tmp_path: Path) -> None:
             await expect(messages).to_have_count(count)
         await opened(page, feed.node.url, "#/topics/food")
         await expect(page.locator("main")).to_contain_text("There is no topic food")
+    assert complaints.console == []
+
+
+async def test_topics_are_shown_page_by_page(tmp_path: Path) -> None:
+    async with feeding(tmp_path) as feed, browsing(feed.node.url) as (page, complaints):
+        names = ["feed", *(f"t{number:03}" for number in range(TOPICS_SHOWN + 1))]
+        for name in names[1:]:
+            await feed.ask("PUT", f"/v1/topics/{name}", json={})
+        await opened(page, feed.node.url)
+        topics = page.locator("section[aria-label=Topics]")
+        for button, shown in (("Next page", names[:TOPICS_SHOWN]), ("First page", names[TOPICS_SHOWN:])):
+            await expect(topics.locator("tbody th")).to_have_text(shown)
+            await expect(topics.get_by_role("button")).to_have_text([button])
+            await topics.get_by_role("button", name=button).click()
+        await expect(topics.locator("tbody th")).to_have_text(names[:TOPICS_SHOWN])
+    assert complaints.console == []
+
+
+async def test_more_dead_letters_are_shown_after_the_first_ones(tmp_path: Path) -> None:
+    async with feeding(tmp_path) as feed, browsing(feed.node.url) as (page, complaints):
+        await feed.ask("POST", "/v1/topics/feed/messages:batch", json=[{"message": number} for number in range(4)])
+        pulled = await feed.ask("POST", "/v1/topics/feed/consumers/worker/pull", json={"max": 7})
+        reasons = [f"reason {number}" for number in range(7)]
+        leases = [each["lease"]["id"] for each in pulled["deliveries"]]
+        rejected = [{"id": lease, "reason": reason} for lease, reason in zip(leases, reasons, strict=True)]
+        await feed.ask("POST", "/v1/topics/feed/consumers/worker/ack", json={"reject": rejected})
+        await opened(page, feed.node.url, "#/topics/feed")
+        letters = page.locator("section[aria-label='Dead letters']")
+        more = letters.get_by_role("button", name="Show more")
+        await expect(letters.locator("tbody tr")).to_contain_text(reasons[:5])
+        await expect(letters.locator("tbody tr")).to_have_count(5)
+        await more.click()
+        await expect(letters.locator("tbody tr")).to_contain_text(reasons)
+        await expect(letters.locator("tbody tr")).to_have_count(7)
+        await expect(more).to_have_count(0)
     assert complaints.console == []

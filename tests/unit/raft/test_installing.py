@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from falconq_cluster.node.history import History
 from falconq_cluster.raft import frames as f
 from falconq_cluster.raft.frames import SnapshotOffer
 from falconq_cluster.raft.journal.journal import Journal
 from falconq_cluster.raft.snapshots.install import SECOND_OPINION_MS, SnapshotInstall
+from tests.unit.broker.manual_clock import ManualClock
 from tests.unit.raft.cluster_helpers import BASE, Bench, entries
 from tests.unit.raft.quiet_cluster import QuietCluster
 from tests.unit.raft.snapshot_source import SNAPSHOT, Source
@@ -248,3 +250,21 @@ def test_a_follower_that_is_behind_the_log_comes_back_by_snapshot_while_writes_g
         assert cluster.node(host.name).node.driver.core.counters.snapshots_installed == 1
         machines = [cluster.node(name).node.machine for name in cluster.hosts]
         assert len({machine.digest for machine in machines}) == 1
+
+
+def test_what_is_logged_of_a_snapshot_that_fails_and_of_one_that_is_installed_becomes_events(bench: Bench):
+    source = Source(bench)
+    source.offer()
+    (asked,) = bench.take(f.SnapshotFetch, "n2")
+    bench.receive("n2", f.SnapshotChunk(asked.transfer_id, 0, 20, 3, [(b"k", b"v")], True, b"wrong"))
+    source.offer()
+    source.serve()
+    source.confirm()
+    history = History("n1", ManualClock(), lambda *_, **__: None, lambda: (0, 0))
+    for event, fields in bench.log:
+        history.log(event, **fields)
+    [given_up] = bench.events("snapshot_given_up")
+    assert [event.text for event in history.unsent if event.event.startswith("snapshot")] == [
+        f"n1 gave up a snapshot: {given_up['reason']}",
+        f"n1 took over a snapshot from n2, up to index {SNAPSHOT[0]}",
+    ]
