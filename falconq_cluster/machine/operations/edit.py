@@ -20,7 +20,14 @@ from falconq_cluster.machine.delivery.consumers import drop_in_flight
 from falconq_cluster.machine.events import ConsumerUnlinked
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import CANCELLED_MS, RecordBatch, Waiting
-from falconq_cluster.machine.format.records import cut_records, pack_batch, read_batch, read_batch_header
+from falconq_cluster.machine.format.records import (
+    BATCH_HEADER_BYTES,
+    cut_records,
+    pack_batch,
+    read_batch,
+    read_batch_header,
+    skip_records,
+)
 from falconq_cluster.machine.format.rows import DelayedRow, PlacedRow, decode_row
 from falconq_cluster.machine.operations.append import store
 from falconq_cluster.machine.operations.delayed.scheduled import (
@@ -240,10 +247,7 @@ def _change_stored(
     if level == found.level and not is_delayed:
         return MessageChanged(topic.name, found.partition.number, level, found.offset, 0)
     refusal = refusal_of_more(tx, topic, 1) if is_delayed else None
-    # The tombstone keeps the size of the message, which so counts twice.
-    place = found.offset - found.batch.base
-    refusal = refusal or refusal_of_moved(tx, topic, found.batch.size_of(place, place + 1))
-    record = refusal or _take_stored(tx, topic, found)
+    record = refusal or _take_stored(tx, topic, found, is_stored_again=True)
     if isinstance(record, Refused):
         return record
     expires_ms = found.batch.expires_ms
@@ -257,7 +261,9 @@ def _change_stored(
     return MessageChanged(topic.name, place.partition, level, place.base_offset, 0)
 
 
-def _take_stored(tx: Transaction, topic: TopicState, found: StoredMessage) -> bytes | Refused:
+def _take_stored(
+    tx: Transaction, topic: TopicState, found: StoredMessage, *, is_stored_again: bool = False
+) -> bytes | Refused:
     """Takes the record out of its level, or says why a consumer prevents it."""
     place = found.partition.number, found.level, found.offset
     blocked = [consumer for consumer in topic.consumers.values() if _has_passed(consumer, *place)]
@@ -273,6 +279,8 @@ def _take_stored(tx: Transaction, topic: TopicState, found: StoredMessage) -> by
         text = f"for {len(blocked)} consumers the message is blocked by others of its key or partition"
         return Refused("overloaded", f"{text}; it can be changed when they are fewer")
     refusal = _no_room(tx, found.batch.size)
+    if refusal is None and is_stored_again and topic.quotas.stored_bytes:
+        refusal = refusal_of_moved(tx, topic, _size_of(tx, found))  # The tombstone keeps the old size.
     if refusal is not None:
         return refusal
     tx.blocked_left -= len(blocked)
@@ -281,6 +289,13 @@ def _take_stored(tx: Transaction, topic: TopicState, found: StoredMessage) -> by
         assert held is not None
         drop_in_flight(tx, topic, consumer, held)
     return take_from_level(tx, topic, found.partition, found.level, found.batch, found.offset)
+
+
+def _size_of(tx: Transaction, found: StoredMessage) -> int:
+    """Bytes of the message's record; keys tell only the average of its batch."""
+    value = tx.stored(keys.batch_key(found.partition.levels[found.level].prefix, found.batch))
+    start = skip_records(value, BATCH_HEADER_BYTES, found.offset - found.batch.base)
+    return skip_records(value, start, 1) - start
 
 
 def _has_passed(consumer: ConsumerState, partition: int, level: int, offset: int) -> bool:

@@ -140,7 +140,7 @@ def _claim_dead_letter_topic(tx: Transaction, config: TopicConfig) -> Refused | 
         if refusal is None:
             create_topic(tx, name, dead_letter_config(config.levels), is_dead_letters=True)
         return refusal
-    if found.has_had_messages:
+    if found.delayed_count or any(partition.next_offset for partition in found.partitions):
         text = f"'deadLetterTopic' is {name!r}, a topic that has had messages of its own"
         return Refused("bad_request", f"{text}; name one that is new, or a dead-letter topic")
     found.is_dead_letters = True

@@ -176,10 +176,6 @@ class TopicState:
             self.quotas,
         )
 
-    @property
-    def has_had_messages(self) -> bool:
-        return bool(self.delayed_count) or any(partition.next_offset for partition in self.partitions)
-
     def configure(self, config: TopicConfig, version: int) -> None:
         """Apply settings that have at least the current partitions and levels."""
         self.config, self.version = config, version

@@ -99,9 +99,10 @@ def test_a_topic_with_the_name_of_deleted_dead_letters_keeps_its_messages(versio
     node = node_at(version)
     node.result(SetTopic(0, "t", 0, is_change=True, given=TopicSettings(dead_letter_topic="jobs")))
     node.result(DeleteTopic(0, "jobs", 0))
-    node.publish('"foreign"', topic="jobs")
+    node.result(SetTopic(0, "jobs", 0, is_change=False, given=TopicSettings()))
     put(node, b"1")
     reject_all(node)
+    node.publish('"foreign"', topic="jobs")
     node.reload()
     assert len(stored(node, "t.dead")) == len(left)
     node.result(Redrive(0, "t", 0))
@@ -147,3 +148,11 @@ def test_nodes_that_store_another_last_byte_have_another_hash(size: int) -> None
     for node, last in zip(nodes, (b"1", b"1", b"2"), strict=True):
         put(node, b"1" * size + last)
     assert nodes[0].machine.digest == nodes[1].machine.digest != nodes[2].machine.digest
+
+
+def test_a_change_counts_the_size_of_its_message_and_not_the_average_of_its_batch() -> None:
+    node, records = node_at(7), pack_record(b"1" * 5000) + 99 * pack_record(b"1")
+    node.machine.state.topics["t"].quotas = Quotas(stored_bytes=len(records) + 1000)
+    node.result(Append(0, "t", 0, 0, 100, records, may_create=False))
+    change = partial(ChangeMessage, 0, "t", node.machine.applied_index, partition=0, level=1)
+    assert [type(node.result(change(number, offset=number))) for number in (0, 1)] == [Refused, MessageChanged]

@@ -30,7 +30,7 @@ from falconq_cluster.machine.state.in_flight import InFlightMessage
 from falconq_cluster.machine.state.levels import LevelState
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
-from falconq_cluster.machine.versions import OWN_MESSAGES_VERSION
+from falconq_cluster.machine.versions import OWN_DEAD_LETTERS_VERSION
 
 REASON_CHARS_MAX = 1024
 TOO_OFTEN = "maxDeliveries"
@@ -143,8 +143,8 @@ def _dead_topic_of(tx: Transaction, topic: TopicState) -> TopicState:
 
 
 def _is_taken(tx: Transaction, named: TopicState) -> bool:
-    """Whether publishers use the name of a deleted dead-letter topic: a redrive would take their messages."""
-    return tx.state.cluster.version >= OWN_MESSAGES_VERSION and not named.is_dead_letters and named.has_had_messages
+    """Whether another topic has the name of a deleted dead-letter topic: a redrive would take its messages."""
+    return tx.state.cluster.version >= OWN_DEAD_LETTERS_VERSION and not named.is_dead_letters
 
 
 _headers_decoder: msgspec.json.Decoder[dict[str, str]] = msgspec.json.Decoder(dict[str, str])
