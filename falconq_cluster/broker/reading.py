@@ -36,10 +36,11 @@ from falconq_cluster.machine.views.topics import TopicView, Views
 
 
 def consumed_batch(views: Views, request: ConsumeRequest, pulled: Pulled | None, index: int) -> ConsumedBatch:
-    """The answer to a consume, with the pulled messages if any."""
-    topic = views.topic(request.topic)
-    if topic is None:
+    """The answer to a consume, with the pulled messages if any. Raises: FalconQError (unknown_partition)."""
+    if views.config(request.topic) is None:
         return _no_batch_yet(request, index)
+    # While the request waited, a snapshot may have brought another topic of this name.
+    topic = find_partition(views, request.topic, request.partition)
     asked = _single_partition(topic, request.partition)
     read = [] if pulled is None else views.read_slices(request.topic, pulled.ranges)
     next_offset = None if asked is None else views.next_offset(request.topic, request.consumer, asked)

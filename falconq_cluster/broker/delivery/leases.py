@@ -98,7 +98,15 @@ def _read_range(text: str) -> LeaseRange:
 
 def leases_of(request: ForwardRequest) -> list[Lease]:
     """The leases that the request names, in their order. Raises: bad_request."""
+    _check_count(sum(_read_range(name).count for name in request.lease_ids))
     return [lease for name in request.lease_ids for lease in read_lease_id(name)]
+
+
+def _check_count(count: int) -> None:
+    """Raises: bad_request. It comes before ids become leases: a small request can name 160,000."""
+    if count > COUNT_MAX:
+        text = f"the request names {count} leases or more; at most {COUNT_MAX} are settled at a time"
+        raise FalconQError("bad_request", text)
 
 
 def key_of(leases: Sequence[Lease]) -> str:
@@ -118,21 +126,22 @@ class Settlement:
         """By item of the operation: the position of its action in the request."""
         self.items: list[SettleItem] = []
         named = {action.lease_id for action in request.actions}
+        named_count = 0
         for place, action in enumerate(request.actions):
             try:
-                leases = read_lease_id(action.lease_id)
-                if len(leases) > 1:
-                    leases = [lease for lease in leases if lease_id(*lease) not in named]
                 priority = -1 if action.priority is None else level_of(action.priority, levels)
+                leases = read_lease_id(action.lease_id)
             except FalconQError as error:
                 self._failed.append((place, FailedAction(action.lease_id, error.code.code, error.message)))
                 continue
+            named_count += len(leases)
+            if len(leases) > 1:
+                leases = [lease for lease in leases if lease_id(*lease) not in named]
             kind = SettleKind(action.kind)
             self.items += [SettleItem(kind, *lease, action.ms, priority, action.reason) for lease in leases]
             self._places += [place] * len(leases)
-        if len(self.items) > COUNT_MAX:
-            text = f"the request names {len(self.items)} leases; at most {COUNT_MAX} are settled at a time"
-            raise FalconQError("bad_request", text)
+            # A lease is named twice at most: by itself, and among several.
+            _check_count(max(len(self.items), named_count - COUNT_MAX))
 
     def operation(self) -> Settle:
         return Settle(NO_DEADLINE, self._request.topic, self._request.consumer, self.items)

@@ -111,8 +111,15 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
         if is_refused or _may_deliver(answer):
             # Others may have messages by now, too, and some of them are to be asked first.
             self._look(is_fresh=True)
+        elif self._is_deleted(consumer):
+            self._end_watches()  # Nothing watches its topic any more.
+            self._end_empty()
         else:
             self._judge()
+
+    def _is_deleted(self, consumer: ConsumerName) -> bool:
+        views = self._proposals.views()
+        return views.config(consumer[0]) is not None and not views.consumer_exists(*consumer)
 
     def _judge(self) -> None:
         """Takes what was found; ends if a topic failed, or if none has anything."""

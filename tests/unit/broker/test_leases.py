@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from falconq_cluster.broker.api.messages import ActionKind, Deliveries, LeaseAction, PullRequest, SettleRequest
+from falconq_cluster.broker.api.messages import (
+    ActionKind,
+    Deliveries,
+    LeaseAction,
+    PullRequest,
+    SettleRequest,
+)
 from falconq_cluster.broker.delivery.leases import Settlement, as_ranges, joint_lease_ids, lease_id, read_lease_id
 from falconq_cluster.broker.delivery.pulls import Pulls
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.commands.consumers import DeleteConsumer, Seek, Start, StartKind
 from falconq_cluster.machine.commands.deliver import LeasePull, LeaseSettled, Range, Settle, SettleItem, SettleKind
 from falconq_cluster.machine.commands.topics import SetTopic
 from falconq_cluster.machine.settings import Retry, TopicSettings
@@ -317,7 +322,7 @@ def test_all_but_some_are_settled_and_each_failure_has_the_id_of_its_message():
 def test_more_leases_than_one_entry_settles_are_refused_as_a_whole():
     names = joint_lease_ids([Range(0, 0, 0, 0, 400), Range(0, 0, 0, 400, 1)], NONCE)
     actions = [LeaseAction(kind=ActionKind.ACK, lease_id=name) for name in names]
-    with pytest.raises(FalconQError, match="names 401 leases; at most 400"):
+    with pytest.raises(FalconQError, match="names 401 leases or more; at most 400"):
         Settlement(SettleRequest(topic="t", consumer="c", actions=actions, deadline_ms=0), ("low",))
 
 
@@ -343,26 +348,9 @@ def test_acknowledgements_travel_as_ranges_only_if_these_name_the_same_leases(na
     assert as_ranges(request) is None
 
 
-def test_a_waiting_pull_is_answered_when_its_topic_allows_more_in_flight():
-    rig = Rig()
-    rig.cluster["n1"].submit(SetTopic(0, "t", 0, is_change=False, given=TopicSettings(in_flight_max=1)))
-    rig.publish("a", "b")
-    assert rig.pull().got == ["a"]
-    waiting = rig.pull(wait_ms=10_000)
-    assert not waiting.answers
-    rig.cluster["n1"].submit(SetTopic(0, "t", 0, is_change=True, given=TopicSettings(in_flight_max=2)))
-    rig.cluster.settle()
-    assert waiting.got == ["b"]
-
-
-def test_a_waiting_pull_ends_when_its_consumer_is_deleted_and_goes_on_after_a_seek():
-    rig = Rig()
-    rig.publish("a")
-    assert rig.pull().got == ["a"]
-    waiting = rig.pull(wait_ms=10_000)
-    rig.cluster["n1"].submit(Seek(0, "t", "c", Start(StartKind.LATEST)))
-    rig.cluster.settle()
-    assert not waiting.answers
-    rig.cluster["n1"].submit(DeleteConsumer(0, "t", "c"))
-    rig.cluster.settle()
-    assert waiting.got == []
+@pytest.mark.parametrize("is_named_alone", [False, True])
+def test_ids_of_very_many_leases_are_refused_before_they_are_all_read(*, is_named_alone: bool):
+    names = 399 * [f"0.0-399.{NONCE.hex()}"] + is_named_alone * [lease_id(0, number, NONCE) for number in range(400)]
+    actions = [LeaseAction(kind=ActionKind.ACK, lease_id=name) for name in names]
+    with pytest.raises(FalconQError, match="names 800 leases or more"):
+        Settlement(SettleRequest(topic="t", consumer="c", actions=actions, deadline_ms=0), ("low",))

@@ -192,3 +192,11 @@ def test_a_node_that_may_be_behind_does_not_deny_a_topic():
     (answer,) = worker.answers
     assert isinstance(answer, FalconQError)
     assert answer.code.code == "not_ready"
+
+
+def test_a_waiting_pull_ends_when_one_of_its_consumers_is_deleted():
+    rig = Rig("a", "b")
+    waiting = rig.ask("a", "b", wait_ms=20_000)
+    rig.cluster["n1"].submit(DeleteConsumer(0, "a", "c"))
+    rig.cluster.settle()
+    assert waiting.got == []
