@@ -31,7 +31,7 @@ from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.codec import Result
 
 AnyPoll = Poll[Any]
-HEARD = frozenset(
+HEARD: frozenset[type[e.Event]] = frozenset(
     (e.ConsumerUnlinked, e.InFlightChanged, e.LevelGrew, e.StreamReplaced, e.TopicChanged, e.TopicDeleted)
 )
 """Events for waiting polls."""

@@ -13,14 +13,14 @@ from falconq_cluster.gateway.declarations import Role
 from falconq_cluster.gateway.http.usage import Usage
 from falconq_cluster.machine.settings import NO_QUOTAS, Quotas
 
-KNOWN_MAX = 10_000
-"""Remembered decisions; the topic in them is the client's choice."""
+_Topics = tuple[frozenset[str], tuple[str, ...]]
+"""(names, beginnings of names)."""
 
 
 class Caller:
     """Who asks, and what they may do."""
 
-    __slots__ = ("_known", "_roles", "expires_ms", "is_revoked", "name", "quotas", "share", "usage")
+    __slots__ = ("_allowed", "_roles", "expires_ms", "is_revoked", "name", "quotas", "share", "usage")
 
     def __init__(self, name: str, roles: Sequence[str], expires_ms: int = 0, quotas: Quotas | None = NO_QUOTAS) -> None:
         """`roles`: "publish" for all topics, "publish:orders" for one, "publish:orders.*" for those that begin so.
@@ -31,7 +31,8 @@ class Caller:
         self.expires_ms = expires_ms
         self.quotas = quotas
         self._roles = [(role, pattern or "*") for role, _, pattern in (each.partition(":") for each in roles)]
-        self._known: dict[tuple[str, str], bool] = {}
+        self._allowed: dict[tuple[str, bool], _Topics] = {}
+        """By role, and whether it is asked for a topic. No key has a topic: that is the client's choice."""
         self.usage: Usage | None = None
         """What the token uses of the node; None while access control is off."""
         self.share: Share | None = None
@@ -41,13 +42,14 @@ class Caller:
 
     def may(self, role: str, topic: str) -> bool:
         """Whether a token has this role for the topic; "" is no topic."""
-        known = self._known.get((role, topic))
-        if known is None:
-            if len(self._known) >= KNOWN_MAX:
-                self._known.clear()
-            allows = (_allows(own, role, topic) and _matches(pattern, topic) for own, pattern in self._roles)
-            known = self._known[role, topic] = any(allows)
-        return known
+        names, beginnings = self._allowed.get((role, topic != "")) or self._find_allowed(role, topic)
+        return topic.startswith(beginnings) or topic in names
+
+    def _find_allowed(self, role: str, topic: str) -> _Topics:
+        patterns = [pattern if topic else "*" for own, pattern in self._roles if _allows(own, role, topic)]
+        beginnings = tuple(pattern[:-1] for pattern in patterns if pattern.endswith("*"))
+        found = self._allowed[role, topic != ""] = frozenset(patterns), beginnings
+        return found
 
     def topics(self, role: str) -> tuple[str, ...]:
         """Patterns of the topics for which a token has this role."""
@@ -86,12 +88,6 @@ class Caller:
 def _allows(own: str, role: str, topic: str) -> bool:
     """Whether a token that has the role `own` may do what needs `role`."""
     return own in (Role.ADMIN, role) or (role == Role.ANY and not (topic and own == Role.METRICS))
-
-
-def _matches(pattern: str, topic: str) -> bool:
-    if not topic:
-        return True
-    return topic.startswith(pattern[:-1]) if pattern.endswith("*") else topic == pattern
 
 
 ANYONE = Caller("anyone", (Role.ADMIN,))

@@ -50,6 +50,11 @@ class AnsweredRequest(msgspec.Struct, frozen=True):
         return self.route.operation(self.method)
 
     @property
+    def shown_variables(self) -> Mapping[str, str]:
+        """Without the name of a token: people paste its secret there by mistake."""
+        return {name: value for name, value in self.variables.items() if name != "token"}
+
+    @property
     def may_have_waited(self) -> bool:
         """Whether it asked for messages, and so could wait until there were some."""
         return taken_of(self.answer.about) is not None

@@ -42,7 +42,7 @@ class SlowLog:
             self._unlogged_count += 1
             return
         self._lines_count += 1
-        fields: dict[str, object] = {name: value[:200] for name, value in request.variables.items()}
+        fields: dict[str, object] = {name: value[:200] for name, value in request.shown_variables.items()}
         if trace_id is not None:
             fields["trace_id"] = trace_id
         if self._unlogged_count:

@@ -288,7 +288,8 @@ def _actions_of(answer: Answer) -> tuple[Sequence[LeaseAction], set[str]]:
         return [LeaseAction(kind=ActionKind.ACK, lease_id=each) for each in answer.about.lease_ids], set()
     assert answer.settlement is not None
     asked, settled = answer.settlement
-    return asked.actions, {action.lease_id for action in settled.failed}
+    failed = {action.lease_id for action in settled.failed}
+    return [action for action in asked.actions if "-" not in action.lease_id or action.lease_id not in failed], failed
 
 
 def _settled_ns(request: AnsweredRequest) -> int:
@@ -312,7 +313,7 @@ def _leases_in(actions: Sequence[LeaseAction]) -> Iterator[tuple[ActionKind, str
 
 def _of_request(request: AnsweredRequest) -> dict[str, str | int]:
     path = request.route.pattern
-    for name, value in request.variables.items():
+    for name, value in request.shown_variables.items():
         path = path.replace(f"{{{name}}}", value)
     found: dict[str, str | int] = {
         "http.request.method": request.method,

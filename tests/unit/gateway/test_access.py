@@ -238,9 +238,9 @@ async def test_a_page_may_ask_with_a_token_of_its_own_only(guarded: Rig) -> None
     assert answer.startswith(b"HTTP/1.1 403 ")
 
 
-def test_what_a_caller_may_is_remembered_within_a_bound() -> None:
+def test_a_caller_remembers_no_names_that_clients_choose() -> None:
     caller = Caller("app", ["publish:t*"])
     for number in range(25_000):
         assert caller.may(Role.PUBLISH, f"t{number}")
         assert not caller.may(Role.PUBLISH, f"s{number}")
-    assert len(caller._known) <= 10_000
+    assert len(caller._allowed) == 1

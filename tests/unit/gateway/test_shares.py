@@ -379,3 +379,11 @@ async def test_a_change_shows_the_message_only_to_a_token_that_may_consume(tenan
     for token, count in (("writer", 0), ("bank", 3)):
         status, shown = await tenants.patch(f"bank/messages/{published['id']}", {"priority": "high"}, token=token)
         assert (status, str(shown).count("secret")) == (200, count)
+
+
+async def test_changes_of_a_message_count_for_the_bytes_that_a_token_stores(tenants: Tenants) -> None:
+    tenants.tokens.give("small", "publish:q", quotas=Quotas(stored_bytes=25_000))
+    _, published = await tenants.post("q/messages", {"message": "x" * 10_000}, token="small")
+    changes = [{"priority": name} for name in ("high", "low", "high")]
+    replies = [await tenants.patch(f"q/messages/{published['id']}", each, token="small") for each in changes]
+    assert [status for status, _ in replies] == [200, 200, 429]

@@ -153,3 +153,13 @@ def test_publishes_with_the_same_head_are_counted_as_if_one_by_one():
         return [line for line in b"".join(metrics.scrape()).splitlines() if line.startswith(b"falconq_http")]
 
     assert scraped([CIMultiDict()] * 70) == scraped([CIMultiDict() for _ in range(70)])
+
+
+def test_what_stands_for_the_name_of_a_token_is_not_logged() -> None:
+    rig, revoking = Rig(), Route(("DELETE",), "/v1/tokens/{token}", unused, PULL)
+    started_ns = rig.clock.monotonic_ns()
+    rig.clock.now_ms += SLOW_MS
+    with capture_logs() as lines:
+        rig.requests.add(revoking, "DELETE", Answer(b"", status=404), started_ns, CIMultiDict(), {"token": "fq_secret"})
+    assert [line["event"] for line in lines] == ["request_slow"]
+    assert "fq_secret" not in str(lines)

@@ -15,9 +15,12 @@ from structlog.testing import capture_logs
 
 from falconq_cluster.assembly import open_tracing
 from falconq_cluster.broker.api.entry_times import EntryTimes
+from falconq_cluster.broker.api.messages import ActionKind, FailedAction, LeaseAction, Settled, SettleRequest
 from falconq_cluster.clock import LoopClock
 from falconq_cluster.config.settings import Settings
 from falconq_cluster.errors import FalconQError
+from falconq_cluster.gateway.http.routing import Answer
+from falconq_cluster.gateway.telemetry.tracing import _actions_of
 from tests.collector import Collector, running_collector
 from tests.unit.gateway.recording_service import MESSAGE
 from tests.unit.gateway.rig import Rig, running_gateway
@@ -196,3 +199,12 @@ async def test_the_span_of_an_ack_within_a_pull_ends_with_its_log_entry_and_not_
         await post(rig, PUBLISH, **RECORDED)
     [ack], [apply] = collector.named("ack t"), collector.named("apply")
     assert abs(ack.ended_ns - apply.ended_ns) < 10**11  # The entry is 1000 s ahead of all requests.
+
+
+def test_an_id_of_several_leases_that_failed_as_a_whole_settles_none_of_them():
+    joint = f"0.0-9.{'0' * 32}"
+    asked = SettleRequest(
+        topic="t", consumer="c", actions=[LeaseAction(kind=ActionKind.ACK, lease_id=joint)], deadline_ms=0
+    )
+    settled = Settled(ok_count=0, failed=[FailedAction(joint, "overloaded", "")], index=0)
+    assert _actions_of(Answer(b"", settlement=(asked, settled))) == ([], {joint})
