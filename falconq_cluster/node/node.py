@@ -253,19 +253,21 @@ class Node:
 
 
 def _check_members(machine: Machine, journal: Journal, settings: NodeSettings, disk_id: str) -> bool:
-    """Whether the settings may name other members than the store, because the journal asks for them."""
+    """Whether the settings may name other members than the store, because a change of them is not applied yet."""
     if disk_id in machine.cluster.retired:
         advice = replaced_disk_advice if settings.node_id in machine.members else removed_node_advice
         raise ConfigurationError(advice(settings.node_id, disk_id))
     recorded = sorted(machine.members)
     if machine.cluster_id and recorded != sorted(settings.members) and machine.cluster.changes is None:
         entries = journal.entries(machine.applied_index + 1, journal.last_index)
-        if any(asks_for_other_members(entry) for entry, _, _ in entries):
+        # A new member may have stopped while it caught up, before the entry that added it.
+        if settings.node_id not in machine.members or any(asks_for_other_members(entry) for entry, _, _ in entries):
             return True
         message = (
             f"{settings.data_dir} holds the cluster of {', '.join(recorded)}, but this start names "
             f"{', '.join(sorted(settings.members))}: give the same members (addresses may change), "
-            f"or stop all nodes and run 'falconq node reconfigure --members ...' on each"
+            f"or stop all nodes and run 'falconq node reconfigure --members ...' on each. If members were changed "
+            f"while this node was down, start it once with the old list"
         )
         raise ConfigurationError(message)
     return False

@@ -63,6 +63,7 @@ class RaftDriver:
         self._sent_until = (0, 0)
         self._seen_leadership: tuple[object, ...] = ()
         self._seen_stamp, self._seen_members = core.membership.stamp, core.membership.members
+        self._told_peers: object = None
         self.is_stopped = False
         self.replication = Replication(core)
         self.voting = Voting(core)
@@ -120,8 +121,7 @@ class RaftDriver:
     def start(self) -> None:
         """Start the heartbeat and the first step."""
         self.beat_timer.set()
-        if self.core.membership.record().changes:
-            self._tell_network()
+        self._tell_network()
         self.request_step()
 
     def stop(self) -> None:
@@ -304,8 +304,6 @@ class RaftDriver:
 
         self._disk.submit([work], lambda error: self.guarded(lambda: done(error)))
 
-    # Applying.
-
     def _snapshot_installed(self) -> None:
         self.core.admission.check_self()
         self.core.upcalls.snapshot_installed()
@@ -321,17 +319,16 @@ class RaftDriver:
         self._seen_stamp, self._seen_members = membership.stamp, now
         core.library.set_members([name for name in membership.voters if name != core.node_id], membership.audience())
         self.beat_timer.wake()
-        if now == before:
-            return
-        for name in before:
-            if name not in now:
-                # Its last frame: it learns that it was removed.
-                core.network.send(name, membership.status(core.clock.wall_ms()))
+        for name in sorted(set(before) - set(now)):  # Its last frame: it learns that it was removed.
+            core.network.send(name, membership.status(core.clock.wall_ms()))
         self._tell_network()
 
     def _tell_network(self) -> None:
         changes = self.core.membership.record().changes
-        self.core.network.set_peers(self.core.others, changes.addresses if changes else {})
+        peers = self.core.others, changes.addresses if changes else {}
+        if peers != self._told_peers:
+            self._told_peers = peers
+            self.core.network.set_peers(*peers)
 
     def _observe(self) -> None:
         self._follow_members()

@@ -74,10 +74,15 @@ class Handover:
         poll()
 
     def make_way(self) -> None:
-        """A leader that is to be removed lets another member lead, which then removes it."""
+        """A leader that is to be removed lets a member that stays lead, which then removes it."""
         core = self._core
-        if core.library.leads and not self._leading.is_handing_over and must_hand_over(core.membership):
-            self.begin(lambda _moved: None)
+        if not core.library.leads or self._leading.is_handing_over or not must_hand_over(core.membership):
+            return
+        changes = core.membership.own_record().changes
+        assert changes is not None  # It names this node.
+        staying = [peer for peer in core.others if peer not in changes.leaving and self._may_take_over(peer)]
+        if staying:
+            self.begin(lambda _moved: None, to=max(staying, key=core.library.match_index))
 
     def move(self, to: str, done: Told) -> None:
         """Transfer leadership to `to`, from any leader; `done(leads)` as soon as it leads, or when the time is over."""

@@ -139,7 +139,9 @@ class Voting:
     def stale_term_received(self, peer: str, frame: StaleTerm) -> None:
         """As a leader, adopt a member's higher term and step down; other nodes ignore the frame (P6)."""
         core = self._core
-        if core.library.leads and frame.term > core.library.term and core.membership.counts(peer):
+        # A learner may have voted in a later term, and takes no entries of this one.
+        is_heeded = core.membership.counts(peer) or core.membership.record().is_learner(peer)
+        if core.library.leads and frame.term > core.library.term and is_heeded:
             core.log("higher_term_adopted", peer=peer, term=frame.term)
             core.library.adopt_term(frame.term)
             core.election.postpone()

@@ -64,6 +64,7 @@ class LeaderDuties:
         self.is_active = True
         self._has_proposed_to_form = False
         self._raised = 0
+        self._divergence.settled()  # A dispute of an earlier term may be too old to decide; answers raise it anew.
         core.log("leader_elected", term=core.library.term, last_index=core.journal.last_index)
         core.log_time.begin_leading(
             term=core.library.term,
@@ -155,6 +156,8 @@ class LeaderDuties:
 
     def _next_change(self) -> CountMember | DropMember | None:
         core, replication = self._core, self._replication
+        if core.replica.flushed_index < core.replica.machine.record_index:
+            return None  # After a crash this node would need a member whose address it has lost.
         change = next_change(
             core.membership, caught_up=replication.caught_up_learners(), has_applied=replication.has_applied
         )

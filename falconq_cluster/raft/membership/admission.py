@@ -62,9 +62,9 @@ class Admission:
         membership = self._membership
         if hello.shard != membership.shard:
             return f"the connection is for the shard {hello.shard[:64]!r}, and this is {membership.shard!r}"
-        if hello.node not in membership.members or hello.node == membership.node_id:
-            return f"{hello.node!r} is not another member of {', '.join(membership.members)}"
         heard = heard_record(hello)
+        if hello.node == membership.node_id or not (hello.node in membership.members or self._has_missed(hello, heard)):
+            return f"{hello.node!r} is not another member of {', '.join(membership.members)}"
         refusal = self._of_another_cluster(hello)
         if refusal is None:
             own = membership.record()
@@ -76,6 +76,11 @@ class Admission:
             refusal = membership.versions.refusal(hello) or self._of_other_members(hello)
             refusal = refusal or self._of_a_replaced_disk(hello) or self._of_a_rival(hello)
         return refusal
+
+    def _has_missed(self, hello: Hello, heard: MembersRecord) -> bool:
+        """Whether the peer was added while this node was away: the others that know it may be down now."""
+        are_both_named = heard.changes is not None and {hello.node, self._membership.node_id} <= heard.names
+        return are_both_named and heard.is_newer_than(self._membership.record())
 
     def check_self(self) -> None:
         """Raises: StopProcess when the newest record has no place for this node's disk or its configured members."""

@@ -314,10 +314,10 @@ class Membership:
         record = self.record()
         if not record.cluster_id:
             return self.heard_all_forming() and self._brings_the_data(peer)
-        # This log may lack a change of the members, or have one that was never committed (Raft thesis, 4.1).
-        disks = {self.node_id: self.disk_id, peer: self.disk_of(peer)}
-        are_known = (record.is_learner(name) or self._has_disk_on_record(record, name, disks[name]) for name in disks)
-        return all(are_known) and disks[peer] not in ("", *record.retired)
+        # This log may lack a change or have an uncommitted one; a committed one makes it the better log (thesis, 4.1).
+        may_vote = record.is_learner(self.node_id) or self._has_disk_on_record(record, self.node_id, self.disk_id)
+        disk_id = self.disk_of(peer)
+        return may_vote and disk_id not in ("", *record.retired) and record.members.get(peer, disk_id) == disk_id
 
     def grants_needed(self) -> int:
         """Number of pre-votes needed, this node's included: all while forming, otherwise a majority."""

@@ -30,16 +30,20 @@ def next_change(
     if changes is None or not membership.configuration.is_settled():
         return None
     voters = set(membership.voters)
+
+    def is_known_to_most(names: set[str]) -> bool:
+        return 2 * sum(name == membership.node_id or has_applied(name, changes.index) for name in names) > len(names)
+
     for name in _joining(record):
         disk_id = membership.disk_of(name)
         # Whoever may have to vote for the new member has heard of it, from a majority.
-        know_count = sum(each == membership.node_id or has_applied(each, changes.index) for each in voters)
-        is_known = 2 * know_count > len(voters)
+        is_known = is_known_to_most(voters)
         if name in caught_up and is_known and disk_id not in record.retired and _serves(membership, {*voters, name}):
             return CountMember(name, disk_id)
     for name in changes.leaving:
         is_next = name not in voters or (_may_leave(record) and name != membership.node_id)
-        if is_next and _serves(membership, voters - {name}):
+        # A member with a hung disk is connected, too; those that stay must also have applied the wish.
+        if is_next and _serves(membership, voters - {name}) and is_known_to_most(voters - {name}):
             return DropMember(name)
     return None
 

@@ -156,9 +156,14 @@ class SnapshotInstall:
             core.request_step()
         if core.library.leader is None:
             core.library.follow(peer)
+        core.election.leader_heard()
+        if self.puller.pull is None and frame.index <= core.library.last_applied:
+            # The leader has missed this node's answers, and would offer a snapshot that is too late for ever.
+            core.promise(peer, SnapshotInstalled(frame.term, frame.index))
+            core.request_step()
+            return
         if self.puller.pull is None:
             core.log("snapshot_pull_started", source=peer, term=frame.term, index=frame.index)
-        core.election.leader_heard()
         self.puller.start(source=peer, term=frame.term)
 
     def _ask_witnesses(self, pull: SnapshotPull) -> None:

@@ -28,6 +28,7 @@ from typing import Literal, Protocol
 
 import msgspec
 
+from falconq_cluster.config.addresses import NAME_PATTERN
 from falconq_cluster.raft.frames import PROTOCOL_VERSION, FrameError, Hello, decode_frame, encode_frame
 
 Channel = Literal["main", "bulk"]
@@ -109,6 +110,15 @@ class PeerIdentity:
     """Returns this node's current hello."""
     judge: Callable[[Hello], str | None]
     """The reason to refuse a member with this hello, or None."""
+    configured: Collection[str] = ()
+    """The names in this node's settings."""
+
+    def may_be_new(self, name: str) -> bool:
+        """Whether a node that is no known member may go on to show that it was added.
+
+        It needs the secret, or a place in the settings: the same authority may sign certificates of other hosts.
+        """
+        return name in self.configured or (all(self.secrets) and NAME_PATTERN.fullmatch(name) is not None)
 
 
 class Referee(Protocol):
@@ -214,6 +224,10 @@ class AcceptorHandshake:
                 self._transcript.add(hello)
                 self._transcript.check(mac, "dialler")
                 theirs = _read_hello(hello, self.peer)
+                # This node may have been down while the dialler was added; `judge` knows whose record is newer.
+                is_added = theirs.changes is not None and self.peer in theirs.changes.addresses
+                if self.peer not in self._identity.members and not is_added:
+                    raise _no_member(self.peer)
                 refusal = self._identity.judge(theirs)
                 own_hello = self._transcript.add(encode_frame(self._identity.hello()))
                 if refusal is not None:
@@ -238,8 +252,8 @@ class AcceptorHandshake:
             raise HandshakeError(f"protocol version {greeting.version} is not ours, {PROTOCOL_VERSION}")
         if greeting.dialler == own:
             raise HandshakeError(f"the dialler has this node's own name, {own!r}: check the members' addresses")
-        if greeting.dialler not in self._identity.members:
-            raise HandshakeError(f"{greeting.dialler[:64]!r} is not a member")
+        if greeting.dialler not in self._identity.members and not self._identity.may_be_new(greeting.dialler):
+            raise _no_member(greeting.dialler)
         if greeting.target != own:
             raise HandshakeError(f"{greeting.target[:64]!r} was dialled, this is {own!r}: check the members' addresses")
         match greeting.channel:
@@ -291,6 +305,10 @@ def _decode(message: bytes) -> _AnyMessage:
         return _decoder.decode(message)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise HandshakeError("the bytes are no handshake of a FalconQ member") from error
+
+
+def _no_member(name: str) -> HandshakeError:
+    return HandshakeError(f"{name[:64]!r} is not a member")
 
 
 def _refused_by_peer(reason: str) -> HandshakeError:

@@ -85,7 +85,7 @@ class PeerTransport:
         self._names = set(peers) - {node_id}
         self._added: Mapping[str, str] = {}
         """Addresses of peers that `peers` may not have."""
-        self._identity = PeerIdentity(node_id, secrets, self._names, hello, judge)
+        self._identity = PeerIdentity(node_id, secrets, self._names, hello, judge, configured=peers)
         self._peers = {name: self._make_peer(name) for name in sorted(self._names)}
         """Former peers stay: the ends of their connections are still to be reported."""
         self._is_started = False
@@ -184,11 +184,7 @@ class PeerTransport:
         self._names -= gone
         self._names |= set(peers)
         for name in sorted(peers):
-            if name not in self._peers:
-                self._peers[name] = self._make_peer(name)
-                if self._is_started:
-                    self._begin_dialling(self._peers[name])
-            self._peers[name].main.wake()
+            self._known_peer(name).main.wake()
         for name in sorted(gone):
             for connection in self._peers[name].main.connections():
                 connection.end("it is no member any more")
@@ -282,7 +278,8 @@ class PeerTransport:
         """Create the connection for an accepted socket; closes the oldest pending one when there are too many."""
 
         def may_welcome(peer: str, channel: Channel) -> str | None:
-            if channel == "bulk" and not self._peers[peer].main.is_connected:
+            state = self._known_peer(peer)
+            if channel == "bulk" and not state.main.is_connected:
                 return "there is no main connection"
             return self.link(peer, channel).may_welcome(connection)
 
@@ -307,6 +304,13 @@ class PeerTransport:
             self._log_seldom(connection, f"no connection: {error!r}")
 
     # Helpers
+
+    def _known_peer(self, name: str) -> _Peer:
+        if name not in self._peers:
+            self._peers[name] = self._make_peer(name)
+            if self._is_started:
+                self._begin_dialling(self._peers[name])
+        return self._peers[name]
 
     def _make_peer(self, name: str) -> _Peer:
         make = functools.partial(

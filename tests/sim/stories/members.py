@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from functools import partial
 
 from falconq_cluster.machine.commands.cluster import DropMember
 from falconq_cluster.machine.commands.codec import decode_command, decode_entry
@@ -41,6 +42,16 @@ class MemberLines(ABC):
     def _remove(self, name: str, via: str) -> None:
         self._turnover.remove(self._host(name), self._host(via))
 
+    def _flush(self, name: str) -> None:
+        """The store is flushed, and the journal cut, now."""
+        host = self._host(name)
+        assert isinstance(host.node, RunningNode)
+        self.run.cluster.run_as(host, partial(host.node.node.driver.installing.flush, is_urgent=True))
+
+    def _reconnect(self, first: str, second: str) -> None:
+        """A new connection replaces theirs, and what a block has held back is lost."""
+        self.run.cluster.network.reconnect(self._host(first).name, self._host(second).name)
+
     def _expect_members(self, seconds: str, *names: str) -> None:
         """These are the members for every node that runs, and nobody is leaving; the removed ones have ended."""
         wanted = {self._host(name).name for name in names}
@@ -53,6 +64,11 @@ class MemberLines(ABC):
             return bool(rows) and are_settled
 
         if not is_true() and not self._pass(float(seconds), is_true):
+            raise Violation(self.run.states())
+
+    def _expect_same_leader(self, name: str, seconds: str) -> None:
+        """The node leads all the while."""
+        if self._pass(float(seconds), lambda: self.run.leader() is not self._host(name)):
             raise Violation(self.run.states())
 
     def _expect_counted(self, name: str, seconds: str) -> None:

@@ -187,6 +187,11 @@ class SimNetwork:
         for name in (first, second):
             self._give_up_later(connection, name, self.world.random.randrange(0, 20 * US_PER_MS), is_reset=True)
 
+    def reconnect(self, first: str, second: str) -> None:
+        """Replace the connection of two nodes at once, without delivering what a block has held."""
+        self.link(first, second).is_blocked = self.link(second, first).is_blocked = False
+        assert self._shake_hands(self._nodes[first], self._nodes[second])
+
     # What nodes do.
 
     def part(self, name: str, peers: Collection[str]) -> None:

@@ -49,7 +49,7 @@ STRANGERS = {
     "another version": (greeting(version=99), "protocol version 99"),
     "a short nonce": (greeting(nonce=b"0"), "not one of a FalconQ member"),
     "the node's own name": (greeting(dialler="b"), "this node's own name"),
-    "a stranger's name": (greeting(dialler="mallory"), "is not a member"),
+    "a name that no node can have": (greeting(dialler="mallory\n"), "is not a member"),
     "a name of 60 KB": (greeting(dialler="m" * 60_000), "is not a member"),
     "a greeting for another node": (greeting(target="c"), "was dialled"),
     "an unknown channel": (greeting(channel="admin"), "there is no channel"),
@@ -100,6 +100,8 @@ OUTSIDERS = {
         "cluster c2 is not ours",
     ),
     "a member under another's name": (identity("a", hello=make_hello("c")), "the hello of 'a' says 'c'"),
+    "a stranger who knows the secret": (identity("mallory"), "'mallory' is not a member"),
+    "a stranger who guesses it": (identity("mallory", secret=b"guess"), SECRET_DIFFERS),
     "a member with another secret": (identity("a", secret=b"other"), SECRET_DIFFERS),
 }
 

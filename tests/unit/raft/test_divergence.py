@@ -154,3 +154,11 @@ def test_without_the_check_replicas_that_differ_go_on(bench: Bench, monkeypatch:
     report(bench, "n3", b"x" * 16)
     report(bench, "n2", b"y" * 16)
     assert bench.node.raft.is_leader
+
+
+def test_a_dispute_ends_with_the_leadership_in_which_it_began(bench: Bench):
+    bench.lead()
+    report(bench, "n3", b"x" * 16)
+    bench.receive("n2", f.StaleTerm(9))
+    bench.lead()
+    assert bench.node.raft.is_leader

@@ -109,6 +109,19 @@ def test_settings_that_name_other_members_are_right_once_members_have_changed():
     assert "not another member" in str(hand.admission.judge(hand.hello("n3", "new", hand.record)))
 
 
+@pytest.mark.parametrize(
+    ("cluster_id", "members", "index", "is_admitted"),
+    [("c", "n1 n4", 9, True), ("c", "n1 n4", 4, False), ("c", "n2 n4", 9, False), ("other", "n1 n4", 9, False)],
+)
+def test_an_unknown_node_is_admitted_by_a_newer_record_of_this_cluster_that_names_both(
+    cluster_id: str, members: str, index: int, *, is_admitted: bool
+):
+    disks = {name: f"d{name[1:]}" for name in members.split()}
+    record = MembersRecord(cluster_id, disks, index, (), MemberChanges(index, {"n4": "there:1"}))
+    hand = heard(LEAVING)
+    assert (hand.admission.judge(hand.hello("n4", "d4", record)) is None) == is_admitted
+
+
 def test_a_removed_node_ends_when_it_hears_so():
     hand = heard(JOINING)
     newer = MembersRecord("c", {"n2": "d2", "n3": "d3"}, 9, ("d1",), MemberChanges(9, {}))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 
+from falconq_cluster.machine.format.rows import MemberChanges
 from tests.unit.raft.transport_rig import QUICK, Caller, Member, make_frame, on_both_loops, started, stopped, until
 
 
@@ -50,3 +51,23 @@ async def test_a_member_that_was_called_during_its_lookup_dials_again_when_the_c
     await until(lambda: b.events.of("a") == ["up", "down", "up"])
     assert b.events.refusals == {}
     await stopped(a, b)
+
+
+async def is_let_in(*, secret: bytes, configured: str) -> bool:
+    """Whether a node lets in a member that was added while it was down."""
+    old = Member("a", configured, secret=secret)
+    new = Member("d", "a", secret=secret, changes=MemberChanges(9, {"d": "there:1"}))
+    await started(old, new, introduce=False)
+    old.transport.set_peers(["b"], {})
+    new.knows(old)
+    await until(lambda: old.transport.is_connected("d") or "is not a member" in new.events.refusals.get("a", ""))
+    is_connected = old.transport.is_connected("d")
+    await stopped(old, new)
+    return is_connected
+
+
+@on_both_loops
+async def test_a_member_that_was_added_meanwhile_needs_the_secret_or_a_place_in_the_settings():
+    assert await is_let_in(secret=b"secret", configured="b")
+    assert await is_let_in(secret=b"", configured="bd")
+    assert not await is_let_in(secret=b"", configured="b")

@@ -105,7 +105,8 @@ async def test_a_member_that_does_not_know_the_secret_is_not_believed_by_those_w
 async def test_strangers_other_versions_and_wrong_addresses_are_refused_by_name():
     b = Member("b", "a")
     await started(b)
-    assert await answer_to(b, greeting(dialler="mallory")) == "'mallory' is not a member"
+    assert await answer_to(b, greeting(dialler="no name")) == "'no name' is not a member"
+    assert await refusal(Caller.authenticated(b, "mallory")) == "'mallory' is not a member"
     assert "this node's own name, 'b'" in await answer_to(b, greeting(dialler="b"))
     assert "'c' was dialled, this is 'b'" in await answer_to(b, greeting(target="c"))
     assert await answer_to(b, greeting(version=99)) == f"protocol version 99 is not ours, {PROTOCOL_VERSION}"

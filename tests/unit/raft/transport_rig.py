@@ -8,10 +8,12 @@ import functools
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
+import msgspec
 import pytest
 import uvloop
 
 from falconq_cluster.config.tls import Tls
+from falconq_cluster.machine.format.rows import MemberChanges
 from falconq_cluster.raft.frames import Frame, Hello, Status, encode_frame
 from falconq_cluster.raft.transport.connection import TransportLimits
 from falconq_cluster.raft.transport.handshake import Channel, DiallerHandshake, HandshakeError, PeerIdentity
@@ -102,6 +104,7 @@ class Member:
         bind_address: str = "127.0.0.1:0",
         resolve: Resolve | None = None,
         tls: Tls | None = None,
+        changes: MemberChanges | None = None,
     ) -> None:
         self.name = name
         self.peers = dict.fromkeys(others, NOBODY)
@@ -111,7 +114,7 @@ class Member:
             bind_address=bind_address,
             peers=self.peers,
             secrets=[secret],
-            hello=lambda: make_hello(name, cluster_id=cluster_id),
+            hello=lambda: msgspec.structs.replace(make_hello(name, cluster_id=cluster_id), changes=changes),
             judge=lambda hello: None if hello.cluster_id == cluster_id else f"cluster {hello.cluster_id} is not ours",
             events=lambda: self.events,
             limits=limits,
