@@ -30,6 +30,7 @@ from tests.sim.clients.reads import SHOWN, Read, Reads
 from tests.sim.clients.retention import KEPT_TOPICS, Keepers
 from tests.sim.clients.timed import Timed
 from tests.sim.clients.workers import Workers
+from tests.sim.faults.absence import bring_back, keep_away
 from tests.sim.faults.nemesis import Nemesis
 from tests.sim.faults.releases import two_releases
 from tests.sim.faults.shares import chance_of, profile_of
@@ -162,6 +163,9 @@ class Run:
         """Heal everything and check all that must be true after any run. Raises: Violation."""
         self.nemesis.heal()
         damaged = {host.name for host in self.cluster.hosts.values() if host.is_damaged}
+        if self.profile.has_absence and (absent := keep_away(self.cluster, self.leader())) is not None:
+            self._expect(f"a commit without {absent.name}", self._has_one_leader, LEADER_WITHIN_US)
+            bring_back(self.cluster, absent)
         self._expect("one leader", self._has_one_leader, LEADER_WITHIN_US)
         if self.nemesis.turnover.has_begun:
             self._expect("members are who they shall be", self._are_members_settled, CONVERGED_WITHIN_US)

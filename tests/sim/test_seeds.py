@@ -15,8 +15,9 @@ from pathlib import Path
 
 import pytest
 
+from falconq_cluster.raft.membership.membership import Membership
 from tests.sim.__main__ import JOBS, run_many
-from tests.sim.faults.shares import BATCHES_IN, KEEPERS_IN, ORDERS_IN, UPGRADES_IN
+from tests.sim.faults.shares import ABSENCE_FROM, BATCHES_IN, KEEPERS_IN, ORDERS_IN, UPGRADES_IN
 from tests.sim.run import Report, run_seed
 
 ROOT = Path(__file__).parents[2]
@@ -49,6 +50,7 @@ KEPT = {
     800165: "the operator repeated the addition of a node after its removal, and never started it: of the simulation",
     802000: "a node that was behind refused its vote to a new member that it knew only from another's record",
     1150: "the operator took away a member because the only running node, a new one, listed none: of the simulation",
+    2005033: "a wiped node was removed while it caught up, and can't know that it should end: of the simulation",
     71: "a new leader's log time was behind stamps in its own log: everything was refused as expired",
 }
 
@@ -106,6 +108,17 @@ def test_nothing_acknowledged_is_lost_in_new_seeds(node_count: int, first: int) 
     count, left_out = (20, TESTED_ALONE) if node_count == 3 else (10, set[int]())
     seeds = [seed for seed in range(BASE + first, BASE + first + count) if seed not in left_out]
     _check(list(run_many(seeds, node_count=node_count, jobs=JOBS)), node_count)
+
+
+def test_a_majority_commits_while_a_member_stays_away() -> None:
+    reports = list(run_many(range(ABSENCE_FROM, ABSENCE_FROM + 9), node_count=3, jobs=JOBS))
+    _check(reports, 3)
+    assert sum(report.faults.get("absence", 0) for report in reports) >= 3
+
+
+def test_elections_that_need_every_member_are_found_by_such_a_seed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Membership, "grants_needed", lambda self: len(self.voters))
+    assert any("a commit without" in run_seed(seed, 3).violation for seed in range(ABSENCE_FROM, ABSENCE_FROM + 9))
 
 
 def test_a_seed_gives_the_same_trace_twice_and_under_another_hash_seed() -> None:

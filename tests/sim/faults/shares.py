@@ -40,6 +40,8 @@ UPGRADES_IN = (11, 22)
 """The same: seeds in which nodes are upgraded and rolled back."""
 TURNOVER_IN = (3, 13, 25)
 """As `READERS_IN`, by 37: seeds in which members come and go while the cluster serves."""
+ABSENCE_FROM = 1_000_000
+"""In two of three seeds from here on, a member stays away until the others have committed an entry without it."""
 ISOLATED_MS = 4000
 """Mean pause between two isolations of the leader, in the first of `READERS_IN`."""
 WRONG_CLOCK_CHAOS_MS = 60_000
@@ -51,6 +53,7 @@ OFTEN_SLOW_DISK = DiskSpeed(step_us=2000, jitter_us=10_000, slow_share=0.1, slow
 def profile_of(seed: int, random: Random, *, node_count: int) -> Profile:
     """The profile that is drawn for a seed, with what came later; `random` is as `chance_of` the run begins."""
     profile = _with_mistakes(_with_clients(draw_profile(random, node_count=node_count), seed), seed)
+    profile = replace(profile, has_absence=seed >= ABSENCE_FROM and seed % 3 != 0)
     if seed % 37 not in TURNOVER_IN or "other_members" in profile.faults or profile.has_upgrades:
         return profile
     return replace(profile, faults=profile.faults | {"new_member": 3000, "member_removed": 4000})

@@ -87,6 +87,7 @@ class Profile:
     """Whether workers forward what comes of messages to another topic."""
     has_keyed_batches: bool = False
     """Whether there are publishers of batches with a key."""
+    has_absence: bool = False
     has_upgrades: bool = False
     """Whether there are two releases, of which the older one does not know how to forward."""
 

@@ -127,6 +127,8 @@ class Turnover:
 
 
 def _will_end(host: Host) -> bool:
-    """Whether it runs, and can learn of its removal: on an empty disk it is like a node that waits to be added."""
-    is_empty = host.is_lossy and isinstance(host.node, RunningNode) and not host.node.node.machine.cluster_id
-    return host.process is not None and not is_empty
+    """Whether it runs and can learn of its removal: with a disk that never counted, it is like a new node."""
+    if host.is_lossy and isinstance(host.node, RunningNode):
+        membership = host.node.node.driver.core.membership
+        return membership.own_record().members.get(host.name) == membership.disk_id
+    return host.process is not None
