@@ -110,15 +110,13 @@ class PeerIdentity:
     """Returns this node's current hello."""
     judge: Callable[[Hello], str | None]
     """The reason to refuse a member with this hello, or None."""
-    configured: Collection[str] = ()
-    """The names in this node's settings."""
 
     def may_be_new(self, name: str) -> bool:
         """Whether a node that is no known member may go on to show that it was added.
 
-        It needs the secret, or a place in the settings: the same authority may sign certificates of other hosts.
+        It needs the secret: a certificate alone may be that of a removed node, or of any host of the same authority.
         """
-        return name in self.configured or (all(self.secrets) and NAME_PATTERN.fullmatch(name) is not None)
+        return all(self.secrets) and NAME_PATTERN.fullmatch(name) is not None
 
 
 class Referee(Protocol):

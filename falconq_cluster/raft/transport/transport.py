@@ -85,7 +85,7 @@ class PeerTransport:
         self._names = set(peers) - {node_id}
         self._added: Mapping[str, str] = {}
         """Addresses of peers that `peers` may not have."""
-        self._identity = PeerIdentity(node_id, secrets, self._names, hello, judge, configured=peers)
+        self._identity = PeerIdentity(node_id, secrets, self._names, hello, judge)
         self._peers = {name: self._make_peer(name) for name in sorted(self._names)}
         """Former peers stay: the ends of their connections are still to be reported."""
         self._is_started = False

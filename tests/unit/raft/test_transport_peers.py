@@ -67,7 +67,7 @@ async def is_let_in(*, secret: bytes, configured: str) -> bool:
 
 
 @on_both_loops
-async def test_a_member_that_was_added_meanwhile_needs_the_secret_or_a_place_in_the_settings():
+async def test_a_member_that_was_added_meanwhile_needs_the_secret():
     assert await is_let_in(secret=b"secret", configured="b")
-    assert await is_let_in(secret=b"", configured="bd")
+    assert not await is_let_in(secret=b"", configured="bd"), "a removed node may still be in the settings"
     assert not await is_let_in(secret=b"", configured="b")
