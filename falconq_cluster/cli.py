@@ -118,7 +118,6 @@ def may_stop(
     word = probe.may_stop(
         where.http_address,
         has_tls=where.http_cert_file is not None,
-        is_alone=len(where.peers) <= 1,
         serve_on_s=serve_on_s,
         wait_s=wait_s,
     )

@@ -8,11 +8,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
-from pydantic import Field
 from pydantic_settings import SettingsConfigDict
 
 from falconq_cluster.config.addresses import Address
-from falconq_cluster.config.sources import AddressField, FromAllSources, PeersField, load_from_all_sources
+from falconq_cluster.config.sources import AddressField, FromAllSources, load_from_all_sources
 
 
 class Whereabouts(FromAllSources):
@@ -23,7 +22,6 @@ class Whereabouts(FromAllSources):
     config: Path | None = None
     http_address: AddressField = Address("127.0.0.1", 8080)
     http_cert_file: Path | None = None
-    peers: PeersField = Field(default_factory=dict)
 
 
 def load_whereabouts(flags: Mapping[str, object] | None = None) -> Whereabouts:

@@ -5,7 +5,7 @@ Rules:
 - Its certificate is not checked: it is made out to the names by which others know the node.
 - An unreachable node is an answer, not an exception. Every wait has a limit.
 
-Must not know: why a node answers as it does.
+Must not know: how a node comes to its answers.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ from falconq_cluster.config.addresses import Address
 TIMEOUT_SECONDS = 2.0
 PERIOD_SECONDS = 0.5
 OK = 200
+ONLY_MEMBER = "this node is the only member"
+"""The reason that a single node gives for being needed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,14 +39,16 @@ def is_ready(address: Address, *, has_tls: bool) -> Word:
     return _ask(address, "/readyz", has_tls=has_tls)
 
 
-def may_stop(address: Address, *, has_tls: bool, is_alone: bool, serve_on_s: float, wait_s: float) -> Word:
+def may_stop(address: Address, *, has_tls: bool, serve_on_s: float, wait_s: float) -> Word:
     """Waits until the other members suffice without the node, and at least `serve_on_s`, while clients are redirected.
 
     Once they suffice, they are not asked about again: when all nodes are stopped together, none waits for those already
-    stopped. A node that `is_alone` has no others to wait for. A node that does not answer is not waited for.
+    stopped. The only member has no others to wait for. A node that does not answer is not waited for.
     """
     began = time.monotonic()
-    word = Word(holds=True, reasons=()) if is_alone else _ask(address, "/v1/health/quorum-critical", has_tls=has_tls)
+    word = _ask(address, "/v1/health/quorum-critical", has_tls=has_tls)
+    if word.reasons == (ONLY_MEMBER,):
+        word = Word(holds=True, reasons=())
     while word.is_answered and not word.holds and time.monotonic() - began < wait_s:
         time.sleep(PERIOD_SECONDS)
         word = _ask(address, "/v1/health/quorum-critical", has_tls=has_tls)

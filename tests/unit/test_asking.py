@@ -12,6 +12,7 @@ import pytest
 from typer.testing import CliRunner, Result
 
 from falconq_cluster.cli import app
+from falconq_cluster.node.probe import ONLY_MEMBER
 
 OTHERS_MISSING = "without this node 1 of 3 members would serve and 2 are needed"
 
@@ -82,23 +83,24 @@ def test_a_node_that_does_not_answer_is_not_ready_and_not_waited_for(node: Node)
     address = node.address
     node.server_close()
     for words in (["ready"], ["may-stop", "--wait-s", "600", "--serve-on-s", "600"]):
-        said = falconq(*words, http_address=address, peers="a=h:1,n1=h:2,c=h:3")
+        said = falconq(*words, http_address=address)
         assert said.exit_code == 1
         assert "the node does not answer at 127.0.0.1:" in said.stdout
 
 
 def test_may_stop_waits_until_the_others_are_enough(node: Node) -> None:
     node.answers["/v1/health/quorum-critical"] = [[OTHERS_MISSING], [OTHERS_MISSING], []]
-    said = falconq("may-stop", "--wait-s", "600", http_address=node.address, peers="a=h:1,n1=h:2,c=h:3")
+    said = falconq("may-stop", "--wait-s", "600", http_address=node.address)
     assert (said.exit_code, len(node.asked)) == (0, 3)
 
 
 def test_may_stop_gives_up_when_its_time_is_over_and_says_who_is_missing(node: Node) -> None:
     node.answers["/v1/health/quorum-critical"] = [[OTHERS_MISSING]]
-    said = falconq("may-stop", http_address=node.address, peers="a=h:1,n1=h:2,c=h:3")
+    said = falconq("may-stop", http_address=node.address)
     assert (said.exit_code, said.stdout) == (1, f"{OTHERS_MISSING}\n")
 
 
 def test_may_stop_does_not_wait_for_others_where_there_are_none(node: Node) -> None:
+    node.answers["/v1/health/quorum-critical"] = [[ONLY_MEMBER]]
     said = falconq("may-stop", "--wait-s", "600", http_address=node.address)
-    assert (said.exit_code, node.asked) == (0, [])
+    assert (said.exit_code, len(node.asked)) == (0, 1)
