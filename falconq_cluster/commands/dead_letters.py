@@ -51,7 +51,9 @@ def list_dead_letters(
             for each in found:
                 line(each)
             return
-    rows = [(each.id, each.died_at, each.consumer, each.delivery_count, each.reason, each.message) for each in found]
+    rows = [
+        (each.id, each.died_at, each.consumer, each.delivery_count, each.reason, _json(each.message)) for each in found
+    ]
     table(("id", "died at", "consumer", "deliveries", "reason", "message"), rows)
 
 
@@ -94,7 +96,12 @@ def redrive(
     """Move dead letters back to their topic, where every consumer gets them."""
     with asking(url, timeout) as client:
         moved = client.redrive(topic, count=count, rate=rate)
-        show(moved, as_json=as_json, text=f"{moved.count} messages go back to {moved.topic}")
+    what = "1 message goes" if moved.count == 1 else f"{moved.count} messages go"
+    show(moved, as_json=as_json, text=f"{what} back to {moved.topic}")
+
+
+def _json(message: object) -> str:
+    return msgspec.json.encode(message).decode()
 
 
 def _oldest_first(client: Client, topic: str, page_count: int) -> Iterator[DeadLetter]:

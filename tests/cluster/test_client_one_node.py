@@ -302,6 +302,22 @@ def test_commands_end_with_a_sentence_and_the_documented_code(url: str, tmp_path
             ]
 
 
+def test_the_only_member_may_be_stopped(url: str) -> None:
+    done = CliRunner().invoke(app, ["may-stop", "--http-address", urlsplit(url).netloc])
+    assert (done.exit_code, done.stdout) == (0, "it may be stopped\n")
+
+
+def test_the_index_of_a_batch_or_a_forward_makes_a_read_show_its_messages(url: str) -> None:
+    with Client(url) as client:
+        results = [*client.publish_batch("indexed", [1]), *client.publish_bytes("indexed", [b"2"])]
+        [job] = client.pull("indexed", "reader", count=1)
+        assert job.lease is not None
+        results += client.forward("indexed", "reader", [job.lease.id], "indexed", [3])
+        for published in results:
+            assert isinstance(published, Published)
+            assert client.message("indexed", published.id or "", min_index=published.index)["id"] == published.id
+
+
 def test_a_dead_letter_is_shown_by_either_of_its_ids_and_deletions_answer_in_json(url: str) -> None:
     def answer(*words: str) -> Any:
         done = CliRunner().invoke(app, [*words, "--json"], env={"FALCONQ_URL": url})
@@ -315,6 +331,7 @@ def test_a_dead_letter_is_shown_by_either_of_its_ids_and_deletions_answer_in_jso
     assert (letter["message"], letter["reason"]) == ("second", "torn")
     assert answer("dlq", "show", "letters", letter["id"]) == letter
     assert answer("dlq", "show", "letters", "0.0") == 65
+    assert '"first"' in CliRunner().invoke(app, ["dlq", "list", "letters"], env={"FALCONQ_URL": url}).stdout
     assert answer("consumer", "delete", "letters", "reader", "--yes") == {"deleted": "reader"}
     assert answer("topic", "delete", "letters", "--yes") == {"deleted": "letters"}
 

@@ -223,9 +223,11 @@ def _published(reply: Reply) -> Published:
 
 def _results(reply: Reply) -> list[Published | ProblemError]:
     results = msgspec.json.decode(reply.body)["results"]
+    index = {"FalconQ-Index": reply.headers.get("falconq-index", "")}
     return [
-        problem_of(each, status=each["status"]) if "code" in each else _decode_published(each) for each in results
-    ]  # fmt: skip
+        problem_of(each, status=each["status"]) if "code" in each else _decode_published(each | index)
+        for each in results
+    ]
 
 
 def _failures(reply: Reply) -> dict[int, ProblemError]:

@@ -17,7 +17,8 @@ class Credentials:
     """An access token, and whose certificates are trusted."""
 
     token: str | Path | None = field(default=None, repr=False)
-    """A path is read for each request: what it holds may be renewed, as by Kubernetes."""
+    """A path is read for each request: what it holds may be renewed, as by Kubernetes. Its first line counts, since
+    a node's file has two admin tokens while they are changed."""
     ca_file: str | None = None
     """Certificates in PEM form; None trusts those of the system."""
 
@@ -27,7 +28,7 @@ class Credentials:
         if not isinstance(self.token, Path):
             return self._fixed
         try:
-            return _header(self.token.read_text().strip())
+            return _header(self.token.read_text().strip().partition("\n")[0].rstrip())
         except OSError as error:
             raise ValueError(f"the token in {self.token} can't be read: {error.strerror}") from error
 

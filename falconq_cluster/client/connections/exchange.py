@@ -94,6 +94,7 @@ def exchange(call: Call[T], nodes: Nodes, *, timeout_s: float) -> Steps[T]:
     deadline = nodes.now() + timeout_s + call.wait_s
     asked: set[Node] = set()
     is_open = False
+    refusal: ProblemError | None = None
     pause_s = PAUSE_S
     while True:
         left_s = max(deadline - nodes.now(), 0.001)
@@ -107,6 +108,7 @@ def exchange(call: Call[T], nodes: Nodes, *, timeout_s: float) -> Steps[T]:
             assert isinstance(reply, Reply)
             nodes.worked(node)
             return call.read(reply)
+        refusal = error if isinstance(reply, Reply) else refusal
         is_unknown = isinstance(error, UnknownOutcome)
         is_open = is_open or is_unknown
         if not (error.code.is_retryable or (is_unknown and call.is_repeatable)):
@@ -121,7 +123,7 @@ def exchange(call: Call[T], nodes: Nodes, *, timeout_s: float) -> Steps[T]:
                 asked.clear()
                 wait_s, pause_s = pause_s * (1 + nodes.chance()) / 2, min(pause_s * 2, PAUSE_S_MAX)
         if nodes.now() + wait_s >= deadline:
-            raise _last(error, is_open=is_open, timeout_s=timeout_s)
+            raise _last(error, refusal, is_open=is_open, timeout_s=timeout_s)
         if wait_s:
             yield Pause(wait_s)
 
@@ -152,9 +154,11 @@ def _retry_after_s(reply: Reply | Broken) -> float:
     return max(float(value), PAUSE_S) if value.isdigit() else PAUSE_S_MAX
 
 
-def _last(error: ProblemError, *, is_open: bool, timeout_s: float) -> ProblemError:
-    """The error that ends a call whose time is over."""
+def _last(error: ProblemError, refusal: ProblemError | None, *, is_open: bool, timeout_s: float) -> ProblemError:
+    """The error that ends a call whose time is over; the deadline may have cut off a repeat of the last `refusal`."""
     text = f"{error.message} (given up; the deadline was {timeout_s:g} s)"
+    if refusal is not None and refusal is not error:
+        text += f"; the last answer before: {refusal.message}"
     if is_open:
         return UnknownOutcome(text)
     return type(error)(text, code=error.code, details=error.details)

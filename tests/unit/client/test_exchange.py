@@ -65,6 +65,11 @@ def test_an_outcome_that_stays_open_until_the_deadline_is_never_called_a_failure
         Script().play(cluster.cluster(), [LOST] * 100, timeout_s=10)
 
 
+def test_a_call_that_ends_without_an_answer_tells_of_the_last_refusal() -> None:
+    with pytest.raises(errors.UnknownOutcome, match="the last answer before: leader_not_moved"):
+        Script().play(cluster.move_leader("n3"), [problem("leader_not_moved"), *[LOST] * 100], timeout_s=10)
+
+
 def test_no_call_outlives_its_deadline_and_its_wait() -> None:
     script = Script()
     with pytest.raises(errors.UnknownOutcome):

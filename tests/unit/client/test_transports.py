@@ -79,7 +79,7 @@ async def test_a_token_in_a_file_is_read_for_each_request(tmp_path: Path) -> Non
                     client.publish("t", 1)
 
         async with AsyncClient(url, token=file) as client:
-            for token in ("a\n", "b"):
+            for token in ("a\n", "b\nthe-old-one\n"):
                 file.write_text(token)
                 await client.publish("t", 1)
             await asyncio.to_thread(publish)
