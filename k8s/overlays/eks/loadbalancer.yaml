@@ -1,4 +1,4 @@
-# For clients in the VPC that are no pods. There is no TLS yet: it must stay internal.
+# For clients in the VPC that are no pods. It must stay internal. With TLS, the health checks need https.
 apiVersion: v1
 kind: Service
 metadata:
