@@ -302,6 +302,13 @@ def test_commands_end_with_a_sentence_and_the_documented_code(url: str, tmp_path
             ]
 
 
+def test_a_stream_delivers_text_with_the_line_breaks_of_unicode(url: str) -> None:
+    with Client(url) as client:
+        client.publish("breaks", "a\x85b\u2028c\r\nd")
+        with closing(client.events("breaks", "reader")) as events:
+            assert next(events).message == "a\x85b\u2028c\r\nd"
+
+
 def test_the_only_member_may_be_stopped(url: str) -> None:
     done = CliRunner().invoke(app, ["may-stop", "--http-address", urlsplit(url).netloc])
     assert (done.exit_code, done.stdout) == (0, "it may be stopped\n")

@@ -274,7 +274,7 @@ def messages_of(stream: bytes) -> dict[str, dict[str, Any]]:
     """Id of each message that an event stream gave -> the message, without what is of the delivery."""
     found = {}
     for event in stream.decode(errors="replace").split("\n\n")[:-1]:  # The last one may be cut.
-        lines = event.splitlines()
+        lines = event.split("\n")  # `splitlines` would also split at U+0085 and U+2028 in a message.
         if "event: message" in lines:
             delivery = json.loads("\n".join(line.removeprefix("data: ") for line in lines if line.startswith("data: ")))
             found[delivery["id"]] = {name: part for name, part in delivery.items() if name not in OF_DELIVERIES}

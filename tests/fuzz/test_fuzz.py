@@ -35,6 +35,13 @@ def test_messages_of_a_stream_are_known_by_their_id_whoever_holds_their_lease():
     assert [messages_of(stream) for stream in streams] == [{"5.0": {"id": "5.0", "message": 1}}] * 2
 
 
+def test_what_unicode_alone_calls_a_line_break_ends_no_line_of_a_stream():
+    """Seed 1 of the long pass ended in the middle of a string."""
+    data = {"id": "5.0", "message": "a\x85b\u2028c\u2029d"}
+    stream = f"id: 1\nevent: message\ndata: {json.dumps(data, ensure_ascii=False)}\n\n".encode()
+    assert messages_of(stream) == {"5.0": data}
+
+
 def test_backups_of_two_nodes_are_alike_but_for_who_wrote_them():
     def backup(node: str, value: bytes) -> bytes:
         frames: list[Head | Pairs | End] = [Head("c", node, 7, 1, 9), Pairs([(b"k", value)]), End(1, node.encode())]
