@@ -3,7 +3,7 @@
 Rules:
 - The checks of guards.py run wherever log messages enter or leave.
 - A learner's answers decide only what is sent to it next (P4).
-- A peer that needs a snapshot is hidden from the library until it has one (L3).
+- A peer that needs a snapshot is hidden from the library until it has one, or this node stops leading (L3).
 
 Must not know: votes, timers, disks.
 """
@@ -249,11 +249,13 @@ class Replication:
     def leadership_began(self) -> None:
         """Forget what the others held: a new leader has no answers yet."""
         self._learner_match.clear()
-        self._offered_ms.clear()
         self._marks.clear()
-        for peer in self._core.others:
-            if self._core.network.is_connected(peer):
-                self._core.library.connect(peer)
+
+    def leadership_ended(self) -> None:
+        """Withdraw the offers of snapshots and show their peers to the library: it campaigns only while it sees one."""
+        for peer in self._offered_ms:
+            self._core.library.connect(peer)
+        self._offered_ms.clear()
 
     # Connections and snapshots.
 

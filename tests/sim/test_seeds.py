@@ -51,6 +51,9 @@ KEPT = {
     802000: "a node that was behind refused its vote to a new member that it knew only from another's record",
     1150: "the operator took away a member because the only running node, a new one, listed none: of the simulation",
     2005033: "a wiped node was removed while it caught up, and can't know that it should end: of the simulation",
+    3003061: "a leader stepped down while its only peer waited for a snapshot, and never campaigned again",
+    3001554: "a node whose addition was given up can't know that it should end: of the simulation",
+    3003389: "the same",
     71: "a new leader's log time was behind stamps in its own log: everything was refused as expired",
 }
 

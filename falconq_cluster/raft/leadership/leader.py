@@ -92,6 +92,7 @@ class LeaderDuties:
         self.is_active = False
         self.is_handing_over = False
         self.confirming.end()
+        self._replication.leadership_ended()
         core.membership.leadership_ended()
         core.log("leadership_lost", term=core.library.term)
         # The timer did not run while leading; a deadline in the future means that this node should campaign soon.

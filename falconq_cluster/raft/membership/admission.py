@@ -123,8 +123,8 @@ class Admission:
             return None
         return (
             f"{hello.node} lists {_names(hello.members)}; {own.node_id} lists "
-            f"{_names(settings)}: give all nodes the same (FALCONQ_PEERS); after adding one, run "
-            f"'falconq node reconfigure' on the old ones"
+            f"{_names(settings)}: give all nodes the same (FALCONQ_PEERS), or add a new node with "
+            f"'falconq cluster add'"
         )
 
     def _of_a_replaced_disk(self, hello: Hello) -> str | None:

@@ -2,7 +2,8 @@
 
 What lives here: the fault, and the lines of stories that do the same by hand.
 Rules: a new node gets a new name and an empty disk, and is told all members that there are. It is started once the
-cluster has heard of it. A removed node must end by itself, unless it has lost its disk; it is taken away then.
+cluster has heard of it. A removed node must end by itself, unless it has lost its disk or never joined; it is
+taken away then.
 Must not know: how the cluster changes its members.
 """
 
@@ -12,6 +13,7 @@ from collections.abc import Callable
 
 from falconq_cluster.machine.commands.cluster import AddMember, RemoveMember
 from falconq_cluster.machine.commands.codec import ClientOperation
+from falconq_cluster.machine.format.rows import ClusterRow
 from tests.sim.world.cluster import Host, SimCluster
 from tests.sim.world.nodes import RunningNode
 from tests.sim.world.time import US_PER_MS
@@ -118,12 +120,21 @@ class Turnover:
         nodes = [host.node for host in self._cluster.live_hosts() if not host.is_leaving]
         rows = [node.node.machine.cluster for node in nodes if isinstance(node, RunningNode)]
         rows = [row for row in rows if row.cluster_id]  # An empty disk lists nobody, which says nothing.
-        for host in [host for host in hosts.values() if host.is_leaving and not _will_end(host)]:
+        for host in [host for host in hosts.values() if host.is_leaving]:
+            if _will_end(host) and not (self._is_over and _is_a_stranger(host, rows)):
+                continue
             if rows and all(host.name not in row.members for row in rows):
                 host.is_held_down = True
                 if host.process is not None:
                     self._cluster.crash(host, restart=False)
                 del hosts[host.name]
+
+
+def _is_a_stranger(host: Host, rows: list[ClusterRow]) -> bool:
+    """Whether it has heard of no cluster, and nobody calls it: its addition was given up."""
+    is_called = any(row.changes and host.name in row.changes.addresses for row in rows)
+    node = host.node
+    return not is_called and isinstance(node, RunningNode) and not node.node.driver.core.membership.record().cluster_id
 
 
 def _will_end(host: Host) -> bool:
