@@ -21,6 +21,8 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 FAST_SYNC_MS = 100
+STEADY_SYNCS = 5
+"""This many syncs in a row without a stall clear the suspicion of a disk that is never fast."""
 
 
 class _Job(msgspec.Struct, frozen=True):
@@ -92,7 +94,8 @@ class DiskHealth:
         self._ended_ms: int | None = None
         """When the disk finished the sync; the loop may learn of it much later."""
         self.is_suspect = False
-        """A sync stalled and none has been fast since."""
+        """A sync stalled, and since then none has been fast and fewer than STEADY_SYNCS have ended."""
+        self._steady_count = 0
 
     def sync_started(self, steps: Sequence[Callable[[], None]]) -> list[Callable[[], None]]:
         """Start timing a sync. Of the returned steps, the last one also notes, in its thread, when the disk finished.
@@ -109,12 +112,13 @@ class DiskHealth:
         return [*first, last_and_note]
 
     def sync_finished(self) -> int:
-        """End a successful sync and return its duration; a fast one clears the suspicion of the disk."""
+        """End a successful sync and return its duration; it may raise or clear the suspicion of the disk."""
         took_ms = self._took_ms()
         self._started_ms = None
+        self._steady_count += 1
         if took_ms >= self._stall_ms:
-            self.is_suspect = True
-        elif took_ms < FAST_SYNC_MS:
+            self.is_suspect, self._steady_count = True, 0
+        elif took_ms < FAST_SYNC_MS or self._steady_count >= STEADY_SYNCS:
             self.is_suspect = False
         return took_ms
 

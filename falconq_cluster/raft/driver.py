@@ -335,7 +335,6 @@ class RaftDriver:
         if self.core.library.leads != self.leading.is_active:
             if self.core.library.leads:
                 self._sent_until = (0, 0)
-                self.replication.has_heard_commit = True
                 self.leading.began()
                 self.beat_timer.wake()
             else:

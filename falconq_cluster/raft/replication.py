@@ -35,8 +35,8 @@ class Replication:
         """peer -> (commit index to reach, when it was noted: the peer reached its previous mark then)."""
         self._heard_ms: dict[str, int] = {}
         self._pending_commit = 0
-        self.has_heard_commit = False
-        """Whether this process has heard a commit index from a leader whose log joins this node's, or has led."""
+        self._has_heard_commit = False
+        """Whether this process has heard a commit index from a leader whose log joins this node's."""
         self._answer_epoch = 0
         """For the answer that the library gives while it takes the message at hand."""
         self._answer_next_index: int | None = None
@@ -120,7 +120,7 @@ class Replication:
             if stripped.entries and stripped.previous_index < library.commit_index:
                 reason = f"{peer} would overwrite entry {stripped.previous_index + 1}, committed here"
                 raise StopProcess(reason)
-            self.has_heard_commit = True
+            self._has_heard_commit = True
             self._pending_commit = max(self._pending_commit, min(frame.commit_index, stripped.verified_index))
             message["commit_index"] = guards.clamp_commit(
                 leader_commit=frame.commit_index,
@@ -139,6 +139,12 @@ class Replication:
         core = self._core
         index = min(self._pending_commit, core.journal.synced_index)
         core.library.commit_index = max(core.library.commit_index, index)
+
+    @property
+    def knows_commit(self) -> bool:
+        """Whether `known_commit_index` was a leader's; a leader itself knows its own once its no-op is applied."""
+        library = self._core.library
+        return 0 < library.no_op_index <= library.last_applied or (self._has_heard_commit and not library.leads)
 
     @property
     def known_commit_index(self) -> int:

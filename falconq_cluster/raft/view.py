@@ -81,9 +81,9 @@ class NodeView:
         if not core.replica.machine.cluster_id or self._driver.installing.is_installing:
             return False
         if self._catch_up_index is None:
-            if not core.library.leads and not self._driver.replication.has_heard_commit:
+            if not self._driver.replication.knows_commit:
                 return False
-            self._catch_up_index = max(known, core.library.no_op_index)
+            self._catch_up_index = known
         return self.applied_index >= self._catch_up_index and known - self.applied_index <= LAG_ENTRIES_MAX
 
     def awaited_upgrades(self) -> list[str]:

@@ -2,6 +2,7 @@
 
 Rules:
 - Replicas report (index, rolling hash) with their answers; the hashes of all members at one index decide.
+- A later hash that equals this node's is a vote for it: a member that came back by snapshot has no earlier one.
 - The majority continues, and the minority stops.
 - Until there is a majority, the leader accepts no commands.
 
@@ -32,6 +33,8 @@ class DivergenceCheck:
         self._digest_at = digest_at
         self.disputed_index = 0
         """The index at which hashes differ; 0 without a known difference."""
+        self._own = b""
+        """This node's hash at that index."""
         self._votes: dict[str, bytes] = {}
 
     @property
@@ -43,21 +46,22 @@ class DivergenceCheck:
         """Compare a member's hash at `index` with this node's."""
         if not digest:
             return Verdict.AGREES
-        own = self._digest_at(index)
-        if own is None:
-            return Verdict.AGREES
-        if self.is_disputed and index != self.disputed_index:
-            return Verdict.UNDECIDED
         if not self.is_disputed:
-            if own == digest:
+            if self._digest_at(index) in (None, digest):
                 return Verdict.AGREES
             self.dispute(index)
-        self._votes[peer] = digest
-        return self._judge(own)
+        if index == self.disputed_index:
+            self._votes[peer] = digest
+        elif index > self.disputed_index and digest == self._digest_at(index):
+            self._votes[peer] = self._own
+        else:
+            return Verdict.UNDECIDED
+        return self._judge(self._own)
 
     def dispute(self, index: int) -> None:
-        """Start a vote on this index; hashes of other indexes are ignored until it is settled."""
+        """Start a vote on an index whose hash this node has."""
         self.disputed_index = index
+        self._own = self._digest_at(index) or b""
         self._votes = {}
 
     def settled(self) -> None:
@@ -78,5 +82,4 @@ class DivergenceCheck:
 
     def diverged_peers(self) -> list[str]:
         """Members whose hash at the disputed index is not this node's."""
-        own = self._digest_at(self.disputed_index)
-        return sorted(peer for peer, digest in self._votes.items() if digest != own)
+        return sorted(peer for peer, digest in self._votes.items() if digest != self._own)

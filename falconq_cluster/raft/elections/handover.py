@@ -22,6 +22,8 @@ from falconq_cluster.raft.membership.succession import must_hand_over
 TRANSFER_MS = 1500
 """A leader waits this long for a member to take over: as long as clients wait for the slowest election."""
 POLL_MS = 5
+MAKE_WAY_PAUSE_MS = 2 * TRANSFER_MS
+"""A leader that is to be removed serves this long after a transfer that failed, before it tries again."""
 
 Told = Callable[[bool], None]
 
@@ -42,6 +44,8 @@ class Handover:
         self._voting = voting
         self._live_leader = live_leader
         self._is_stopped = is_stopped
+        self._made_way_ms: dict[str, int] = {}
+        """peer -> when `make_way` last chose it."""
 
     def begin(self, done: Told, *, to: str | None = None) -> None:
         """Transfer leadership to a follower that holds the whole log, taking no commands until `done(moved)`.
@@ -74,15 +78,23 @@ class Handover:
         poll()
 
     def make_way(self) -> None:
-        """A leader that is to be removed lets a member that stays lead, which then removes it."""
+        """A leader that is to be removed lets a member that stays lead, which then removes it.
+
+        A transfer blocks commands. So only members that keep up are asked, in turns, with a pause between two.
+        """
         core = self._core
         if not core.library.leads or self._leading.is_handing_over or not must_hand_over(core.membership):
             return
         changes = core.membership.own_record().changes
         assert changes is not None  # It names this node.
+        now, chosen_ms = core.clock.monotonic_ms(), self._made_way_ms
+        if any(now - ms < TRANSFER_MS + MAKE_WAY_PAUSE_MS for ms in chosen_ms.values()):
+            return
         staying = [peer for peer in core.others if peer not in changes.leaving and self._may_take_over(peer)]
-        if staying:
-            self.begin(lambda _moved: None, to=max(staying, key=core.library.match_index))
+        if able := [peer for peer in staying if self._leading.keeps_up(peer)]:
+            to = max(able, key=lambda peer: (-chosen_ms.get(peer, 0), core.library.match_index(peer)))
+            chosen_ms[to] = now
+            self.begin(lambda _moved: None, to=to)
 
     def move(self, to: str, done: Told) -> None:
         """Transfer leadership to `to`, from any leader; `done(leads)` as soon as it leads, or when the time is over."""

@@ -245,6 +245,10 @@ class LeaderDuties:
                 return peer
         return None
 
+    def keeps_up(self, peer: str) -> bool:
+        """Whether the peer held everything that was committed a moment ago."""
+        return self._replication.behind_ms(peer) <= self._core.times.leader_fallback_ms
+
     # Divergence.
 
     def check_digest(self, peer: str, *, index: int, digest: bytes) -> None:

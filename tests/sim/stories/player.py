@@ -24,6 +24,7 @@ from tests.sim.faults.backups import Backups
 from tests.sim.faults.swarm import Profile
 from tests.sim.models.invariants import Committed
 from tests.sim.run import Run
+from tests.sim.stories.damage import DamageLines
 from tests.sim.stories.members import MemberLines
 from tests.sim.stories.promises import PromiseLines
 from tests.sim.stories.releases import ReleaseLines
@@ -55,7 +56,7 @@ QUIET = Profile(
 )
 
 
-class Stage(PromiseLines, ReleaseLines, MemberLines):
+class Stage(PromiseLines, ReleaseLines, MemberLines, DamageLines):
     """Plays one story."""
 
     def __init__(self, seed: int = 1, *, node_count: int = 3) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from falconq_cluster.raft.disk_worker import FAST_SYNC_MS, DiskHealth
+from falconq_cluster.raft.disk_worker import FAST_SYNC_MS, STEADY_SYNCS, DiskHealth
 
 
 class Hand:
@@ -38,6 +38,14 @@ def test_a_sync_that_lasts_too_long_makes_the_disk_suspect_until_one_is_fast(han
     hand.sync(FAST_SYNC_MS)
     assert hand.health.is_suspect
     hand.sync(FAST_SYNC_MS - 1)
+    assert not hand.health.is_suspect
+
+
+def test_a_disk_that_is_never_fast_is_trusted_after_some_syncs_in_a_row_without_a_stall(hand: Hand):
+    for ms in [800, *[799] * (STEADY_SYNCS - 1)] * 2:
+        hand.sync(ms)
+        assert hand.health.is_suspect
+    hand.sync(799)
     assert not hand.health.is_suspect
 
 

@@ -30,11 +30,22 @@ def test_a_difference_is_undecided_until_a_majority_wrote_the_same():
     check = check_of()
     assert check.reported("n2", index=7, digest=OTHER) is Verdict.UNDECIDED
     assert check.disputed_index == 7
-    assert check.reported("n3", index=8, digest=OWN) is Verdict.UNDECIDED
+    assert check.reported("n3", index=6, digest=OWN) is Verdict.UNDECIDED
+    assert check.reported("n3", index=8, digest=OTHER) is Verdict.UNDECIDED
+    assert check.reported("n3", index=10, digest=OWN) is Verdict.UNDECIDED
     assert check.reported("n3", index=7, digest=OWN) is Verdict.PEER_DIVERGED
     assert check.diverged_peers() == ["n2"]
     check.settled()
     assert not check.is_disputed
+
+
+def test_a_later_hash_that_is_equal_decides_even_if_the_disputed_one_is_no_longer_kept():
+    kept = {7: OWN, 8: THIRD}
+    check = DivergenceCheck(members_count=lambda: 3, digest_at=kept.get)
+    check.reported("n2", index=7, digest=OTHER)
+    del kept[7]
+    assert check.reported("n3", index=8, digest=THIRD) is Verdict.PEER_DIVERGED
+    assert check.diverged_peers() == ["n2"]
 
 
 def test_a_leader_in_the_minority_learns_that_it_is_the_one():

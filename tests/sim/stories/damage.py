@@ -1,0 +1,38 @@
+"""Lines of stories about disks that are always slow, and replicas that write something else.
+
+Rules: those of player.py.
+Must not know: how nodes do it.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+
+from msgspec.structs import replace
+
+from tests.sim.run import Run
+from tests.sim.world.cluster import Host
+from tests.sim.world.nodes import RunningNode
+from tests.sim.world.time import US_PER_MS
+
+
+class DamageLines(ABC):
+    """A part of a stage."""
+
+    run: Run
+
+    @abstractmethod
+    def _host(self, name: str) -> Host: ...
+
+    def _slow_disks(self, step_ms: str) -> None:
+        """Each write and each sync of every disk takes this long."""
+        for host in self.run.cluster.hosts.values():
+            host.speed.step_us = int(step_ms) * US_PER_MS
+
+    def _diverge(self, name: str) -> None:
+        """The node's rolling hash is another one from now on; the invariants ignore it until it is wiped."""
+        host = self._host(name)
+        assert isinstance(host.node, RunningNode)
+        machine = host.node.node.machine
+        machine._meta = replace(machine._meta, digest=bytes(len(machine.digest)))
+        host.is_stranger = True
