@@ -52,14 +52,18 @@ KEPT = {
     1150: "the operator took away a member because the only running node, a new one, listed none: of the simulation",
     2005033: "a wiped node was removed while it caught up, and can't know that it should end: of the simulation",
     3003061: "a leader stepped down while its only peer waited for a snapshot, and never campaigned again",
-    3001554: "a node whose addition was given up can't know that it should end: of the simulation",
-    3003389: "the same",
+    3003389: "a node whose addition was given up can't know that it should end: of the simulation",
     71: "a new leader's log time was behind stamps in its own log: everything was refused as expired",
 }
 
 KEPT_WITHOUT_BURSTS = {
     1012: "a wiped node had only removed members in `peers`, and waited for them: its operator must renew the list",
     1134: "a node died within a request of a client that it was answering, and went on answering: of the simulation",
+}
+
+KEPT_THAT_FORM_LATE = {
+    600939: "a leader with a disk off the record never served",
+    3001554: "as 3003389",
 }
 
 KEPT_OF_FIVE = {
@@ -93,9 +97,9 @@ def test_a_seed_that_found_something_holds(seed: int) -> None:
     _check([run_seed(seed, 3)], 3)
 
 
-def test_the_seed_in_which_a_leader_with_a_disk_off_the_record_never_served_holds() -> None:
-    """Its cluster forms only after healing, so it acknowledges too little for KEPT."""
-    assert not run_seed(600939, 3).violation
+@pytest.mark.parametrize("seed", KEPT_THAT_FORM_LATE)
+def test_a_seed_whose_cluster_forms_late_and_acknowledges_little_holds(seed: int) -> None:
+    assert not run_seed(seed, 3).violation
 
 
 @pytest.mark.parametrize("seed", KEPT_OF_FIVE)

@@ -11,7 +11,7 @@ from falconq_cluster.machine.commands.topics import Purge, Purged
 from falconq_cluster.node.disk_space import CHECK_MS, DiskWatch, Space
 from falconq_cluster.raft import frames as f
 from falconq_cluster.raft.membership.record import MembersRecord
-from tests.unit.broker.loopback import append, pull, settled
+from tests.unit.broker.loopback import append, pull, settled, stored
 from tests.unit.broker.manual_clock import ManualClock
 from tests.unit.raft.membership_hand import FORMED, Hand
 
@@ -97,6 +97,18 @@ def test_a_member_that_is_gone_has_no_room_for_messages():
     assert hand.membership.disks_low() == ["n1"], "without n1 there would be no majority"
     hand.membership.is_disk_low = False
     assert hand.membership.disks_low() == []
+
+
+def test_a_follower_that_only_refused_takes_messages_again_when_there_is_room():
+    cluster = settled("n1", "n2", leader="n1")
+    cluster.disks_low = ["n1", "n2"]
+    with pytest.raises(FalconQError, match="nearly full"):
+        cluster["n2"].submit(append('"0"'))
+    cluster.disks_low = []
+    cluster.settle()
+    cluster["n2"].submit(append('"1"'))
+    cluster.settle()
+    assert stored(cluster["n2"]) == ['"1"']
 
 
 def test_on_full_disks_new_messages_are_refused_and_all_else_goes_on():

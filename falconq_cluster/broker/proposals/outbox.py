@@ -362,6 +362,7 @@ class Outbox:
         self._outstanding.clear()
         self._outstanding_bytes = 0
         self._epoch = self._held_up_to = 0
+        self._next_to_send = self._next_sequence
         misrouted, self._misrouted = self._misrouted, []
         self._wait_again([*misrouted, *unapplied])
 

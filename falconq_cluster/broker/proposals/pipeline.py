@@ -176,6 +176,7 @@ class Proposals:
             if not self._is_running or not self._raft.is_serving:
                 raise FalconQError("not_ready", "this node is starting, catching up or stopping; ask another one")
             self._disks_low = self._raft.disks_low()
+            self._turn_soon()  # It forgets this answer, even if the operation is refused.
         if operation.adds_messages:
             if self._disks_low:
                 raise disk_low(self._disks_low)

@@ -171,11 +171,14 @@ class LinearizableReads:
             read.finish(error)
 
     def _leave(self, read: Read) -> None:
+        was_asking = read in self._asking
         self._asking.pop(read, None)
         self._next.pop(read, None)
         self._deadlines.remove(read, read.deadline_ms)
         if not self._asking and not self._next:
             self._cancel_timer()
+        elif was_asking:
+            self._ask()  # If it was the last of its round, that round's answer starts no next one.
 
     def _expired(self, read: Read) -> None:
         self._leave(read)

@@ -265,9 +265,11 @@ class SnapshotPuller:
     def chunk_received(self, peer: str, chunk: SnapshotChunk) -> str | None:
         """Check and write a chunk; returns the reason when the pull was abandoned, else None."""
         pull = self.pull
-        if pull is None or pull.source != peer or pull.transfer_id != chunk.transfer_id:
+        if pull is None or pull.source != peer:
             return None
-        if pull.is_whole or chunk.number != pull.next_number:
+        # Also a repeated chunk, or one of an abandoned pull: on a slow link the wanted ones wait behind it.
+        pull.last_chunk_ms = self._now_ms()
+        if pull.transfer_id != chunk.transfer_id or pull.is_whole or chunk.number != pull.next_number:
             return None
         if chunk.seal and chunk.seal != seal_of(chunk):
             self.give_up()
@@ -280,7 +282,6 @@ class SnapshotPuller:
         pull.index, pull.last_term = chunk.index, chunk.term
         pull.pairs_count += len(chunk.pairs)
         pull.next_number += 1
-        pull.last_chunk_ms = self._now_ms()
         pull.is_whole = chunk.is_last
         pull.store.write(chunk.pairs, lambda: self._written(pull))
         if pull.is_whole:

@@ -136,6 +136,14 @@ def test_a_cancelled_read_and_a_stop_leave_nothing():
     assert stopped.codes == ["not_ready"]
 
 
+def test_a_read_does_not_wait_for_the_round_of_one_that_was_cancelled():
+    cluster = settled("n1", "n2", leader="n1")
+    gone, behind = Reading(cluster["n2"]), Reading(cluster["n2"])
+    gone.read.cancel()
+    confirm(cluster)
+    assert behind.codes == [None]
+
+
 def test_reads_are_bounded():
     cluster = settled("n1", "n2", leader="n1", limits=BrokerLimits(index_waits_max=2))
     Reading(cluster["n2"])

@@ -39,6 +39,16 @@ def test_a_command_is_sent_again_unchanged():
     assert cluster.links["n2", "n1"][0] == first
 
 
+def test_a_rewind_ends_with_its_epoch():
+    cluster = settled("n1", "n2", leader="n1")
+    cluster["n2"].submit(append('"a"'))
+    cluster.clock.run_due()
+    outbox = cluster["n2"].proposals.outbox
+    outbox.rewind(1)
+    outbox.epoch_ended()
+    assert list(outbox.unsent()) == []
+
+
 def test_a_gap_is_answered_once_and_the_origin_rewinds_once():
     cluster = settled("n1", "n2", leader="n1")
     for n in range(5):

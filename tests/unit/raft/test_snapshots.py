@@ -195,6 +195,23 @@ def test_the_longer_nothing_comes_the_more_seldom_it_is_asked_for_again():
     assert times == [SILENCE_MS, 2 * SILENCE_MS, 4 * SILENCE_MS]
 
 
+def test_a_pull_goes_on_while_chunks_that_were_asked_for_twice_fill_a_slow_link():
+    pair = Pair(LARGE)
+    pair.start()
+    pair.serve()
+    pair.now_ms += SILENCE_MS
+    pair.puller.check_idle()
+    link: list[Frame] = []
+    while pair.asked or link:
+        pair.serve()
+        link += pair.answers
+        pair.answers, link = link[:1], link[1:]
+        pair.now_ms += IDLE_MS // (WINDOW_CHUNKS - 2)
+        pair.take()
+        pair.puller.check_idle()
+    assert contents(pair.wholes[0].store.store) == LARGE
+
+
 def test_the_same_offer_again_changes_nothing_and_another_one_starts_anew():
     pair = Pair(SOME)
     pair.start()
