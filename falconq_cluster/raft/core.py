@@ -51,6 +51,10 @@ class RaftTimes:
     uncommitted_entries_max: int = 1024
     """The leader takes no commands while this many entries wait for their commit."""
     step_bytes_max: int = 8 * 1024 * 1024
+    send_window_bytes: int = 16 * 1024 * 1024
+    """Unacknowledged entries on their way to one follower; well below what a connection may queue."""
+    send_frame_bytes: int = 1024 * 1024
+    """Entries in one frame, unless one is larger: a follower hears nothing else while a frame arrives."""
     apply_entries_max: int = 128
     """Entries applied in one loop iteration."""
     apply_ms_max: int = 4

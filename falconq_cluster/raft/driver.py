@@ -84,6 +84,7 @@ class RaftDriver:
             applied_index=core.replica.machine.applied_index,
             heartbeat_ms=core.times.heartbeat_ms * 4,
             fallback_ms=core.times.leader_fallback_ms,
+            frame_bytes=core.times.send_frame_bytes,
             send=self._library_sends,
             apply_committed=self.applying.apply_committed,
         )
@@ -248,8 +249,8 @@ class RaftDriver:
             self.leading.append_commands()
             self._follow_members()
             sent = (core.journal.last_index, core.library.commit_index)
-            if sent != self._sent_until:
-                self._sent_until = sent
+            if sent != self._sent_until or self.replication.has_new_room:
+                self._sent_until, self.replication.has_new_room = sent, False
                 core.library.send_entries()
         self._tell_leadership()
         self._sync()

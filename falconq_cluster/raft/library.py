@@ -34,7 +34,6 @@ NEVER_S = 1e8
 
 PRIVATE_NAMES = (
     "_SyncObj__applyLogEntries",
-    "_SyncObj__connectedNodes",
     "_SyncObj__getCurrentLogIndex",
     "_SyncObj__getCurrentLogTerm",
     "_SyncObj__getEntries",
@@ -123,10 +122,12 @@ class RaftLibrary(SyncObj):
         applied_index: int,
         heartbeat_ms: int,
         fallback_ms: int,
+        frame_bytes: int,
         send: Callable[[str, Message], None],
         apply_committed: Callable[[], None],
     ) -> None:
         self._journal = journal
+        self._frame_bytes = frame_bytes
         self._apply_committed = apply_committed
         self._members = {name: Member(name) for name in others}
         conf = SyncObjConf(
@@ -185,7 +186,7 @@ class RaftLibrary(SyncObj):
         if fromIDx is None or fromIDx < journal.first_index:
             return []
         last = journal.last_index if count is None else fromIDx + count - 1
-        return journal.entries(fromIDx, last, bytes_max=maxSizeBytes)
+        return journal.entries(fromIDx, last, bytes_max=maxSizeBytes and min(maxSizeBytes, self._frame_bytes))
 
     # Input.
 
@@ -225,10 +226,6 @@ class RaftLibrary(SyncObj):
     def disconnect(self, peer: str) -> None:
         """Stop sending log entries to the peer."""
         self._SyncObj__onNodeDisconnected(self._member(peer))
-
-    def is_peer_connected(self, peer: str) -> bool:
-        """Whether the library sends to the peer."""
-        return self._member(peer) in self._SyncObj__connectedNodes
 
     def send_entries(self) -> None:
         """Send new entries and the commit index to every connected peer."""

@@ -59,6 +59,9 @@ class Network(Protocol):
     def send_bulk(self, peer: str, frame: Frame) -> None:
         """Queue the frame on the peer's second connection, opened when needed; without a main one it is dropped."""
 
+    def open_bulk(self, peer: str) -> None:
+        """Dial the second connection now: the peer will need it, and may be unable to dial this node."""
+
     def is_connected(self, peer: str) -> bool:
         """Whether a connection to the peer is up."""
 

@@ -3,7 +3,7 @@
 Rules:
 - The checks of guards.py run wherever log messages enter or leave.
 - A learner's answers decide only what is sent to it next (P4).
-- A peer that needs a snapshot is hidden from the library until it has one, or this node stops leading (L3).
+- A peer is hidden from the library while it needs a snapshot (L3) or its window is full (L13), and this node leads.
 
 Must not know: votes, timers, disks.
 """
@@ -17,6 +17,7 @@ from falconq_cluster.raft import guards
 from falconq_cluster.raft.core import Core
 from falconq_cluster.raft.frames import AppendEntries, AppendReply, SnapshotInstalled, SnapshotOffer, StaleTerm
 from falconq_cluster.raft.library import Message
+from falconq_cluster.raft.send_window import SendWindow
 
 OFFER_AGAIN_MS = 1000
 
@@ -27,6 +28,9 @@ class Replication:
     def __init__(self, core: Core) -> None:
         self._core = core
         self._epochs: defaultdict[str, int] = defaultdict(int)
+        self._windows: defaultdict[str, SendWindow] = defaultdict(lambda: SendWindow(core.times.send_window_bytes))
+        self.has_new_room = False
+        """Whether a full window has room again; the driver then sends, and resets this."""
         self._learner_match: defaultdict[str, int] = defaultdict(int)
         self._applied: dict[str, int] = {}
         """peer -> the last index that it said to have applied."""
@@ -35,6 +39,8 @@ class Replication:
         """peer -> (commit index to reach, when it was noted: the peer reached its previous mark then)."""
         self._heard_ms: dict[str, int] = {}
         self._pending_commit = 0
+        self._leader_commit = 0
+        """The highest commit index that a leader has named; entries up to it may still be on their way."""
         self._has_heard_commit = False
         """Whether this process has heard a commit index from a leader whose log joins this node's."""
         self._answer_epoch = 0
@@ -54,6 +60,7 @@ class Replication:
         if "serialized" in message:
             self._offer_snapshot(peer)
             return
+        entries = message["entries"]
         core.network.send(
             peer,
             AppendEntries(
@@ -62,9 +69,14 @@ class Replication:
                 previous_index=message["prevLogIdx"],
                 previous_term=message["prevLogTerm"],
                 commit_index=message["commit_index"],
-                entries=message["entries"],
+                entries=entries,
             ),
         )
+        if entries:
+            window = self._windows[peer]
+            window.sent(entries[-1][1], sum([len(entry[0]) for entry in entries]))
+            if window.is_full:
+                core.library.disconnect(peer)
 
     def library_answers(self, peer: str, message: Message) -> None:
         """Send the library's answer after the next sync; it covers verified entries, not the whole log.
@@ -121,6 +133,7 @@ class Replication:
                 reason = f"{peer} would overwrite entry {stripped.previous_index + 1}, committed here"
                 raise StopProcess(reason)
             self._has_heard_commit = True
+            self._leader_commit = max(self._leader_commit, frame.commit_index)
             self._pending_commit = max(self._pending_commit, min(frame.commit_index, stripped.verified_index))
             message["commit_index"] = guards.clamp_commit(
                 leader_commit=frame.commit_index,
@@ -148,8 +161,8 @@ class Replication:
 
     @property
     def known_commit_index(self) -> int:
-        """The highest index that this node knows to be committed, synced here or not."""
-        return max(self._pending_commit, self._core.library.commit_index)
+        """The highest index that this node knows to be committed, held here or not."""
+        return max(self._leader_commit, self._core.library.commit_index)
 
     # As a leader.
 
@@ -175,12 +188,23 @@ class Replication:
                     "success": frame.success,
                 },
             )
+        window = self._windows[peer]
+        was_full = window.is_full
         if frame.reset:
-            self._epochs[peer] += 1
+            self._begin_epoch(peer)
             library.set_next_index(peer, max(frame.next_index, library.match_index(peer) + 1))
         elif frame.success:
             self._learner_match[peer] = max(self._learner_match[peer], frame.next_index - 1)
             library.set_next_index(peer, max(sent_next, frame.next_index))
+            window.acknowledged(frame.next_index - 1)
+        if was_full and not window.is_full:
+            library.connect(peer)
+            self.has_new_room = True
+
+    def _begin_epoch(self, peer: str) -> None:
+        """Ignore the answers to everything that was sent to the peer so far."""
+        self._epochs[peer] += 1
+        self._windows[peer].clear()
 
     def before_tick(self) -> None:
         """Hide the answers of members that do not count from the library (P4)."""
@@ -232,7 +256,7 @@ class Replication:
             return None
         since = core.clock.monotonic_ms() - core.times.leader_fallback_ms
         heard = [peer for peer in core.others if self._heard_ms.get(peer, 0) > since]
-        held = [self.lag_of(peer) for peer in heard if core.library.is_peer_connected(peer)]
+        held = [self.lag_of(peer) for peer in heard if core.network.is_connected(peer) and peer not in self._offered_ms]
         return min((index for index in held if index), default=None)
 
     def behind_ms(self, peer: str) -> int:
@@ -258,17 +282,18 @@ class Replication:
         self._marks.clear()
 
     def leadership_ended(self) -> None:
-        """Withdraw the offers of snapshots and show their peers to the library: it campaigns only while it sees one."""
-        for peer in self._offered_ms:
+        """Show the hidden peers to the library again: it campaigns only while it sees one."""
+        for peer in [*self._offered_ms, *(peer for peer, window in self._windows.items() if window.is_full)]:
             self._core.library.connect(peer)
         self._offered_ms.clear()
+        self._windows.clear()
 
     # Connections and snapshots.
 
     def peer_connected(self, peer: str) -> None:
         """Send again the entries that were in flight on the old connection."""
         core = self._core
-        self._epochs[peer] += 1
+        self._begin_epoch(peer)
         self._offered_ms.pop(peer, None)
         if core.library.leads:
             # Entries on another disk of the peer say nothing about this one.
@@ -280,12 +305,14 @@ class Replication:
     def peer_disconnected(self, peer: str) -> None:
         """Stop sending entries and snapshot offers to the peer."""
         self._offered_ms.pop(peer, None)
+        self._windows.pop(peer, None)
         self._core.library.disconnect(peer)
 
     def _offer_snapshot(self, peer: str) -> None:
         core = self._core
         core.library.disconnect(peer)
         self._offered_ms[peer] = core.clock.monotonic_ms()
+        core.network.open_bulk(peer)
         core.network.send(peer, SnapshotOffer(core.library.term, core.replica.machine.applied_index))
 
     def offer_again(self) -> None:
@@ -303,7 +330,7 @@ class Replication:
         if not core.library.leads or frame.term != core.library.term or peer not in self._offered_ms:
             return
         del self._offered_ms[peer]
-        self._epochs[peer] += 1
+        self._begin_epoch(peer)
         self._learner_match[peer] = max(self._learner_match[peer], frame.index)
         core.library.set_next_index(peer, frame.index + 1)
         core.library.connect(peer)

@@ -2,7 +2,7 @@
 
 Rules:
 - Replicas report (index, rolling hash) with their answers; the hashes of all members at one index decide.
-- A later hash that equals this node's is a vote for it: a member that came back by snapshot has no earlier one.
+- A member that restarted or came back by snapshot has no earlier hash, so later ones decide too.
 - The majority continues, and the minority stops.
 - Until there is a majority, the leader accepts no commands.
 
@@ -36,6 +36,8 @@ class DivergenceCheck:
         self._own = b""
         """This node's hash at that index."""
         self._votes: dict[str, bytes] = {}
+        self._later: dict[str, tuple[int, bytes]] = {}
+        """peer -> its last (index, hash) after the disputed index that is not this node's."""
 
     @property
     def is_disputed(self) -> bool:
@@ -52,22 +54,26 @@ class DivergenceCheck:
             self.dispute(index)
         if index == self.disputed_index:
             self._votes[peer] = digest
-        elif index > self.disputed_index and digest == self._digest_at(index):
+        elif index < self.disputed_index or (own := self._digest_at(index)) is None:
+            return Verdict.UNDECIDED
+        elif digest == own:
             self._votes[peer] = self._own
         else:
-            return Verdict.UNDECIDED
+            self._later[peer] = index, digest
+            is_outvoted = list(self._later.values()).count((index, digest)) > self._members_count() // 2
+            return Verdict.SELF_DIVERGED if is_outvoted else Verdict.UNDECIDED
         return self._judge(self._own)
 
     def dispute(self, index: int) -> None:
         """Start a vote on an index whose hash this node has."""
         self.disputed_index = index
         self._own = self._digest_at(index) or b""
-        self._votes = {}
+        self._votes, self._later = {}, {}
 
     def settled(self) -> None:
         """End the vote."""
         self.disputed_index = 0
-        self._votes = {}
+        self._votes, self._later = {}, {}
 
     def _judge(self, own: bytes) -> Verdict:
         majority = self._members_count() // 2 + 1

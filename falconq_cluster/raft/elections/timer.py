@@ -22,6 +22,8 @@ LOST_LEADER_MS = (20, 120)
 """Range of the timeout after the leader's connection drops: a killed leader is replaced fast, with few split votes."""
 TURN_MS = 25
 """The voters take turns in that range, each in the first third of its own: so one asks early, and no two at once."""
+BACKOFF_MS, BACKOFF_MAX_MS = 300, 1500
+"""Each campaign in a row lasts this much longer: a vote needs two syncs, which may outlast every timeout."""
 
 
 class ElectionTimes(msgspec.Struct, frozen=True):
@@ -44,6 +46,8 @@ class Election:
         self._round = 0
         self._granted: set[str] = set()
         self._asks_term = 0
+        self._campaigns_count = 0
+        """Campaigns since the last leader."""
         self.deadline_ms = 0
         self._was_late = False
         """Whether the current deadline was already postponed once because the timer fired late."""
@@ -60,6 +64,7 @@ class Election:
         """The leader of the current term sent a frame."""
         self.silences_count += self.leader_is_silent()
         self._leader_heard_ms = self._now_ms()
+        self._campaigns_count = 0
         self.postpone()
 
     def leader_lost(self, turn: int | None = None) -> None:
@@ -116,5 +121,11 @@ class Election:
         return len(self._granted)
 
     def round_is_over(self) -> None:
-        """Ignore later answers to the current round."""
+        """The campaign begins: ignore later answers to the current round."""
         self._round += 1
+        self.deadline_ms += min(self._campaigns_count * BACKOFF_MS, BACKOFF_MAX_MS)
+        self._campaigns_count += 1
+
+    def won(self) -> None:
+        """This node leads."""
+        self._campaigns_count = 0

@@ -73,6 +73,7 @@ class LeaderDuties:
             last_elapsed_ms=core.replica.machine.elapsed_ms,
             walls_ms=[core.clock.wall_ms(), *core.membership.walls_ms()],
         )
+        core.election.won()
         self._replication.leadership_began()
         self.beat()
 

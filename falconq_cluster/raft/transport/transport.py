@@ -48,10 +48,12 @@ class _Peer:
     waiting: list[bytes] = field(default_factory=list)
     """Encoded bulk frames that wait for the bulk connection."""
     waiting_bytes: int = 0
+    needs_bulk: bool = False
+    """Whether to dial the bulk connection even if no frame waits."""
 
     def drop_waiting(self) -> None:
         self.waiting.clear()
-        self.waiting_bytes = 0
+        self.waiting_bytes, self.needs_bulk = 0, False
 
 
 class PeerTransport:
@@ -171,6 +173,12 @@ class PeerTransport:
             state.waiting.append(body)
             state.waiting_bytes += len(body)
             state.bulk.wake()
+
+    def open_bulk(self, peer: str) -> None:
+        """Dial the bulk connection, if there is only a main one and the peer's address is known."""
+        if self.is_connected(peer) and self._address_of(peer) and not self._peers[peer].bulk.is_connected:
+            self._peers[peer].needs_bulk = True
+            self._peers[peer].bulk.wake()
 
     def is_connected(self, peer: str) -> bool:
         """Whether a main connection to the peer is up."""
@@ -326,7 +334,9 @@ class PeerTransport:
         )
         return _Peer(
             main=make(channel="main", is_wanted=lambda: name in self._names and bool(self._address_of(name))),
-            bulk=make(channel="bulk", is_wanted=lambda: bool(self._peers[name].waiting)),
+            bulk=make(
+                channel="bulk", is_wanted=lambda: bool(self._peers[name].waiting) or self._peers[name].needs_bulk
+            ),
         )
 
     def _address_of(self, name: str) -> str:

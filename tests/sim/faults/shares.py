@@ -42,6 +42,8 @@ TURNOVER_IN = (3, 13, 25)
 """As `READERS_IN`, by 37: seeds in which members come and go while the cluster serves."""
 ABSENCE_FROM = 1_000_000
 """In two of three seeds from here on, a member stays away until the others have committed an entry without it."""
+NARROW_WINDOW_BYTES = 2048
+"""Even seeds from `ABSENCE_FROM` on have this send window, which a few entries fill."""
 ISOLATED_MS = 4000
 """Mean pause between two isolations of the leader, in the first of `READERS_IN`."""
 WRONG_CLOCK_CHAOS_MS = 60_000
@@ -54,6 +56,8 @@ def profile_of(seed: int, random: Random, *, node_count: int) -> Profile:
     """The profile that is drawn for a seed, with what came later; `random` is as `chance_of` the run begins."""
     profile = _with_mistakes(_with_clients(draw_profile(random, node_count=node_count), seed), seed)
     profile = replace(profile, has_absence=seed >= ABSENCE_FROM and seed % 3 != 0)
+    if seed >= ABSENCE_FROM and seed % 2 == 0:
+        profile = replace(profile, send_window_bytes=NARROW_WINDOW_BYTES)
     if seed % 37 not in TURNOVER_IN or "other_members" in profile.faults or profile.has_upgrades:
         return profile
     return replace(profile, faults=profile.faults | {"new_member": 3000, "member_removed": 4000})

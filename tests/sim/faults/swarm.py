@@ -11,6 +11,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from random import Random
 
+from falconq_cluster.raft.core import RaftTimes
 from tests.sim.world.disk_speed import DiskSpeed
 from tests.sim.world.network import Link
 from tests.sim.world.time import US_PER_MS
@@ -87,6 +88,7 @@ class Profile:
     """Whether workers forward what comes of messages to another topic."""
     has_keyed_batches: bool = False
     """Whether there are publishers of batches with a key."""
+    send_window_bytes: int = RaftTimes().send_window_bytes
     has_absence: bool = False
     has_upgrades: bool = False
     """Whether there are two releases, of which the older one does not know how to forward."""

@@ -24,9 +24,9 @@ class DamageLines(ABC):
     @abstractmethod
     def _host(self, name: str) -> Host: ...
 
-    def _slow_disks(self, step_ms: str) -> None:
-        """Each write and each sync of every disk takes this long."""
-        for host in self.run.cluster.hosts.values():
+    def _slow_disk(self, step_ms: str, *names: str) -> None:
+        """Each write and each sync of these nodes takes this long."""
+        for host in map(self._host, names):
             host.speed.step_us = int(step_ms) * US_PER_MS
 
     def _diverge(self, name: str) -> None:

@@ -89,6 +89,9 @@ class NodeNetwork:
         self.process.touch("send")
         self._network.send(self.process, peer, frame, is_bulk=True)
 
+    def open_bulk(self, peer: str) -> None:
+        """Here each connection has both channels."""
+
     def is_connected(self, peer: str) -> bool:
         return self._network.is_connected(self.process.name, peer)
 

@@ -142,6 +142,8 @@ def build_node(cluster: SimCluster, host: Host, process: Process) -> RunningNode
                 journal_bytes_max=max(16 * profile.segment_bytes, 1 << 20),
                 journal_keep_entries=profile.journal_keep_entries,
                 snapshot_chunk_bytes=profile.snapshot_chunk_bytes,
+                send_window_bytes=profile.send_window_bytes,
+                send_frame_bytes=profile.send_window_bytes // 16,
             ),
             broker=BrokerLimits(capacity=_capacity(profile, host)),
             machine=MACHINE_LIMITS,

@@ -124,6 +124,7 @@ class HandNetwork:
 
     def __init__(self) -> None:
         self.connected: set[str] = set()
+        self.bulk_opened: set[str] = set()
         self.sent: list[tuple[str, f.Frame]] = []
 
     def send(self, peer: str, frame: f.Frame) -> None:
@@ -132,6 +133,9 @@ class HandNetwork:
 
     def send_bulk(self, peer: str, frame: f.Frame) -> None:
         self.send(peer, frame)
+
+    def open_bulk(self, peer: str) -> None:
+        self.bulk_opened.add(peer)
 
     def is_connected(self, peer: str) -> bool:
         return peer in self.connected

@@ -54,6 +54,15 @@ def test_a_leader_in_the_minority_learns_that_it_is_the_one():
     assert check.reported("n3", index=7, digest=OTHER) is Verdict.SELF_DIVERGED
 
 
+def test_a_leader_is_also_outvoted_by_equal_hashes_of_a_later_entry():
+    check = check_of()
+    check.reported("n2", index=7, digest=OTHER)
+    assert check.reported("n3", index=8, digest=THIRD) is Verdict.UNDECIDED
+    assert check.reported("n3", index=9, digest=THIRD) is Verdict.UNDECIDED
+    assert check.reported("n3", index=9, digest=THIRD) is Verdict.UNDECIDED
+    assert check.reported("n2", index=9, digest=THIRD) is Verdict.SELF_DIVERGED
+
+
 def test_three_that_all_differ_stay_undecided():
     check = check_of()
     check.reported("n2", index=7, digest=OTHER)

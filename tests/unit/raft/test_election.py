@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from random import Random
 
 import pytest
@@ -27,6 +28,19 @@ class Hand:
 @pytest.fixture
 def hand() -> Hand:
     return Hand()
+
+
+@pytest.mark.parametrize("ends", [Election.won, Election.leader_heard])
+def test_each_campaign_in_a_row_lasts_longer_until_there_is_a_leader(hand: Hand, ends: Callable[[Election], None]):
+    def longer_ms() -> int:
+        hand.election.ask(term=2)
+        usual_ms = hand.election.deadline_ms
+        hand.election.round_is_over()
+        return hand.election.deadline_ms - usual_ms
+
+    assert [longer_ms() for _ in range(7)] == [0, 300, 600, 900, 1200, 1500, 1500]
+    ends(hand.election)
+    assert longer_ms() == 0
 
 
 def test_the_timeout_is_random_between_its_limits():

@@ -16,7 +16,7 @@ import pytest
 UNIT = Path(__file__).parents[1]
 WANTED = (
     *(f"S{number}" for number in range(1, 23)),
-    *(f"L{number}" for number in range(1, 13)),
+    *(f"L{number}" for number in range(1, 14)),
     *(f"P{number}" for number in (*range(1, 12), 18)),
 )
 
@@ -138,6 +138,10 @@ CLOSED: dict[str, tuple[str, ...]] = {
     "L12": (
         "raft/test_driver::test_any_exception_in_a_step_stops_the_process",
         "raft/test_driver::test_an_exception_in_a_frame_that_is_handled_at_once_stops_the_process",
+    ),
+    "L13": (
+        "raft/test_send_window::test_a_backlog_is_sent_once_and_in_order_as_the_follower_acknowledges_it",
+        "raft/test_send_window::test_a_leader_that_steps_down_campaigns_with_the_peer_whose_window_was_full",
     ),
     "P1": (
         "storage/test_stores::test_what_was_flushed_survives_the_loss_of_leveldbs_log_and_the_rest_is_a_prefix",

@@ -300,6 +300,7 @@ def test_a_follower_behind_the_log_is_told_so_once_a_second_and_is_sent_nothing_
         for peer in bench.others:
             bench.receive(peer, f.KeepaliveReply(bench.library.term, 1))
     assert 2 <= len(bench.take(f.SnapshotOffer, "n3")) <= 3
+    assert bench.network.bulk_opened == {"n3"}
     assert not bench.take(f.AppendEntries, "n3")
 
 

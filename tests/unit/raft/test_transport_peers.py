@@ -71,3 +71,15 @@ async def test_a_member_that_was_added_meanwhile_needs_the_secret():
     assert await is_let_in(secret=b"secret", configured="b")
     assert not await is_let_in(secret=b"", configured="bd"), "a removed node may still be in the settings"
     assert not await is_let_in(secret=b"", configured="b")
+
+
+@on_both_loops
+async def test_a_member_that_can_not_dial_gets_its_bulk_connection_from_the_peer():
+    a, b = Member("a", "b"), Member("b", "a")
+    await started(a, b, introduce=False)
+    a.knows(b)
+    await until(lambda: a.transport.is_connected("b") and b.transport.is_connected("a"))
+    b.transport.send_bulk("a", make_frame(7))
+    a.transport.open_bulk("b")
+    await until(lambda: a.events.numbers() == [7])
+    await stopped(a, b)
