@@ -172,7 +172,7 @@ class Settings(FromAllSources):
     command_bytes_max: int = Field(MIB, ge=4 * KIB, le=4 * MIB, description="Bytes of operations in one log entry.")
     command_operations_max: int = Field(500, ge=1, le=1000, description="Operations in one log entry.")
     outstanding_commands_max: int = Field(8, ge=1, description="Commands of this node that are not applied yet.")
-    outstanding_bytes_max: int = Field(16 * MIB, ge=4 * MIB, description="Bytes of those commands.")
+    outstanding_bytes_max: int = Field(16 * MIB, ge=4 * MIB, le=32 * MIB, description="Bytes of those commands.")
     waiting_operations_max: int = Field(20_000, ge=1, description="Operations that wait to be sent; then 429.")
     waiting_bytes_max: int = Field(64 * MIB, ge=MIB, description="Bytes of the operations that wait; then 429.")
     pull_bytes_max: int = Field(4 * MIB, ge=64 * KIB, description="Message bytes in one answer of consume or peek.")

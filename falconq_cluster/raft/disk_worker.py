@@ -21,6 +21,8 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 FAST_SYNC_MS = 100
+HUNG_STALLS = 6
+"""A sync of this many times `stall_ms` hangs. A follower with a disk that is only slow still makes a majority."""
 STEADY_SYNCS = 5
 """This many syncs in a row without a stall clear the suspicion of a disk that is never fast."""
 
@@ -128,6 +130,10 @@ class DiskHealth:
             self.is_suspect = True
             return True
         return False
+
+    def is_hung(self) -> bool:
+        """Whether the running sync has lasted so long that no commit should wait for it."""
+        return self._took_ms() >= HUNG_STALLS * self._stall_ms
 
     def _took_ms(self) -> int:
         """Duration of the running sync so far; 0 without one."""

@@ -31,14 +31,6 @@ from falconq_cluster.raft.replication import Replication
 from falconq_cluster.raft.snapshots.install import SnapshotInstall
 from falconq_cluster.storage.disk_errors import stop_for
 
-_BROKER_FRAMES = frozenset((
-    f.Forward, f.Expected, f.Propose, f.FreshIndexQuery, f.FreshIndex, f.ReadIndexQuery, f.ReadIndex,
-))  # fmt: skip
-_LOG_FRAMES = frozenset((
-    f.AppendEntries, f.AppendReply, f.RequestVote, f.Vote, f.PreVoteReply, f.StaleTerm, f.TimeoutNow,
-    f.SnapshotInstalled,
-))  # fmt: skip
-
 
 class RaftDriver:
     """Runs one member; `raft/view.py` shows it to the broker."""
@@ -186,14 +178,21 @@ class RaftDriver:
         """Remembers why there is no connection: the node's readiness says it."""
         self.core.membership.obstacles.refused(peer, reason)
 
+    def frame_arriving(self, peer: str, *, is_bulk: bool) -> None:
+        """Bytes count as a sign of life: on a slow link a frame can take longer than any timeout."""
+        if is_bulk:
+            self.installing.puller.bytes_arrived(peer)
+        else:
+            self.heartbeats.bytes_arrived(peer)
+
     def frame_received(self, peer: str, frame: f.Frame) -> None:
         """Log frames wait for the next step, broker frames go to the broker, all others are handled at once."""
         if self.is_stopped:
             return
-        if type(frame) in _LOG_FRAMES:
+        if type(frame) in f.LOG_FRAMES:
             self._inbox.append((peer, frame))
             self.request_step()
-        elif type(frame) in _BROKER_FRAMES:
+        elif type(frame) in f.BROKER_FRAMES:
             self.guarded(lambda: self.core.upcalls.broker_frame(peer, frame))
         else:
             self.guarded(lambda: self._handle(peer, frame))

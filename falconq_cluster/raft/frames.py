@@ -310,6 +310,13 @@ AnyFrame = (
     | ReadIndexQuery | ReadIndex | TransferWanted | Bulletin
 )  # fmt: skip
 
+BROKER_FRAMES = frozenset((Forward, Expected, Propose, FreshIndexQuery, FreshIndex, ReadIndexQuery, ReadIndex))
+"""Consensus only passes these on."""
+LOG_FRAMES = frozenset(
+    (AppendEntries, AppendReply, RequestVote, Vote, PreVoteReply, StaleTerm, TimeoutNow, SnapshotInstalled)
+)
+"""These can change the journal, so they wait while it is synced."""
+
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[AnyFrame] = msgspec.msgpack.Decoder(AnyFrame)
 

@@ -46,6 +46,9 @@ class PeerEvents(Protocol):
     def peer_refused(self, peer: str, reason: str) -> None:
         """`peer` was reached and no connection came about, for this reason; "" when it is not known any more."""
 
+    def frame_arriving(self, peer: str, *, is_bulk: bool) -> None:
+        """A part of a frame has come from `peer`, and more is on its way."""
+
     def frame_received(self, peer: str, frame: Frame) -> None:
         """`peer` sent `frame` over its current connection; frames of one connection arrive in order."""
 

@@ -200,6 +200,7 @@ class Replication:
         if was_full and not window.is_full:
             library.connect(peer)
             self.has_new_room = True
+            self.peer_heard(peer)  # Its keepalives wait behind a whole window.
 
     def _begin_epoch(self, peer: str) -> None:
         """Ignore the answers to everything that was sent to the peer so far."""

@@ -36,6 +36,7 @@ from tests.sim.faults.releases import two_releases
 from tests.sim.faults.shares import chance_of, profile_of
 from tests.sim.faults.swarm import Profile
 from tests.sim.faults.turnover import Turnover
+from tests.sim.faults.windows import widening_windows
 from tests.sim.models.invariants import Committed, Invariants
 from tests.sim.models.reference import Reference
 from tests.sim.models.retention_end import check_kept
@@ -125,7 +126,8 @@ class Run:
         report = self.report
         expiry = short_expiry() if self.profile.has_orders else nullcontext()
         releases = two_releases(self.cluster) if self.profile.has_upgrades else nullcontext()
-        with controlled_library(self.world), small_limits(), expiry, releases:
+        windows = widening_windows(lambda: self.nemesis.has_healed)
+        with controlled_library(self.world), small_limits(), expiry, releases, windows:
             try:
                 self._go()
             except Violation as violation:

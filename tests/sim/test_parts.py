@@ -143,6 +143,9 @@ class Peer:
     def peer_refused(self, peer: str, reason: str) -> None:
         self.log.append((self.name, f"!{peer}: {reason}"))
 
+    def frame_arriving(self, peer: str, *, is_bulk: bool) -> None:
+        """Simulated frames arrive whole."""
+
     def frame_received(self, peer: str, frame: Frame) -> None:
         assert isinstance(frame, StaleTerm)
         self.log.append((self.name, frame.term))

@@ -70,6 +70,7 @@ KEPT_OF_FIVE = {
     4017: "a node with an empty disk that was told three members of five joined, counted majorities of three, and led",
     4040: "the same",
     900398: "a removed node on an empty disk can't know that it should end: a demand of the simulation",
+    4003392: "a send window of 2 KiB carried less than was written, also after healing: of the simulation",
     410029: "keys expired in the last half second, and the end did not wait for their erasure: of the simulation",
 }
 

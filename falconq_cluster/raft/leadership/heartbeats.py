@@ -125,8 +125,17 @@ class Heartbeats:
         self._core.admission.check_self()
         self._core.request_step()
 
+    def bytes_arrived(self, peer: str) -> None:
+        """The peer is alive; its keepalives, or its answers to them, wait behind a large frame."""
+        core = self._core
+        if core.library.leads:
+            if core.membership.counts(peer):
+                core.library.mark_alive(peer)
+        elif core.library.leader == peer:
+            core.election.leader_heard()
+
     def keepalive_received(self, peer: str, frame: Keepalive) -> None:
-        """Follow a live leader and answer at once, even while this node's disk stalls (P7)."""
+        """Follow a live leader and answer at once, even while this node's disk stalls, but not once it hangs (P7)."""
         core = self._core
         library = core.library
         if frame.term < library.term:
@@ -138,5 +147,5 @@ class Heartbeats:
             core.election.leader_heard()
             core.log_time.heard(frame.log_time_ms, frame.elapsed_ms, frame.term)
             self._observe()  # Requests may wait for a leader or its time, and a resting one causes no step.
-        if frame.round != NO_ROUND:
+        if frame.round != NO_ROUND and not core.disk_health.is_hung():
             core.network.send(peer, KeepaliveReply(frame.term, frame.round))

@@ -35,7 +35,7 @@ from falconq_cluster.storage.disk_errors import stop_for
 SECOND_OPINION_MS = 500
 """Members have this long to report their hash of a snapshot; then the answers so far decide."""
 JOURNAL_PINNED_TIMES = 4
-"""Followers keep the journal up to this many times its usual size; a transfer, also up to its snapshot's size."""
+"""Followers and transfers keep the journal up to this many times its usual size, or up to a snapshot's size."""
 
 
 class SnapshotInstall:
@@ -281,7 +281,7 @@ class SnapshotInstall:
         size_bytes = journal.bytes_on_disk
         is_bearable = size_bytes < JOURNAL_PINNED_TIMES * core.times.journal_bytes_max
         needed = [self.server.pinned_index(0 if is_bearable else size_bytes)]
-        if is_bearable:
+        if is_bearable or size_bytes <= core.replica.store.approximate_bytes(b"", KEY_SPACE_END):
             needed.append(self._needed_index())
         index = min([index, *(each for each in needed if each is not None)])
         if index > journal.first_index:

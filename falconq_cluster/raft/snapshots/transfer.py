@@ -262,14 +262,18 @@ class SnapshotPuller:
         self.pull = SnapshotPull(source, term, self._transfer_id, self._incoming_store(), self._now_ms())
         self._ask(self.pull)
 
+    def bytes_arrived(self, peer: str) -> None:
+        """Any bytes from the source are progress, even of a repeated chunk: the wanted ones wait behind them."""
+        if self.pull is not None and self.pull.source == peer:
+            self.pull.last_chunk_ms = self._now_ms()
+
     def chunk_received(self, peer: str, chunk: SnapshotChunk) -> str | None:
         """Check and write a chunk; returns the reason when the pull was abandoned, else None."""
         pull = self.pull
-        if pull is None or pull.source != peer:
+        self.bytes_arrived(peer)
+        if pull is None or pull.source != peer or pull.transfer_id != chunk.transfer_id:
             return None
-        # Also a repeated chunk, or one of an abandoned pull: on a slow link the wanted ones wait behind it.
-        pull.last_chunk_ms = self._now_ms()
-        if pull.transfer_id != chunk.transfer_id or pull.is_whole or chunk.number != pull.next_number:
+        if pull.is_whole or chunk.number != pull.next_number:
             return None
         if chunk.seal and chunk.seal != seal_of(chunk):
             self.give_up()

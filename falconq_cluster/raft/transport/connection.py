@@ -56,6 +56,9 @@ class ConnectionOwner(Protocol):
     def authenticated(self, connection: PeerConnection) -> None:
         """The handshake is done; frames follow."""
 
+    def frame_arriving(self, connection: PeerConnection) -> None:
+        """The peer sent a part of a frame."""
+
     def frame_received(self, connection: PeerConnection, frame: Frame) -> None:
         """The peer sent a frame."""
 
@@ -180,6 +183,8 @@ class PeerConnection(asyncio.Protocol):
                 self._received += memoryview(data)[self._consume(data) :]
             if self.is_over:
                 self._received.clear()
+            elif self._received and self.handshake.is_done:
+                self._owner.frame_arriving(self)
         except (SystemExit, KeyboardInterrupt):
             raise
         except BaseException as error:  # noqa: BLE001 - outer boundary: a bug in a handler is reported to the loop.

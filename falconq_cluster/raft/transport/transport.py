@@ -222,10 +222,14 @@ class PeerTransport:
         else:
             self._bulk_up(state, connection)
 
+    def frame_arriving(self, connection: PeerConnection) -> None:
+        channel = connection.handshake.channel
+        if not self._is_stopping and connection is self.link(connection.peer, channel).current:
+            self._events().frame_arriving(connection.peer, is_bulk=channel == "bulk")
+
     def frame_received(self, connection: PeerConnection, frame: Frame) -> None:
-        if self._is_stopping or connection is not self.link(connection.peer, connection.handshake.channel).current:
-            return
-        self._events().frame_received(connection.peer, frame)
+        if not self._is_stopping and connection is self.link(connection.peer, connection.handshake.channel).current:
+            self._events().frame_received(connection.peer, frame)
 
     def ended(self, connection: PeerConnection, reason: str) -> None:
         """Reports only the end of a current connection; others are at most logged."""

@@ -46,6 +46,10 @@ class Nemesis:
         for fault, mean_ms in self._cluster.profile.faults.items():
             self._again(fault, mean_ms)
 
+    @property
+    def has_healed(self) -> bool:
+        return self._is_over
+
     def heal(self) -> None:
         """End every fault and start every node."""
         self._is_over = True

@@ -43,7 +43,7 @@ TURNOVER_IN = (3, 13, 25)
 ABSENCE_FROM = 1_000_000
 """In two of three seeds from here on, a member stays away until the others have committed an entry without it."""
 NARROW_WINDOW_BYTES = 2048
-"""Even seeds from `ABSENCE_FROM` on have this send window, which a few entries fill."""
+"""Even seeds from `ABSENCE_FROM` on have this send window, which a few entries fill, until all is healed."""
 ISOLATED_MS = 4000
 """Mean pause between two isolations of the leader, in the first of `READERS_IN`."""
 WRONG_CLOCK_CHAOS_MS = 60_000

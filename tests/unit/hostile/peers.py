@@ -79,6 +79,9 @@ class Acceptor:
         del connection
         self.is_authenticated = True
 
+    def frame_arriving(self, connection: PeerConnection) -> None:
+        """Only whole frames matter here."""
+
     def frame_received(self, connection: PeerConnection, frame: Frame) -> None:
         del connection
         self.frames.append(frame)

@@ -129,3 +129,16 @@ def test_a_store_that_grows_while_it_is_pulled_keeps_the_journal_behind_the_snap
     publish_to(bench, 60)
     assert bench.node.journal.first_index > chunk.index
     assert bench.node.journal.bytes_on_disk < size_bytes
+
+
+def test_a_follower_that_answers_keeps_the_journal_up_to_the_size_of_the_store(make_bench: MakeBench):
+    """After a snapshot it reads the journal that was kept for it, which can take longer than the transfer's pin."""
+    bench = make_bench(times=RaftTimes(flush_entries=5, journal_keep_entries=0, journal_bytes_max=4000))
+    bench.lead()
+    publish_to(bench, 60)
+    held = bench.last_index
+    bench.ack("n3", held)
+    bench.receive("n3", f.KeepaliveReply(bench.library.term, 1))
+    publish_to(bench, 25)
+    assert bench.node.journal.bytes_on_disk > JOURNAL_PINNED_TIMES * 4000
+    assert bench.node.journal.first_index <= held

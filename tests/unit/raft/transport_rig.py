@@ -69,6 +69,7 @@ class Events:
         self.frames: list[tuple[str, Frame]] = []
         self.hellos: list[Hello] = []
         self.refusals: dict[str, str] = {}
+        self.arriving: set[tuple[str, bool]] = set()
 
     def peer_connected(self, peer: str, hello: Hello) -> None:
         self.story.append(("up", peer))
@@ -79,6 +80,9 @@ class Events:
 
     def peer_refused(self, peer: str, reason: str) -> None:
         self.refusals[peer] = reason
+
+    def frame_arriving(self, peer: str, *, is_bulk: bool) -> None:
+        self.arriving.add((peer, is_bulk))
 
     def frame_received(self, peer: str, frame: Frame) -> None:
         self.frames.append((peer, frame))
