@@ -84,6 +84,8 @@ class Heartbeats:
         self._last_status_ms = 0
         self._stamp: object = None
         self._probed_ms = 0
+        self._answered_ms = 0
+        """When the bytes of a leader were last answered in place of its keepalives."""
 
     def beat(self, *, is_syncing: bool) -> None:
         """Called at each beat of `BeatTimer`."""
@@ -133,6 +135,10 @@ class Heartbeats:
                 core.library.mark_alive(peer)
         elif core.library.leader == peer:
             core.election.leader_heard()
+            now = core.clock.monotonic_ms()
+            if now - self._answered_ms >= core.times.election_timeout_min_ms and not core.disk_health.is_hung():
+                self._answered_ms = now
+                core.network.send(peer, KeepaliveReply(core.library.term, NO_ROUND))  # It confirms no read.
 
     def keepalive_received(self, peer: str, frame: Keepalive) -> None:
         """Follow a live leader and answer at once, even while this node's disk stalls, but not once it hangs (P7)."""

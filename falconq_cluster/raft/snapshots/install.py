@@ -34,8 +34,10 @@ from falconq_cluster.storage.disk_errors import stop_for
 
 SECOND_OPINION_MS = 500
 """Members have this long to report their hash of a snapshot; then the answers so far decide."""
+CUT_AGAIN_MS = 1000
 JOURNAL_PINNED_TIMES = 4
-"""Followers and transfers keep the journal up to this many times its usual size, or up to a snapshot's size."""
+"""Followers and transfers keep the journal up to this many times its usual size, or, while the disk has
+room, up to a snapshot's size."""
 
 
 class SnapshotInstall:
@@ -66,6 +68,7 @@ class SnapshotInstall:
         self._needed_index = needed_index
         self._is_flushing = False
         self._must_flush_again = False
+        self._cut_ms = 0
         self._verified: SnapshotPull | None = None
         self._witnesses = Witnesses(members_count=1, digest=b"", asked=())
         """Other members' hashes for the verified pull."""
@@ -112,6 +115,16 @@ class SnapshotInstall:
             self.server.close()
         self.server.close_idle()
         self.puller.check_idle()
+        self._cut_large_journal()
+
+    def _cut_large_journal(self) -> None:
+        """What was kept for a follower is given back even if no entry comes, and so no flush."""
+        core = self._core
+        now = core.clock.monotonic_ms()
+        if now - self._cut_ms >= CUT_AGAIN_MS and not self.is_installing:
+            self._cut_ms = now
+            if core.journal.bytes_on_disk > core.times.journal_bytes_max:
+                self.cut_journal()
 
     def peer_lost(self, peer: str) -> None:
         """End the peer's transfers: its connection is gone or was replaced."""
@@ -280,9 +293,12 @@ class SnapshotInstall:
         index = flushed if is_large else flushed - core.times.journal_keep_entries
         size_bytes = journal.bytes_on_disk
         is_bearable = size_bytes < JOURNAL_PINNED_TIMES * core.times.journal_bytes_max
-        needed = [self.server.pinned_index(0 if is_bearable else size_bytes)]
-        if is_bearable or size_bytes <= core.replica.store.approximate_bytes(b"", KEY_SPACE_END):
-            needed.append(self._needed_index())
+        needed: list[int | None] = []
+        if is_bearable:
+            needed = [self.server.pinned_index(0), self._needed_index()]
+        elif not core.membership.is_disk_low:
+            fits = size_bytes <= core.replica.store.approximate_bytes(b"", KEY_SPACE_END)
+            needed = [self.server.pinned_index(size_bytes), self._needed_index() if fits else None]
         index = min([index, *(each for each in needed if each is not None)])
         if index > journal.first_index:
             journal.cut_front(index)

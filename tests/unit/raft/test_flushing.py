@@ -7,7 +7,7 @@ import pytest
 from falconq_cluster.raft import frames as f
 from falconq_cluster.raft.core import RaftTimes
 from falconq_cluster.raft.replica import Replica
-from falconq_cluster.raft.snapshots.install import JOURNAL_PINNED_TIMES
+from falconq_cluster.raft.snapshots.install import CUT_AGAIN_MS, JOURNAL_PINNED_TIMES
 from falconq_cluster.raft.snapshots.transfer import KEY_SPACE_END
 from tests.memory_store import MemoryStore
 from tests.unit.raft.cluster_helpers import BASE, Bench, entries
@@ -131,7 +131,8 @@ def test_a_store_that_grows_while_it_is_pulled_keeps_the_journal_behind_the_snap
     assert bench.node.journal.bytes_on_disk < size_bytes
 
 
-def test_a_follower_that_answers_keeps_the_journal_up_to_the_size_of_the_store(make_bench: MakeBench):
+@pytest.mark.parametrize("end", ["the follower is gone", "the disk is low"])
+def test_a_follower_that_answers_keeps_the_journal_up_to_the_size_of_the_store(make_bench: MakeBench, end: str):
     """After a snapshot it reads the journal that was kept for it, which can take longer than the transfer's pin."""
     bench = make_bench(times=RaftTimes(flush_entries=5, journal_keep_entries=0, journal_bytes_max=4000))
     bench.lead()
@@ -142,3 +143,13 @@ def test_a_follower_that_answers_keeps_the_journal_up_to_the_size_of_the_store(m
     publish_to(bench, 25)
     assert bench.node.journal.bytes_on_disk > JOURNAL_PINNED_TIMES * 4000
     assert bench.node.journal.first_index <= held
+    if end == "the disk is low":
+        bench.driver.core.membership.is_disk_low = True
+    else:
+        bench.disconnect("n3")
+    for _ in range(CUT_AGAIN_MS // 100 + 1):
+        bench.advance(100)
+        for peer in bench.network.connected:
+            bench.receive(peer, f.KeepaliveReply(bench.library.term, 1))
+    assert bench.library.leads
+    assert bench.node.journal.first_index > held

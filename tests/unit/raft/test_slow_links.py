@@ -30,6 +30,12 @@ def test_only_the_bytes_of_its_leader_keep_a_follower_from_campaigning(bench: Be
     assert bool(bench.take(f.PreVote)) is (sender == "n3")
 
 
+def test_a_follower_tells_its_leader_that_it_lives_while_a_frame_arrives_and_confirms_no_read(bench: Bench):
+    bench.append([], term=2, leader="n2")
+    trickle(bench, "n2", 3 * bench.times.election_timeout_min_ms)
+    assert bench.take(f.KeepaliveReply, "n2") == [f.KeepaliveReply(2, f.NO_ROUND)] * 3
+
+
 def test_a_pull_waits_for_a_chunk_whose_bytes_arrive(bench: Bench):
     bench.receive("n2", f.SnapshotOffer(2, 9))
     trickle(bench, "n2", 2 * IDLE_MS, is_bulk=True)
