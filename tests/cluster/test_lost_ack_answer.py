@@ -1,4 +1,4 @@
-"""A script of the soak does not wait for messages whose acknowledgement was applied and never answered."""
+"""Scripts of the soak hold when a request was applied and never answered."""
 
 from __future__ import annotations
 
@@ -7,11 +7,13 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+import pytest
 from aiohttp import ClientSession
 
 from tests.cluster.single import single_node
-from tests.soak.scripts.client import Client
+from tests.soak.scripts.client import Client, Script
 from tests.soak.scripts.delivering import limiting
+from tests.soak.scripts.publishing import CREATED, expecting, repeating
 from tests.soak.world import Outcome, World
 
 
@@ -33,4 +35,24 @@ async def test_a_repeated_ack_that_finds_its_leases_gone_breaks_no_promise(tmp_p
             world = LosingOneAnswer([node], session, Random(1))
             await limiting(Client(world, "t", "limiting"))
     assert world.has_lost
+    assert world.examples == []
+
+
+class LosingFirstAnswers(World):
+    """Each publish is applied before its first answer is lost."""
+
+    async def ask(self, method: str, path: str, what: str, **arguments: Any) -> Outcome:
+        outcome = await super().ask(method, path, what, **arguments)
+        if path.endswith("/messages") and outcome.status == CREATED:
+            return replace(outcome, kind="unknown", status=0, body=None)
+        return outcome
+
+
+@pytest.mark.parametrize("script", [repeating, expecting])
+async def test_a_repeated_publish_that_is_called_a_duplicate_breaks_no_promise(tmp_path: Path, script: Script) -> None:
+    """The soak of seed 621256860 got 200 for a new sequence, at a kill."""
+    with single_node(tmp_path) as node:
+        async with ClientSession() as session:
+            world = LosingFirstAnswers([node], session, Random(1))
+            await script(Client(world, "t", "repeats"))
     assert world.examples == []

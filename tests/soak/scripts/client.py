@@ -9,6 +9,8 @@ Must not know: which node is asked.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from dataclasses import replace
+from http import HTTPStatus
 from typing import Any
 
 from tests.soak.world import Outcome, World, make_topic, take
@@ -54,9 +56,9 @@ class Client:
         return list(outcome.body["results"]) if outcome.is_ok else []
 
     async def one(self, body: dict[str, Any], *, also: Collection[int] = (), key: str = "") -> Outcome:
-        """One message, with a key."""
+        """One message, with a key; 201 also if a try without an answer has stored it."""
         headers = {"Idempotency-Key": key or f"script-{self.world.number()}"}
-        return await self.ask("POST", "/messages", also=also, headers=headers, json=body)
+        return as_first(await self.ask("POST", "/messages", also=also, headers=headers, json=body))
 
     async def take(self, consumer: str, batch: int) -> list[dict[str, Any]]:
         messages, _ = await take(self.world, self.topic, consumer, batch, self.index)
@@ -74,6 +76,12 @@ class Client:
         if given != wanted:
             self.is_wrong = True
             self.world.breaks(promise, f"{self.topic} ({self.script}): got {given!r}, expected {wanted!r}")
+
+
+def as_first(outcome: Outcome) -> Outcome:
+    """The answer to a new message: a duplicate counts as created only after a try whose outcome is unknown."""
+    is_own = outcome.status == HTTPStatus.OK and outcome.follows_unknown
+    return replace(outcome, status=HTTPStatus.CREATED.value) if is_own else outcome
 
 
 Script = Callable[[Client], Awaitable[None]]

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
+from tests.soak.scripts.client import as_first
 from tests.soak.scripts.reading import numbers
 
 if TYPE_CHECKING:
@@ -48,7 +49,7 @@ async def repeating(client: Client) -> None:
     for sequence, wanted in ((1, CREATED), (2, CREATED), (2, REPEATED), (4, CONFLICT)):
         body = {"message": sequence + 10, "producer": {"id": "writer", "sequence": sequence}}
         outcome = await client.ask("POST", "/messages", json=body, also={CONFLICT})
-        client.equal("a sequence has no gap", outcome.status, wanted)
+        client.equal("a sequence has no gap", (as_first(outcome) if wanted == CREATED else outcome).status, wanted)
     client.equal("a repeat is not appended", numbers(await client.take_all("reader")), [1, 11, 12])
 
 
