@@ -67,6 +67,8 @@ class Worker:
 
     handed: set[str] = field(default_factory=set)
     returned: set[str] = field(default_factory=set)
+    unfinished: set[str] = field(default_factory=set)
+    """Settled last by something other than an ack: they may still be in flight."""
     last: dict[tuple[int, int], int] = field(default_factory=dict)
     leases: list[tuple[int, int, bytes, str]] = field(default_factory=list)
     attempts: dict[str, tuple[int, list[str]]] = field(default_factory=dict)
@@ -221,7 +223,8 @@ class AmendingAndModel(RuleBasedStateMachine):
     def pulled(self, consumer: str, result: Result, attempt: str) -> None:
         if isinstance(result, Refused):
             # Nothing else refuses it here: what was leased and has ended waits for a pull with leases.
-            assert (result.code, bool(self.workers[consumer].leases)) == ("messages_in_flight", True)
+            assert result.code == "messages_in_flight"
+            assert self.workers[consumer].leases or self.workers[consumer].unfinished
             return
         assert isinstance(result, Pulled)
         found = self.node.views.read_ranges("t", result.ranges)
@@ -274,13 +277,16 @@ class AmendingAndModel(RuleBasedStateMachine):
                 if leased.acquired_count > 1:
                     worker.returned.add(message.id)
                 self.given(consumer, message)
+                worker.unfinished.discard(message.id)
                 worker.leases.append((message.partition, message.offset, nonce, message.id))
 
     @rule(consumer=consumer, kind=st.sampled_from(list(SettleKind)), pick=pick)
     def settle(self, consumer: str, kind: SettleKind, pick: int) -> None:
         leases = self.workers[consumer].leases
         if leases:
-            partition, offset, nonce, _ = leases.pop(pick % len(leases))
+            partition, offset, nonce, name = leases.pop(pick % len(leases))
+            if kind is not SettleKind.ACK:
+                self.workers[consumer].unfinished.add(name)
             self.send(Settle(0, "t", consumer, [SettleItem(kind, partition, offset, nonce, ms=500)]))
 
     @rule(consumer=consumer, kind=st.sampled_from([StartKind.EARLIEST, StartKind.LATEST, StartKind.OFFSET]))
