@@ -8,12 +8,13 @@ Must not know: what runs in a namespace.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import random
 import re
 import shutil
 import subprocess
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 NETNS_FILES = Path("/etc/netns")
@@ -92,6 +93,16 @@ class PodNetwork:
     def enter(self, pod: str) -> list[str]:
         """What a command is prefixed with to run in the pod's network."""
         return [shutil.which("ip") or "ip", "netns", "exec", self._namespaces[pod]]
+
+    @contextlib.contextmanager
+    def dropping_large_packets(self, pod: str) -> Iterator[None]:
+        """Meanwhile handshakes, heartbeats and probes reach the pod, and entries with large messages do not."""
+        rule = ["INPUT", "-m", "length", "--length", "1400:", "-j", "DROP"]
+        subprocess.run([*self.enter(pod), "iptables", "-w", "-A", *rule], check=True, capture_output=True)
+        try:
+            yield
+        finally:
+            subprocess.run([*self.enter(pod), "iptables", "-w", "-D", *rule], check=True, capture_output=True)
 
     def close(self) -> None:
         _remove(self._tag, self._namespaces.values())

@@ -22,7 +22,7 @@ from tests.cluster.clients import Answer, Http
 from tests.cluster.waiting import until
 from tests.deploy.pods import Pod, Pods
 from tests.deploy.podspec import ConfigError, pod_spec
-from tests.deploy.tools import only, render, rendered_with
+from tests.deploy.tools import only, render, rendered_with, tool
 
 MakePods = Callable[..., Pods]
 
@@ -127,6 +127,7 @@ async def test_a_node_without_a_quorum_stays_alive_and_not_ready(make_pods: Make
 
 
 async def test_a_node_that_lags_is_not_ready_until_it_has_caught_up(make_pods: MakePods, http: Http) -> None:
+    tool("iptables")
     pods = make_pods("k8s")
     first, _, third = members = pods.start()
     await pods.wait_ready(members)
@@ -134,30 +135,24 @@ async def test_a_node_that_lags_is_not_ready_until_it_has_caught_up(make_pods: M
     for number in range(20):
         await publish(http, first, *(f"{number}-{place}-" + "x" * 2000 for place in range(200)))
     before = (await cluster_view(http, first)).body["commitIndex"]
-    third = pods.add(2)
 
-    async def is_up() -> Answer | None:
-        return await http.call("GET", f"{third.url}/readyz") if third.process.poll() is None else None
-
-    refusals: list[str] = []
-
-    async def is_ready() -> bool:
+    async def says_that_it_lags() -> bool:
         try:
-            view = (await cluster_view(http, third)).body
-            answer = await is_up()
+            answer = await http.call("GET", f"{third.url}/readyz")
         except OSError:
             return False
-        assert answer is not None
-        if answer.status == 200:
-            view = (await cluster_view(http, third)).body
-            assert view["appliedIndex"] >= before, "ready before it had caught up"
-            return True
-        refusals.extend(answer.body["reasons"])
-        return False
+        assert answer.status == 503, "ready before it had caught up"
+        return bool(answer.body["reasons"] == ["the node is catching up with the leader's log"])
 
+    async def is_ready() -> bool:
+        return (await http.call("GET", f"{third.url}/readyz")).status == 200
+
+    # Left alone, it may catch up before it is asked for the first time.
+    with pods.network.dropping_large_packets(third.name):
+        third = pods.add(2)
+        await until("the pod says that it lags", says_that_it_lags)
     await until("the pod is ready", is_ready)
-    assert refusals, "it said that it was not ready yet"
-    print(f"while it lagged: {sorted(set(refusals))}")
+    assert (await cluster_view(http, third)).body["appliedIndex"] >= before, "ready before it had caught up"
     assert await count_of(http, third) == 4000
 
 
