@@ -71,6 +71,9 @@ class Run(Ending):
                 clients.start(publishers=6, keyed=4, batches=2, consumers=2, readers=2)
                 queue.start(publishers=2, workers=3)
                 try:
+                    # A fault that comes before the first acknowledgement has nothing to lose.
+                    loaded = partial(clients.have_more_than, LOAD_OF_TURN)
+                    await self.until("publishes are acknowledged", loaded, at_least=START_SECONDS)
                     for experiment in experiments:
                         await self._experiment(experiment, seconds, times, clients, performer)
                     await self.end(clients, queue)
