@@ -145,7 +145,7 @@ class FalconQ(Servers):
         self, port: int, seconds: float, *, how: str, most: int = TAKEN, connections: int = WORKERS, form: str = JSON
     ) -> Load:
         """Counts what the node has delivered."""
-        [partition] = ask(port, "/topics/bench/partitions")["partitions"]
+        [partition] = ask(port, "/topics/bench/partitions?consistency=linearizable")["partitions"]
         backlog, before = str(partition["nextOffset"] // most), self._delivered(port)
         words = (how, f"{how}{next(self._names)}", backlog, str(most), form)
         done = wrk(f"http://127.0.0.1:{port}", seconds, "take.lua", *words, connections=connections)

@@ -13,6 +13,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -135,7 +136,13 @@ class Command:
 
     async def _run(self, *words: str, typed: str = "") -> Result:
         async with self._turn:
-            return await asyncio.to_thread(CliRunner().invoke, app, words, env=self._environment, input=typed)
+            call = partial(CliRunner().invoke, app, words, env=self._environment, input=typed)
+            running = asyncio.create_task(asyncio.to_thread(call))
+            try:
+                return await asyncio.shield(running)
+            finally:
+                # Also when it is cancelled: until it ends, it has the environment and the output of the process.
+                await asyncio.wait([running])
 
 
 class Curl:

@@ -8,6 +8,7 @@ Must not know: what the answers of a node mean.
 
 from __future__ import annotations
 
+import itertools
 import os
 import random
 import shutil
@@ -15,7 +16,7 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -27,11 +28,22 @@ LOG_TAIL_BYTES = 6000
 PORTS = range(15_000, 32_000)
 
 
+def _own_ports() -> Iterator[int]:
+    """The ports of this worker of pytest, shuffled: one that a node has not bound yet is not handed out again soon."""
+    size = len(PORTS) // int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
+    first = size * int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % len(PORTS)
+    own = PORTS[first : first + size]
+    return itertools.cycle(random.SystemRandom().sample(own, len(own)))
+
+
+_ports = _own_ports()
+
+
 def free_ports(count: int, *, taken: Iterable[int] = ()) -> list[int]:
     """Ports that nobody listens on now and that the system gives to no client."""
     found: list[int] = []
     while len(found) < count:
-        port = random.choice(PORTS)
+        port = next(_ports)
         if port in found or port in taken:
             continue
         with socket.socket() as probe:

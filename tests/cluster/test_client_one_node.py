@@ -95,13 +95,13 @@ async def has(found: list[tuple[str, int]], count: int) -> bool:
 
 
 async def test_a_message_stays_with_a_handler_that_takes_three_times_its_lease(client: AsyncClient) -> None:
-    worker = client.worker("long", "builder", lease_ms=900, concurrency=1)
+    worker = client.worker("long", "builder", lease_ms=2400, concurrency=1)
     deliveries: list[int] = []
 
     @worker.handler
     async def build(message: Message) -> None:
         deliveries.append(message.delivery_count)
-        await asyncio.sleep(2.7)
+        await asyncio.sleep(7.2)
         worker.stop()
 
     await client.publish("long", "long")

@@ -70,6 +70,7 @@ async def test_the_commands_of_the_guide_are_answered_as_it_says(cluster: Cluste
     pulled, first, again = map(json.loads, done.stdout.splitlines())
     assert [delivery["message"] for delivery in pulled["deliveries"]] == published[:1]
     assert again["results"] == [result | {"duplicate": True} for result in first["results"]]
+    await cluster.converge()
     assert [message["message"] for message in await cluster.read_all(nodes[0], "invoices")] == [
         {"order": 17, "total": 42}
     ]

@@ -93,6 +93,7 @@ async def _survives(cluster: Cluster, http: Http) -> bool:
     views = await cluster.views(nodes)
     assert views is not None
     assert len({view["clusterID"] for view in views}) == 1
+    await cluster.converge()
     for node in nodes:
         ledger.check("t", await cluster.read_all(node, "t"), reader=node.name)
     return has_died

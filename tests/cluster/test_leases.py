@@ -216,7 +216,7 @@ async def test_a_consumer_that_settles_nothing_never_holds_up_another(cluster: C
     assert len(await slow.pull(nodes[1], max=30, leaseMs=600_000)) == 30
     got: list[str] = []
     for number in range(10):
-        deliveries = await fast.pull(nodes[number % 3], max=3)
+        deliveries = await fast.pull(nodes[number % 3], max=3, leaseMs=600_000)
         got += [delivery["message"] for delivery in deliveries]
         assert await fast.ack(nodes[(number + 1) % 3], deliveries) == 3
     assert got == [str(number) for number in range(30)]

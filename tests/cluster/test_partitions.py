@@ -185,6 +185,7 @@ async def test_a_consume_that_a_cut_off_follower_still_holds_moves_no_cursor_lat
         # The follower's later commands come behind the held one: with this one, that one is judged too.
         await until_acknowledged(http, follower, ledger)
         await cluster.converge()
-    entries = sorted(ledger.acknowledged("t"), key=lambda entry: entry.offset)
+    stored = await cluster.read_all(leader, "t")
+    ledger.check("t", stored, reader=leader.name)
     rest = await http.get(leader, "/topic/t/consume", consumerID="c", batch=100)
-    assert [message["offset"] for message in rest.body["messages"]] == [entry.offset for entry in entries[1:]]
+    assert [message["offset"] for message in rest.body["messages"]] == [message["offset"] for message in stored[1:]]

@@ -54,15 +54,19 @@ async def test_the_commands_of_the_guide_are_answered_as_it_says(make_cluster: C
     assert all(body["offset"] is None and body["dueAt"] > body["timestamp"] for _, _, body in later)
     path = "/topic/reminders/consume"  # One at a time, in any order: on a busy machine both are due by now.
     polls = [await cluster.http.get(node, path, consumerID="c", waitMs=15_000) for node in nodes[::2]]
-    first, message = sorted((each for poll in polls for each in poll.body["messages"]), key=lambda each: each["offset"])
-    assert first["id"] == later[1][2]["id"]
-    assert (message["id"], message["offset"], message["priority"]) == (later[0][2]["id"], 1, "high")
-    assert message["timestamp"] >= later[0][2]["dueAt"]
+    reminders = {each["id"]: each for poll in polls for each in poll.body["messages"]}
+    by_due = sorted((body for _, _, body in later), key=lambda body: body["dueAt"])
+    assert [reminders[body["id"]]["offset"] for body in by_due] == [0, 1]
+    assert all(reminders[body["id"]]["timestamp"] >= body["dueAt"] for body in by_due)
+    assert reminders[later[0][2]["id"]]["priority"] == "high"
     assert [status for status, _, _ in events] == [201, 201, 200]
     assert [event["duplicate"] for event in events[2][2]["results"]] == [True, False]
     assert [(status, body["offset"], body["dueAt"] is None) for status, _, body in parcels] == [(201, None, False)] * 2
     poll = await cluster.http.get(nodes[1], "/topic/parcels/consume", consumerID="c", waitMs=15_000)
-    assert [message["message"] for message in poll.body["messages"]] == ["number 5"]
+    earliest = min((body for _, _, body in parcels), key=lambda body: body["dueAt"])
+    assert [message["id"] for message in poll.body["messages"]] == [earliest["id"]]
+    read = await cluster.http.get(nodes[1], f"/v1/topics/parcels/messages/{parcels[1][2]['id']}")
+    assert read.body["message"] == "number 5"
     assert [status for status, _, _ in moves] == [200, 200]
     assert moves[1][2]["results"] == [result | {"duplicate": True} for result in moves[0][2]["results"]]
     assert traced[0] == 201

@@ -18,8 +18,6 @@ import subprocess
 import sys
 import tempfile
 import time
-import urllib.error
-import urllib.request
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -60,7 +58,7 @@ def test_a_local_cluster_answers_the_readmes_commands_and_ends_with_ctrl_c(tmp_p
     with output.open("wb") as file:
         up = subprocess.Popen(command, stdout=file, stderr=subprocess.STDOUT, cwd=tmp_path, env=_environment())
     try:
-        _wait_ready(up, output, http_port)
+        _wait_ready(up, output)
         text = (ROOT / "README.md").read_text().replace("localhost:8081", f"localhost:{http_port}")
         lines = [line for line in text.splitlines() if line.startswith("curl ")]
         assert len(lines) == len(FIELDS)
@@ -201,15 +199,11 @@ def _is_free(port: int) -> bool:
     return True
 
 
-def _wait_ready(up: subprocess.Popen[bytes], output: Path, port: int) -> None:
+def _wait_ready(up: subprocess.Popen[bytes], output: Path) -> None:
     deadline = time.monotonic() + START_SECONDS
     while time.monotonic() < deadline:
         assert up.poll() is None, output.read_text()
-        try:
-            with urllib.request.urlopen(f"http://localhost:{port}/readyz", timeout=5):
-                return
-        except OSError as error:
-            if isinstance(error, urllib.error.HTTPError):
-                error.close()
-            subprocess.run(["sleep", "0.1"], check=True)
+        if DEMO_END in output.read_text():
+            return
+        time.sleep(0.1)
     raise AssertionError(output.read_text())

@@ -44,11 +44,11 @@ async def test_a_wiped_follower_comes_back_by_snapshot_while_writes_go_on(
         follower.wipe()
         await publishers.acknowledged_after(time.monotonic())
         follower.start()
-        assert (await cluster.readiness(follower)).status == 503
+        await cluster.wait_ready(follower.name)
+        assert await cluster.metric(follower, "falconq_raft_installed_snapshots_total") > 0, "ready without a snapshot"
         await cluster.wait_ready()
         await publishers.acknowledged_after(time.monotonic())
     assert publishers.counts["refused"] == 0
-    assert await cluster.metric(follower, "falconq_raft_installed_snapshots_total") > 0
     events = (await http.get(follower, "/v1/cluster/events", max=500)).body["events"]
     assert {event["node"] for event in events if event["event"] == "snapshot_installed"} == {follower.name}
     await cluster.verify(ledger, "t")

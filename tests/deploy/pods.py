@@ -72,6 +72,8 @@ class Pod:
         """What the hook before the end said, once it did."""
         self.volume = directory / spec.name
         self.log = directory / f"{spec.name}.log"
+        self._is_ending = False
+        """A probe that was under way makes it ready no more."""
         self._network = network
         self._process: subprocess.Popen[bytes] | None = None
         self._supervisor: asyncio.Task[None] | None = None
@@ -99,6 +101,7 @@ class Pod:
 
     def start(self) -> None:
         """Run the container, and the probes on it, until `delete` or `kill`."""
+        self._is_ending = False
         self._run()
         self._supervisor = asyncio.create_task(self._supervise())
 
@@ -132,7 +135,6 @@ class Pod:
 
     async def delete(self) -> int:
         """As `kubectl delete pod`: out of the endpoints, preStop, SIGTERM, and SIGKILL after the grace period."""
-        self.is_ready = False
         await self._stop_probing()
         began = time.monotonic()
         with contextlib.suppress(TimeoutError):
@@ -141,13 +143,13 @@ class Pod:
 
     async def kill(self) -> None:
         """The machine is gone."""
-        self.is_ready = False
         await self._stop_probing()
         if self._process is not None:
             self._process.kill()
             await asyncio.to_thread(self._process.wait, KILL_SECONDS)
 
     async def _stop_probing(self) -> None:
+        self.is_ready, self._is_ending = False, True
         if self._supervisor is not None:
             self._supervisor.cancel()
             with contextlib.suppress(asyncio.CancelledError):
@@ -208,7 +210,7 @@ class Pod:
         while True:
             if await self._passes(session, readiness):
                 failures = 0
-                self.is_ready = True
+                self.is_ready = not self._is_ending
             else:
                 failures += 1
                 self.was_unready_since_start = True

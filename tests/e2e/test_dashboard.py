@@ -30,7 +30,8 @@ DISK = """(disk) => { const width = (part) => disk.querySelector(part).getAttrib
 @asynccontextmanager
 async def running_cluster(directory: Path, *, has_admin_addresses: bool = False) -> AsyncIterator[Cluster]:
     async with Http() as http:
-        cluster = Cluster(directory, http)
+        # The start of a browser must not cause an election.
+        cluster = Cluster(directory, http, election_timeout_min_ms=1500, election_timeout_max_ms=2000)
         if has_admin_addresses:
             for node, port in zip(cluster.nodes.values(), free_ports(3), strict=True):
                 node.settings = node.settings | {"admin_address": f"127.0.0.1:{port}"}

@@ -109,7 +109,7 @@ class Fuzzer:
         self._round = 0
         self._pools = Pools()
         self._described = Described(document)
-        self._session = requests.Session()
+        self._session = _Session()
 
     def close(self) -> None:
         self._session.close()
@@ -287,6 +287,19 @@ def _accepted_wrongly(case: Request, response: Any) -> Iterator[Exception]:
         case.validate_response(response, checks=[negative_data_rejection])
     except FailureGroup as group:
         yield from group.exceptions
+
+
+class _Session(requests.Session):
+    """A short timeout bounds only the reading of a stream: its head may have to wait for an election."""
+
+    def send(self, request: requests.PreparedRequest, **options: Any) -> requests.Response:
+        if options.get("timeout") != STREAM_SECONDS:
+            return super().send(request, **options)
+        response = super().send(request, **(options | {"timeout": REQUEST_SECONDS}))
+        connection = response.raw.connection
+        if response.headers.get("Content-Type", "").startswith("text/event-stream") and connection and connection.sock:
+            connection.sock.settimeout(STREAM_SECONDS)
+        return response
 
 
 def _is_stream(case: Request) -> bool:
