@@ -128,6 +128,8 @@ class Node:
         is_about_to_change = _check_members(self.replica.machine, self.journal, settings, identity.disk_id)
         align_journal(self.journal, self.replica.machine)
         _raise_floor(files, data_dir, self.journal, self.replica.machine)
+        # After `node recover`, what the journal says about members up to here is of another cluster.
+        self._logged_disks.applied(self.replica.machine.applied_index)
         self._restore_id = (files.read_file(f"{data_dir}/{RESTORE_FILE}") or b"").decode()
         core = self._make_core(identity.disk_id)
         core.membership.configuration.is_about_to_change = is_about_to_change

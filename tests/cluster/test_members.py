@@ -6,6 +6,9 @@ import asyncio
 import time
 from collections.abc import Callable
 
+import pytest
+
+from falconq_cluster.machine.versions import LATEST_VERSION
 from tests.cluster.clients import Http, Publishers
 from tests.cluster.harness import Cluster
 from tests.cluster.ledger import Ledger
@@ -87,4 +90,38 @@ async def test_a_node_that_began_alone_grows_to_three_which_then_survive_its_los
     first.kill()
     async with Publishers(http, [cluster["n3"]], ledger, topic="t", count=1, pace_seconds=0.02) as publishers:
         await publishers.acknowledged_after(time.monotonic())
+    await cluster.verify(ledger, "t")
+
+
+@pytest.mark.parametrize("members", [["n1"], ["n1", "n2", "n3"]], ids=len)
+async def test_a_survivor_whose_journal_has_a_change_of_members_forms_with_those_of_its_settings(
+    members: list[str], make_cluster: Callable[..., Cluster], http: Http, ledger: Ledger
+) -> None:
+    cluster = make_cluster()
+    cluster.start()
+    await cluster.wait_ready()
+    survivor = cluster["n1"]
+
+    async def may_change() -> bool:
+        view = await cluster.view(survivor)
+        return view is not None and view["clusterVersion"] == LATEST_VERSION
+
+    async def is_removed() -> bool:
+        view = await cluster.view(survivor)
+        return view is not None and [node["id"] for node in view["nodes"]] == ["n1", "n2"]
+
+    await until("the cluster knows how", may_change)
+    assert (await http.publish(survivor, "t", "before", ledger=ledger)).kind == "acknowledged"
+    removed = await http.call("DELETE", f"{survivor.url}/v1/cluster/members/n3")
+    assert removed.status == 200, removed
+    await until("n3 is removed", is_removed)
+    cluster.kill_all()
+    for name in ("n2", "n3"):
+        cluster[name].wipe()
+    done = cluster.cli("node", "recover", "--sole-survivor", "--data-dir", str(survivor.data), typed="n1\n")
+    assert done.returncode == 0, done
+    cluster.set_members(members)
+    cluster.start()
+    await cluster.wait_ready()
+    assert (await http.publish(cluster[members[-1]], "t", "after", ledger=ledger)).kind == "acknowledged"
     await cluster.verify(ledger, "t")
