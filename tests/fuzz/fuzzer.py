@@ -16,6 +16,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import cycle
 from typing import Any
 
@@ -109,7 +110,7 @@ class Fuzzer:
         self._round = 0
         self._pools = Pools()
         self._described = Described(document)
-        self._session = _Session()
+        self._session = requests.Session()
 
     def close(self) -> None:
         self._session.close()
@@ -210,9 +211,10 @@ class Fuzzer:
     ) -> Any:
         """The answer, or None of a node that is down."""
         try:
+            if method is None and _is_stream(case):
+                return self._read_stream(case, url, headers)
             if method is None:
-                seconds = STREAM_SECONDS if _is_stream(case) else REQUEST_SECONDS
-                return case.call(base_url=url, session=self._session, timeout=seconds, headers=headers)
+                return case.call(base_url=url, session=self._session, timeout=REQUEST_SECONDS, headers=headers)
             sent = case.as_transport_kwargs(base_url=url) | {"method": method}
             return self._session.request(**sent, timeout=REQUEST_SECONDS)
         except requests.RequestException as error:
@@ -220,6 +222,14 @@ class Fuzzer:
             if url not in self.down:
                 self.findings.note(f"{case.method} {case.path}: no answer: {error!r}", case.as_curl_command())
             return None
+
+    def _read_stream(self, case: Request, url: str, headers: dict[str, str] | None) -> Any:
+        """One timeout bounds head and body. A head that waits for an election gets the time of any other answer."""
+        call = partial(case.call, base_url=url, session=self._session, headers=headers)
+        try:
+            return call(timeout=STREAM_SECONDS)
+        except requests.ReadTimeout:
+            return call(timeout=REQUEST_SECONDS)
 
     def _judge(self, case: Request, operation: str, response: Any) -> None:
         status = response.status_code
@@ -287,19 +297,6 @@ def _accepted_wrongly(case: Request, response: Any) -> Iterator[Exception]:
         case.validate_response(response, checks=[negative_data_rejection])
     except FailureGroup as group:
         yield from group.exceptions
-
-
-class _Session(requests.Session):
-    """A short timeout bounds only the reading of a stream: its head may have to wait for an election."""
-
-    def send(self, request: requests.PreparedRequest, **options: Any) -> requests.Response:
-        if options.get("timeout") != STREAM_SECONDS:
-            return super().send(request, **options)
-        response = super().send(request, **(options | {"timeout": REQUEST_SECONDS}))
-        connection = response.raw.connection
-        if response.headers.get("Content-Type", "").startswith("text/event-stream") and connection and connection.sock:
-            connection.sock.settimeout(STREAM_SECONDS)
-        return response
 
 
 def _is_stream(case: Request) -> bool:
