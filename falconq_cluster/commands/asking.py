@@ -62,12 +62,14 @@ def _chosen(ctx: typer.Context, value: Target) -> Target:
     )
     if url_by == name_by == "COMMANDLINE":
         raise stop("give --url or --context: a context has its own nodes", EXIT_USAGE)
-    if url_by == "COMMANDLINE" or (url_by == "ENVIRONMENT" and name_by != "COMMANDLINE"):
-        return value
+    is_url_given = url_by == "COMMANDLINE" or (url_by == "ENVIRONMENT" and name_by != "COMMANDLINE")
     try:
-        return targets.of_context(name) or value
+        context = None if is_url_given else targets.of_context(name)
     except ValueError as error:
         raise stop(str(error), EXIT_USAGE) from error
+    if context is None and os.environ.get(targets.TOKEN) and os.environ.get(targets.TOKEN_FILE):
+        raise stop(f"{targets.TOKEN} and {targets.TOKEN_FILE} both name a token: unset one of them", EXIT_USAGE)
+    return context or value
 
 
 Url = Annotated[
@@ -79,7 +81,7 @@ Url = Annotated[
         callback=_chosen,
         metavar="TEXT",
         show_default="the context in use, or http://localhost:8080",
-        help="Nodes of the cluster, with commas; the first that works is used.",
+        help="Nodes of the cluster, with commas; one that works is used.",
     ),
 ]
 LOCAL = Target("http://localhost:8080")

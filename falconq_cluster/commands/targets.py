@@ -45,7 +45,7 @@ class Target:
 def of_environment(url: str | Target) -> Target:
     """These nodes, with the token of the environment: options are shown to other users of the machine."""
     file = os.environ.get(TOKEN_FILE)
-    token = os.environ.get(TOKEN) if file is None else Path(file)
+    token = Path(file) if file else os.environ.get(TOKEN)
     return Target(str(url), token, os.environ.get(CA_FILE))
 
 

@@ -148,7 +148,10 @@ def _watch(cluster: LocalCluster, console: Console, *, restart: bool) -> int:
                 console.print(f"{node.name} was started again, with pid {node.pid}", highlight=False)
                 continue
             running.remove(node)
-            console.print("This brings it back (or begin with --restart):", highlight=False)
+            if node.exit_code in FINAL_CODES:
+                console.print("It ends again as long as that is so. This is how it was started:", highlight=False)
+            else:
+                console.print("This brings it back (or begin with --restart):", highlight=False)
             console.print(f"  {node.shell_line}", highlight=False, markup=False, soft_wrap=True)
         time.sleep(POLL_SECONDS)
     return 1

@@ -73,7 +73,6 @@ async def test_the_commands_of_the_guide_are_answered_as_it_says(cluster: Cluste
     falconq = tmp_path / "falconq"
     falconq.write_text(f'#!/bin/sh\nexec {sys.executable} -m falconq_cluster "$@"\n')
     falconq.chmod(0o755)
-    (tmp_path / "more.ndjson").write_text('{"order": 18}\n\n"text"\n')
     script = "set -o pipefail\nPATH=$PWD:$PATH\n" + "".join(blocks("cli.md", cluster))
     command = ["bash", "-ec", script]
     environment = {**node_environment({}), "XDG_CONFIG_HOME": str(tmp_path / "config")}

@@ -112,8 +112,8 @@ async def test_a_survivor_whose_journal_has_a_change_of_members_forms_with_those
 
     await until("the cluster knows how", may_change)
     assert (await http.publish(survivor, "t", "before", ledger=ledger)).kind == "acknowledged"
-    removed = await http.call("DELETE", f"{survivor.url}/v1/cluster/members/n3")
-    assert removed.status == 200, removed
+    removed = await asyncio.to_thread(cluster.cli, "cluster", "remove", "n3", "--url", survivor.url)
+    assert removed.returncode == 0, removed
     await until("n3 is removed", is_removed)
     cluster.kill_all()
     for name in ("n2", "n3"):

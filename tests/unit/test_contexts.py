@@ -89,6 +89,16 @@ def test_commands_ask_the_context_in_use_with_its_token_which_nobody_sees(
     assert SECRET not in file.read_text()
 
 
+def test_two_tokens_in_the_environment_are_refused_since_either_may_be_meant(
+    falconq: Falconq, node: Node, tmp_path: Path
+) -> None:
+    (tmp_path / "token").write_text("of-an-admin\n")
+    refused = falconq("topic", "list", url=node.url, token=SECRET, token_file=str(tmp_path / "token"))
+    assert (refused.exit_code, "unset one" in refused.output, node.shown) == (2, True, [])
+    assert falconq("topic", "list", url=node.url, token=SECRET, token_file="").exit_code == 0
+    assert node.shown == [f"Bearer {SECRET}"]
+
+
 def test_the_token_of_a_file_stays_there(falconq: Falconq, node: Node, file: Path, tmp_path: Path) -> None:
     token = tmp_path / "token"
     token.write_text("first\n")
