@@ -260,6 +260,7 @@ class _Process:
         return NodeSettings(
             node_id=settings.node_id,
             members=tuple(sorted(settings.peers)) or (settings.node_id,),
+            is_listening_alone=len(settings.peers) == 1 and settings.is_cluster,
             data_dir=str(settings.data_dir),
             times=RaftTimes(
                 heartbeat_ms=settings.heartbeat_ms,

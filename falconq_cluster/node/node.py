@@ -33,7 +33,7 @@ from falconq_cluster.raft.frames import Hello
 from falconq_cluster.raft.journal.journal import Journal
 from falconq_cluster.raft.log_time import LogTime
 from falconq_cluster.raft.membership.admission import Admission, removed_node_advice, replaced_disk_advice
-from falconq_cluster.raft.membership.configuration import Configuration
+from falconq_cluster.raft.membership.configuration import ALONE_WAIT_MS, Configuration
 from falconq_cluster.raft.membership.disk_identity import load_or_create_identity
 from falconq_cluster.raft.membership.logged_disks import LoggedDisks, asks_for_other_members
 from falconq_cluster.raft.membership.membership import Membership
@@ -71,6 +71,8 @@ class NodeSettings:
     """The latest cluster version that this release can read; tests give older and newer releases."""
     shard: str = FIRST_SHARD
     """The Raft group of this member; each has a `data_dir` and connections of its own."""
+    is_listening_alone: bool = False
+    """Whether it is the only one of `members`, and others can connect to it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,6 +135,8 @@ class Node:
         self._restore_id = (files.read_file(f"{data_dir}/{RESTORE_FILE}") or b"").decode()
         core = self._make_core(identity.disk_id)
         core.membership.configuration.is_about_to_change = is_about_to_change
+        if settings.is_listening_alone:
+            core.membership.configuration.forms_from_ms = parts.clock.monotonic_ms() + ALONE_WAIT_MS
         self.driver = RaftDriver(core, disk=parts.disk, background=parts.background, fatal=parts.on_fatal)
         self.raft = NodeView(self.driver)
         self.proposals = Proposals(
@@ -262,8 +266,9 @@ def _check_members(machine: Machine, journal: Journal, settings: NodeSettings, d
     recorded = sorted(machine.members)
     if machine.cluster_id and recorded != sorted(settings.members) and machine.cluster.changes is None:
         entries = journal.entries(machine.applied_index + 1, journal.last_index)
-        # A new member may have stopped while it caught up, before the entry that added it.
-        if settings.node_id not in machine.members or any(asks_for_other_members(entry) for entry, _, _ in entries):
+        # A new disk may have stopped while it caught up, before the entries that changed the members.
+        is_new = machine.members.get(settings.node_id) != disk_id
+        if is_new or any(asks_for_other_members(entry) for entry, _, _ in entries):
             return True
         message = (
             f"{settings.data_dir} holds the cluster of {', '.join(recorded)}, but this start names "

@@ -132,9 +132,17 @@ class NodeReport:
             raise FalconQError("precondition_failed", NOT_LISTENING)
         if replaced is not None and replaced not in self._raft.members:
             raise FalconQError("member_not_found", f"there is no member {replaced!r} to replace")
+        if replaced is not None and not self._has_members_beside(replaced):
+            detail = f"{replaced} is the last member: add {name} first, and remove {replaced} once {name} is a follower"
+            raise FalconQError("precondition_failed", detail)
         await self._ask(AddMember(NO_DEADLINE, name, address), deadline_ms)
         if replaced is not None:
             await self.remove_member(replaced, deadline_ms=deadline_ms)
+
+    def _has_members_beside(self, name: str) -> bool:
+        """Whether any would stay without this one, learners not counted."""
+        row = self._node.machine.cluster
+        return bool(row.members.keys() - {name, *(row.changes.leaving if row.changes else ())})
 
     async def remove_member(self, name: str, *, deadline_ms: int) -> None:
         await self._ask(RemoveMember(NO_DEADLINE, name), deadline_ms)

@@ -79,6 +79,9 @@ async def test_a_node_that_began_alone_grows_to_three_which_then_survive_its_los
     cluster.set_members(["n1"])
     first.start()
     await cluster.wait_ready()
+    refused = await http.call("POST", url, json=added[0] | {"replaces": "n1"})
+    assert (refused.status, "add n2 first" in refused.body["detail"]) == (412, True)
+    assert [node["id"] for node in (await cluster.view(first) or {})["nodes"]] == ["n1"]
     async with Publishers(http, [first], ledger, topic="t", count=2, pace_seconds=0.02) as publishers:
         for member in added:
             answer = await http.call("POST", url, json=member)
@@ -90,6 +93,11 @@ async def test_a_node_that_began_alone_grows_to_three_which_then_survive_its_los
     first.kill()
     async with Publishers(http, [cluster["n3"]], ledger, topic="t", count=1, pace_seconds=0.02) as publishers:
         await publishers.acknowledged_after(time.monotonic())
+    # On an empty disk, and with the settings of its days alone, it must not begin another cluster.
+    first.wipe()
+    first.peers = {"n1": first.raft_port}
+    first.start()
+    await cluster.wait_ready()
     await cluster.verify(ledger, "t")
 
 

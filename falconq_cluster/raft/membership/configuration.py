@@ -16,6 +16,10 @@ from collections.abc import Callable
 from falconq_cluster.raft.membership.logged_disks import LoggedDisks
 from falconq_cluster.raft.membership.record import MembersRecord
 
+ALONE_WAIT_MS = 3000
+"""A node that listens and is alone in its settings waits this long before it forms a cluster: others may have
+joined it before it lost its disk. They dial it at least once a second."""
+
 
 class Configuration:
     """The voters of one node, and who else belongs to the cluster."""
@@ -32,6 +36,8 @@ class Configuration:
         self.settings = settings
         self.is_about_to_change = False
         """Whether the log, as it was at the start, asks for other members: the settings may name them already."""
+        self.forms_from_ms = 0
+        """Monotonic time before which this node forms no cluster; see `ALONE_WAIT_MS`."""
         self._own_record = own_record
         self.logged = logged
         self.applied_index = applied_index

@@ -307,7 +307,8 @@ class Membership:
         """Whether this node's disk, or the state of forming, lets it ask for votes."""
         if self.record().cluster_id:
             return self.self_counts()
-        return self.heard_all_forming() and self._brings_the_data(self.node_id)
+        has_waited = self._now_ms() >= self.configuration.forms_from_ms
+        return has_waited and self.heard_all_forming() and self._brings_the_data(self.node_id)
 
     def may_vote_for(self, peer: str) -> bool:
         """Whether disks and forming let this node vote for the peer; who the voters are, the candidate decides."""

@@ -46,6 +46,10 @@ class MembersRecord(msgspec.Struct, frozen=True):
             return False
         return self._age > other._age
 
+    def has_grown_offline_from(self, other: MembersRecord) -> bool:
+        """Whether this record has more members than the other one of its cluster, after the same online changes."""
+        return self.cluster_id == other.cluster_id and self._age[0] == other._age[0] and self._age[1] > other._age[1]
+
     @property
     def _age(self) -> tuple[int, int, int]:
         return self.changes.index if self.changes else 0, len(self.members), self.index

@@ -72,6 +72,7 @@ class Bench:
         self.others = self.members[1:]
         self.times = times or RaftTimes()
         self.reads_version = LATEST_VERSION
+        self.is_listening_alone = False
         self.files = Files()
         self.record: dict[str, str] = {}
         self.fatal: list[StopProcess] = []
@@ -118,6 +119,7 @@ class Bench:
                 times=self.times,
                 journal_segment_bytes=8192,
                 reads_version=self.reads_version,
+                is_listening_alone=self.is_listening_alone,
             ),
             NodeParts(
                 clock=self.clock,

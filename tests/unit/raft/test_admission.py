@@ -8,9 +8,12 @@ import pytest
 from falconq_cluster.errors import ConfigurationError, StopProcess
 from falconq_cluster.machine.commands.cluster import SetDisk
 from falconq_cluster.machine.commands.codec import Command, encode_command, encode_entry
+from falconq_cluster.machine.format.rows import MemberChanges
 from falconq_cluster.raft import frames as f
 from falconq_cluster.raft.membership.admission import RIVAL_LOG_MS, TAKEOVERS_MAX, Admission
+from falconq_cluster.raft.membership.configuration import ALONE_WAIT_MS
 from falconq_cluster.raft.membership.record import MembersRecord
+from tests.memory_store import MemoryStore
 from tests.sim.world.time import Violation
 from tests.unit.raft.cluster_helpers import CLUSTER, Bench, disk
 from tests.unit.raft.conftest import MakeBench
@@ -53,6 +56,47 @@ def test_a_connection_names_its_shard_and_one_of_another_shard_is_refused(formed
     sent = f.decode_frame(f.encode_frame(formed.membership.hello(0)))
     assert isinstance(sent, f.Hello)
     assert refusal(formed, msgspec.structs.replace(first, shard=sent.shard)) == ""
+
+
+def test_a_node_that_was_left_out_of_an_offline_change_stops_also_after_online_changes():
+    changes = MemberChanges(7, {})
+    hand = Hand(members=tuple(FIVE), record=MembersRecord("c", FORMED, 7, changes=changes))
+    grown_online = MembersRecord("c", FIVE, 9, changes=MemberChanges(9, {}))
+    assert refusal(hand, hand.hello("n2", "d2", grown_online)) == ""
+    reason = stop(hand, hand.hello("n2", "d2", MembersRecord("c", FIVE, 7, changes=changes)))
+    assert "falconq node reconfigure --members n1,n2,n3,n4,n5" in reason
+
+
+def test_a_new_disk_that_stopped_before_it_learnt_of_a_change_starts_with_the_present_members(make_bench: MakeBench):
+    bench = make_bench(is_on_record=False)
+    bench.driver.is_stopped = True
+    store = bench.node.replica.store
+    assert isinstance(store, MemoryStore)
+    bench.form_store(store)
+    bench.members = ("n1", "n2", "n4")
+    bench.restart()
+    assert sorted(bench.node.machine.members) == ["n1", "n2", "n3"]
+    assert not bench.fatal
+
+
+@pytest.mark.parametrize("is_dialled", [False, True])
+def test_an_empty_node_that_listens_alone_forms_only_if_no_member_of_its_cluster_dials_it(
+    make_bench: MakeBench, *, is_dialled: bool
+):
+    bench = make_bench(is_formed=False)
+    bench.members, bench.is_listening_alone = ("n1",), True
+    bench.restart()
+    for _ in range(ALONE_WAIT_MS // 100 - 1):
+        bench.advance(100)
+    assert (bench.library.leads, bench.last_index <= 1) == (False, True)
+    if is_dialled:
+        grown = MembersRecord("c", FORMED, 7, changes=MemberChanges(7, {"n2": "there:2", "n3": "there:3"}))
+        hello = Hand().hello("n2", "d2", grown)
+        assert bench.judge(hello) is None
+        bench.driver.core.membership.heard_hello("n2", hello)
+    for _ in range(20):
+        bench.advance(100)
+    assert bool(bench.node.machine.cluster_id) is not is_dialled
 
 
 # Releases.
