@@ -34,6 +34,20 @@ EVENTS: list[tuple[str, Any]] = [
 GUIDE = Path(__file__).parents[2] / "docs" / "publishing.md"
 
 
+async def check_reminders(cluster: Cluster, later: list[tuple[int, Any, Any]]) -> None:
+    """Delayed messages enter the log in the order in which they are due."""
+    nodes = list(cluster.nodes.values())
+    assert [status for status, _, _ in later] == [201, 201]
+    assert all(body["offset"] is None and body["dueAt"] > body["timestamp"] for _, _, body in later)
+    path = "/topic/reminders/consume"  # One at a time, in any order: on a busy machine both are due by now.
+    polls = [await cluster.http.get(node, path, consumerID="c", waitMs=15_000) for node in nodes[::2]]
+    reminders = {each["id"]: each for poll in polls for each in poll.body["messages"]}
+    by_due = sorted((body for _, _, body in later), key=lambda body: body["dueAt"])
+    assert [reminders[body["id"]]["offset"] for body in by_due] == [0, 1]
+    assert all(reminders[body["id"]]["timestamp"] >= body["dueAt"] for body in by_due)
+    assert reminders[later[0][2]["id"]]["priority"] == "high"
+
+
 async def test_the_commands_of_the_guide_are_answered_as_it_says(make_cluster: Callable[..., Cluster]) -> None:
     cluster = make_cluster()
     cluster.start()
@@ -50,15 +64,7 @@ async def test_the_commands_of_the_guide_are_answered_as_it_says(make_cluster: C
     assert [message["message"] for message in given.body["messages"]] == ["at 18"]
     opened, late, repeated = ledger
     dedupe_id, again, refused = transfers
-    assert [status for status, _, _ in later] == [201, 201]
-    assert all(body["offset"] is None and body["dueAt"] > body["timestamp"] for _, _, body in later)
-    path = "/topic/reminders/consume"  # One at a time, in any order: on a busy machine both are due by now.
-    polls = [await cluster.http.get(node, path, consumerID="c", waitMs=15_000) for node in nodes[::2]]
-    reminders = {each["id"]: each for poll in polls for each in poll.body["messages"]}
-    by_due = sorted((body for _, _, body in later), key=lambda body: body["dueAt"])
-    assert [reminders[body["id"]]["offset"] for body in by_due] == [0, 1]
-    assert all(reminders[body["id"]]["timestamp"] >= body["dueAt"] for body in by_due)
-    assert reminders[later[0][2]["id"]]["priority"] == "high"
+    await check_reminders(cluster, later)
     assert [status for status, _, _ in events] == [201, 201, 200]
     assert [event["duplicate"] for event in events[2][2]["results"]] == [True, False]
     assert [(status, body["offset"], body["dueAt"] is None) for status, _, body in parcels] == [(201, None, False)] * 2

@@ -4,7 +4,6 @@ Rules:
 - A disk of another cluster is refused, even when both clusters were restored from one backup (P5).
 - A replaced disk is refused for good, and a node that learns that its own disk was replaced stops (P4).
 - A node whose settings name other members than the record stops, until they have changed while the cluster served.
-- A node that was left out of an offline change stops: it would count majorities of the old members.
 - A node whose release can't read the cluster's version is refused, and stops (P18).
 - Of two processes with one name, the one whose disk is on record stays connected; otherwise the first one.
 
@@ -104,7 +103,7 @@ class Admission:
         if own.disk_id in record.retired:
             advice = replaced_disk_advice if own.node_id in record.members else removed_node_advice
             return advice(own.node_id, own.disk_id)
-        if record.has_grown_offline_from(own.own_record()):
+        if record.has_grown_offline_from(own.own_record()):  # It would count majorities of the old members.
             return (
                 f"the other members were reconfigured to {_names(record.members)}, and {own.node_id} was not: run "
                 f"'falconq node reconfigure --members {','.join(sorted(record.members))}' on its data directory"
