@@ -56,9 +56,11 @@ def issue(
 
     It never outlives the authority. Raises: OSError; ValueError if the authority's files are no such thing.
     """
-    authority = x509.load_pem_x509_certificate((directory / f"{AUTHORITY}.crt").read_bytes())
+    # There are two while the authority is changed.
+    trusted = x509.load_pem_x509_certificates((directory / f"{AUTHORITY}.crt").read_bytes())
     signing = serialization.load_pem_private_key((directory / f"{AUTHORITY}.key").read_bytes(), None)
-    if not isinstance(signing, ec.EllipticCurvePrivateKey) or signing.public_key() != authority.public_key():
+    authority = next((each for each in trusted if each.public_key() == signing.public_key()), None)
+    if not isinstance(signing, ec.EllipticCurvePrivateKey) or authority is None:
         raise ValueError(f"{directory / AUTHORITY}.key is not the key of {AUTHORITY}.crt")
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])

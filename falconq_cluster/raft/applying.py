@@ -45,7 +45,7 @@ class Applying:
         first, last = library.last_applied + 1, min(library.commit_index, core.journal.synced_index)
         if first > last:
             return
-        began_ms = clock.monotonic_ms()
+        began_ms, tokens = clock.monotonic_ms(), core.replica.machine.state.tokens
         for wanted in range(first, min(last + 1, first + times.apply_entries_max)):
             # One by one: those of a member that is far behind come from the disk.
             for entry, index, term in core.journal.entries(wanted, wanted):
@@ -56,7 +56,10 @@ class Applying:
             self._is_due = True
             clock.call_later(0, self._continue)
         is_journal_large = core.journal.bytes_on_disk > times.journal_bytes_max
-        if is_journal_large or core.replica.unflushed_count >= times.flush_entries:
+        if core.replica.machine.state.tokens is not tokens:
+            # A node that starts without a leader has only what was flushed: a revoked token must not be in it.
+            self._flush(is_urgent=True)
+        elif is_journal_large or core.replica.unflushed_count >= times.flush_entries:
             self._flush()
 
     def _continue(self) -> None:

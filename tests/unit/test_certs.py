@@ -109,3 +109,12 @@ def test_a_key_of_another_authority_signs_nothing() -> None:
     certs("init", "--dir", "other")
     Path("other/ca.key").replace("certs/ca.key")
     assert "is not the key of ca.crt" in certs("issue", "n1", code=2).stderr
+
+
+def test_the_authority_that_has_the_key_signs_while_an_old_one_is_still_trusted() -> None:
+    certs("init")
+    certs("init", "--dir", "old")
+    trusted = Path("certs/ca.crt")
+    trusted.write_text(Path("old/ca.crt").read_text() + trusted.read_text())
+    certs("issue", "n1")
+    assert Path("certs/n1.crt").exists()

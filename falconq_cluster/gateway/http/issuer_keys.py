@@ -47,6 +47,8 @@ class IssuerKeys:
         self._settings = settings
         self._clock = clock
         self._keys: Mapping[str, jwt.PyJWK] = {}
+        self.are_known = False
+        """Whether they have been read at least once."""
         self._looked_ms: int | None = None
         self._reading: asyncio.Future[None] | None = None
 
@@ -77,6 +79,7 @@ class IssuerKeys:
         source = self._settings.keys
         try:
             self._keys = keys_in(_ask(self._settings) if self._settings.is_url else Path(source).read_bytes())
+            self.are_known = True
         except (OSError, ValueError, http.client.HTTPException) as error:
             log.warning("issuer_keys_not_read", source=source, reason=str(error) or type(error).__name__)
 
@@ -97,7 +100,7 @@ def keys_in(data: bytes) -> dict[str, jwt.PyJWK]:
             continue  # Of a kind that is not known here; others may be.
         if key.algorithm_name in ALGORITHMS:
             keys[str(entry.get("kid", ""))] = key
-    if not keys:
+    if not keys and entries != []:  # An empty list withdraws all keys.
         raise ValueError("there are no public keys for signatures in it")
     return keys
 

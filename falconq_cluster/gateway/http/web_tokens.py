@@ -51,7 +51,7 @@ class WebTokens:
         return secret.startswith("eyJ") and secret.isascii() and secret.count(".") == 2  # noqa: PLR2004
 
     async def caller(self, token: str, now_ms: int) -> Caller:
-        """Who has the token, and until when that is known. Raises: unauthenticated, with the reason."""
+        """Who has the token, and until when that is known. Raises: unauthenticated, with the reason; not_ready."""
         if len(token) > CHARS_MAX:
             raise _refuse(f"has {len(token)} characters; at most {CHARS_MAX} are read")
         try:
@@ -60,6 +60,8 @@ class WebTokens:
                 raise _refuse(f"is signed by {shown(str(header.get('alg')))}; accepted are {', '.join(ALGORITHMS)}")
             key_id = str(header.get("kid", ""))
             key = await self._keys.find(key_id)
+            if not self._keys.are_known:
+                raise FalconQError("not_ready", "this node could not read the keys of the issuer yet; ask another one")
             if key is None:
                 raise _refuse(f"is signed by the key {shown(key_id)}, which is none of {self._settings.issuer}")
             claims = self._verified(token, key)

@@ -52,6 +52,16 @@ async def wait_min_index(service: Service, call: Call) -> None:
         _check_token(call)
 
 
+async def confirm_token(service: Service, call: Call) -> None:
+    """Before an act that outlasts the token: it was not revoked, anywhere, until the whole request was here.
+
+    Raises: unauthenticated, no_leader.
+    """
+    if call.caller.is_revoked is not None:
+        await service.confirm_read(call.deadline_ms)
+        _check_token(call)
+
+
 def _check_token(call: Call) -> None:
     """A node that was behind may have learnt of a revocation during the wait."""
     if call.caller.is_revoked is not None and call.caller.is_revoked():

@@ -48,7 +48,7 @@ def all_routes(
     gate = LoadGate(clock, units=limits.heavy_requests_max)
     basic = BasicRoutes(service, gate, long_poll_ms_max=limits.long_poll_ms_max, json_depth_max=limits.json_depth_max)
     operations = ClusterRoutes(node, metrics, is_draining, json_depth_max=limits.json_depth_max)
-    members = MembersRoutes(node, json_depth_max=limits.json_depth_max)
+    members = MembersRoutes(service, node, json_depth_max=limits.json_depth_max)
     backups = BackupRoutes(service, node, is_draining)
     topics = TopicRoutes(service, gate, json_depth_max=limits.json_depth_max)
     messages = MessageRoutes(service, gate, json_depth_max=limits.json_depth_max)

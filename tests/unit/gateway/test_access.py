@@ -244,3 +244,31 @@ def test_a_caller_remembers_no_names_that_clients_choose() -> None:
         assert caller.may(Role.PUBLISH, f"t{number}")
         assert not caller.may(Role.PUBLISH, f"s{number}")
     assert len(caller._allowed) == 1
+
+
+@pytest.mark.parametrize(
+    "ask",
+    [
+        ("POST", "/v1/tokens", {"name": "heir", "roles": ["admin"]}),
+        ("DELETE", "/v1/tokens/other", None),
+        ("POST", "/v1/cluster/members", {"id": "n4", "address": "there:7000"}),
+        ("DELETE", "/v1/cluster/members/n2", None),
+    ],
+)
+async def test_a_token_that_turns_out_to_be_revoked_changes_neither_tokens_nor_members(
+    guarded: Rig, ask: Ask, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    headers = guarded.tokens.give("stolen-1", "admin")
+    guarded.tokens.give("other-1", "publish")
+
+    async def catch_up(_deadline_ms: int) -> None:
+        await guarded.tokens.revoke_token("stolen", deadline_ms=0)
+
+    monkeypatch.setattr(guarded.service, "confirm_read", catch_up)
+    assert await status(guarded, ask, headers) == 401
+    assert list(guarded.tokens.tokens()) == ["other"]
+
+
+async def test_a_secret_that_is_revoked_in_place_of_its_name_is_not_repeated(guarded: Rig) -> None:
+    code, body = await asked(guarded, "DELETE", "/v1/tokens/fq_s3cret", ADMIN)
+    assert (code, "s3cret" in body["detail"]) == (404, False)

@@ -165,6 +165,22 @@ async def test_a_withdrawn_key_counts_no_more_and_unreadable_keys_change_nothing
     assert (await guarded.publish(guarded.token()))[0] == 201
 
 
+async def test_the_last_key_can_be_withdrawn(guarded: Guarded) -> None:
+    assert (await guarded.publish(guarded.token()))[0] == 201
+    guarded.issuer.file.write_text('{"keys": []}')
+    guarded.clock.now_ms += KEEP_MS
+    assert (await guarded.publish(guarded.token(jti="2")))[0] == 401
+
+
+async def test_a_node_that_has_never_read_the_keys_sends_clients_to_other_nodes(guarded: Guarded) -> None:
+    keys = guarded.issuer.file.read_text()
+    guarded.issuer.file.write_text(keys[:10])
+    assert (await guarded.publish(guarded.token()))[0] == 503
+    guarded.issuer.file.write_text(keys)
+    guarded.clock.now_ms += RETRY_MS
+    assert (await guarded.publish(guarded.token()))[0] == 201
+
+
 def test_only_public_keys_for_signatures_are_taken() -> None:
     shared = {"kty": "oct", "k": "c2VjcmV0", "kid": "a", "alg": "HS256"}
     for text in ("[]", "{}", '{"keys": 1}', json.dumps({"keys": [shared, 1, {"kty": "RSA"}, {"kty": "new"}]})):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from falconq_cluster.machine.commands.access import CreateToken, RevokeToken
+from falconq_cluster.machine.commands.codec import Command, encode_command, encode_entry
 from falconq_cluster.raft import frames as f
 from falconq_cluster.raft.core import RaftTimes
 from falconq_cluster.raft.replica import Replica
@@ -153,3 +155,13 @@ def test_a_follower_that_answers_keeps_the_journal_up_to_the_size_of_the_store(m
             bench.receive(peer, f.KeepaliveReply(bench.library.term, 1))
     assert bench.library.leads
     assert bench.node.journal.first_index > held
+
+
+def test_a_node_that_starts_without_a_leader_knows_each_change_of_tokens_that_it_had_applied(bench: Bench):
+    changes: list[CreateToken | RevokeToken] = [CreateToken(0, "app", b"d" * 32, ("admin",), 0), RevokeToken(0, "app")]
+    for index, previous, operation, names in zip((3, 4), (BASE, (3, 2)), changes, (["app"], []), strict=True):
+        bench.connect()
+        command = encode_command(Command("", 0, 0, [operation]))
+        bench.append([(encode_entry(command, 0, 0), index, 2)], term=2, previous=previous, commit=index)
+        bench.restart(is_power_loss=True)
+        assert (bench.applied_index, list(bench.node.machine.state.tokens)) == (index, names)

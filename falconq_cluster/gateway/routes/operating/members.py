@@ -27,9 +27,10 @@ from falconq_cluster.gateway.http.routing import Answer, Call, Route
 from falconq_cluster.gateway.parsing.bodies import read_body
 from falconq_cluster.gateway.parsing.publish import check_content_type, read_name, refuse
 from falconq_cluster.gateway.parsing.query import Query
-from falconq_cluster.gateway.ports import NodeStatus
+from falconq_cluster.gateway.ports import NodeStatus, Service
 from falconq_cluster.gateway.rendering import answers
 from falconq_cluster.gateway.rendering.shapes import ClusterAnswer
+from falconq_cluster.gateway.routes.consistency import confirm_token
 
 _EXAMPLE = {"id": "n4", "address": "10.0.0.4:7000", "replaces": "n3"}
 _EXAMPLE_TEXT = msgspec.json.encode(_EXAMPLE).decode()
@@ -73,7 +74,8 @@ MEMBER = HttpOperation(
 class MembersRoutes:
     """Handlers that add and remove members."""
 
-    def __init__(self, node: NodeStatus, *, json_depth_max: int) -> None:
+    def __init__(self, service: Service, node: NodeStatus, *, json_depth_max: int) -> None:
+        self._service = service
         self._node = node
         self._json_depth_max = json_depth_max
 
@@ -100,6 +102,7 @@ class MembersRoutes:
         if replaced == name:
             raise refuse("replaces", f"{name} can't replace itself: choose another id for the new node")
         acts_on(member=name, member_address=str(address), replaces=replaced)
+        await confirm_token(self._service, call)
         await self._node.add_member(name, str(address), replaced=replaced, deadline_ms=call.deadline_ms)
         return Answer(answers.encode_cluster(self._node.status()))
 
@@ -109,5 +112,6 @@ class MembersRoutes:
         Query(call.query, call.operation.parameters)
         if await call.body():
             raise refuse("body", "this request has no body")
+        await confirm_token(self._service, call)
         await self._node.remove_member(name, deadline_ms=call.deadline_ms)
         return Answer(answers.encode_cluster(self._node.status()))

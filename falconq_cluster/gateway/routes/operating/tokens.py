@@ -40,7 +40,7 @@ from falconq_cluster.gateway.parsing.roles import read_roles
 from falconq_cluster.gateway.ports import Service, TokenService
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.times import rfc3339
-from falconq_cluster.gateway.routes.consistency import CONSISTENCY, wait_min_index, wait_to_read
+from falconq_cluster.gateway.routes.consistency import CONSISTENCY, confirm_token, wait_min_index, wait_to_read
 
 READ = ("GET", "HEAD")
 SECRET_BYTES = 32
@@ -182,6 +182,7 @@ class TokenRoutes:
         roles = read_roles(body.roles, field="roles")
         acts_on(token_name=name, roles=list(roles))
         await wait_min_index(self._service, call)
+        await confirm_token(self._service, call)
         secret = PREFIX + secrets.token_urlsafe(SECRET_BYTES)
         request = TokenRequest(
             name=name,
@@ -203,6 +204,9 @@ class TokenRoutes:
         if await call.body():
             raise refuse("body", "a token is revoked without a body; send an empty one")
         await wait_min_index(self._service, call)
+        await confirm_token(self._service, call)
+        if name.startswith(PREFIX) and name not in self._tokens.tokens():
+            raise FalconQError("token_not_found", "this looks like a token's secret: revoke a token by its name")
         if name in self._tokens.tokens():  # Any other name may be a secret that was sent by mistake.
             acts_on(token_name=name)
         index = await self._tokens.revoke_token(name, deadline_ms=call.deadline_ms)
