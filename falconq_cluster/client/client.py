@@ -32,6 +32,7 @@ from falconq_cluster.client.connections.credentials import Credentials
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.connections.nodes import Nodes
 from falconq_cluster.client.connections.transport import Transport
+from falconq_cluster.client.errors import TopicNotFound
 from falconq_cluster.client.following import PAUSE_S, Following
 from falconq_cluster.client.producers.producer import Producer
 from falconq_cluster.client.producers.producing import OnDelivery
@@ -201,6 +202,8 @@ class Client:
                     except ConnectionError:
                         self._transport.nodes.failed(stream.node)
                 time.sleep(0 if following.is_over else PAUSE_S)
+        except TopicNotFound as error:
+            following.topic_is_missing(error)
         finally:
             for done in following.take_unsettled():
                 self.settle(topic, consumer, ack=done)

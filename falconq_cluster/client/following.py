@@ -16,6 +16,7 @@ import msgspec
 from falconq_cluster.client.answers import Message
 from falconq_cluster.client.calls.queues import LEASES_MAX, events
 from falconq_cluster.client.connections.exchange import Call
+from falconq_cluster.client.errors import TopicNotFound
 from falconq_cluster.client.reading import reader
 
 STOPPED = 204
@@ -36,6 +37,7 @@ class Following:
         self._fields: dict[str, list[str]] = {}
         self._unsettled: list[str] = []
         """Leases of messages that were seen and that no resuming has acknowledged."""
+        self.has_connected = False
         self.is_over = False
 
     def connect(self) -> Call[None]:
@@ -46,7 +48,13 @@ class Following:
     def connected(self, status: int) -> None:
         """What was seen before is acknowledged now."""
         self._unsettled.clear()
-        self.is_over = status == STOPPED
+        self.has_connected, self.is_over = True, status == STOPPED
+
+    def topic_is_missing(self, error: TopicNotFound) -> None:
+        """Ends a stream whose topic was deleted between two connections. Raises: the error, if there never was one."""
+        if not self.has_connected:
+            raise error
+        self.is_over = True
 
     def feed(self, data: bytes) -> Iterator[Message]:
         """Yields the messages that these bytes complete."""

@@ -49,9 +49,12 @@ class Change:
     settings: dict[str, Any]
     before: dict[str, Any]
 
+    @property
+    def name(self) -> str:
+        return f"topic {self.topic}" if self.consumer is None else f"consumer {self.topic}/{self.consumer}"
+
     def __str__(self) -> str:
-        name = f"topic {self.topic}" if self.consumer is None else f"consumer {self.topic}/{self.consumer}"
-        rows = [f"{'+' if self.is_new else '~'} {name}"]
+        rows = [f"{'+' if self.is_new else '~'} {self.name}"]
         for key, value in self.settings.items():
             old = "" if self.is_new else f"{msgspec.json.encode(self.before.get(key)).decode()} -> "
             rows.append(f"    {key}: {old}{msgspec.json.encode(value).decode()}")
@@ -82,11 +85,22 @@ def apply(
             raise typer.Exit(EXIT_NOTHING if changes else 0)
         if changes:
             sure("Make these changes?", yes=yes)
-        for each in changes:
+        _make(client, changes)
+
+
+def _make(client: Client, changes: list[Change]) -> None:
+    """One after the other; if one fails, says how far it came. Raises: ProblemError."""
+    from falconq_cluster.client.errors import ProblemError  # noqa: PLC0415 (as in `asking`)
+
+    for made_count, each in enumerate(changes):
+        try:
             if each.consumer is None:
                 client.put_topic(each.topic, each.settings)
             else:
                 client.put_consumer(each.topic, each.consumer, each.settings)
+        except ProblemError:
+            typer.echo(f"made {made_count} of {len(changes)} changes, and stopped at {each.name}", err=True)
+            raise
 
 
 def read(file: Path) -> dict[str, dict[str, Any]]:

@@ -24,13 +24,13 @@ LATEST_VERSION = 7
 2 has quotas of topics and access tokens, and appends of many messages with keys. In 3, members change while the cluster
 serves. 4 has lease runs and binary messages. 5 corrects the policy `aged` for consumers with an order. In 6,
 delayed messages count for quotas and are erased with their topic, and a redrive checks where dead letters came from.
-In 7, redrives and changes of messages stay within quotas, dead letters never join an ordinary topic, and the
-rolling hash takes checksums of large values.
+In 7, redrives and changes of messages stay within quotas, dead letters never join an ordinary topic, the
+rolling hash takes checksums of large values, and the id of an event acknowledges only its own line of streams.
 """
 LEASE_RUNS_VERSION = BINARY_VERSION = 4
 AGED_ORDER_VERSION = 5
 DELAY_ACCOUNTING_VERSION = CHECKED_REDRIVE_VERSION = 6
-BOUNDED_MOVES_VERSION = OWN_DEAD_LETTERS_VERSION = CHECKSUM_VERSION = 7
+BOUNDED_MOVES_VERSION = OWN_DEAD_LETTERS_VERSION = CHECKSUM_VERSION = OWN_LINE_VERSION = 7
 
 
 def require_readable(version: int, reads: int = LATEST_VERSION) -> None:

@@ -25,7 +25,7 @@ from falconq_cluster.broker.proposals.routing import level_of
 from falconq_cluster.broker.reading import known_topic
 from falconq_cluster.broker.waiting import Outcome, accepted
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.commands.base import NO_DEADLINE
+from falconq_cluster.machine.commands.base import NO_DEADLINE, Refused
 from falconq_cluster.machine.commands.codec import ClientOperation
 from falconq_cluster.machine.commands.deliver import (
     LeaseSettled,
@@ -65,6 +65,12 @@ class StreamOwner(Protocol):
 
     async def rest(self, ms: int) -> None:
         """Pauses for `ms`."""
+
+
+def _is_ahead(operation: OpenStream, outcome: Outcome) -> bool:
+    """Whether an id that a node gave out is beyond the consumer's numbers: after its deletion, or a restore."""
+    is_refused = isinstance(outcome.result, Refused) and outcome.result.code == "bad_request"
+    return is_refused and bool(operation.acked_number and operation.acked_nonce)
 
 
 class Stream:
@@ -112,7 +118,13 @@ class Stream:
             acked_nonce=b"" if seen is None else seen.stream,
         )
         while True:
-            opened = accepted(await self._service.outcome(operation, request.deadline_ms), StreamOpened)
+            outcome = await self._service.outcome(operation, request.deadline_ms)
+            if _is_ahead(operation, outcome):
+                if request.is_shared and not self._proposals.views().consumer_exists(request.topic, request.consumer):
+                    return False
+                operation, self._last = replace(operation, acked_number=0), replace(self._last, number=0)
+                continue
+            opened = accepted(outcome, StreamOpened)
             if opened.is_done:
                 return not opened.is_replaced
 

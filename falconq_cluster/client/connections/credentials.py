@@ -17,10 +17,11 @@ class Credentials:
     """An access token, and whose certificates are trusted."""
 
     token: str | Path | None = field(default=None, repr=False)
-    """A path is read for each request: what it holds may be renewed, as by Kubernetes. Its first line counts, since
-    a node's file has two admin tokens while they are changed."""
+    """A path is read for each request: what it holds may be renewed, as by Kubernetes. Its first word counts, since
+    a node's file has two admin tokens while they are changed. While it is empty or missing, the last token is used."""
     ca_file: str | None = None
     """Certificates in PEM form; None trusts those of the system."""
+    _last_read: dict[str, str] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     @property
     def headers(self) -> Mapping[str, str]:
@@ -28,9 +29,14 @@ class Credentials:
         if not isinstance(self.token, Path):
             return self._fixed
         try:
-            return _header(self.token.read_text().strip().partition("\n")[0].rstrip())
+            words = self.token.read_text().split()
         except OSError as error:
-            raise ValueError(f"the token in {self.token} can't be read: {error.strerror}") from error
+            if not self._last_read:
+                raise ValueError(f"the token in {self.token} can't be read: {error.strerror}") from error
+            words = []
+        if words or not self._last_read:
+            self._last_read.update(_header(words[0] if words else ""))
+        return dict(self._last_read)
 
     @cached_property
     def _fixed(self) -> Mapping[str, str]:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import http.client
 import os
+import selectors
 import socket
 import time
 from collections import deque
@@ -29,6 +30,8 @@ T = TypeVar("T")
 CONNECT_S = 2.0
 IDLE_S = 30.0
 """Less than half of what nodes allow."""
+FRESH_S = 0.05
+"""A connection that was used so recently is used again without a look at it."""
 SILENT_S = 30.0
 """An event stream says something every 10 s."""
 PART_BYTES = 65_536
@@ -56,6 +59,17 @@ class Connection:
         self.used_at = time.monotonic()
         self.process_id = os.getpid()
         """A forked process inherits the socket, and would read the answers to its parent."""
+
+    def is_usable(self) -> bool:
+        """Whether it may carry another request. One that the node has closed would leave the outcome unknown."""
+        idle_s = time.monotonic() - self.used_at
+        if idle_s >= IDLE_S or self.process_id != os.getpid():
+            return False
+        if idle_s < FRESH_S:
+            return True
+        with selectors.DefaultSelector() as selector:
+            selector.register(self.socket, selectors.EVENT_READ)
+            return not selector.select(0)
 
     def ask(self, call: Call[T]) -> http.client.HTTPResponse:
         headers = {**self._credentials.headers, **call.headers}
@@ -142,7 +156,7 @@ class Transport:
                 connection = idle.pop()
             except IndexError:
                 return Connection(node, self.credentials)
-            if time.monotonic() - connection.used_at < IDLE_S and connection.process_id == os.getpid():
+            if connection.is_usable():
                 return connection
             connection.close()
 

@@ -30,6 +30,7 @@ from falconq_cluster.machine.operations.leases.lease import NONCE_BYTES, advance
 from falconq_cluster.machine.state.in_flight import InFlightMessage, Phase
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.machine.versions import OWN_LINE_VERSION
 
 LINE_BYTES = 8
 """First bytes of an exclusive stream's nonce, which it shares with the stream that it resumes."""
@@ -62,7 +63,7 @@ def open_stream(tx: Transaction, operation: OpenStream) -> StreamOpened | Refuse
         tx.events.append(StreamReplaced(topic.name, consumer.name, operation.nonce))
     left = _unsettled(consumer, operation)
     for held in left[: tx.limits.lease_count_max]:
-        if held.row.number <= operation.acked_number:
+        if _was_seen(tx, held.row, operation):
             drop_in_flight(tx, topic, consumer, held)
         else:
             _release(tx, topic, consumer, held, operation)
@@ -70,6 +71,14 @@ def open_stream(tx: Transaction, operation: OpenStream) -> StreamOpened | Refuse
         advance(tx, topic, consumer)
         tx.events.append(InFlightChanged(topic.name, consumer.name))
     return StreamOpened(topic.name, consumer.name, len(left) <= tx.limits.lease_count_max)
+
+
+def _was_seen(tx: Transaction, row: InFlightRow, operation: OpenStream) -> bool:
+    """Whether the resuming client has seen the delivery: shared streams take numbers from between its own."""
+    is_line_named = len(operation.acked_nonce) == LINE_BYTES and tx.state.cluster.version >= OWN_LINE_VERSION
+    if is_line_named and row.nonce[:LINE_BYTES] not in (b"", operation.acked_nonce):
+        return False
+    return row.number <= operation.acked_number
 
 
 def _is_replaced(consumer: ConsumerState, operation: OpenStream) -> bool:

@@ -84,7 +84,8 @@ async def test_a_token_in_a_file_is_read_for_each_request(tmp_path: Path) -> Non
                 await client.publish("t", 1)
             await asyncio.to_thread(publish)
             assert server.tokens == [f"authorization: bearer {token}" for token in "abcd"]
-            file.unlink()
+        file.unlink()
+        async with AsyncClient(url, token=file) as client:
             with pytest.raises(ValueError, match="can't be read: No such file"):
                 await client.publish("t", 1)
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from falconq_cluster.machine.commands.base import Refused
+from falconq_cluster.machine.commands.cluster import Form, RaiseVersion
 from falconq_cluster.machine.commands.consumers import Seek
 from falconq_cluster.machine.commands.deliver import (
     Leased,
@@ -20,6 +22,7 @@ from falconq_cluster.machine.commands.deliver import (
 from falconq_cluster.machine.events import StreamReplaced
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.operations.stream import LINE_BYTES
+from falconq_cluster.machine.versions import OWN_LINE_VERSION
 from tests.unit.machine.helpers import Node, node_at_once
 
 ONE, TWO = b"1" * 16, b"2" * 16
@@ -216,3 +219,16 @@ def test_a_stream_that_opens_too_late_or_wrongly_changes_nothing() -> None:
         assert isinstance(result, Refused)
         assert result.code == code
     assert not node.views.consumer_exists("t", "c")
+
+
+@pytest.mark.parametrize(("version", "again"), [(OWN_LINE_VERSION - 1, []), (OWN_LINE_VERSION, [1])])
+def test_the_id_of_a_line_acknowledges_nothing_that_a_shared_stream_got(version: int, again: list[int]) -> None:
+    node = Node()
+    node.command(Form("c", {"n1": "disk"}), *(RaiseVersion(each) for each in range(2, version + 1)))
+    node.publish("0", "1", "2")
+    opened(node)
+    opened(node, TWO, kind=SHARED)
+    assert (pulled(node, count=1), pulled(node, TWO, 1, SHARED), pulled(node, count=1)) == ({1: 0}, {2: 1}, {3: 2})
+    resumed = ONE[:LINE_BYTES] + TWO[LINE_BYTES:]
+    opened(node, resumed, acked=3, acked_nonce=ONE[:LINE_BYTES])
+    assert list(pulled(node, resumed).values()) == again
