@@ -57,6 +57,7 @@ from falconq_cluster.broker.reading import (
     topic_info,
     topic_set,
 )
+from falconq_cluster.broker.reads.freshness import unconfirmed
 from falconq_cluster.broker.shares import share_within
 from falconq_cluster.broker.waiting import Cancellable, Outcome, accepted
 from falconq_cluster.errors import FalconQError
@@ -129,8 +130,13 @@ class Broker(Appends):
         None if it resumes one that another client's stream replaced: what was seen is acknowledged, and that was all.
         """
         if self._proposals.views().topic(request.topic) is None:
-            await self.fresh()
-            known_topic(self._proposals.views(), request.topic)
+            is_sure = await self.fresh()
+            try:
+                known_topic(self._proposals.views(), request.topic)
+            except FalconQError as error:
+                if is_sure:
+                    raise
+                raise unconfirmed(error) from error
         stream = Stream(self._proposals, self, request, is_ending=lambda: self._is_ending)
         return stream.parts() if await stream.open() else None
 

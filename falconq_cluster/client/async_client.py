@@ -32,7 +32,7 @@ from falconq_cluster.client.connections.async_transport import AsyncTransport
 from falconq_cluster.client.connections.credentials import Credentials
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.connections.nodes import Nodes
-from falconq_cluster.client.errors import TopicNotFound
+from falconq_cluster.client.errors import BadRequest, TopicNotFound
 from falconq_cluster.client.following import PAUSE_S, Following
 from falconq_cluster.client.producers.async_producer import AsyncProducer
 from falconq_cluster.client.producers.producing import OnDelivery
@@ -214,17 +214,18 @@ class AsyncClient:
         following = Following(topic, consumer, lease_ms=lease_ms, shared=shared)
         try:
             while not following.is_over:
-                async with self._transport.open(following.connect(), self._timeout_s) as stream:
-                    following.connected(stream.response.status)
-                    try:
-                        async for part in stream.parts():
-                            for message in following.feed(part):
-                                yield message
-                    except ConnectionError:
-                        self._transport.nodes.failed(stream.node)
+                try:
+                    async with self._transport.open(following.connect(), self._timeout_s) as stream:
+                        following.connected(stream.response.status)
+                        try:
+                            async for part in stream.parts():
+                                for message in following.feed(part):
+                                    yield message
+                        except ConnectionError:
+                            self._transport.nodes.failed(stream.node)
+                except (BadRequest, TopicNotFound) as error:
+                    following.refused(error)
                 await asyncio.sleep(0 if following.is_over else PAUSE_S)
-        except TopicNotFound as error:
-            following.topic_is_missing(error)
         finally:
             for done in following.take_unsettled():
                 await self.settle(topic, consumer, ack=done)

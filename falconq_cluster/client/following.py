@@ -16,7 +16,7 @@ import msgspec
 from falconq_cluster.client.answers import Message
 from falconq_cluster.client.calls.queues import LEASES_MAX, events
 from falconq_cluster.client.connections.exchange import Call
-from falconq_cluster.client.errors import TopicNotFound
+from falconq_cluster.client.errors import BadRequest, TopicNotFound
 from falconq_cluster.client.reading import reader
 
 STOPPED = 204
@@ -37,7 +37,7 @@ class Following:
         self._fields: dict[str, list[str]] = {}
         self._unsettled: list[str] = []
         """Leases of messages that were seen and that no resuming has acknowledged."""
-        self.has_connected = False
+        self._has_connected = False
         self.is_over = False
 
     def connect(self) -> Call[None]:
@@ -48,13 +48,17 @@ class Following:
     def connected(self, status: int) -> None:
         """What was seen before is acknowledged now."""
         self._unsettled.clear()
-        self.has_connected, self.is_over = True, status == STOPPED
+        self._has_connected, self.is_over = True, status == STOPPED
 
-    def topic_is_missing(self, error: TopicNotFound) -> None:
-        """Ends a stream whose topic was deleted between two connections. Raises: the error, if there never was one."""
-        if not self.has_connected:
+    def refused(self, error: BadRequest | TopicNotFound) -> None:
+        """Takes a refusal to resume: the topic was deleted, or older data were restored. Raises: any other."""
+        number, _, name = self._last_id.partition("-")
+        if self._has_connected and isinstance(error, TopicNotFound):
+            self.is_over = True
+        elif name and number != "0":
+            self._last_id = f"0-{name}"
+        else:
             raise error
-        self.is_over = True
 
     def feed(self, data: bytes) -> Iterator[Message]:
         """Yields the messages that these bytes complete."""

@@ -134,3 +134,13 @@ async def test_two_wiped_nodes_and_one_with_data_elect_nobody_say_what_to_do_and
     assert (await cluster.view(cluster["n2"]) or {})["clusterID"] not in ("", cluster_id)
     await fill(cluster, http, ledger, 5)
     await cluster.verify(ledger, "t")
+
+
+async def test_an_empty_node_that_is_alone_tells_no_stream_that_its_topic_is_gone(
+    make_cluster: Callable[..., Cluster], http: Http
+) -> None:
+    cluster = make_cluster(**SHORT_WAIT)
+    cluster.start("n3")
+    await cluster.readiness(cluster["n3"])
+    answer = await http.get(cluster["n3"], "/v1/topics/t/consumers/c/events")
+    assert (answer.status, answer.body["code"]) == (503, "not_ready")

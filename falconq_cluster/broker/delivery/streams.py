@@ -50,6 +50,8 @@ TROUBLE_MS = 500
 DRAINING, REPLACED, RESUME = "draining", "replaced", "resume"
 ENDS = {"lease_lost": REPLACED, "topic_not_found": "deleted"}
 """Error code that ends a stream -> reason."""
+MAY_HAVE_DELIVERED = frozenset({"unknown_outcome", "internal"})
+"""After such a pull the stream ends: the id of a later event would acknowledge messages that nobody has seen."""
 RESUME_COUNT = 500
 """Deliveries after which an auto-acked stream ends: half of a topic's default `maxInFlight`."""
 
@@ -85,7 +87,7 @@ class Stream:
         self._is_ending = is_ending
         self._kind = StreamKind.SHARED if request.is_shared else StreamKind.ALONE
         seen = b"" if request.seen is None else request.seen.stream
-        line = seen if len(seen) == LINE_BYTES else b""
+        line = seen if len(seen) == LINE_BYTES and not request.is_shared else b""
         self._nonce = line + proposals.random_bytes(NONCE_BYTES - len(line))
         self._last = SeenDelivery(
             0 if request.seen is None else request.seen.number,
@@ -120,10 +122,12 @@ class Stream:
         while True:
             outcome = await self._service.outcome(operation, request.deadline_ms)
             if _is_ahead(operation, outcome):
-                if request.is_shared and not self._proposals.views().consumer_exists(request.topic, request.consumer):
+                if not self._proposals.views().consumer_exists(request.topic, request.consumer):
                     return False
-                operation, self._last = replace(operation, acked_number=0), replace(self._last, number=0)
-                continue
+                # Not so an exclusive one: its line would get the same numbers again, and the old id acknowledge them.
+                if request.is_shared:
+                    operation, self._last = replace(operation, acked_number=0), replace(self._last, number=0)
+                    continue
             opened = accepted(outcome, StreamOpened)
             if opened.is_done:
                 return not opened.is_replaced
@@ -185,7 +189,7 @@ class Stream:
                 return StreamEnd(RESUME)  # That acknowledges, and so makes room within the quota.
             if not self._is_ending():
                 await self._service.rest(TROUBLE_MS)
-            return None
+            return StreamEnd(RESUME) if error.code.code in MAY_HAVE_DELIVERED else None
 
     async def _pull(self) -> Deliveries:
         request, now_ms = self._request, self._proposals.clock.monotonic_ms()

@@ -141,6 +141,7 @@ class Transport:
             yield opened
         finally:
             if opened is not None:
+                opened.response.close()  # After `Connection: close` it holds the socket by itself.
                 opened.connection.close()
 
     def close(self) -> None:

@@ -75,8 +75,8 @@ def open_stream(tx: Transaction, operation: OpenStream) -> StreamOpened | Refuse
 
 def _was_seen(tx: Transaction, row: InFlightRow, operation: OpenStream) -> bool:
     """Whether the resuming client has seen the delivery: shared streams take numbers from between its own."""
-    is_line_named = len(operation.acked_nonce) == LINE_BYTES and tx.state.cluster.version >= OWN_LINE_VERSION
-    if is_line_named and row.nonce[:LINE_BYTES] not in (b"", operation.acked_nonce):
+    is_of_another = bool(row.nonce) and not row.nonce.startswith(operation.acked_nonce)
+    if is_of_another and tx.state.cluster.version >= OWN_LINE_VERSION:
         return False
     return row.number <= operation.acked_number
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from falconq_cluster.broker.api.messages import Deliveries
+from falconq_cluster.broker.api.messages import Deliveries, PullRequest
 from falconq_cluster.broker.api.streams import SeenDelivery, StreamEnd, StreamFull, StreamPart, StreamRequest
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.consumers import ConsumerSettings, SetConsumer
@@ -280,3 +280,31 @@ async def test_a_stream_that_can_not_begin_is_refused():
     with pytest.raises(FalconQError) as ahead:
         await opened(rig, seen=SeenDelivery(3, b""))
     assert ahead.value.code.code == "bad_request"
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+async def test_a_stream_ends_after_a_pull_whose_outcome_is_unknown_so_that_no_later_id_acknowledges_it(
+    monkeypatch: pytest.MonkeyPatch, *, is_shared: bool
+):
+    rig = Rig("n1")
+    await rig.publish('"seen"')
+    service = rig.services["n1"]
+    pull = service.pull
+
+    async def lose_an_answer(request: PullRequest) -> Deliveries:
+        taken = await pull(request)
+        if [each.number for each in taken.deliveries] == [2]:
+            raise FalconQError("unknown_outcome", "the disk hung")
+        return taken
+
+    monkeypatch.setattr(service, "pull", lose_an_answer)
+    monkeypatch.setattr("falconq_cluster.broker.delivery.streams.TROUBLE_MS", 0)
+    reader = await opened(rig, is_shared=is_shared)
+    await rig.publish('"unseen"')
+    await reader.read()
+    await rig.publish('"later"')
+    await reader.read()
+    assert (reader.got, reader.end) == (['"seen"'], "resume")
+    resumed = await opened(rig, is_shared=is_shared, seen=SeenDelivery(1, reader.stream))
+    assert sorted(resumed.got) == ['"later"', '"unseen"']
+    await resumed.close()

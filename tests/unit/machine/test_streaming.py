@@ -232,3 +232,13 @@ def test_the_id_of_a_line_acknowledges_nothing_that_a_shared_stream_got(version:
     resumed = ONE[:LINE_BYTES] + TWO[LINE_BYTES:]
     opened(node, resumed, acked=3, acked_nonce=ONE[:LINE_BYTES])
     assert list(pulled(node, resumed).values()) == again
+
+
+def test_the_id_of_a_shared_stream_acknowledges_nothing_of_another_when_it_opens_an_exclusive_one() -> None:
+    node = Node()
+    node.command(Form("c", {"n1": "disk"}), *(RaiseVersion(each) for each in range(2, OWN_LINE_VERSION + 1)))
+    node.publish("0", "1")
+    opened(node, ONE, kind=SHARED)
+    assert (pulled(node, ONE, 1, SHARED), pulled(node, TWO, 1, SHARED)) == ({1: 0}, {2: 1})
+    opened(node, b"3" * 16, acked=2, acked_nonce=TWO)
+    assert pulled(node, b"3" * 16) == {3: 0}
