@@ -53,6 +53,7 @@ KEPT = {
     2005033: "a wiped node was removed while it caught up, and can't know that it should end: of the simulation",
     3003061: "a leader stepped down while its only peer waited for a snapshot, and never campaigned again",
     3003389: "a node whose addition was given up can't know that it should end: of the simulation",
+    3007854: "a new node lost its only peer before it had applied its addition, and stopped for its list of members",
     71: "a new leader's log time was behind stamps in its own log: everything was refused as expired",
 }
 

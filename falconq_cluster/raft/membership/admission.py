@@ -94,7 +94,9 @@ class Admission:
         if not record.cluster_id:
             return None
         settings = own.configuration.settings
-        may_wait = own.node_id not in record.members and own.is_forming
+        # A new node or disk applies the log from its start, with the members of then.
+        is_catching_up = not own.is_forming and record.members.get(own.node_id) != own.disk_id
+        may_wait = own.node_id not in record.members or is_catching_up
         if set(record.members) != set(settings) and own.configuration.is_set_by_settings(record) and not may_wait:
             return (
                 f"this start names the members {_names(settings)}, but the cluster consists of "

@@ -67,6 +67,15 @@ def test_a_node_that_was_left_out_of_an_offline_change_stops_also_after_online_c
     assert "falconq node reconfigure --members n1,n2,n3,n4,n5" in reason
 
 
+@pytest.mark.parametrize("then", [{"n2": "d2", "n3": "d3", "n4": "d4"}, {**FORMED, "n1": "lost"}], ids=["node", "disk"])
+def test_a_new_node_or_disk_that_loses_its_peers_before_it_has_applied_a_change_goes_on(then: dict[str, str]):
+    hand = Hand(members=("n1", "n2", "n5"), record=MembersRecord("c", then, 3))
+    hand.admission.check_self()
+    hand.record = MembersRecord("c", FORMED, 9)
+    with pytest.raises(StopProcess, match="this start names the members"):
+        hand.admission.check_self()
+
+
 def test_a_new_disk_that_stopped_before_it_learnt_of_a_change_starts_with_the_present_members(make_bench: MakeBench):
     bench = make_bench(is_on_record=False)
     bench.driver.is_stopped = True
