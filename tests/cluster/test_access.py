@@ -174,7 +174,7 @@ async def test_a_node_without_a_certificate_of_the_cluster_does_not_get_in(
     del http
     cluster = secured(make_cluster, authority, tmp_path)
     impostor = Authority().write(tmp_path / "impostor", "n3")
-    with client(cluster, tmp_path, SECRET) as admin:
+    with client(cluster, tmp_path, SECRET, "n1", "n2") as admin:  # The impostor would say that it is there.
         await asyncio.to_thread(admin.put_topic, "orders")
         cluster["n3"].kill()
         cluster["n3"].settings |= {"raft_cert_file": impostor.cert_file, "raft_key_file": impostor.key_file}

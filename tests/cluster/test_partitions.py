@@ -170,15 +170,16 @@ async def test_a_consume_that_a_cut_off_follower_still_holds_moves_no_cursor_lat
     await cluster.converge()
 
     for how in (proxies.hold_all, proxies.isolate):
-        applied = await cluster.converge()
-
-        async def is_cut_off(applied: int = applied) -> bool:
-            return bool((await cluster.view(follower) or {})["appliedIndex"] == applied)
-
         how(follower.name)
         held = await http.get(follower, "/topic/t/consume", consumerID="c", batch=4)
         assert held.status in {503, 504}, held
         assert held.body["code"] in {"no_leader", "not_ready", "expired", "unknown_outcome"}
+        # Not before the cut: entries of the nodes' own may still come until then.
+        applied = (await cluster.view(follower) or {})["appliedIndex"]
+
+        async def is_cut_off(applied: int = applied) -> bool:
+            return bool((await cluster.view(follower) or {})["appliedIndex"] == applied)
+
         await stays("the follower is cut off", is_cut_off, seconds=EXPIRY_SECONDS)
         proxies.heal()
         await cluster.wait_ready()
