@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import shutil
 import tempfile
 from pathlib import Path
 from typing import Annotated
@@ -35,6 +36,9 @@ def main(
     with tempfile.TemporaryDirectory(prefix="falconq-soak-") as directory:
         plan = Plan(seconds, kill_every, drawn, only or ())
         report = asyncio.run(run(Path(directory) / "data", plan, console))
+        if not report.is_good:
+            kept = Path(tempfile.mkdtemp(prefix=f"seed-{drawn}-", dir=target))
+            console.print(f"the nodes' data and logs are kept in {shutil.move(Path(directory) / 'data', kept)}")
     write_samples(target / "resources.csv", report.samples)
     write_svgs(target, report)
     (target / "report.md").write_text(table_of(report))

@@ -17,12 +17,14 @@ from typing import Any
 
 from tests.soak.bounds import DEDUPE_WINDOW_MS
 from tests.soak.publishing import PAUSE_SECONDS
-from tests.soak.queues import FINISH_SECONDS, LEASE_MS
+from tests.soak.queues import FINISH_SECONDS, LEASE_MS, QUIET_SECONDS
 from tests.soak.world import CONFLICT, Actor, World, make_topic
 
 KEYS = 20
 PARTITIONS_FIRST, PARTITIONS_MAX = 2, 12
 GROWS = 0.01
+RETRY = {"minMs": 1000, "maxMs": 10_000}
+"""Several back-offs fit into FINISH_SECONDS."""
 
 
 class Growing(Actor):
@@ -38,7 +40,7 @@ class Growing(Actor):
         self._seen_index = "0"
 
     async def prepare(self) -> None:
-        settings = {"retention": {"acked": True}, "dedupeWindowMs": DEDUPE_WINDOW_MS}
+        settings = {"retention": {"acked": True}, "dedupeWindowMs": DEDUPE_WINDOW_MS, "retry": RETRY}
         await make_topic(self.world, self.topic, partitions=PARTITIONS_FIRST, **settings)
         # Retention waits for consumers that are there.
         for kind in (ByKey, ByPartition):
@@ -80,6 +82,7 @@ class Ordered(Actor):
     def __init__(self, world: World, growing: Growing) -> None:
         super().__init__(world)
         self.growing = growing
+        self._path = f"/v1/topics/{growing.topic}/consumers/{self.consumer}"
         self.settled: Counter[str] = Counter()
         """Lane -> what was begun to be settled last, from 1."""
 
@@ -108,8 +111,8 @@ class Ordered(Actor):
                 self.world.breaks(f"one message of a {self.ordering} is in hand", f"{order_key}: {count} at once")
 
     async def _work(self, wait_ms: int = 200, acks: float = 0.8) -> int:
-        path = f"/v1/topics/{self.growing.topic}/consumers/{self.consumer}"
-        outcome = await self.world.ask("POST", f"{path}/pull", "ordered pull", json={"max": 10, "waitMs": wait_ms})
+        pull = {"max": 10, "waitMs": wait_ms}
+        outcome = await self.world.ask("POST", f"{self._path}/pull", "ordered pull", json=pull)
         if not outcome.is_ok or outcome.body is None:
             return 0
         deliveries = outcome.body["deliveries"]
@@ -124,19 +127,22 @@ class Ordered(Actor):
                 body["ack"].append(delivery["lease"]["id"])
             elif fate < 0.95:
                 body["nack"].append({"id": delivery["lease"]["id"], "delayMs": 50})
-        await self.world.ask("POST", f"{path}/ack", "ordered ack", json=body, also={CONFLICT})
+        await self.world.ask("POST", f"{self._path}/ack", "ordered ack", json=body, also={CONFLICT})
         return len(deliveries)
 
     async def finish(self) -> None:
         quiet_since = time.monotonic()
         end = quiet_since + FINISH_SECONDS
-        while time.monotonic() < min(end, quiet_since + LEASE_MS / 1000 + 2):
+        while time.monotonic() < (end if self._unsettled() else min(end, quiet_since + QUIET_SECONDS)):
             if await self._work(wait_ms=1000, acks=1.0):
                 quiet_since = time.monotonic()
-        for order_key, count in self.published().items():
-            if self.settled[order_key] < count:
-                example = f"of {self.ordering} {order_key}, {self.settled[order_key]} of {count} were settled"
-                self.world.breaks("nothing acknowledged is lost", example)
+        for order_key in self._unsettled():
+            shown = await self.world.insist("GET", self._path, "consumer")
+            counts = f"{self.settled[order_key]} of {self.published()[order_key]} were settled"
+            self.world.breaks("nothing acknowledged is lost", f"of {self.ordering} {order_key}, {counts}: {shown.body}")
+
+    def _unsettled(self) -> Counter[str]:
+        return self.published() - self.settled
 
 
 class ByKey(Ordered):

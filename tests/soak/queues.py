@@ -22,6 +22,8 @@ SURE_PART = 0.9
 DELIVERIES_MAX = 5
 LEVELS = ("low", "mid", "high")
 FINISH_SECONDS = 60.0
+QUIET_SECONDS = LEASE_MS / 1000 + 2
+"""Longer than a lease and the delay of a nack; a back-off may be longer."""
 
 
 @dataclass(slots=True)
@@ -149,17 +151,20 @@ class Jobs(Actor):
 
     async def finish(self) -> None:
         end = time.monotonic() + FINISH_SECONDS
-        while await self._drain() + await self._redrive() and time.monotonic() < end:
+        while (await self._drain() + await self._redrive() or self._unsettled()) and time.monotonic() < end:
             pass
-        for value in sorted(set(self.published) - self.maybe_done):
+        for value in self._unsettled():
             self.world.breaks("nothing acknowledged is lost", f"{self.topic}: {value} was never settled")
+
+    def _unsettled(self) -> list[int]:
+        return sorted(set(self.published) - self.maybe_done)
 
     async def _drain(self) -> int:
         """Until nothing came for longer than a lease and a delay last; how much came."""
         count = 0
         quiet_since = time.monotonic()
         end = quiet_since + FINISH_SECONDS
-        while time.monotonic() < min(end, quiet_since + LEASE_MS / 1000 + 2):
+        while time.monotonic() < min(end, quiet_since + QUIET_SECONDS):
             deliveries = await self.pull(400, wait_ms=1000)
             given = {delivery["lease"]["id"]: delivery for delivery in deliveries}
             if given:
