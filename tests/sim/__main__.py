@@ -7,6 +7,7 @@ Must not know: what a run does.
 
 from __future__ import annotations
 
+import gc
 import logging
 import multiprocessing
 import os
@@ -53,7 +54,8 @@ def run_many(seeds: Iterable[int], *, node_count: int, jobs: int, hole: str = ""
     if jobs == 1 or len(tasks) == 1:
         yield from map(_task, tasks)
         return
-    with multiprocessing.get_context("fork").Pool(jobs, maxtasksperchild=SEEDS_PER_PROCESS) as pool:
+    # An enabled collector would go through all that a seed left, at the first allocation after it.
+    with multiprocessing.get_context("fork").Pool(jobs, gc.disable, maxtasksperchild=SEEDS_PER_PROCESS) as pool:
         yield from pool.imap_unordered(partial(_task, collects=False), tasks)
 
 
