@@ -54,6 +54,7 @@ KEPT = {
     3003061: "a leader stepped down while its only peer waited for a snapshot, and never campaigned again",
     3003389: "a node whose addition was given up can't know that it should end: of the simulation",
     3007854: "a new node lost its only peer before it had applied its addition, and stopped for its list of members",
+    3018649: "as 500641, with `aged`: most of the 100 were overdue, not more urgent",
     71: "a new leader's log time was behind stamps in its own log: everything was refused as expired",
 }
 

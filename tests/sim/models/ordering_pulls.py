@@ -136,10 +136,15 @@ class Giving:
         self._see_hunger({head.level for head in heads})
 
     def _may_end_above(self, priority: int) -> bool:
-        """Whether more urgent messages wait for their keys in such numbers that blocking them ends a pull (P12)."""
+        """Whether so many more urgent or overdue messages wait for their keys that blocking them ends a pull (P12)."""
         lines = self._consumer.lines.items()
-        count = sum(len(line) for (level, key, _), line in lines if level > priority and key in self._owned)
+        waiting = (message for (_, key, _), line in lines if key in self._owned for message in line)
+        count = sum(message.level > priority or self._is_overdue(message) for message in waiting)
         return count > DEFAULT_LIMITS.blocked_max
+
+    def _is_overdue(self, message: Message) -> bool:
+        waiting = Waiting(message.level, message.stamp_ms, message.place, is_fresh=True, size=message.size)
+        return self._topic.config.scheduler.policy == AGED and self._overdue_ms(waiting, 0) is not None
 
     def _see_hunger(self, levels: set[int]) -> None:
         consumer = self._consumer
