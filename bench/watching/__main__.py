@@ -17,6 +17,8 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
+from itertools import chain
+from operator import sub
 from pathlib import Path
 from statistics import mean, median, stdev
 from typing import Any
@@ -140,12 +142,14 @@ async def scrapes(_seconds: int) -> None:
         with running(metrics_topics_max=named, metrics_consumers_max=named) as nodes:
             await nodes.fill(MANY, "a")
             text = await nodes.scrape(5)
-            found = nodes.noted("scrapes")
+            found, collections = nodes.noted("scrapes"), nodes.noted("collections")
         lag = sum(float(row.split()[1]) for row in text.splitlines() if row.startswith("falconq_consumer_lag"))
         assert lag == 2 * MANY, "no consumer is left out"
         longest = ", ".join(f"{1000 * max(turns):.1f}" for turns in found)
+        own_s = max(map(sub, chain(*found), chain(*collections)))
         print(
-            f"scrape with {named} of {MANY} by name: longest turns {longest} ms; "
+            f"scrape with {named} of {MANY} by name: longest turns {longest} ms, "
+            f"at most {1000 * own_s:.1f} ms without collections of garbage; "
             f"{1000 * median(map(sum, found)):.0f} ms in all, {len(text) / 1e6:.1f} MB"
         )
 

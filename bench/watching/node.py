@@ -11,6 +11,7 @@ Must not know: the load.
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import random
 import signal
@@ -75,13 +76,23 @@ def start(node: Node) -> None:
 
 
 def scrape(metrics: Metrics, **options: Any) -> Iterator[bytes]:
-    """Notes the processor time of each part, with the collections of garbage in it."""
-    turns, began_s = [], time.thread_time()
+    """Notes the processor time of each part, and how much of it went into collecting garbage."""
+    turns, collections, marks_s = [], [], []
+
+    def mark(_phase: str, _details: object) -> None:
+        marks_s.append(time.thread_time())
+
+    gc.callbacks.append(mark)
+    began_s = time.thread_time()
     for part in SCRAPE(metrics, **options):
         turns.append(time.thread_time() - began_s)
+        collections.append(sum(marks_s[1::2]) - sum(marks_s[::2]))
         yield part
+        marks_s.clear()
         began_s = time.thread_time()
+    gc.callbacks.remove(mark)
     note("scrapes", turns)
+    note("collections", collections)
 
 
 if __name__ == "__main__":
