@@ -5,7 +5,6 @@ four nodes that differ in nothing but tokens and TLS.
 Rules: user CPU time, not time on a clock, so that others on the machine count little; the nodes take turns, over
 connections that stay open. The requests are publishes that are refused for a field that there is not: what the log and
 the disk cost varies more than what is measured. The share is of a publish that is accepted.
-Must not know: how a token is checked.
 """
 
 from __future__ import annotations
@@ -28,12 +27,12 @@ from urllib.request import urlopen
 
 from multidict import CIMultiDict
 
+from falconq_cluster.auth.jwt import WebTokens
+from falconq_cluster.broker.quotas.usage import Usage, Usages
 from falconq_cluster.clock import Clock, LoopClock
-from falconq_cluster.config.web_tokens import WebTokenSettings, read_rules
+from falconq_cluster.config.jwt import WebTokenSettings, read_rules
 from falconq_cluster.gateway.http.access import Access
 from falconq_cluster.gateway.http.heads import Head
-from falconq_cluster.gateway.http.usage import Usage, Usages
-from falconq_cluster.gateway.http.web_tokens import WebTokens
 from falconq_cluster.gateway.routes.basic import PUBLISH
 from falconq_cluster.machine.settings import NO_QUOTAS
 from falconq_cluster.raft.log_time import LogTime

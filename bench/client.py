@@ -3,8 +3,6 @@
 Rules:
 - Each turn has new nodes, and all ways in it send the same messages to the leader.
 - Only what nodes have acknowledged counts; the time includes the last flush and the last settlement.
-
-Must not know: how the client sends.
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ from bench.peers.falconq import FalconQ
 from bench.peers.http import post, wrk
 from bench.peers.servers import BATCH_CONNECTIONS, TAKEN, Figures, Load, texts
 from falconq_cluster.client import AsyncClient, Client, Message
-from falconq_cluster.client.producers.producing import COUNT_MAX
+from falconq_cluster.client.producers.accumulator import COUNT_MAX
 
 TOPIC = "bench"
 QUIET_S = 0.25

@@ -3,8 +3,6 @@
 Rules:
 - Both run on the same machine, in turns, with the same load; what else runs there slows both.
 - The figure is processor time of all threads of a node for each message, from `/proc`: waiting is not counted.
-
-Must not know: why one is faster.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: a store with so many keys in one generation, a machine on it, and publishes with new and known keys.
 Rules: processor time of the thread that applies, not time on a clock, so that others on the machine count little.
-Must not know: HTTP, the log, the network. The figures are in docs/adr/dedupe.md.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: the figures of docs/operating.md on capacity, made by `python -m bench.limits`.
 Rules: the real machine over the real store, filled by entries; each row is the median of a few runs and says the CPU
 time of one call, without what was waited for. Nothing on the loop may take longer than 5 ms.
-Must not know: HTTP, Raft.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from falconq_cluster.broker.upkeep.expiry import LOOKED_AT_MAX
+from falconq_cluster.broker.upkeep.cleanup import LOOKED_AT_MAX
 from falconq_cluster.machine.commands.append import AppendMany, Part
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.codec import AnyOperation, Command, encode_command, encode_entry
@@ -29,7 +28,7 @@ from falconq_cluster.machine.format.keys import Waiting
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.format.rows import DelayedRow, encode_row
 from falconq_cluster.machine.machine import Machine
-from falconq_cluster.machine.operations.expiry import is_due
+from falconq_cluster.machine.operations.cleanup import is_due
 from falconq_cluster.machine.settings import WEIGHTED, Retention, Scheduler, TopicSettings
 from falconq_cluster.machine.views.retention_scan import RetentionScanner
 from falconq_cluster.machine.views.topics import Views

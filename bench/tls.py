@@ -4,7 +4,6 @@ What lives here: three clusters that differ in TLS alone, and take turns under t
 Rules: processor time of all three nodes, user and system, for each accepted publish. Handshakes come before it.
 The client encrypts before a turn and decrypts after it. Otherwise it would be slower with TLS, fewer of its requests
 would share a log entry, and that would count as a cost of TLS. `--live` shows the difference.
-Must not know: how a node uses TLS.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: the figures by `python -m bench.together`.
 Rules: the real machine over the real store, in the steps that run on a node's loop: apply an entry, write its changes.
 CPU time alone, without what was waited for.
-Must not know: HTTP, Raft.
 """
 
 from __future__ import annotations

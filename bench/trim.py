@@ -3,7 +3,6 @@
 What lives here: the figures of docs/retention.md, made by `python -m bench.trim`.
 Rules: the real machine over the real store, in the steps that run on a node's loop: apply an entry, write its changes.
 The compaction, which runs in a thread of its own, is measured apart.
-Must not know: HTTP, Raft.
 """
 
 from __future__ import annotations

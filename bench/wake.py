@@ -4,7 +4,6 @@ What lives here: a figure of docs/performance.md, made by `python -m bench.wake`
 Rules: three real nodes on this machine, one poll and one publish at a time; a poll waits before its message is sent.
 The time counts from when the publish is sent to when the poll is answered, so it has both writes in it: that of the
 message, and that of the cursor which the poll moves.
-Must not know: how a poll is woken.
 """
 
 from __future__ import annotations

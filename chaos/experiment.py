@@ -3,7 +3,6 @@
 What lives here: the plan of one file: faults in the order in which they begin, each with what it selects.
 Rules: times are the file's own; a Schedule is a fault at each of its times, a Workflow is laid out along one line, with
 a mark where it waits until the cluster is ready. What cannot be performed is refused, never left out.
-Must not know: processes.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: a timeline of acknowledgements, faults and changes of leader, how long nothing was acknowledged within
 each fault, the verdict, and the command that repeats the run.
 Rules: one HTML file with its picture inside; nothing is fetched from anywhere.
-Must not know: how a fault is performed.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: the order of a run, from the namespaces to the judge.
 Rules: whatever happens, the place is left as it was found. The judge sees the history only after the cluster is whole
 again; a cluster that does not become whole in a given time is an anomaly, and what it stores is judged all the same.
-Must not know: what a fault does, what an anomaly is.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: the order of that, and waiting with patience.
 Rules: a cluster that does not become whole in a given time is an anomaly, and what its ready nodes store is written
 down all the same.
-Must not know: faults, where the nodes run.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: one table with a line a run, and one with a line a class of faults.
 Rules: all figures come from the histories and the verdicts that the runs left.
-Must not know: how a fault is performed.
 """
 
 from __future__ import annotations

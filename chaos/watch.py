@@ -4,7 +4,6 @@ What lives here: one run of clients over single nodes and a service before them,
 and the verdict.
 Rules: topics are the run's own, so that runs follow each other on one cluster. A node that was seen not to be ready is
 written down as a fault for so long; what slows a node down without that is not seen.
-Must not know: who makes the faults, Kubernetes.
 """
 
 from __future__ import annotations

@@ -5,8 +5,6 @@ Rules:
 - SIGTERM or SIGINT: transfer leadership, finish clients' requests, stop, flush, exit 0.
 - Fatal errors end the process at once, with code 70 (bug, divergence) or 74 (disk); a start that can't work ends with
   78 and a sentence.
-
-Must not know: rules of consensus or of topics.
 """
 
 from __future__ import annotations
@@ -47,17 +45,17 @@ from falconq_cluster.config.shards import FIRST_SHARD
 from falconq_cluster.errors import EXIT_CONFIGURATION, EXIT_DISK, ConfigurationError, CorruptionError, StopProcess
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.server import Gateway
-from falconq_cluster.node.bulletins import Bulletins
 from falconq_cluster.node.damage import DamageGuard
 from falconq_cluster.node.disk_space import space_of
+from falconq_cluster.node.gossip import Bulletins
 from falconq_cluster.node.history import History
+from falconq_cluster.node.member_report import Vitals
 from falconq_cluster.node.metrics import NodeMetrics
 from falconq_cluster.node.node import MakeNetwork, Node, NodeParts, NodeSettings
 from falconq_cluster.node.open_files import OpenFiles, raise_limit
 from falconq_cluster.node.pauses import PauseWatch
 from falconq_cluster.node.readiness import ReadinessLog
 from falconq_cluster.node.status import NodeReport
-from falconq_cluster.node.vitals import Vitals
 from falconq_cluster.raft.core import RaftTimes
 from falconq_cluster.raft.disk_worker import ThreadDiskWorker
 from falconq_cluster.raft.frames import Hello

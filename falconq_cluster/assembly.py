@@ -2,8 +2,6 @@
 
 Rules:
 - What a setting needs and the machine lacks is a ConfigurationError that names both.
-
-Must not know: how the parts work together.
 """
 
 from __future__ import annotations
@@ -13,9 +11,8 @@ from functools import partial
 
 from falconq_cluster.clock import Clock
 from falconq_cluster.config.addresses import Address
+from falconq_cluster.config.jwt import WebTokenSettings
 from falconq_cluster.config.settings import Settings
-from falconq_cluster.config.tls import Tls, TlsFiles
-from falconq_cluster.config.web_tokens import WebTokenSettings
 from falconq_cluster.errors import ConfigurationError, CorruptionError
 from falconq_cluster.gateway.http.access import WebTokenVerifier
 from falconq_cluster.gateway.http.origins import PageRules
@@ -23,6 +20,7 @@ from falconq_cluster.gateway.telemetry.requests import RequestTracing
 from falconq_cluster.machine.commands.capacity import Capacity, capacity_of
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.storage.leveldb import LevelStore
+from falconq_cluster.tls import Tls, TlsFiles
 
 
 def open_tls(what: str, files: TlsFiles, now_ms: Callable[[], int]) -> Tls:
@@ -39,7 +37,7 @@ def open_web_tokens(settings: WebTokenSettings | None, clock: Clock) -> WebToken
     if settings is None:
         return None
     try:
-        from falconq_cluster.gateway.http.web_tokens import WebTokens  # noqa: PLC0415 (its library is optional)
+        from falconq_cluster.auth.jwt import WebTokens  # noqa: PLC0415 (its library is optional)
     except ImportError as error:
         text = "jwt_issuer is set, and web tokens need the library PyJWT: pip install 'falconq-cluster[jwt]'"
         raise ConfigurationError(text) from error

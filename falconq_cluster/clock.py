@@ -3,8 +3,6 @@
 Rules:
 - Monotonic time never goes back, and is the only time that timers use; wall time is an untrusted hint.
 - Every decision of a node that depends on time asks this clock.
-
-Must not know: what the time is used for.
 """
 
 from __future__ import annotations

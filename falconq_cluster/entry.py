@@ -4,8 +4,6 @@ Rules:
 - SIGTERM ends a starting node at once, with exit code 0. Without a handler, process 1 of a container would ignore it
   and be killed after the whole grace period.
 - A launcher may block the signal until then (deploy/docker/falconq), so that none is lost while the interpreter starts.
-
-Must not know: commands.
 """
 
 from __future__ import annotations
@@ -26,9 +24,9 @@ def main() -> None:
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
     if is_node:
         import_node()
-        importlib.import_module("falconq_cluster.commands.serving").main()
+        importlib.import_module("falconq_cluster.cli.serve").main()
     else:
-        importlib.import_module("falconq_cluster.cli").app()
+        importlib.import_module("falconq_cluster.cli.main").app()
 
 
 def import_node() -> None:
@@ -41,7 +39,7 @@ def import_node() -> None:
     _import_with("aiohttp", "SSL_CERT_FILE", os.devnull)
     # pydantic opens the metadata of every installed package to find plugins.
     _import_with("falconq_cluster.app", "PYDANTIC_DISABLE_PLUGINS", "__all__")
-    importlib.import_module("falconq_cluster.commands.serving")
+    importlib.import_module("falconq_cluster.cli.serve")
     gc.freeze()
     gc.enable()
 

@@ -5,8 +5,6 @@ Rules:
 - A message names what was refused, the value, and what to do.
 - Kinds: a *refusal* is a value that the machine returned; *trouble* is a missing leader or a passed deadline, where
   "unknown outcome" is said plainly; a *bug* stops the process with exit code 70.
-
-Must not know: HTTP libraries, transports, the machine.
 """
 
 from __future__ import annotations
@@ -20,6 +18,8 @@ EXIT_DISK = os.EX_IOERR
 """74: the disk failed or is full; starting again may help."""
 EXIT_CONFIGURATION = os.EX_CONFIG
 """78: the settings or the data directory are wrong; only a person can help."""
+QUOTED_CHARS_MAX = 80
+"""How many characters of a refused value an error repeats."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +99,17 @@ class FalconQError(Exception):
         """The refusal of a whole batch because of its message at this position."""
         message = f"message {place}: {self.message}; nothing was stored"
         return FalconQError(self.code.code, message, details=self.details | {"place": place})
+
+
+def bad_field(field: str, text: str, *, code: str = "bad_request") -> FalconQError:
+    """Returns an error whose details name the refused field."""
+    return FalconQError(code, text, details={"field": field})
+
+
+def quoted(value: str) -> str:
+    """Returns the value in quotes, safe to repeat in an error: printable, on one line, and of limited length."""
+    text = value if len(value) <= QUOTED_CHARS_MAX else value[:QUOTED_CHARS_MAX] + "…"
+    return "'" + "".join(char if char.isprintable() else "�" for char in text) + "'"
 
 
 class ConfigurationError(FalconQError):

@@ -1,7 +1,4 @@
-"""Certificate authorities and certificates that live as long as a test.
-
-Must not know: who uses them.
-"""
+"""Certificate authorities and certificates that live as long as a test."""
 
 from __future__ import annotations
 
@@ -9,7 +6,7 @@ from pathlib import Path
 
 import trustme
 
-from falconq_cluster.config.tls import TlsFiles
+from falconq_cluster.tls import TlsFiles
 
 
 class Authority:

@@ -4,8 +4,6 @@ Rules:
 - Tests with real processes begin first, in two groups. In each they run one after another: many wait for probes, graces
   and leases most of the time, so two groups fill each other's gaps.
 - Each run of the simulation may go to any worker; a file of unit tests stays together. All of them yield to the others.
-
-Must not know: what a test does.
 """
 
 from __future__ import annotations

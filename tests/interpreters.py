@@ -3,8 +3,6 @@
 Rules:
 - The package is installed from the unpacked archive, and what a node needs from wheels alone: no compiler.
 - A Python that is not on the machine is fetched from conda-forge if `micromamba` is there, and else named as left out.
-
-Must not know: what the tests check.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""An issuer of web tokens that lives as long as a test.
-
-Must not know: who accepts its tokens.
-"""
+"""An issuer of web tokens that lives as long as a test."""
 
 from __future__ import annotations
 

@@ -4,8 +4,6 @@ Rules:
 - Keys ascend within a block and from block to block, and no block is empty.
 - A block is changed only while its `generation` shows that no view shares it; otherwise it is copied first. So a view
   costs one copy of the block list.
-
-Must not know: what the bytes mean, files.
 """
 
 from __future__ import annotations

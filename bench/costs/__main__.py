@@ -2,8 +2,6 @@
 
 Rules:
 - Each table says its commit, its machine, and what else that machine had to do.
-
-Must not know: how anything is measured.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 Rules:
 - Only time in user mode counts: what a sync costs the kernel differs too much between disks.
 - The loop runs before and after each piece of work, and the best of three runs counts: other work only adds time.
-
-Must not know: the limits that a test holds.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""How long the callbacks of the nodes' loops take under a mixed load without pauses.
-
-Must not know: what they do.
-"""
+"""How long the callbacks of the nodes' loops take under a mixed load without pauses."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""The pause after the leader is killed, many times over.
-
-Must not know: how a leader is elected.
-"""
+"""The pause after the leader is killed, many times over."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""What a node costs to start, when idle, and in memory.
-
-Must not know: what a node does meanwhile.
-"""
+"""What a node costs to start, when idle, and in memory."""
 
 from __future__ import annotations
 

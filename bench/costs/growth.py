@@ -2,8 +2,6 @@
 
 Rules:
 - Each case has a cluster of its own, and takes turns with a new one of the small case: a machine's speed drifts.
-
-Must not know: why a cost grows.
 """
 
 from __future__ import annotations

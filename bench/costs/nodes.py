@@ -3,8 +3,6 @@
 Rules:
 - Processor time is that of all threads of a node, to the nanosecond; waiting for a core is not counted.
 - Each process is started here and ended by its id.
-
-Must not know: what is measured.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""What a single publish costs the leader and the followers, by the node that is asked.
-
-Must not know: what either does for it.
-"""
+"""What a single publish costs the leader and the followers, by the node that is asked."""
 
 from __future__ import annotations
 

@@ -3,8 +3,6 @@
 Rules:
 - Journal, machine and store are the real ones, in this process; nothing else of a node runs.
 - Bytes are those handed to the kernel, with all merges that the load causes. They do not depend on the device.
-
-Must not know: which variant is the default.
 """
 
 from __future__ import annotations

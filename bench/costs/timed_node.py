@@ -3,8 +3,6 @@
 Rules:
 - A callback is a step of a task, a timer, or the handling of bytes or connections; its time is that of the thread.
 - SIGUSR1 writes what was counted to the file that BENCH_TURNS names.
-
-Must not know: what the node does.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 Rules:
 - Any answer but a success ends the measurement.
-
-Must not know: what is measured.
 """
 
 from __future__ import annotations

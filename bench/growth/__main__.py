@@ -3,7 +3,6 @@
 What lives here: the order of the measurements, and where their table goes.
 Rules: each measurement has a cluster of its own and a bound in time; one that fails says so in its row and fails all.
 The table says the commit, the machine and what else it had to do.
-Must not know: what is measured.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: four measurements of connections.
 Rules: sockets are plain, so that a client costs next to nothing; each measurement closes what it opened.
-Must not know: how figures are shown.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: a row of the table, and how large a measurement is.
 Rules: before and after stand beside each other; what was before is of commit 4286e8b on the same kind of machine.
-Must not know: how anything is measured.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: publishers, batches, workers with leases, consumers, delayed and idempotent messages, scrapes.
 Rules: every kind goes on until the time is over, whatever it is answered; what was acknowledged is counted.
-Must not know: what is measured meanwhile.
 """
 
 from __future__ import annotations

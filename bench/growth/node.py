@@ -5,7 +5,6 @@ Rules: a turn is CPU time of the loop's thread between two ticks a millisecond a
 those from 5 ms on are written to the file that BENCH_TURNS names, a line each: when it ended, and how long it was. The
 ticker costs a tenth or more: no figure of cost per message comes from such a node.
 With BENCH_STACKS a thread writes there what the loop does whenever a turn has taken 20 ms.
-Must not know: what the node does.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: three nodes with measured turns, requests that are made as fast as can be, and counts before and after.
 Rules: every process is started here and ended by its id; nothing is left behind. Figures are seen from outside: /proc,
 /metrics, and the turns that a node's wrapper writes.
-Must not know: what is measured.
 """
 
 from __future__ import annotations

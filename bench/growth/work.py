@@ -2,7 +2,6 @@
 
 What lives here: five measurements of what a crowd costs.
 Rules: a rate counts what the node says that it acknowledged; a turn is CPU time of the loop's thread.
-Must not know: how figures are shown.
 """
 
 from __future__ import annotations

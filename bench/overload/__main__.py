@@ -2,7 +2,6 @@
 
 What lives here: the saturating load is measured first; then each run has a new cluster of three.
 Rules: loopback only. The exit code is 1 if a run with `publishes_max` misses a bound.
-Must not know: how a node protects itself.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: sockets without a library, so that the load takes little of the machine.
 Rules: publishers ignore `Retry-After`. A publish that is due while all connections wait is counted as unsent.
-Must not know: what the figures should be.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""The figures of one run, the bounds that they must keep, and its picture.
-
-Must not know: sockets, processes.
-"""
+"""The figures of one run, the bounds that they must keep, and its picture."""
 
 from __future__ import annotations
 

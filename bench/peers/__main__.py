@@ -3,7 +3,6 @@
 What lives here: whose turn it is, and where the tables go.
 Rules: every server gets a new directory for each turn, and has the machine for itself. A peer that fails is named and
 left out; if our own nodes fail, so does the run.
-Must not know: what is measured.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""etcd: puts through its HTTP gateway. It is no queue, so nothing is consumed.
-
-Must not know: other servers.
-"""
+"""etcd: puts through its HTTP gateway. It is no queue, so nothing is consumed."""
 
 from __future__ import annotations
 

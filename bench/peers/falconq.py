@@ -1,7 +1,4 @@
-"""FalconQ Cluster: three nodes, asked through the leader and through a follower.
-
-Must not know: other servers.
-"""
+"""FalconQ Cluster: three nodes, asked through the leader and through a follower."""
 
 from __future__ import annotations
 

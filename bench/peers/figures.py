@@ -2,7 +2,6 @@
 
 What lives here: the columns, and how figures become text.
 Rules: the same columns make the table and the picture. What a server can't do has an empty cell.
-Must not know: how anything was measured.
 """
 
 from __future__ import annotations

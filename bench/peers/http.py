@@ -1,7 +1,4 @@
-"""Clients of servers that speak HTTP: wrk for the load, and requests by hand while a leader is missing.
-
-Must not know: who answers.
-"""
+"""Clients of servers that speak HTTP: wrk for the load, and requests by hand while a leader is missing."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""NATS JetStream: a stream with three replicas, in files.
-
-Must not know: other servers.
-"""
+"""NATS JetStream: a stream with three replicas, in files."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""RabbitMQ: a quorum queue on three nodes, with publisher confirms.
-
-Must not know: other servers.
-"""
+"""RabbitMQ: a quorum queue on three nodes, with publisher confirms."""
 
 from __future__ import annotations
 

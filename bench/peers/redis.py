@@ -1,7 +1,4 @@
-"""Redis: a stream on a master with two replicas, and sentinels that choose the next master.
-
-Must not know: other servers.
-"""
+"""Redis: a stream on a master with two replicas, and sentinels that choose the next master."""
 
 from __future__ import annotations
 

@@ -3,7 +3,6 @@
 What lives here: how any of them are started, ended and accounted for, and the names of the measurements.
 Rules: each process is started here, in a session of its own, and ended by its id; none outlives the run. Processor time
 is that of all servers and their children.
-Must not know: what a server speaks.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: connections whose frames are made by hand before the clock runs, and three loads over them.
 Rules: nothing is decoded beyond what tells how many messages were acknowledged or delivered. A load without any answer
 for ten seconds fails.
-Must not know: who starts the servers.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 Rules:
 - Figures are processor time, so waiting for other programs is not counted.
 - With and without are measured in turns, on the same processes.
-
-Must not know: how a node counts.
 """
 
 from __future__ import annotations

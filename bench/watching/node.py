@@ -4,8 +4,6 @@ Rules:
 - After SIGUSR1 it switches counting and tracing on and off, in slices of time. Two processes differ by more than the
   figure that is sought; two neighbouring slices of one process do not.
 - It writes what it has measured as lines of JSON, into files of its working directory.
-
-Must not know: the load.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: pulls with a lease, and acks, nacks and rejects by chance; some leases are left to expire.
 Rules: a lease that an ack was told is over is lost, not settled. What no answer told of is nobody's: it comes again
 when its lease ends. In the end the queue is worked off, until nothing came for longer than a lease lasts.
-Must not know: which fault is going on, what an anomaly is.
 """
 
 from __future__ import annotations

@@ -5,7 +5,6 @@ sessions of reads, and administrators of topics.
 Rules: 503, 429 and what never reached a node are failures for sure; any other trouble leaves the outcome unknown. A
 message with a key is repeated until it is answered, at any node; one without is never repeated. A consumer repeats with
 its `attempt` until it has the batch.
-Must not know: which fault is going on, who leads.
 """
 
 from __future__ import annotations

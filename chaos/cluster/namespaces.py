@@ -5,7 +5,6 @@ the run cannot.
 Rules: a run's directory names all that it makes, before it is made. The guardian is another process in a session of its
 own; it waits for the end of a pipe that only the run holds, so it also acts after `kill -9` of the run, and whoever
 starts next removes what a lost guardian left. Processes are ended by pid, found in namespaces that the run made.
-Must not know: nodes, faults.
 """
 
 from __future__ import annotations

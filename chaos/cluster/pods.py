@@ -3,7 +3,6 @@
 What lives here: one supervised process per node, what is preloaded into it, and its disk's and clock's controls.
 Rules: a process dies with the run. What ends is started again after a second, then after longer, up to ten, unless it
 is held down. Settings go in by the environment, none is inherited.
-Must not know: which fault is performed, what answers mean.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: samples of all nodes over a run, their file, and their picture.
 Rules: a sample costs the nodes nothing: it is read from outside, from `/proc` and from the directory. A node that is
 down has no sample. A picture has one line a node.
-Must not know: what the nodes are doing.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: freezing all nodes for some milliseconds, taking what their stores are then, and a digest of each.
 Rules: LevelDB never changes a table that it wrote, so tables are linked, the rest is copied. A digest covers each key
 and value, with what is only in LevelDB's own log. Nodes that have applied one index have equal stores byte for byte.
-Must not know: what keys and values mean, but for where a store says how far it is.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: a loss of power, a wiped disk, a full one, and a flipped bit, with their ends.
 Rules: a loss of power takes only what was not synced. A node whose disk lost more is wiped before it counts again, as
 an operator would do it, and the cluster is whole before it: two such disks at once are another promise.
-Must not know: the plan, the clients.
 """
 
 from __future__ import annotations

@@ -4,7 +4,6 @@ What lives here: for each kind of Chaos Mesh, how it begins and how it ends here
 kind.
 Rules: who is hit is drawn when the fault begins, with the run's own seed. Each begin returns its end; an end works in
 any state of the nodes.
-Must not know: the plan, the clients.
 """
 
 from __future__ import annotations

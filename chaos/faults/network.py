@@ -4,7 +4,6 @@ What lives here: a program of its own: one tun device in each namespace, and the
 Rules: only packets that a route leads into its device come here; all others take the kernel's bridge. It reads its
 rules as JSON lines (`{"10.77.0.1>10.77.0.2": {"latency": s, "jitter": s, "loss": percent, ...}}`), and ends with its
 input.
-Must not know: nodes, TCP.
 """
 
 from __future__ import annotations

@@ -4,7 +4,6 @@ What lives here: reading the log, what is durable at its end, and putting the di
 Rules: bytes are durable after a sync of their file, names after a sync of their directory, and not before: in this way
 it is harsher than most file systems. Of the rest nothing is left, or, with chance, any of its 512-byte sectors and a
 first part of what was done to names, in its order, as a file system with a journal does it.
-Must not know: nodes, formats.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: the reasons for which a run without an anomaly still proves nothing.
 Rules: a fault that no client met counts as no fault.
-Must not know: what an anomaly is.
 """
 
 from __future__ import annotations

@@ -4,7 +4,6 @@ What lives here: redelivery after a committed ack, a lease held twice, priority 
 delivered, and dead letters.
 Rules: only what is certain from outside is an anomaly: an effect lies somewhere between an invoke and its answer, and a
 lease is only sure for nine tenths of its time, because the cluster's clock is drawn to the wall clock by up to 5 %.
-Must not know: how a node schedules.
 """
 
 from __future__ import annotations

@@ -4,7 +4,6 @@ What lives here: one event, a writer, and a reader that also takes a history who
 Rules: all times are nanoseconds of one monotonic clock. A client has one operation at a time: its `invoke` is ended by
 the next `ok` (the answer), `fail` (surely without effect) or `unknown` of the same client; an operation that was never
 ended is unknown. Lines stand in the order of their times.
-Must not know: how an operation is sent, what a right answer is.
 """
 
 from __future__ import annotations

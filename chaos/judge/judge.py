@@ -3,7 +3,6 @@
 What lives here: `judge`, the verdict, and the verdict in words.
 Rules: pure: the same events give the same verdict. An anomaly makes a run invalid, however little it tried; a run
 without one is void unless it had load, faults that met the load, and the changes of leader that were asked for.
-Must not know: how the history was made.
 """
 
 from __future__ import annotations

@@ -4,7 +4,6 @@ What lives here: publishes, takings, releases and reads with both of their times
 an anomaly with the history that explains it.
 Rules: `end` is None unless the operation was answered. Publishes of one value are one publish: it took effect at some
 moment between its first invoke and its first ok, if it did. Folding takes one pass and keeps no event.
-Must not know: what is right.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: stale linearizable reads, sessions that go back, and messages of a deleted topic that came back.
 Rules: a linearizable read shows all that was acknowledged, and all that an earlier linearizable read showed, before it
 began. A session read shows at least its `FalconQ-Min-Index`, and never less than the session's last read.
-Must not know: how a node confirms that it leads.
 """
 
 from __future__ import annotations

@@ -4,7 +4,6 @@ What lives here: lost, lost on one node, phantom, duplicate, two values at one o
 failure that took effect.
 Rules: everything is one pass over arrays in offset order; what is equal on all nodes is looked at once. A topic that
 was deleted in the run owes nothing but that nothing of it comes back.
-Must not know: consumers.
 """
 
 from __future__ import annotations

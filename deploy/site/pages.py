@@ -3,7 +3,6 @@
 What lives here: hooks that mkdocs calls while it builds.
 Rules: docs/README.md is the index, and its tables are the navigation. A link that leaves docs/ leads to a page with
 that file, so that the same links work on a code host and on the site.
-Must not know: what the pages say.
 """
 
 from __future__ import annotations

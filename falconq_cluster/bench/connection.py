@@ -3,8 +3,6 @@
 Rules:
 - One request at a time; a connection that broke is opened again at the next node.
 - Only answers with a Content-Length are read, as nodes give them.
-
-Must not know: what is asked, what is counted.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 Rules:
 - Memory does not grow with the number of requests: latencies are counted by size, exact to 1 %.
 - What is done after the end of the measured time is not in the rate, but its latency counts.
-
-Must not know: requests, connections, clocks (times are given, in seconds from the first measured moment).
 """
 
 from __future__ import annotations

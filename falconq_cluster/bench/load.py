@@ -4,8 +4,6 @@ Rules:
 - At a fixed rate, a latency counts from when its request was due, also if no connection was free then: a cluster that
   hangs can't hide the requests that it delayed. What was due and never sent counts as an error.
 - The load ends by itself, or when it is stopped; it leaves no connection open.
-
-Must not know: terminals, what is asked.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 Rules:
 - Latencies are on a logarithmic scale, so that a pause of seconds does not flatten all else.
 - It needs nothing from elsewhere.
-
-Must not know: how anything was measured.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 Rules:
 - A connection that reads has a consumer of its own. At the end of the topic it starts again; that is not measured.
 - A message is made once: building it is not measured.
-
-Must not know: connections, rates, figures.
 """
 
 from __future__ import annotations

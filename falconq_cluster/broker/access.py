@@ -2,8 +2,6 @@
 
 Rules:
 - A token that is created or revoked through one node is known to all others once they have applied the change.
-
-Must not know: HTTP, what a role allows.
 """
 
 from __future__ import annotations
@@ -11,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from falconq_cluster.broker.api.access import Token, TokenRequest
-from falconq_cluster.broker.awaited import AwaitedProposals
-from falconq_cluster.broker.waiting import accepted
+from falconq_cluster.broker.proposals.futures import AwaitedProposals
+from falconq_cluster.broker.proposals.waiters import accepted
 from falconq_cluster.machine.commands.access import CreateLimitedToken, CreateToken, RevokeToken
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
 from falconq_cluster.machine.format.rows import TokenRow

@@ -3,8 +3,6 @@
 Rules:
 - A request that does not fit its topic is refused before anything is proposed.
 - A request returns when a majority has its messages on disk.
-
-Must not know: HTTP, how messages are delivered.
 """
 
 from __future__ import annotations
@@ -14,9 +12,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from falconq_cluster.broker.api.messages import AppendedRange, AtomicRequest, PackedMessages, Published, PublishRequest
-from falconq_cluster.broker.awaited import AwaitedProposals
 from falconq_cluster.broker.batches import ProposedBatch
 from falconq_cluster.broker.plain_batches import PlainBatch, appended_ranges, publish_keyed
+from falconq_cluster.broker.proposals.futures import AwaitedProposals
 from falconq_cluster.broker.proposals.pipeline import Proposals
 from falconq_cluster.broker.publishing import Composer, is_misrouted, published, published_all
 from falconq_cluster.broker.single_publishes import SinglePublishes

@@ -6,8 +6,6 @@ Rules:
 - A bounded number of its messages is outstanding at once, so that no loop iteration has to apply and answer all of a
   large batch.
 - Cancelling the wait cancels the messages that have no sequence yet.
-
-Must not know: HTTP, the format of a batch.
 """
 
 from __future__ import annotations
@@ -18,13 +16,13 @@ from typing import TypeVar
 
 from falconq_cluster.broker.api.messages import Published
 from falconq_cluster.broker.proposals.pipeline import Proposals
+from falconq_cluster.broker.proposals.waiters import Outcome, Waiter
 from falconq_cluster.broker.publishing import published
-from falconq_cluster.broker.waiting import Outcome, Waiter
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import Append, AppendMany
 from falconq_cluster.machine.settings import TopicConfig
 
-TURN_MESSAGES = 50
+MESSAGES_PER_ITERATION = 50
 """Messages proposed in one loop iteration: they take 1 ms."""
 
 ON_THE_WAY_MAX = 1_000
@@ -68,7 +66,7 @@ class ProposedBatch:
                     self._finish(place, error)
                 else:
                     self._waiters.append(waiter)
-                if place % TURN_MESSAGES == TURN_MESSAGES - 1:
+                if place % MESSAGES_PER_ITERATION == MESSAGES_PER_ITERATION - 1:
                     await asyncio.sleep(0)
                     await self._wait_for_room()
         except asyncio.CancelledError:

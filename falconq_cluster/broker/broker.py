@@ -3,8 +3,6 @@
 Rules:
 - Cancelling a call cancels its own operation and nothing else.
 - A request that does not fit its topic is refused before anything is proposed.
-
-Must not know: HTTP.
 """
 
 from __future__ import annotations
@@ -42,13 +40,9 @@ from falconq_cluster.broker.api.streams import StreamPart, StreamRequest
 from falconq_cluster.broker.appends import Appends
 from falconq_cluster.broker.consumers import consumer_info, consumers_page, offsets_at, seek_operation, set_operation
 from falconq_cluster.broker.dead_letters import dead_letter_page, redrive_info, redrive_operation
+from falconq_cluster.broker.delivery.dispatcher import Dispatcher
 from falconq_cluster.broker.delivery.leases import Settlement, as_ranges, key_of, leases_of
-from falconq_cluster.broker.delivery.pulls import Pulls
-from falconq_cluster.broker.delivery.streams import Stream
-from falconq_cluster.broker.delivery.topic_pulls import TopicsPull
-from falconq_cluster.broker.messages import Messages
-from falconq_cluster.broker.proposals.pipeline import Proposals
-from falconq_cluster.broker.reading import (
+from falconq_cluster.broker.delivery.results import (
     known_config,
     known_topic,
     partition_statuses,
@@ -57,9 +51,13 @@ from falconq_cluster.broker.reading import (
     topic_info,
     topic_set,
 )
+from falconq_cluster.broker.delivery.streams import Stream
+from falconq_cluster.broker.delivery.topic_pulls import TopicsPull
+from falconq_cluster.broker.messages import Messages
+from falconq_cluster.broker.proposals.pipeline import Proposals
+from falconq_cluster.broker.proposals.waiters import Cancellable, Outcome, accepted
+from falconq_cluster.broker.quotas.token_quotas import share_within
 from falconq_cluster.broker.reads.freshness import unconfirmed
-from falconq_cluster.broker.shares import share_within
-from falconq_cluster.broker.waiting import Cancellable, Outcome, accepted
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
 from falconq_cluster.machine.commands.consumers import (
@@ -82,7 +80,7 @@ class Broker(Appends):
 
     def __init__(self, proposals: Proposals, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(proposals, loop)
-        self._pulls = Pulls(proposals)
+        self._pulls = Dispatcher(proposals)
         self._messages = Messages(proposals, self, asyncio.Lock())
         self._is_ending = False
 

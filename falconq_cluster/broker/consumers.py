@@ -3,8 +3,6 @@
 Rules:
 - A time is resolved to offsets in this node's store before the operation is proposed, so that no node has to search
   while it applies. Messages published later have higher offsets in any case.
-
-Must not know: HTTP.
 """
 
 from __future__ import annotations
@@ -13,7 +11,7 @@ import asyncio
 from collections.abc import Callable
 
 from falconq_cluster.broker.api.consumers import ConsumerInfo, ConsumerRequest, SeekRequest
-from falconq_cluster.broker.reading import known_topic
+from falconq_cluster.broker.delivery.results import known_topic
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.consumers import Seek, SetConsumer, Start, StartKind

@@ -2,8 +2,6 @@
 
 Rules:
 - A message that somebody published to the dead-letter topic is shown too, without a reason.
-
-Must not know: HTTP.
 """
 
 from __future__ import annotations
@@ -15,7 +13,7 @@ from falconq_cluster.broker.api.dead_letters import (
     RedriveInfo,
     RedriveRequest,
 )
-from falconq_cluster.broker.reading import known_topic
+from falconq_cluster.broker.delivery.results import known_topic
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.consumers import NOTHING, Redrive, Redriven
 from falconq_cluster.machine.operations.dead_letters import dead_letters as marks

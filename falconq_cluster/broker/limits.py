@@ -3,8 +3,6 @@
 Rules:
 - Every queue of the broker is bounded by one of these limits; at the limit, requests are refused early and clearly.
 - Members may have different limits.
-
-Must not know: where the values come from, Prometheus.
 """
 
 from __future__ import annotations

@@ -5,8 +5,6 @@ Rules:
   is bounded.
 - A message is read in the same loop iteration in which it was found, so an answer shows one log index.
 - An update names the position that this node's store shows. If the message has moved, the machine finds it by its id.
-
-Must not know: HTTP, how a message is found in the store.
 """
 
 from __future__ import annotations
@@ -23,11 +21,11 @@ from falconq_cluster.broker.api.message import (
     MessageDeliveryState,
     MessageId,
 )
-from falconq_cluster.broker.awaited import AwaitedProposals
+from falconq_cluster.broker.delivery.results import known_topic
+from falconq_cluster.broker.proposals.futures import AwaitedProposals
+from falconq_cluster.broker.proposals.partitioner import level_of
 from falconq_cluster.broker.proposals.pipeline import Proposals
-from falconq_cluster.broker.proposals.routing import level_of
-from falconq_cluster.broker.reading import known_topic
-from falconq_cluster.broker.waiting import Outcome, Waiter, accepted
+from falconq_cluster.broker.proposals.waiters import Outcome, Waiter, accepted
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, EditOperation, MessageChanged

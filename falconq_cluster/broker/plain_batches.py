@@ -4,8 +4,6 @@ Rules:
 - Messages of one partition and level become record batches as large as merged appends, in their order.
 - Each message has its own result. If a record batch was refused, or its outcome is unknown, this is the result of all
   its messages.
-
-Must not know: HTTP.
 """
 
 from __future__ import annotations
@@ -18,8 +16,8 @@ from itertools import accumulate
 from falconq_cluster.broker.api.messages import AppendedRange, PackedMessages, Published
 from falconq_cluster.broker.batches import ProposedBatch
 from falconq_cluster.broker.proposals.pipeline import Proposals
+from falconq_cluster.broker.proposals.waiters import Outcome, Waiter, accepted
 from falconq_cluster.broker.publishing import Composer, check_parts, is_misrouted, published, published_each
-from falconq_cluster.broker.waiting import Outcome, Waiter, accepted
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import (
     KEYED_COUNT_MAX,

@@ -4,8 +4,6 @@ Rules:
 - Everything that depends only on the topic's settings is validated here, before anything is proposed; the machine
   validates it again.
 - The `traceparent` of a message is stored, but repeats of a publish may differ in it.
-
-Must not know: HTTP, how operations are proposed.
 """
 
 from __future__ import annotations
@@ -16,8 +14,8 @@ import msgspec
 
 from falconq_cluster.broker.api.messages import AtomicRequest, Published, PublishRequest
 from falconq_cluster.broker.limits import BrokerLimits
-from falconq_cluster.broker.proposals.routing import RoundRobin, level_of, partition_of_key
-from falconq_cluster.broker.waiting import Outcome, accepted
+from falconq_cluster.broker.proposals.partitioner import RoundRobin, level_of, partition_of_key
+from falconq_cluster.broker.proposals.waiters import Outcome, accepted
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import (
     Append,

@@ -4,8 +4,6 @@ Rules:
 - Each has the outcome that it would have had alone, after the outbox had merged it with the others.
 - A publish that a rate quota counts, or that has to be routed again (P16), is proposed alone.
 - An operation is withdrawn only when all its publishers are gone.
-
-Must not know: HTTP, asyncio.
 """
 
 from __future__ import annotations
@@ -16,8 +14,8 @@ import structlog
 
 from falconq_cluster.broker.api.messages import Published
 from falconq_cluster.broker.proposals.pipeline import Proposals
+from falconq_cluster.broker.proposals.waiters import Outcome, Waiter, accepted
 from falconq_cluster.broker.publishing import Composer, is_misrouted, published_each
-from falconq_cluster.broker.waiting import Outcome, Waiter, accepted
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import Append, Appended
 from falconq_cluster.machine.commands.base import NO_DEADLINE

@@ -3,8 +3,6 @@
 Rules:
 - Users choose the names, and each is a time series in Prometheus: a bounded number is counted apart, the rest together,
   so that sums stay true.
-
-Must not know: Prometheus.
 """
 
 from __future__ import annotations

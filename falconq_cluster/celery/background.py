@@ -4,8 +4,6 @@ Rules:
 - The loop never waits for a pull. Without a loop, Celery blocks while all its processes are busy, and then neither
   answers `inspect` nor hears of a `revoke`.
 - The end of a request, and what it raised, reach the loop through a socket, as a frame of any other broker does.
-
-Must not know: what is requested.
 """
 
 from __future__ import annotations

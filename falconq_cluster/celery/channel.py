@@ -5,8 +5,6 @@ Rules:
 - Any other queue that is bound to an exchange is a consumer of the exchange's topic, and takes what its binding
   matches. So broadcasts and replies need no state that processes share.
 - The delivery tag of a message is its lease.
-
-Must not know: how messages are pulled, how leases are settled.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ from kombu.transport import virtual
 from falconq_cluster.celery.session import Session
 from falconq_cluster.client import Message
 from falconq_cluster.client.errors import ConsumerNotFound, Forbidden, TopicNotFound
-from falconq_cluster.client.workers.working import RejectMessage, RetryLater
+from falconq_cluster.client.workers.outcomes import RejectMessage, RetryLater
 from falconq_cluster.tasks.leases import Place, Released
 from falconq_cluster.tasks.queues import PRIORITIES, QUEUE_SETTINGS
 

@@ -1,7 +1,4 @@
-"""What all channels of one connection share.
-
-Must not know: kombu.
-"""
+"""What all channels of one connection share."""
 
 from __future__ import annotations
 

@@ -5,8 +5,6 @@ Rules:
   single long poll serves all queues.
 - A channel that holds as many messages as it may gets none, and a message is pulled only when somebody takes it next:
   the most urgent one that waits is always next.
-
-Must not know: Celery, how messages are stored.
 """
 
 from __future__ import annotations

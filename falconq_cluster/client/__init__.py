@@ -9,8 +9,8 @@ from falconq_cluster.client.errors import ProblemError, UnknownOutcome, Unreacha
 from falconq_cluster.client.producers.async_producer import AsyncProducer
 from falconq_cluster.client.producers.producer import Producer
 from falconq_cluster.client.workers.async_worker import AsyncWorker
+from falconq_cluster.client.workers.outcomes import RejectMessage, RetryLater
 from falconq_cluster.client.workers.worker import Worker
-from falconq_cluster.client.workers.working import RejectMessage, RetryLater
 
 __all__ = (
     "AsyncClient",

@@ -3,8 +3,6 @@
 Rules:
 - Ids, log indexes and the tokens of leases are opaque strings.
 - A field that this version does not know is ignored, so newer nodes can be asked.
-
-Must not know: requests, transports.
 """
 
 from __future__ import annotations

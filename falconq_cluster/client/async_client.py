@@ -3,8 +3,6 @@
 Rules:
 - Its methods are those of `Client`, and what they ask is built in one place, `calls/`.
 - Every call has a deadline; `within` sets another one.
-
-Must not know: what is asked, how retries are decided.
 """
 
 from __future__ import annotations
@@ -33,9 +31,9 @@ from falconq_cluster.client.connections.credentials import Credentials
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.connections.nodes import Nodes
 from falconq_cluster.client.errors import BadRequest, TopicNotFound
-from falconq_cluster.client.following import PAUSE_S, Following
+from falconq_cluster.client.event_stream import PAUSE_S, Following
+from falconq_cluster.client.producers.accumulator import OnDelivery
 from falconq_cluster.client.producers.async_producer import AsyncProducer
-from falconq_cluster.client.producers.producing import OnDelivery
 from falconq_cluster.client.workers.async_worker import (
     CONCURRENCY,
     LEASE_MS,

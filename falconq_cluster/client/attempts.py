@@ -3,8 +3,6 @@
 Rules:
 - An id is used again until an answer has messages: a request that was given up may still take some under it.
 - No two calls have one id at the same time, also in threads.
-
-Must not know: transports.
 """
 
 from __future__ import annotations

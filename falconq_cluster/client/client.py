@@ -3,8 +3,6 @@
 Rules:
 - Its methods are those of `AsyncClient`, and what they ask is built in one place, `calls/`.
 - It starts no thread; several threads may share it.
-
-Must not know: what is asked, how retries are decided.
 """
 
 from __future__ import annotations
@@ -33,9 +31,9 @@ from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.connections.nodes import Nodes
 from falconq_cluster.client.connections.transport import Transport
 from falconq_cluster.client.errors import BadRequest, TopicNotFound
-from falconq_cluster.client.following import PAUSE_S, Following
+from falconq_cluster.client.event_stream import PAUSE_S, Following
+from falconq_cluster.client.producers.accumulator import OnDelivery
 from falconq_cluster.client.producers.producer import Producer
-from falconq_cluster.client.producers.producing import OnDelivery
 from falconq_cluster.client.workers.async_worker import CONCURRENCY, LEASE_MS, STOP_S, WAIT_MS, WorkerOptions
 from falconq_cluster.client.workers.worker import Worker
 

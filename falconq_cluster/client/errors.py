@@ -4,8 +4,6 @@ Rules:
 - Every error is a `FalconQError`; `code` says whether it is worth a repeat, `message` what to do.
 - `UnknownOutcome` is the only one after which the request may have been carried out.
 - A code that this version does not know becomes a `ProblemError`.
-
-Must not know: transports.
 """
 
 from __future__ import annotations

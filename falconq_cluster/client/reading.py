@@ -3,8 +3,6 @@
 Rules:
 - A publisher chooses the numbers of its message. One that can't be read would keep every other message of the same
   answer from its reader, again and again, until all of them are dead letters.
-
-Must not know: single routes.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 Rules:
 - Without the library, or outside of a span, nothing is added.
-
-Must not know: exporters, samplers; the program has set them up, or has none.
 """
 
 from __future__ import annotations

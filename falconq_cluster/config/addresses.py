@@ -2,8 +2,6 @@
 
 Rules:
 - A value that can't be read is refused with a sentence that shows it.
-
-Must not know: which setting holds one.
 """
 
 from __future__ import annotations

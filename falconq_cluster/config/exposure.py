@@ -1,7 +1,4 @@
-"""Exposure: what an address needs before other machines may reach it.
-
-Must not know: other settings.
-"""
+"""Exposure: what an address needs before other machines may reach it."""
 
 from __future__ import annotations
 

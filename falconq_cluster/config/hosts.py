@@ -2,8 +2,6 @@
 
 Rules:
 - Entries are in lower case, as browsers send them. `*` matches everything, `*.` before a name everything under it.
-
-Must not know: how the lists are applied.
 """
 
 from __future__ import annotations

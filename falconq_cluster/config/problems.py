@@ -1,7 +1,4 @@
-"""What is wrong with settings, in sentences: which one, where it was set, and what to write instead.
-
-Must not know: which settings exist.
-"""
+"""What is wrong with settings, in sentences: which one, where it was set, and what to write instead."""
 
 from __future__ import annotations
 

@@ -5,8 +5,6 @@ Rules:
   a cluster changes its secret one node at a time.
 - A secret short enough to guess is refused.
 - No error contains a secret.
-
-Must not know: who uses it.
 """
 
 from __future__ import annotations

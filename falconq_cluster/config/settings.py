@@ -3,8 +3,6 @@
 Rules:
 - Every setting has a default that is safe on a laptop, and a row in docs/configuration.md.
 - An invalid value is refused at start with a sentence that names the setting, the value and what to do.
-
-Must not know: who uses a setting.
 """
 
 from __future__ import annotations
@@ -19,6 +17,7 @@ from pydantic import Field, SecretStr, model_validator
 
 from falconq_cluster.config.addresses import Address
 from falconq_cluster.config.exposure import check_for_clients, check_for_nodes
+from falconq_cluster.config.jwt import WebTokenSettings
 from falconq_cluster.config.problems import doubts_of_size, unknown_variables
 from falconq_cluster.config.secret import read_secrets
 from falconq_cluster.config.sources import (
@@ -33,8 +32,7 @@ from falconq_cluster.config.sources import (
     UrlField,
     load_from_all_sources,
 )
-from falconq_cluster.config.tls import TlsFiles
-from falconq_cluster.config.web_tokens import WebTokenSettings
+from falconq_cluster.tls import TlsFiles
 
 RETENTION_DEFAULT_MS = 1_209_600_000
 """Two weeks, as in machine/commands/capacity.py."""

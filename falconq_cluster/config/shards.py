@@ -1,7 +1,4 @@
-"""The name of the one Raft group that a process holds today (docs/adr/membership.md).
-
-Must not know: what is in a shard.
-"""
+"""The name of the one Raft group that a process holds today (docs/adr/membership.md)."""
 
 FIRST_SHARD = "shard-0"
 """A hello or a data directory that names no shard is of this one, so earlier releases read and write the same bytes."""

@@ -2,8 +2,6 @@
 
 Rules:
 - Flags override `FALCONQ_…` variables, which override the `--config` file.
-
-Must not know: which settings there are.
 """
 
 from __future__ import annotations
@@ -20,8 +18,8 @@ from pydantic_settings.sources import InitSettingsSource, TomlConfigSettingsSour
 
 from falconq_cluster.config.addresses import Address, check_name, parse_peers
 from falconq_cluster.config.hosts import read_hosts, read_origins
+from falconq_cluster.config.jwt import ClaimRule, read_rules
 from falconq_cluster.config.problems import describe_problems
-from falconq_cluster.config.web_tokens import ClaimRule, read_rules
 from falconq_cluster.errors import ConfigurationError
 
 ENVIRONMENT_PREFIX = "FALCONQ_"

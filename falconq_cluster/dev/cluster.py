@@ -4,8 +4,6 @@ Rules:
 - Each node is an ordinary `falconq serve`, configured by flags only and not by this process's environment.
 - Nodes are signalled by their own pid only. Their data stays when they stop.
 - A node is ready only when its own log says that it listens: another cluster may answer on the same port.
-
-Must not know: terminals, what clients do.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 Rules:
 - Every request has a timeout; an unreachable node is a value, not an exception.
-
-Must not know: what the routes mean.
 """
 
 from __future__ import annotations

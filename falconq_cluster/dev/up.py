@@ -4,8 +4,6 @@ Rules:
 - The nodes are always stopped before this returns.
 - The demo uses its own topic.
 - Nothing is started, and nobody else's cluster is touched, while a port is taken.
-
-Must not know: how nodes are started and stopped.
 """
 
 from __future__ import annotations

@@ -5,18 +5,16 @@ Rules:
 - `Query` refuses undeclared parameters; an undeclared header cannot be read.
 - Every status and error code that a route answers is declared.
 - A new route declares one `HttpOperation` per method beside its handler and passes it to `Route`; HEAD uses GET's.
-
-Must not know: aiohttp, routes, how a declaration becomes a document.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from enum import StrEnum
 
 import msgspec
 
+from falconq_cluster.auth.roles import Role
 from falconq_cluster.config.addresses import NAME_PATTERN
 from falconq_cluster.errors import FalconQError
 
@@ -28,25 +26,6 @@ PARTITION_MAX = 2**16 - 1
 
 Schema = Mapping[str, object]
 """A JSON Schema, 2020-12."""
-
-
-class Role(StrEnum):
-    """Whose requests an operation answers."""
-
-    EVERYBODY = "everybody"
-    """Also those without a token."""
-    ANY = "any"
-    """Those with any of the following."""
-    PUBLISH = "publish"
-    CONSUME = "consume"
-    MANAGE = "manage"
-    METRICS = "metrics"
-    ADMIN = "admin"
-    """A token with it may do everything."""
-
-
-GRANTED_ROLES = tuple(role for role in Role if role not in (Role.EVERYBODY, Role.ANY))
-"""What tokens may have."""
 
 
 def describe(text: str, **schema: object) -> msgspec.Meta:

@@ -1,7 +1,4 @@
-"""Limits of a node's HTTP server.
-
-Must not know: the code that enforces them.
-"""
+"""Limits of a node's HTTP server."""
 
 from __future__ import annotations
 

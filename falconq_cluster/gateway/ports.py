@@ -3,8 +3,6 @@
 Rules:
 - Every failed service call raises a `FalconQError`.
 - Status calls return at once, except a change of leader.
-
-Must not know: HTTP.
 """
 
 from __future__ import annotations

@@ -6,8 +6,6 @@ Rules:
 - A client that disconnects cancels only its own wait.
 - Plain requests take the lane (`http/lane.py`), all others aiohttp; both end in the same handlers.
 - Every answer names the node, the leader and the log index that it reflects.
-
-Must not know: what routes do, the log, the disk.
 """
 
 from __future__ import annotations
@@ -23,6 +21,8 @@ import structlog
 from aiohttp import web
 
 from falconq_cluster.broker.api.messages import Published
+from falconq_cluster.broker.quotas.admission import AdmissionControl
+from falconq_cluster.broker.quotas.usage import Usage, Usages
 from falconq_cluster.clock import Clock
 from falconq_cluster.config.addresses import Address
 from falconq_cluster.errors import FalconQError
@@ -34,8 +34,7 @@ from falconq_cluster.gateway.http.heads import Head, Heads
 from falconq_cluster.gateway.http.lane import Lane, LaneCall, LaneConnection
 from falconq_cluster.gateway.http.listener import ClientListener
 from falconq_cluster.gateway.http.origins import Origins, PageRules
-from falconq_cluster.gateway.http.routing import NO_VARIABLES, Answer, Route, Router
-from falconq_cluster.gateway.http.usage import Usage, Usages
+from falconq_cluster.gateway.http.routing import NO_VARIABLES, Response, Route, Router
 from falconq_cluster.gateway.http.wire import HttpCall, Sender, WireAnswer, WireStream, encode_answer, framing_doubt
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.ports import Begun, NodeStatus, Service, TokenService
@@ -51,7 +50,7 @@ from falconq_cluster.telemetry import Metrics
 
 log = structlog.get_logger(__name__)
 
-Ending = Published | FalconQError | Answer
+Ending = Published | FalconQError | Response
 LEAVE_MS = 300
 """How long a stopping node still answers on open connections: a busy client's next request arrives sooner."""
 LEAVE_POLL_S = 0.02
@@ -81,7 +80,7 @@ class Gateway:
     ) -> None:
         """Without the lane aiohttp parses all requests; the answers are the same."""
         self._service, self._tls = service, tls
-        self._usages = Usages.within(limits, clock, service)
+        self._usages = _usages(limits, clock, service)
         self.access = Access(tokens, admin_tokens, web_tokens, clock.wall_ms, self._usages)
         self._node, self._clock = node, clock
         self._metrics, self._limits = metrics, limits
@@ -232,7 +231,7 @@ class Gateway:
 
     async def _answer(
         self, request: web.BaseRequest, connection: ClientConnection, started_ms: int
-    ) -> tuple[Route | None, Mapping[str, str], Answer]:
+    ) -> tuple[Route | None, Mapping[str, str], Response]:
         """The matched route, None if there is none, its variables, and the answer."""
         route: Route | None = None
         variables = NO_VARIABLES
@@ -344,7 +343,7 @@ class Gateway:
             transport.write(b"".join(self._lane_parts(head, answer, started_ns)))
             connection.answered(closes=self._is_draining)
 
-    def _lane_parts(self, head: Head, answer: Answer, started_ns: int) -> tuple[bytes, ...]:
+    def _lane_parts(self, head: Head, answer: Response, started_ns: int) -> tuple[bytes, ...]:
         self._answered.add(head.route, head.method, answer, started_ns, head.headers, head.variables)
         lines = self._head(answer) + self._origins.head(head.headers)
         return encode_answer(answer, lines + "Connection: close\r\n" if self._is_draining else lines)
@@ -376,13 +375,13 @@ class Gateway:
         self._answered.add(None, NO_ROUTE, answer, self._clock.monotonic_ns(), lane=GENERAL)
         return WireAnswer(request, answer, self._head(answer), self._sender, closes=True)
 
-    def _refusal(self, error: FalconQError) -> Answer:
+    def _refusal(self, error: FalconQError) -> Response:
         if error.code.code == QUOTA_EXCEEDED:
             self._metrics.quota_refusals(quota := next(iter(error.details))).inc()  # The quota's name comes first.
             self._node.quota_refused(quota)
         return problem(error)
 
-    def _head(self, answer: Answer) -> str:
+    def _head(self, answer: Response) -> str:
         """The headers common to all answers, then the answer's own."""
         node = self._node
         index = node.applied_index if answer.index is None else answer.index
@@ -397,3 +396,18 @@ class Gateway:
         self._metrics.http_inflight.set(self.inflight_count)
         self._metrics.http_unread.set(self._sender.unread_bytes)
         self._metrics.http_open.set(self.connections_count)
+
+
+def _usages(limits: GatewayLimits, clock: Clock, service: Service) -> Usages:
+    """Returns the usage accounts of a node with these limits."""
+    intake = AdmissionControl(clock, places_max=limits.publishes_max) if limits.publishes_max else None
+    return Usages(
+        limits.token_quotas,
+        limits.requests_max,
+        clock.monotonic_ms,
+        service.stored_bytes,
+        intake=intake,
+        connections_max=limits.token_connections_max,
+        polls_max=limits.token_polls_max,
+        new_share=service.share,
+    )

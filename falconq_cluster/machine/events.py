@@ -3,8 +3,6 @@
 Rules:
 - Events say only what changed.
 - They are the same on every node that applies the entry.
-
-Must not know: the listeners.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 Rules:
 - All nodes use the same limits, so none is a node's own setting (machine/commands/capacity.py).
-
-Must not know: refusals and their wording.
 """
 
 from __future__ import annotations

@@ -5,8 +5,6 @@ Rules:
 - `apply` writes nothing. The caller writes the changes of an entry, with its index, in one batch before the next one.
 - A refusal is a result. An exception is a bug, and the process must stop.
 - Log time never goes back (P11).
-
-Must not know: clocks, random numbers, the disk, the log, clients.
 """
 
 from __future__ import annotations
@@ -41,13 +39,13 @@ from falconq_cluster.machine.format.rows import ClusterRow, MetaRow, OriginRow, 
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.operations.access import manage_token
 from falconq_cluster.machine.operations.append import append, append_keyed, append_many
+from falconq_cluster.machine.operations.cleanup import expire
 from falconq_cluster.machine.operations.consumers import manage_consumer
 from falconq_cluster.machine.operations.dead_letters.redrive import redrive
 from falconq_cluster.machine.operations.dedupe import DROPPED_PER_COMMAND_MAX, drop_over
 from falconq_cluster.machine.operations.delayed.scheduled_release import release_scheduled
 from falconq_cluster.machine.operations.edit import cancel_message, change_message
 from falconq_cluster.machine.operations.erasure import erase_deleted
-from falconq_cluster.machine.operations.expiry import expire
 from falconq_cluster.machine.operations.leases.ack_and_append import ack_and_append
 from falconq_cluster.machine.operations.leases.ack_ranges import ack_ranges
 from falconq_cluster.machine.operations.leases.lease import lease_pull, settle

@@ -5,8 +5,6 @@ Rules:
 - Both are stored or sent as arrays: fields are never reordered or removed, and new ones go to the end with a default.
 - A new setting also needs: `config_mistakes` in machine/operations/topics.py, `SETTINGS` in
   gateway/parsing/topic_settings.py, `TopicAnswer` in gateway/rendering/shapes.py, and docs/topics.md.
-
-Must not know: JSON, the effect of a setting.
 """
 
 from __future__ import annotations
@@ -107,7 +105,7 @@ class Quotas(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What a topic or an access token may use; 0 is no limit."""
 
     publishes_per_second: int = 0
-    """Messages, at each node (broker/rates.py)."""
+    """Messages, at each node (broker/quotas/rate_limits.py)."""
     bytes_per_second: int = 0
     """Of published messages, at each node."""
     requests: int = 0

@@ -3,8 +3,6 @@
 Rules:
 - Rows that several operations of one entry touch are encoded once, at the end.
 - Changes keep the order of the operations, so all nodes write and hash the same bytes.
-
-Must not know: the meaning of an operation.
 """
 
 from __future__ import annotations

@@ -6,8 +6,6 @@ Rules:
 - New rows and results, and what a leader proposes on its own, ask for the version in the same way.
 - A version is never taken back. A release reads all versions up to its own, and refuses data of a later one before it
   reads any.
-
-Must not know: who the members are.
 """
 
 from __future__ import annotations

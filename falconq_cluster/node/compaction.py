@@ -5,8 +5,6 @@ Rules:
 - It waits while a backup or a transfer reads a snapshot, for which the store would keep everything.
 - Ranges too small to compact are left to LevelDB, which merges its tables as they grow; so are those pending when the
   process ends.
-
-Must not know: why keys were trimmed.
 """
 
 from __future__ import annotations

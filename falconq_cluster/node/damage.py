@@ -5,8 +5,6 @@ Rules:
   can be elected.
 - A note in the data directory refuses the next start: the node would serve until it reads the damaged part again, and
   each crash leaves requests with an unknown outcome. Replacing the data removes the note.
-
-Must not know: what a store is, HTTP.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 Rules:
 - The mark leaves room for the journal, the flushes and the compactions that consuming and retention need.
 - Messages are taken again once there is a quarter more than the mark.
-
-Must not know: what the other members have.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ Rules:
 - An event never changes, and its id follows from its fields.
 - The newest `EVENTS_MAX` are kept. So members that have met the same events hold the same list, in whatever order and
   however often they met them.
-
-Must not know: where events come from.
 """
 
 from __future__ import annotations

@@ -6,8 +6,6 @@ Rules:
   see the topic are shown it.
 - Leaders and connections are looked at; a connection that is lost and back between two looks is missed.
 - Of dead letters and refusals only the beginning is an event.
-
-Must not know: HTTP.
 """
 
 from __future__ import annotations

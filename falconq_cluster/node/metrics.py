@@ -2,8 +2,6 @@
 
 Rules:
 - Counters are read at each scrape, so counting costs one addition.
-
-Must not know: HTTP, how metrics are rendered.
 """
 
 from __future__ import annotations

@@ -5,8 +5,6 @@ Rules:
 - The journal and the store are aligned before the node takes part (P8): if the store is ahead, the journal restarts
   there; if entries between the two are missing, the start is refused.
 - A clean stop flushes the store.
-
-Must not know: sockets, HTTP, threads, which clock runs.
 """
 
 from __future__ import annotations

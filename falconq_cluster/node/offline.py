@@ -2,8 +2,6 @@
 
 Rules:
 - Nothing is read before the data directory is locked, so a running node is never disturbed.
-
-Must not know: prompts, what the work means.
 """
 
 from __future__ import annotations

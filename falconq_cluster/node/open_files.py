@@ -2,8 +2,6 @@
 
 Rules:
 - Clients never use up the files that Raft, the journal and the store need: without them the node would stop.
-
-Must not know: settings, sockets.
 """
 
 from __future__ import annotations

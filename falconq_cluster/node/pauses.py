@@ -2,8 +2,6 @@
 
 Rules:
 - A stall is seen by a timer that runs late, whatever held it up: long work, a collection, or another process.
-
-Must not know: what the loop does.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ Rules:
 - The node is asked at a local address, whatever address it listens on.
 - Its certificate is not checked: it is made out to the names by which others know the node.
 - An unreachable node is an answer, not an exception. Every wait has a limit.
-
-Must not know: how a node comes to its answers.
 """
 
 from __future__ import annotations

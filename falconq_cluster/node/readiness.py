@@ -2,8 +2,6 @@
 
 Rules:
 - A line has all current reasons. A change that is undone between two checks is not logged.
-
-Must not know: where the reasons come from.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 Rules:
 - Answers show this node's view at once, even without a leader; what only a leader knows is null elsewhere.
 - A request to move leadership ends in a bounded time.
-
-Must not know: HTTP.
 """
 
 from __future__ import annotations
@@ -13,14 +11,14 @@ import asyncio
 from collections.abc import Callable, Generator
 
 from falconq_cluster import __version__
-from falconq_cluster.broker.awaited import AwaitedProposals
-from falconq_cluster.broker.waiting import accepted
+from falconq_cluster.broker.proposals.futures import AwaitedProposals
+from falconq_cluster.broker.proposals.waiters import accepted
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.ports import ClusterEvent
 from falconq_cluster.gateway.rendering.cluster_shapes import ReportAnswer
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
 from falconq_cluster.machine.commands.cluster import AddMember, RemoveMember
-from falconq_cluster.node.bulletins import Bulletins
+from falconq_cluster.node.gossip import Bulletins
 from falconq_cluster.node.history import History
 from falconq_cluster.node.node import Node
 from falconq_cluster.raft.snapshots.backup import write_backup

@@ -4,8 +4,6 @@ Rules:
 - A bounded number of topics and of consumers has rows of its own; the others are added up as `(other)`.
 - What a topic keeps and what its consumers have left is shown by the leader alone: the views of other nodes would
   differ by what is not applied there yet.
-
-Must not know: HTTP, how metrics are rendered.
 """
 
 from __future__ import annotations

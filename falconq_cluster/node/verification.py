@@ -4,8 +4,6 @@ Rules:
 - What a start would refuse is a problem, and so is what it would only meet later.
 - A torn end of the journal is none: a kill or a power loss leaves one, and nothing in it was acknowledged.
 - References are checked only where every pair is readable; else one damaged table would look like many mistakes.
-
-Must not know: who asks, how problems are shown.
 """
 
 from __future__ import annotations

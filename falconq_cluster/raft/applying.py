@@ -4,8 +4,6 @@ Rules:
 - An entry is applied only once it is committed and synced here (P2).
 - What is left follows in the next loop iterations, even during a sync: a sync moves neither of the two indexes.
 - Nothing is applied while a snapshot replaces the store.
-
-Must not know: what entries mean, who votes.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 Rules:
 - A frame that promises durability (an answer to entries, a vote, a vote request) goes through `promise`. It leaves only
   after a sync of everything written before it. Others go to `network` and leave at once.
-
-Must not know: when steps run.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ Rules:
 - Jobs run one at a time, in the order of their submission; `done` runs on the loop, in the same order.
 - Every submitted job runs, also when the worker is stopped after it.
 - A node whose disk stalled does not campaign until a sync was fast again (P7).
-
-Must not know: what the steps do.
 """
 
 from __future__ import annotations

@@ -5,8 +5,6 @@ Rules:
 - Promises leave after the sync that covers them.
 - Keepalives continue during a sync, but not when it stalls (P7).
 - An unexpected exception in a step or callback stops the process before it can diverge (L12).
-
-Must not know: HTTP, what commands mean.
 """
 
 from __future__ import annotations

@@ -6,8 +6,6 @@ Rules:
   sent only from the cluster version on in which every member knows it (P18), or to members whose Hello asks for it.
 - `changes` is left out while members have never changed.
 - A frame that cannot be decoded raises `FrameError`, which closes the connection.
-
-Must not know: sockets, PySyncObj.
 """
 
 from __future__ import annotations
@@ -297,7 +295,7 @@ class TransferWanted(Frame, frozen=True, tag=28):
 
 
 class Bulletin(Frame, frozen=True, tag=29):
-    """What the sender has to tell operators (node/bulletins.py); consensus only carries it."""
+    """What the sender has to tell operators (node/gossip.py); consensus only carries it."""
 
     content: bytes
 

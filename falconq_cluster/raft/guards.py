@@ -5,8 +5,6 @@ Rules:
 - A follower never shortens a log that matches (S2), and never uses a commit index beyond its verified (S1) and synced
   (P2) entries.
 - A leader counts an answer only for its own term, member and reset (S11, S12, L1).
-
-Must not know: PySyncObj's objects, sockets, time.
 """
 
 from __future__ import annotations

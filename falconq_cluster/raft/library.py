@@ -4,8 +4,6 @@ Rules:
 - Every private name that is used is in PRIVATE_NAMES, and a contract test fails when a release changes one.
 - The library never campaigns, applies, compacts or loads a snapshot by itself.
 - Nothing is applied beyond the synced log (P2).
-
-Must not know: sockets, disks, commands.
 """
 
 from __future__ import annotations

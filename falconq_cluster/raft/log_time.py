@@ -5,8 +5,6 @@ Rules:
 - Log time is compared with people's clocks: it is drawn to the wall clock by at most 5 %.
 - Elapsed time measures promises such as leases: it follows the leader's monotonic clock alone and never steps.
 - A reading of elapsed time belongs to the term of the leader that made it.
-
-Must not know: entries, leases, the network.
 """
 
 from __future__ import annotations

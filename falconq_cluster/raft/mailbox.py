@@ -3,8 +3,6 @@
 Rules:
 - A bulletin is only kept here, and read outside of the driver's steps: no mistake in it can stop consensus.
 - Bulletins may be lost; when nobody reads them, the oldest go.
-
-Must not know: what a bulletin says.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 Rules:
 - All callbacks run on the one loop thread.
 - `send` never blocks and never raises for a lost peer.
-
-Must not know: sockets, threads, PySyncObj.
 """
 
 from __future__ import annotations

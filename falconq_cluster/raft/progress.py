@@ -2,8 +2,6 @@
 
 Rules:
 - All times are readings of `Clock.monotonic_ns`; nothing but explanations for people depends on them.
-
-Must not know: who asks.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ Rules:
 - One write batch per entry carries all its changes and the applied index, so a replay skips applied entries (P1).
 - The journal is cut only up to an index that a finished flush covers.
 - A snapshot becomes the store by replacing one small file.
-
-Must not know: terms, votes, PySyncObj, frames, HTTP.
 """
 
 from __future__ import annotations

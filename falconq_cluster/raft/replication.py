@@ -4,8 +4,6 @@ Rules:
 - The checks of guards.py run wherever log messages enter or leave.
 - A learner's answers decide only what is sent to it next (P4).
 - A peer is hidden from the library while it needs a snapshot (L3) or its window is full (L13), and this node leads.
-
-Must not know: votes, timers, disks.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 Rules:
 - A follower is sent more only while its window has room, so a backlog of any size takes bounded memory on both sides.
-
-Must not know: the library, frames, connections.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 Rules:
 - A ready node is formed, on record and caught up, and knows a leader; each reason against readiness says what to do.
 - Nothing here changes state, except for a leadership transfer.
-
-Must not know: HTTP.
 """
 
 from __future__ import annotations

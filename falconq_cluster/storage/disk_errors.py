@@ -4,8 +4,6 @@ Rules:
 - Exit code 74 blames the disk, and the message says what to do; 70 means a bug in this program, 78 that the node can't
   work as it was started.
 - For a full disk the message names the directory.
-
-Must not know: which part of the program used the disk.
 """
 
 from __future__ import annotations

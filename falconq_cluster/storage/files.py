@@ -3,8 +3,6 @@
 Rules:
 - Written bytes are durable only after `File.sync`, and names only after `sync_directory`.
 - `replace_file` is atomic, and durable when it returns.
-
-Must not know: formats.
 """
 
 from __future__ import annotations

@@ -6,8 +6,6 @@ Rules:
 - Every block read from disk is checked: a flipped bit is an error, never another value.
 - `flush` moves all earlier writes into tables, and raises when it cannot tell that it did.
 - LevelDB is closed only when no call into it runs and no iterator is open: it frees memory that they use.
-
-Must not know: what the bytes mean, the journal.
 """
 
 from __future__ import annotations

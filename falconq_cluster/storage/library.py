@@ -2,8 +2,6 @@
 
 Rules:
 - Both packages have the same names, and read each other's files.
-
-Must not know: what a store does with it.
 """
 
 import sys

@@ -2,8 +2,6 @@
 
 Rules:
 - The kernel releases the lock when the process ends for any reason, so a stale lock cannot exist.
-
-Must not know: what is in the directory.
 """
 
 from __future__ import annotations

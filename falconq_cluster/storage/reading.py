@@ -4,8 +4,6 @@ Rules:
 - LevelDB writes wherever it opens a store, so it gets a temporary directory with links to the tables. It never writes
   to a table that exists, and what it removes there are links.
 - It removes links to tables that the store no longer names before it writes any, so no new table follows a link.
-
-Must not know: what the bytes mean, who holds the directory.
 """
 
 from __future__ import annotations

@@ -6,8 +6,6 @@ Rules:
 - One thread at a time reads and writes. Blocking calls (`flush`, `compact`, `close`, `discard`) run in another thread,
   in the order of their requests.
 - The reading and writing side calls `retire` before a close is requested.
-
-Must not know: what the bytes mean.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 Rules:
 - Declaring an actor asks no node, so a module of actors can be imported without a cluster.
 - Nodes keep delayed messages; there are no delay queues.
-
-Must not know: how leases are extended and settled.
 """
 
 from __future__ import annotations

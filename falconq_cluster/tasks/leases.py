@@ -4,8 +4,6 @@ Rules:
 - A lease is held from its delivery until a node has answered its ack, so that no task is delivered twice without need.
 - What is done while a request is under way is settled with the next one.
 - Nothing is locked while a node is asked.
-
-Must not know: any task library.
 """
 
 from __future__ import annotations
@@ -18,7 +16,7 @@ from typing import NamedTuple
 
 from falconq_cluster.client import Client, Extend, ProblemError, UnknownOutcome
 from falconq_cluster.client.calls.queues import LEASES_MAX
-from falconq_cluster.client.workers.working import Outcomes
+from falconq_cluster.client.workers.outcomes import Outcomes
 
 log = logging.getLogger(__name__)
 

@@ -1,7 +1,4 @@
-"""A queue of tasks as a topic, and a task's bytes as a message.
-
-Must not know: any task library.
-"""
+"""A queue of tasks as a topic, and a task's bytes as a message."""
 
 from __future__ import annotations
 

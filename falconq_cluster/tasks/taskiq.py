@@ -3,8 +3,6 @@
 Rules:
 - A task is pulled only when the worker asks for the next one.
 - Troubles of the cluster are logged and outlived; a refusal ends the worker.
-
-Must not know: how leases are extended and settled.
 """
 
 from __future__ import annotations

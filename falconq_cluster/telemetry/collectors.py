@@ -4,8 +4,6 @@ Rules:
 - Counting takes no lock, so each value is written by one thread at a time.
 - A row is no object of its own: the garbage collector would stop the loop to look at thousands of them.
 - The library writes the text, a bounded number of rows at a time.
-
-Must not know: which metrics there are.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 Rules:
 - A log event is a stable name in the past tense with fields, on stderr; never a body, key or token.
-
-Must not know: who logs.
 """
 
 from __future__ import annotations

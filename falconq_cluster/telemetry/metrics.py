@@ -3,8 +3,6 @@
 Rules:
 - A metric is `falconq_<noun>_<unit>[_total]`, with labels of few values and a row in docs/metrics.md. Metrics of
   consensus and storage have the label `shard`.
-
-Must not know: who counts.
 """
 
 from __future__ import annotations

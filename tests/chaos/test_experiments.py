@@ -2,7 +2,6 @@
 
 What lives here: the short pass of what `make chaos` does at length.
 Rules: a run must be valid, not only without an anomaly. Namespaces need root: without it nothing here runs.
-Must not know: how a fault is performed.
 """
 
 from __future__ import annotations

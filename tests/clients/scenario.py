@@ -3,7 +3,6 @@
 What lives here: the jobs, what a worker makes of each, and the check that it did.
 Rules: each job is published with a key, half of them again during the trouble; one fails once, and one is hopeless.
 What became of them is asked of the cluster, not of the client.
-Must not know: which client it is, what the trouble is.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: a producer and an event stream of the async client, `falconq publish` and `falconq consume --follow`.
 Rules: a message has a name of its own, so that a lost one and one that was stored twice are both seen.
-Must not know: what happens to the nodes meanwhile.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: one test for each generator but that of test_scenario.py, and one for the linters of such documents.
 Rules: generators and linters run with their defaults; each program publishes, receives, acknowledges, and meets a 404
 and a 429 whose codes are typed.
-Must not know: how the document is made.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: the cluster, which is started once, and its troubles.
 Rules: a trouble begins while every client publishes and works, and ends when all of them are through.
-Must not know: how a client repeats.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: `tool` and `compiler`, which find one, `run`, which runs it in a directory and says what it wrote if it
 fails, and `compile_typescript`.
 Rules: what is not installed skips the test, which the summary lists; with FALCONQ_REQUIRE_ALL it fails it.
-Must not know: what is generated.
 """
 
 from __future__ import annotations

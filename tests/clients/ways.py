@@ -1,7 +1,6 @@
 """Five clients as their users write with them: two of Python, the command line, curl, and generated TypeScript.
 
 Rules: each is given all nodes, the leader first, and repeats as its guide says; none knows of any trouble.
-Must not know: what the jobs are for.
 """
 
 from __future__ import annotations
@@ -19,9 +18,9 @@ from typing import Any
 
 from typer.testing import CliRunner, Result
 
-from falconq_cluster.cli import app
+from falconq_cluster.cli.common import EXIT_UNAVAILABLE, EXIT_UNKNOWN
+from falconq_cluster.cli.main import app
 from falconq_cluster.client import AsyncClient, Client, Message, RejectMessage, RetryLater
-from falconq_cluster.commands.asking import EXIT_UNAVAILABLE, EXIT_UNKNOWN
 from tests.clients.scenario import CONSUMER, REASON, Job, verdict
 from tests.cluster.processes import node_environment
 

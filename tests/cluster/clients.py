@@ -4,7 +4,6 @@ What lives here: one request with its outcome, and a publisher that goes on at t
 node answers must be described in /v1/openapi.json.
 Rules: an outcome is one of three: acknowledged, refused (surely not applied: never sent, or the contract says so), or
 unknown. No request is repeated under the same payload, because a publish without a key may then be there twice.
-Must not know: which node leads.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: `http`, `make_cluster`, and the shim that stands between a node and its disk.
 Rules: whatever a test started is ended when it ends, also when it fails; then the nodes' logs are shown and kept.
-Must not know: what is tested.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: starting and stopping members, waiting for what they agree on, and reading what they store.
 Rules: everything is on loopback and below one directory; every wait has a deadline; `close` ends every process by its
 pid, whatever happened before.
-Must not know: what a test is about.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: the outcome of every publish, and the check of what can be read back.
 Rules: every acknowledged message is stored once, at its offset, with its priority; every refused one is absent; one of
 unknown outcome is there at most once; nothing else is there; offsets are dense.
-Must not know: how the messages were read.
 """
 
 from __future__ import annotations

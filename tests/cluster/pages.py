@@ -2,7 +2,6 @@
 
 What lives here: reading a page's fenced parts, and a shell that knows `falconq`.
 Rules: they run word for word but for the ports of the nodes.
-Must not know: which page it is.
 """
 
 from __future__ import annotations

@@ -4,7 +4,6 @@ What lives here: a TCP proxy for each ordered pair of nodes, in a thread of its 
 Rules: `cut` closes the connections and refuses new ones, as a network that answers with resets does. `hold` forwards
 no byte from a sender to a receiver and closes nothing, as a network that drops packets does; after `heal` what was
 held arrives, as TCP would send it again. Nothing is ever lost inside a connection that stays open.
-Must not know: what the nodes say to each other.
 """
 
 from __future__ import annotations

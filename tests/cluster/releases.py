@@ -3,7 +3,6 @@
 What lives here: what the next release adds, its wheel and the wheel of this one, each installed into a directory.
 Rules: the next release is a copy with text added to the ends of its modules, so that it goes on as they change; what it
 adds is from the next cluster version on, as `machine/versions.py` asks for.
-Must not know: clusters.
 """
 
 from __future__ import annotations

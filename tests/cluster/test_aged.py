@@ -3,7 +3,6 @@
 What lives here: a judge of each pull, and a queue that always has something urgent and fresh.
 Rules: time is log time, which the answers tell: a message's `timestamp` is when it began to wait, and a lease ends its
 length after the pull. So every pull is judged exactly, however slow the machine is.
-Must not know: how a level's messages are ordered in the store.
 """
 
 from __future__ import annotations

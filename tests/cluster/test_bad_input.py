@@ -2,7 +2,6 @@
 
 What lives here: each refusal with its status and a sentence, and the proof that nothing was written.
 Rules: the log's index is the same on every node before and after.
-Must not know: how input is judged.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: what queues, exchanges and channels promise, and tasks of a worker that is killed.
 Rules: messages go through kombu alone; what became of them is asked of the node.
-Must not know: how the transport pulls.
 """
 
 from __future__ import annotations

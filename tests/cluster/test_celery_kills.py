@@ -1,7 +1,4 @@
-"""Celery tasks on three nodes, while leaders and a worker are killed.
-
-Must not know: how the transport pulls.
-"""
+"""Celery tasks on three nodes, while leaders and a worker are killed."""
 
 from __future__ import annotations
 

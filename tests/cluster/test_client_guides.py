@@ -2,7 +2,6 @@
 
 What lives here: the programs of docs/client.md and the commands of docs/cli.md, word for word but for their ports.
 Rules: a worker runs as a process of its own and is ended as users end it.
-Must not know: what else the client can do.
 """
 
 from __future__ import annotations

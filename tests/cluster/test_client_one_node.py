@@ -2,7 +2,6 @@
 
 What lives here: how handlers end, long handlers, stops, publishers that are faster than the node, and exit codes.
 Rules: what became of a message is asked of the node.
-Must not know: how the client settles.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
-from falconq_cluster.cli import app
+from falconq_cluster.cli.main import app
 from falconq_cluster.client import (
     AsyncClient,
     Client,

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from falconq_cluster.cli import app
+from falconq_cluster.cli.main import app
 from falconq_cluster.client import Client
 from falconq_cluster.client.errors import TopicNotFound
 from tests.cluster.processes import Node

@@ -1,7 +1,6 @@
 """A member's directory was copied, and both the member and the copy run.
 
 Rules: the copy listens elsewhere, as on a machine of its own.
-Must not know: how members tell the two apart.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: bytes of a running node's tables that change on the disk, and what its clients and the others see.
 Rules: only blocks that hold messages are damaged, and none that the node has read since its start.
-Must not know: what the blocks mean.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: messages that are rejected or fail too often while leaders die, and each moves once, there and back.
 Rules: the guide's commands are read from docs/consumers.md and run word for word but for their ports. What was moved is
 counted in what is stored, so a message that moved twice shows.
-Must not know: how messages are moved.
 """
 
 from __future__ import annotations

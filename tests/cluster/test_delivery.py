@@ -2,7 +2,6 @@
 
 What lives here: publish through any node, consume through any other.
 Rules: a message is delivered once to its consumer, a more urgent one first.
-Must not know: how a cursor is kept.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""`falconq dev up`: it starts nothing on ports of others, and a killed node comes back.
-
-Must not know: what the nodes do.
-"""
+"""`falconq dev up`: it starts nothing on ports of others, and a killed node comes back."""
 
 from __future__ import annotations
 

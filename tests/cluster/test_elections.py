@@ -2,7 +2,6 @@
 
 What lives here: P6 and P7 on real processes.
 Rules: what is prepared on a stopped node is what the node itself would have written.
-Must not know: how a vote is counted.
 """
 
 from __future__ import annotations

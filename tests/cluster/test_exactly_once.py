@@ -2,7 +2,6 @@
 
 What lives here: the guide's commands, word for word but for the ports, and publishers that repeat while leaders die.
 Rules: what is repeated with its key is stored once, at the place that every answer names.
-Must not know: how a repeat is recognised.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: P5 on real processes.
 Rules: the shim kills a node in place of its N-th durable step, for every N until forming needs no more steps.
-Must not know: which steps there are.
 """
 
 from __future__ import annotations

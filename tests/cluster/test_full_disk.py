@@ -3,7 +3,6 @@
 What lives here: a real file system of a few megabytes under the store alone, a disk that reports errors, and what the
 process says and leaves behind.
 Rules: the journal has room all the while, so it is the store that meets the end of the disk.
-Must not know: how LevelDB writes.
 """
 
 from __future__ import annotations

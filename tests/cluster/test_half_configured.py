@@ -1,7 +1,4 @@
-"""Three nodes of which one is configured otherwise: each says why there is no cluster, and none floods its log.
-
-Must not know: how members find out.
-"""
+"""Three nodes of which one is configured otherwise: each says why there is no cluster, and none floods its log."""
 
 from __future__ import annotations
 

@@ -2,7 +2,6 @@
 
 What lives here: every example of docs/http.md in its order, and the programs of docs/programs.md, while a leader dies.
 Rules: both are read from the pages, word for word but for ports, and for ids that nodes choose.
-Must not know: what the answers mean beyond their fields.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: the promise that no acknowledged message is lost, and how long clients wait for the next one.
 Rules: the counts are those of the promise; every round ends with the killed nodes back and in agreement.
-Must not know: which node will lead next.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: workers that pull and settle through any node, and what their answers prove.
 Rules: the guide's commands are read from docs/queues.md and run word for word but for their ports. When a message was
 handed out is read from the answers alone, by the cluster's clock: the lease's end without its length.
-Must not know: how leases are kept.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: clients that ask for more than there may be, of two nodes at once, and what is there afterwards.
 Rules: as many are accepted as the setting says, not one more or less, whichever nodes were asked and whoever leads.
-Must not know: how a limit reaches the machine.
 """
 
 from __future__ import annotations

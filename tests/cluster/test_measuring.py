@@ -2,7 +2,6 @@
 
 What lives here: a load that is interrupted, and a terminal that is watched while a node dies.
 Rules: figures are looked at for being there, not for their size.
-Must not know: how a load is made.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: messages that are changed and cancelled through all nodes while workers take them and leaders die.
 Rules: the guide's commands are read from docs/messages.md and run word for word but for their ports. What was said to
 be cancelled was given to nobody before and is given to nobody after; what was refused comes, as do all others.
-Must not know: how a message is found or changed.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: a node under a small limit of open files, idle clients beyond it, and writes that go on.
 Rules: what is acknowledged meanwhile is there afterwards; the journal and the store open files all the time.
-Must not know: how many files a node keeps for itself.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: SIGTERM and `falconq node reconfigure`.
 Rules: a clean stop exits 0 and hands leadership over; nothing acknowledged is lost on the way.
-Must not know: how leadership moves.
 """
 
 from __future__ import annotations

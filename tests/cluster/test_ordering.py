@@ -2,7 +2,6 @@
 
 What lives here: workers that ack, give back or forget, and what they saw of each key.
 Rules: when a message was handed out is read from the answers, by the cluster's clock, as in test_leases.py.
-Must not know: how an order is kept.
 """
 
 from __future__ import annotations

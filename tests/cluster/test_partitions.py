@@ -2,7 +2,6 @@
 
 What lives here: the minority acknowledges nothing, healing deposes nobody, and no false success is ever given.
 Rules: links heal before the check; what a client was told before is held against what is stored after.
-Must not know: how frames look.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: the guide's commands, word for word but for the ports, and what is promised of them while leaders die.
 Rules: clients that got no answer repeat with their key.
-Must not know: how a repeat is recognised.
 """
 
 from __future__ import annotations

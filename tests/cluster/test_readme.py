@@ -2,7 +2,6 @@
 
 What lives here: what `make run` installs, `falconq dev up --demo` as it starts it, and the five curl commands.
 Rules: the commands are read from the README; their ports become free ones, so that a cluster may run beside the tests.
-Must not know: what the answers mean beyond their fields.
 """
 
 from __future__ import annotations

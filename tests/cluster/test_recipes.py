@@ -2,7 +2,6 @@
 
 What lives here: docs/start.md with the output that it shows, and each recipe of docs/recipes.md.
 Rules: waits of the recipes are shortened; nothing else but ports and paths is changed.
-Must not know: how `make run` installs (tests/cluster/test_readme.py).
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: promises of docs/retention.md that need processes.
 Rules: the guide's commands are run word for word but for their ports; one that shows what happens a moment later is
 repeated until it does.
-Must not know: how messages are trimmed.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: all scripts against a node alone, as it answers and with answers that are not true.
 Rules: a lie is in the answers alone; the node does what it does.
-Must not know: what the scripts are about.
 """
 
 from __future__ import annotations

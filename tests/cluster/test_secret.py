@@ -2,7 +2,6 @@
 
 What lives here: the three steps of docs/operating.md on real nodes, under publishers that repeat what fails.
 Rules: every publish is acknowledged in the end and stored once.
-Must not know: how members prove what they know.
 """
 
 from __future__ import annotations

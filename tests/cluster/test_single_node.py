@@ -2,7 +2,6 @@
 
 What lives here: durability of one disk.
 Rules: the count is that of the promise; the order of system calls is read from a trace of the real process.
-Must not know: the journal's format.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: changes through every node, a deletion whose trimming outlives its leader, and its space.
 Rules: the guide's commands are read from docs/topics.md and run word for word but for their ports.
-Must not know: how keys are trimmed.
 """
 
 from __future__ import annotations

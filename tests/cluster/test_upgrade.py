@@ -2,7 +2,6 @@
 
 What lives here: clients that repeat what fails, and what operators do meanwhile.
 Rules: both releases are installed from wheels. No request of a client fails, and no message is lost or stored twice.
-Must not know: how the cluster agrees on a version.
 """
 
 from __future__ import annotations

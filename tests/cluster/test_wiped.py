@@ -2,7 +2,6 @@
 
 What lives here: P4 (a wiped node is a learner until both others confirm it) and the way out of P5.
 Rules: a wiped node brings nothing to a majority, neither votes nor acknowledgements.
-Must not know: how a snapshot is made.
 """
 
 from __future__ import annotations

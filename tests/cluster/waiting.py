@@ -2,7 +2,6 @@
 
 What lives here: `until` and `stays`, the only places of these tests that let time pass.
 Rules: a wait that fails says what it waited for and what it saw last.
-Must not know: nodes, clients.
 """
 
 from __future__ import annotations

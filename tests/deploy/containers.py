@@ -5,7 +5,6 @@ container as a node that clients reach.
 Rules: nothing is shared with what else podman has on this machine, and `close` removes all of it; what a run left that
 was killed is removed by the next one. The Dockerfile is built as it stands; only what its FROM names is made here, from
 Debian's packages.
-Must not know: what a node answers.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: a program that hands its words to the test, and the test's side, which obeys them.
 Rules: what kubectl can do without a cluster is done by the real one. A command that is not known fails the script.
-Must not know: which script runs.
 """
 
 from __future__ import annotations

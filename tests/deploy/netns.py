@@ -3,7 +3,6 @@
 What lives here: making and removing namespaces, addresses, and the hosts file that all of them see.
 Rules: everything is named after this test run and removed by `close`, or by the next run when this one was killed; a
 pod's address may change while it is stopped, and its name then leads to the new one.
-Must not know: what runs in a namespace.
 """
 
 from __future__ import annotations

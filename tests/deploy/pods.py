@@ -3,7 +3,6 @@
 What lives here: starting pods from what was rendered, probing them, and restarting what ends or does not live.
 Rules: command, environment, ports and probes are the rendered ones, nothing is added; each pod has a network and a
 volume of its own. `close` ends every process by its pid.
-Must not know: what a node answers beyond its status.
 """
 
 from __future__ import annotations

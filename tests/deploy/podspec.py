@@ -2,7 +2,6 @@
 
 What lives here: the command, the environment and the ports, as a kubelet reads them.
 Rules: references are resolved as Kubernetes does it; one that leads nowhere raises what the pod's events would say.
-Must not know: processes.
 """
 
 from __future__ import annotations

@@ -4,7 +4,6 @@ What lives here: connections led to pods that were ready a moment ago, and publi
 Rules: a connection stays with its pod until one of them closes it, as kube-proxy has it; the list of ready pods is
 learnt late. A client that retries sends the same key again until its time is over; one that does not notes what it
 was told the first time.
-Must not know: why pods come and go.
 """
 
 from __future__ import annotations

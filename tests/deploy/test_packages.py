@@ -1,7 +1,6 @@
 """The packages that an index would offer.
 
 What lives here: the wheel and the source distribution, built as `pip` builds them.
-Must not know: what is in the files.
 """
 
 from __future__ import annotations

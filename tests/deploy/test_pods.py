@@ -2,7 +2,6 @@
 
 What lives here: the rendered StatefulSet with processes for containers and network namespaces for pods.
 Rules: nothing is set that was not rendered; a probe's times are the rendered ones.
-Must not know: how a node decides that it is ready.
 """
 
 from __future__ import annotations

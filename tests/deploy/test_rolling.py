@@ -2,7 +2,6 @@
 
 What lives here: what the StatefulSet's controller and `kubectl drain` do to pods, under load.
 Rules: order, waits and budget are the rendered ones.
-Must not know: how a node hands leadership over.
 """
 
 from __future__ import annotations

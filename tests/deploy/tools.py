@@ -2,7 +2,6 @@
 
 What lives here: finding a program, and running it.
 Rules: what is not installed skips the test, which the summary lists; with FALCONQ_REQUIRE_ALL it fails it.
-Must not know: what a test is about.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: starting Debian's chromium, and what it had to complain of.
 Rules: without chromium a test is skipped, which the summary lists; with FALCONQ_REQUIRE_ALL it fails. It may ask
 one address and nobody else, and is closed also when a test fails.
-Must not know: what a page shows.
 """
 
 from __future__ import annotations

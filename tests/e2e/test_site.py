@@ -1,7 +1,6 @@
 """The site of docs/, as `make site` builds it.
 
 What lives here: a build in which each warning is an error, and a reader who opens it without a server or a network.
-Must not know: what the pages say.
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ async def test_a_reader_without_a_network_finds_a_word_and_opens_its_page(site: 
 
 def test_links_to_files_beside_the_documents_lead_to_pages_with_them(site: Path) -> None:
     for page, target in (
-        ("architecture", "repository/tests/unit/test_tidy.py"),
+        ("architecture", "repository/tests/unit/test_architecture.py"),
         ("index", "repository/CONTRIBUTING"),
         ("repository/CONTRIBUTING", "../architecture"),
     ):

@@ -2,7 +2,6 @@
 
 What lives here: the command line, and a section of docs/fuzz.md.
 Rules: ends with 1 when something is wrong. The text is of one run and says what was run.
-Must not know: how requests are made.
 """
 
 from __future__ import annotations

@@ -5,7 +5,6 @@ Rules: requests go to the nodes in turn. No 5xx but 503 and 504 with `retryable`
 closed here; what breaks the schema is refused; two nodes answer a read alike when both show the same log index. The
 same seed makes the same requests as long as the answers are the same. Values come from small pools and from answers, so
 that requests meet what others made.
-Must not know: what a route means.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Sections of docs/fuzz.md, each written by the run that it tells of.
-
-Must not know: what was run.
-"""
+"""Sections of docs/fuzz.md, each written by the run that it tells of."""
 
 from __future__ import annotations
 

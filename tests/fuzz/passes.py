@@ -2,7 +2,6 @@
 
 What lives here: one pass: all nodes, then one leader killed after the other, then all again.
 Rules: a leader gets kill -9 while requests go on. In the end all stores are equal byte for byte.
-Must not know: how requests are made.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: names and numbers that requests of the fuzzer take more often than others.
 Rules: a pool stands beside the schema, not in its place. What answers named (ids, versions) is asked for again.
-Must not know: what a value is for.
 """
 
 from __future__ import annotations

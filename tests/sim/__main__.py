@@ -2,7 +2,6 @@
 
 What lives here: the command line, the progress and the table.
 Rules: a failing seed prints the command that replays it, and its transcript; the exit code is 1 when one failed.
-Must not know: what a run does.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: the run: chaos, healing, convergence, the checks at the end.
 Rules: everything comes from the seed. After healing there is one leader within 5 virtual seconds, every node serves
 and has applied the same within 30, and every node takes a message.
-Must not know: how runs are shown.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: what pytest runs of the simulation.
 Rules: a seed that ever found something stays in KEPT with what was wrong. FALCONQ_SIM_BASE moves the range of new
 seeds; a failing one prints the command that replays it.
-Must not know: how a run works.
 """
 
 from __future__ import annotations

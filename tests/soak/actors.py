@@ -2,7 +2,6 @@
 
 What lives here: which there are.
 Rules: the names are what `--only` takes; clients that work on the same topic share one.
-Must not know: what they do.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: the settings of the nodes, what topics keep while the load goes on, and the bounds that follow.
 Rules: a bound is of bytes, never of time, and each has its reason beside it. What is kept is asked of the cluster,
 since it is what clients have not settled yet; all else is a setting or a constant of the store.
-Must not know: clients.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: one who looks at every dead letter of the queue, and one who sends them back now and then.
 Rules: a dead letter is known by the id that the message had. One that was sent back before anybody looked is not seen.
-Must not know: why workers reject.
 """
 
 from __future__ import annotations

@@ -4,7 +4,6 @@ What lives here: one trouble after the other, and waiting until the cluster is w
 Rules: mostly one member at a time gets `kill -9`, the leader as often as not; now and then SIGTERM; a leader that is
 asked to let another lead; and twice in ten minutes all members at once. The next trouble waits until all are ready. In
 the last third one member is spared, so that what a process needs in the long run is seen.
-Must not know: what clients do.
 """
 
 from __future__ import annotations

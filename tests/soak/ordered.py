@@ -4,7 +4,6 @@ What lives here: one publisher of many keys, which adds partitions; workers of a
 one with `ordering: partition`.
 Rules: a lane is what is worked on in order: a key or a partition. What a worker is given of a lane is either the next
 one behind what was begun to be settled last, or one that comes again.
-Must not know: leases.
 """
 
 from __future__ import annotations

@@ -4,7 +4,6 @@ What lives here: publishers with keys, sequences, atomic batches, NDJSON, CloudE
 short-lived messages; and what must hold of what their consumers were given.
 Rules: what has a key is repeated until it is answered, and again now and then although it was; it must be there once.
 What has none is never repeated; it is there once if it was acknowledged, and at most once in any case.
-Must not know: leases.
 """
 
 from __future__ import annotations

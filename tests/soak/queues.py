@@ -3,7 +3,6 @@
 What lives here: workers that ack, nack, reject, extend and forget what they were given, and what must hold of it.
 Rules: only what is certain from outside is a broken promise: an effect lies between sending and answer, and a lease is
 sure for nine tenths of its time, since the cluster's clock is drawn to the wall clock by up to 5 %.
-Must not know: how a node schedules.
 """
 
 from __future__ import annotations

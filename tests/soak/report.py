@@ -3,7 +3,6 @@
 What lives here: the tables of a run, its pictures as files of their own, and its part of docs/soak.md.
 Rules: figures of the last third stand beside those of the first, since what grows without bound shows there. Of the
 page, only what is below its last heading is written.
-Must not know: clients.
 """
 
 from __future__ import annotations

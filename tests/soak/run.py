@@ -3,7 +3,6 @@
 What lives here: the order of a run.
 Rules: after the load the cluster is made whole, each kind of client says what is wrong, and the stores are compared
 byte for byte.
-Must not know: what clients do, who is killed.
 """
 
 from __future__ import annotations

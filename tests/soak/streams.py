@@ -3,7 +3,6 @@
 What lives here: a publisher, and one client that reads a consumer's events through one node after the other.
 Rules: the client goes on with the last id that it has seen, as `EventSource` does. What it has seen up to that id was
 acknowledged once the next stream was answered, and never comes again; what is behind may.
-Must not know: leases.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: clients of retention, purge, and topics as resources.
 Rules: what is not kept is not missed; that it goes is checked, and that its files go is seen in the picture of the run.
-Must not know: consumers.
 """
 
 from __future__ import annotations

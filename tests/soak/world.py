@@ -3,7 +3,6 @@
 What lives here: one request with its outcome, and the base of all clients.
 Rules: an outcome is one of three: `ok`; `refused`, which surely had no effect (the contract says so, or it was never
 sent); `unknown`. A client asks any node. What breaks a promise is written down as a sentence and ends nothing.
-Must not know: what is published, which node is down.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: the clients, and a ledger with one byte for each message, since an hour has tens of millions of them.
 Rules: a publish is never repeated, as it has no key. A consumer repeats its attempt until an answer has messages, so
 each message comes once.
-Must not know: who kills nodes.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: its table, its pictures as files of their own, and its part of docs/stress.md.
 Rules: what could grow stands there for the first third of the run and for the last.
-Must not know: clients.
 """
 
 from __future__ import annotations

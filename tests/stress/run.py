@@ -3,7 +3,6 @@
 What lives here: the order of a run, and what is sampled meanwhile.
 Rules: after the load the cluster is made whole, consumers take what is left, the ledger is judged, and the stores are
 compared byte for byte.
-Must not know: how clients work, how results are shown.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner, Result
 
-from falconq_cluster.cli import app
+from falconq_cluster.cli.main import app
 from falconq_cluster.node.probe import ONLY_MEMBER
 
 OTHERS_MISSING = "without this node 1 of 3 members would serve and 2 are needed"

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner, Result
 
-from falconq_cluster.cli import app
-from falconq_cluster.config.tls import Tls, TlsFiles
+from falconq_cluster.cli.main import app
+from falconq_cluster.tls import Tls, TlsFiles
 
 
 @pytest.fixture(autouse=True)

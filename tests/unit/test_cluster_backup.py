@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner, Result
 
-from falconq_cluster.cli import app
+from falconq_cluster.cli.main import app
 from tests.stored.opened import VERSION_1, unpack
 
 

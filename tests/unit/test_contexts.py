@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner, Result
 
-from falconq_cluster.cli import app
+from falconq_cluster.cli.main import app
 
 Falconq = Callable[..., Result]
 SECRET = "fq_a-token-that-nobody-sees"

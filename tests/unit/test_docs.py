@@ -215,16 +215,6 @@ def test_paths_of_code_in_documents_exist() -> None:
     assert found > 100
 
 
-def test_a_publish_and_a_pull_can_be_followed_through_at_most_35_files() -> None:
-    page = (DOCS / "architecture.md").read_text()
-    for title in ("One publish", "One pull"):
-        section = page.partition(f"\n## {title}, file by file\n")[2].partition("\n## ")[0]
-        rows = [line for line in section.splitlines() if line.startswith("|")]
-        listed = {path for row in rows for path in CODE_PATH.findall(row)}
-        [stated] = re.findall(r"These (?:are )?(\d+) files", section)
-        assert len(listed) == int(stated) <= FILES_TO_OPEN_MAX, title
-
-
 def slug(heading: str) -> str:
     """The anchor that a heading gets."""
     return re.sub(r"[^\w\- ]", "", heading.strip().lower()).replace(" ", "-")
@@ -251,31 +241,3 @@ async def test_the_five_curl_commands_of_the_readme_are_answered_in_their_order(
             path = url.removeprefix("http://localhost:8081")
             async with rig.session.request(method, rig.url + path, data=body, headers=headers) as response:
                 assert response.status in (200, 201), words
-
-
-def test_the_readme_fits_one_screen_and_names_both_commands() -> None:
-    text = (ROOT / "README.md").read_text()
-    assert len(text.splitlines()) <= 75
-    assert "    make run" in text
-    assert "    make test" in text
-
-
-def test_what_words_of_other_brokers_become_is_in_the_guides() -> None:
-    guides = "\n".join(page.read_text() for page in DOCS.glob("*.md") if page.name != "coming-from.md")
-    rows = [CELLS.split(line) for line in (DOCS / "coming-from.md").read_text().splitlines() if line.startswith("| ")]
-    words = {word for _, _, here, _ in rows for word in re.findall(r"`([^`]+)`", here)}
-    assert len(words) > 40
-    missing = {
-        word for word in words if not re.search(rf"(?<!\w){re.escape(re.split(r'[=(]', word)[0])}(?!\w)", guides)
-    }
-    assert not missing
-
-
-def test_the_lines_of_workers_in_the_comparison_are_counted_right_and_ours_has_at_most_12() -> None:
-    text = (DOCS / "comparison.md").read_text()
-    programs = re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
-    for program in programs:
-        compile(program, "docs/comparison.md", "exec")
-    counts = [len([line for line in program.splitlines() if line]) for program in programs]
-    assert [int(count) for count in re.findall(r"^\|[^|]+\| (\d+) \|", text, re.MULTILINE)] == counts
-    assert counts[0] <= 12

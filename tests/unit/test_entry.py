@@ -10,7 +10,7 @@ PROGRAM = """
 import gc, os, sys
 from falconq_cluster.entry import import_node
 import_node()
-print(*{"rich", "yaml", "cryptography", "falconq_cluster.cli", "falconq_cluster.client"} & set(sys.modules))
+print(*{"rich", "yaml", "cryptography", "falconq_cluster.cli.main", "falconq_cluster.client"} & set(sys.modules))
 import rich.console
 print(gc.isenabled(), os.environ["SSL_CERT_FILE"])
 """

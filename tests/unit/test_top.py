@@ -6,11 +6,11 @@ import pytest
 from rich.console import Console
 from typer.testing import CliRunner
 
-from falconq_cluster.cli import app
+from falconq_cluster.cli.main import app
+from falconq_cluster.cli.overview import Overview, node_rows, topic_rows
+from falconq_cluster.cli.top import age, frame
 from falconq_cluster.client import Consumer, Topic
 from falconq_cluster.client.answers import Cluster, Disk, Member
-from falconq_cluster.commands.overview import Overview, node_rows, topic_rows
-from falconq_cluster.commands.top import age, frame
 
 
 def view(node: str, *, down: str | None = None) -> Cluster:

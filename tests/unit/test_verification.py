@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from falconq_cluster.cli import app
+from falconq_cluster.cli.main import app
 from falconq_cluster.errors import ConfigurationError
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.pairs import name_of

@@ -3,8 +3,6 @@
 Rules:
 - No line of a suite is changed, and none is in this repository.
 - Its tests mostly wait, so shares of them run at the same time, each with a node and a Redis (for results) of its own.
-
-Must not know: which tests apply.
 """
 
 from __future__ import annotations

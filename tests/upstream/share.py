@@ -1,7 +1,4 @@
-"""A plugin for pytest: runs one share of a suite, and writes down how each of its tests ended.
-
-Must not know: which suite it is.
-"""
+"""A plugin for pytest: runs one share of a suite, and writes down how each of its tests ended."""
 
 from __future__ import annotations
 

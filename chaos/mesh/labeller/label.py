@@ -5,7 +5,6 @@ Rules: only the standard library, since nothing can be installed where it runs. 
 labelled in every turn, because one that was made anew has no label; a patch that changes nothing costs the API server
 little. A pod that is missing, or a node that does not answer, holds up nobody else. While nothing is known, labels stay
 as they are; the experiments' faults may cut the labeller off, too.
-Must not know: experiments.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Access tokens, as data between gateway and broker.
-
-Must not know: HTTP, what a role allows.
-"""
+"""Access tokens, as data between gateway and broker."""
 
 from __future__ import annotations
 

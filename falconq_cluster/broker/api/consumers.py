@@ -1,7 +1,4 @@
-"""Requests and answers about consumers.
-
-Must not know: HTTP, asyncio.
-"""
+"""Requests and answers about consumers."""
 
 from __future__ import annotations
 

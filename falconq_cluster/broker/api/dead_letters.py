@@ -1,7 +1,4 @@
-"""Requests and answers about dead letters.
-
-Must not know: HTTP, asyncio.
-"""
+"""Requests and answers about dead letters."""
 
 from __future__ import annotations
 

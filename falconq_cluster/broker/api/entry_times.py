@@ -2,8 +2,6 @@
 
 Rules:
 - All are readings of `Clock.monotonic_ns` on this node.
-
-Must not know: who shows them.
 """
 
 from __future__ import annotations

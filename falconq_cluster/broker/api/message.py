@@ -2,8 +2,6 @@
 
 Rules:
 - An answer shows one log index, however long the search for the message took.
-
-Must not know: HTTP, asyncio, how a message is found.
 """
 
 from __future__ import annotations

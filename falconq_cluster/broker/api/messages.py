@@ -4,8 +4,6 @@ Rules:
 - A request carries its deadline in `Clock.monotonic_ms`.
 - Names and numbers are valid: the gateway has checked everything that does not depend on the topic.
 - Errors are raised as `FalconQError`, never returned in a field.
-
-Must not know: HTTP, asyncio, the log.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Requests and answers of reads that move no consumer: peek and replay.
-
-Must not know: HTTP, asyncio.
-"""
+"""Requests and answers of reads that move no consumer: peek and replay."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""A token's share of what all tokens use: remembered keys, messages in flight, and waiting polls.
-
-Must not know: how they are counted.
-"""
+"""A token's share of what all tokens use: remembered keys, messages in flight, and waiting polls."""
 
 from __future__ import annotations
 
@@ -28,14 +25,14 @@ class ShareLimits:
     """Both are of topics, as in roles."""
 
 
-class KeyRoom(Protocol):
+class KeyQuota(Protocol):
     """Room for keys in the topics to which a token may publish."""
 
     def reserved(self, topic: str, names: Iterable[KeyName]) -> AbstractAsyncContextManager[None]:
         """Holds room while they are published. Raises: quota_exceeded if the new ones among them don't fit."""
 
 
-class InFlightRoom(Protocol):
+class InFlightQuota(Protocol):
     """Room for messages in flight in the topics from which a token may consume."""
 
     async def refresh(self, count: int) -> None:
@@ -53,7 +50,7 @@ class Share:
     """What one token holds, as this node sees it. A room is None without its quota."""
 
     limits: ShareLimits
-    keys: KeyRoom | None = None
-    in_flight: InFlightRoom | None = None
+    keys: KeyQuota | None = None
+    in_flight: InFlightQuota | None = None
     polls_count: int = 0
     """Its polls that wait at this node."""

@@ -2,8 +2,6 @@
 
 Rules:
 - No object is created for a single message until a reader asks for one.
-
-Must not know: HTTP, the store.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 Rules:
 - Those of `messages`: valid names, deadlines in `Clock.monotonic_ms`, errors raised.
-
-Must not know: HTTP, asyncio, the log.
 """
 
 from __future__ import annotations

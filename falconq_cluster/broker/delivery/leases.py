@@ -6,8 +6,6 @@ Rules:
 - The id of several leases names the first and the last of successive offsets. A lease that the same request names by
   itself is not meant by it.
 - An invalid lease in a request fails alone; the others are settled.
-
-Must not know: how messages are delivered; asyncio, HTTP.
 """
 
 from __future__ import annotations
@@ -27,7 +25,7 @@ from falconq_cluster.broker.api.messages import (
     Settled,
     SettleRequest,
 )
-from falconq_cluster.broker.proposals.routing import level_of
+from falconq_cluster.broker.proposals.partitioner import level_of
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.deliver import (

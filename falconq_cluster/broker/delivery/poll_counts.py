@@ -1,13 +1,10 @@
-"""The number of polls that wait at one node, in all, by topic and by token, within their limits.
-
-Must not know: polls.
-"""
+"""The number of polls that wait at one node, in all, by topic and by token, within their limits."""
 
 from __future__ import annotations
 
 from falconq_cluster.broker.api.shares import Share
 from falconq_cluster.broker.limits import BrokerLimits
-from falconq_cluster.broker.rates import refusal
+from falconq_cluster.broker.quotas.rate_limits import refusal
 from falconq_cluster.errors import FalconQError
 
 LONG_POLLS = "longPolls"

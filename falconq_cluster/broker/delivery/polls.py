@@ -3,8 +3,6 @@
 Rules:
 - Delivered messages are read in the loop iteration in which the pull is applied (P13).
 - A request is validated against the topic before anything is proposed.
-
-Must not know: when a poll proposes, waits and is woken; asyncio, HTTP.
 """
 
 from __future__ import annotations
@@ -22,10 +20,10 @@ from falconq_cluster.broker.api.messages import (
     PullRequest,
 )
 from falconq_cluster.broker.api.shares import Share
+from falconq_cluster.broker.delivery.results import consumed_batch, find_partition, known_config, leased_deliveries
+from falconq_cluster.broker.proposals.partitioner import level_of
 from falconq_cluster.broker.proposals.pipeline import Proposals
-from falconq_cluster.broker.proposals.routing import level_of
-from falconq_cluster.broker.reading import consumed_batch, find_partition, known_config, leased_deliveries
-from falconq_cluster.broker.waiting import Pending, Waiter
+from falconq_cluster.broker.proposals.waiters import Pending, Waiter
 from falconq_cluster.errors import CorruptionError, FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.codec import ClientOperation, Result

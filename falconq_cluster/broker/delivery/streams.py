@@ -7,8 +7,6 @@ Rules:
 - Temporary errors do not end a stream; messages lost in them are redelivered.
 - An end has a reason, which tells the client whether to reconnect.
 - An auto-acked stream ends by itself: only a client that resumes has certainly seen what was written to it.
-
-Must not know: HTTP, how a delivery is written.
 """
 
 from __future__ import annotations
@@ -20,10 +18,10 @@ from msgspec.structs import replace
 
 from falconq_cluster.broker.api.messages import Deliveries, PullRequest, StreamTag
 from falconq_cluster.broker.api.streams import SeenDelivery, StreamEnd, StreamFull, StreamPart, StreamRequest
+from falconq_cluster.broker.delivery.results import known_topic
+from falconq_cluster.broker.proposals.partitioner import level_of
 from falconq_cluster.broker.proposals.pipeline import Proposals
-from falconq_cluster.broker.proposals.routing import level_of
-from falconq_cluster.broker.reading import known_topic
-from falconq_cluster.broker.waiting import Outcome, accepted
+from falconq_cluster.broker.proposals.waiters import Outcome, accepted
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Refused
 from falconq_cluster.machine.commands.codec import ClientOperation

@@ -4,8 +4,6 @@ Rules:
 - All topics are watched; once one of them may have messages, the pull takes from each that does, in its order.
 - Topics are asked one after the other, since each takes what the ones before it left of the number and the size.
 - What was leased is answered, even if another topic fails then.
-
-Must not know: asyncio, HTTP, how single pulls wait and are woken.
 """
 
 from __future__ import annotations
@@ -17,10 +15,10 @@ from random import Random
 from msgspec.structs import replace
 
 from falconq_cluster.broker.api.messages import Deliveries, TopicsPullRequest
+from falconq_cluster.broker.delivery.dispatcher import Dispatcher
 from falconq_cluster.broker.delivery.polls import ConsumerName, LeasePoll, Watch
-from falconq_cluster.broker.delivery.pulls import Pulls
 from falconq_cluster.broker.proposals.pipeline import Proposals
-from falconq_cluster.broker.waiting import Pending
+from falconq_cluster.broker.proposals.waiters import Pending
 from falconq_cluster.errors import FalconQError
 
 SEED_BYTES = 8
@@ -48,7 +46,7 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
 
     def __init__(
         self,
-        pulls: Pulls,
+        pulls: Dispatcher,
         proposals: Proposals,
         request: TopicsPullRequest,
         done: Callable[[Sequence[Deliveries] | FalconQError], None],

@@ -5,8 +5,6 @@ Rules:
   decision of the machine is right for each of them. So delayed ones are merged only far from their limits.
 - Deduplicated appends are never merged.
 - Messages of one (topic, partition, level) keep the order of their submission.
-
-Must not know: sequences, epochs.
 """
 
 from __future__ import annotations
@@ -17,7 +15,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from falconq_cluster.broker.limits import BrokerLimits
-from falconq_cluster.broker.waiting import Waiter
+from falconq_cluster.broker.proposals.waiters import Waiter
 from falconq_cluster.machine.commands.append import Append, Appended, AppendMany, Part
 from falconq_cluster.machine.commands.capacity import Capacity, WithinCapacity
 from falconq_cluster.machine.commands.codec import ClientOperation

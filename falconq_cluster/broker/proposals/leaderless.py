@@ -1,7 +1,4 @@
-"""How long a node has been without a leader: after a while, operations are refused instead of waiting for one.
-
-Must not know: what the operations are.
-"""
+"""How long a node has been without a leader: after a while, operations are refused instead of waiting for one."""
 
 from __future__ import annotations
 

@@ -7,8 +7,6 @@ Rules:
 - An operation enters a command only while a leader is known: before that its deadline is a 503, afterwards a 504 (P10).
 - Appends that were routed before their topic got partitions are routed again, and nothing overtakes them (P16).
 - Everything is bounded in count and bytes.
-
-Must not know: how commands travel, asyncio.
 """
 
 from __future__ import annotations
@@ -19,9 +17,9 @@ from dataclasses import dataclass
 
 from falconq_cluster.broker.limits import BrokerLimits, BrokerMetrics
 from falconq_cluster.broker.proposals.batching import BatchedOperation, KeyCount, batch_operations, part_of
+from falconq_cluster.broker.proposals.partitioner import is_stale, partitions_in, rerouted
 from falconq_cluster.broker.proposals.recent_entries import RecentEntries
-from falconq_cluster.broker.proposals.routing import is_stale, partitions_in, rerouted
-from falconq_cluster.broker.waiting import Deadlines, Outcome, Waiter
+from falconq_cluster.broker.proposals.waiters import Deadlines, Outcome, Waiter
 from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import Appended

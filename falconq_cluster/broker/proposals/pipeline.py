@@ -5,8 +5,6 @@ Rules:
 - An outcome is reported in the loop iteration that applies its command, before the next entry is applied (P13).
 - Commands are created and sent in a later loop iteration, so that operations that arrive together share one.
 - No method that consensus calls raises because of a submitter's defect.
-
-Must not know: HTTP, asyncio, what operations mean.
 """
 
 from __future__ import annotations
@@ -19,11 +17,11 @@ from falconq_cluster.broker.proposals.leaderless import Leaderless
 from falconq_cluster.broker.proposals.outbox import Outbox
 from falconq_cluster.broker.proposals.queue import ProposalQueue, has_header
 from falconq_cluster.broker.proposals.sessions import SessionOpening, is_opening_of
-from falconq_cluster.broker.rates import TopicRates
+from falconq_cluster.broker.proposals.waiters import Outcome, Waiter
+from falconq_cluster.broker.quotas.rate_limits import TopicRates
 from falconq_cluster.broker.reads.freshness import Freshness, IndexWaits
 from falconq_cluster.broker.reads.linearizable import LinearizableReads
 from falconq_cluster.broker.upkeep.upkeep import UPKEEP_EVENTS, Upkeep
-from falconq_cluster.broker.waiting import Outcome, Waiter
 from falconq_cluster.clock import Clock, Timer
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import Append

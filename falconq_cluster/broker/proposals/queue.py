@@ -6,8 +6,6 @@ Rules:
 - A change of term clears the queue: the next leader reads each origin's position from its machine.
 - Its size is bounded by the number of members times what each may have outstanding.
 - Operations that this version can't decode are not appended (machine/commands/codec.py).
-
-Must not know: how commands arrive, what is in them.
 """
 
 from __future__ import annotations

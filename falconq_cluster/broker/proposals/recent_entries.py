@@ -2,8 +2,6 @@
 
 Rules:
 - An entry is remembered when it is applied, before its requests are answered.
-
-Must not know: which requests there were.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 Rules:
 - Each start and each installed snapshot uses a new nonce; the epoch is the log index of the entry that carries it (P9).
 - A node whose earlier opening is applied late, under another nonce, opens again, since that ended its current epoch.
-
-Must not know: what is proposed under the epoch.
 """
 
 from __future__ import annotations

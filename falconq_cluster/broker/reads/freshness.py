@@ -5,8 +5,6 @@ Rules:
   next one.
 - The answer proves no leadership (that is P17): it makes a node show what was acknowledged elsewhere.
 - Every wait has a deadline.
-
-Must not know: what is read afterwards.
 """
 
 from __future__ import annotations
@@ -15,7 +13,7 @@ import heapq
 from collections.abc import Callable
 
 from falconq_cluster.broker.limits import BrokerLimits, BrokerMetrics
-from falconq_cluster.broker.waiting import Deadlines, Pending
+from falconq_cluster.broker.proposals.waiters import Deadlines, Pending
 from falconq_cluster.clock import Clock, Timer
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.raft.frames import FreshIndex, FreshIndexQuery

@@ -5,8 +5,6 @@ Rules:
   before it was sent; later reads share the next one.
 - The query is repeated after a change of leader or connection, and when no answer comes.
 - A read that is not confirmed in time is refused, never answered.
-
-Must not know: what is read afterwards.
 """
 
 from __future__ import annotations
@@ -14,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from falconq_cluster.broker.limits import BrokerLimits, BrokerMetrics
+from falconq_cluster.broker.proposals.waiters import Deadlines, Pending
 from falconq_cluster.broker.reads.freshness import IndexWait, IndexWaits
-from falconq_cluster.broker.waiting import Deadlines, Pending
 from falconq_cluster.clock import Clock, Timer
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.raft.frames import ReadIndex, ReadIndexQuery

@@ -6,8 +6,6 @@ Rules:
 - Nothing kept here decides anything: the next leader finds what is left in the machine's state.
 - A topic that grows too large is proposed at once. For age and settled messages, all topics that may need trimming are
   scanned in rounds, a bounded amount in one loop iteration.
-
-Must not know: how messages are removed.
 """
 
 from __future__ import annotations

@@ -6,8 +6,6 @@ Rules:
   clients wait for the messages, and a single one would spend most of its time waiting for disks (P12).
 - Nothing kept here decides anything: the next due time is in the machine's state, so the next leader continues from
   there. A ReleaseScheduled that finds nothing due changes nothing.
-
-Must not know: what a ReleaseScheduled does.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Upkeep on the leader: passes applied events to the retention sweep, the expiry sweep and the scheduled release.
-
-Must not know: client requests.
-"""
+"""Upkeep on the leader: passes applied events to the retention sweep, the expiry sweep and the scheduled release."""
 
 from __future__ import annotations
 
@@ -11,7 +8,7 @@ from typing import get_args
 import structlog
 
 from falconq_cluster.broker.limits import BrokerLimits, BrokerMetrics
-from falconq_cluster.broker.upkeep.expiry import ExpirySweep
+from falconq_cluster.broker.upkeep.cleanup import ExpirySweep
 from falconq_cluster.broker.upkeep.retention import RetentionSweep
 from falconq_cluster.broker.upkeep.scheduled import ScheduledRelease
 from falconq_cluster.clock import Clock

@@ -2,8 +2,6 @@
 
 Rules:
 - What was left out (None) is left out of the request, so that nodes decide.
-
-Must not know: single routes.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Calls about the cluster itself.
-
-Must not know: transports.
-"""
+"""Calls about the cluster itself."""
 
 from __future__ import annotations
 

@@ -2,8 +2,6 @@
 
 Rules:
 - Settings have the names of docs/consumers.md; those that are left out stay as they are.
-
-Must not know: transports.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Calls about messages that could not be processed.
-
-Must not know: transports.
-"""
+"""Calls about messages that could not be processed."""
 
 from __future__ import annotations
 

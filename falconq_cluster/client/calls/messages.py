@@ -2,8 +2,6 @@
 
 Rules:
 - Every publish has an idempotency key and every consume an attempt, so both can be repeated.
-
-Must not know: transports.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Calls of workers: lease messages, settle them, follow a consumer.
-
-Must not know: transports.
-"""
+"""Calls of workers: lease messages, settle them, follow a consumer."""
 
 from __future__ import annotations
 

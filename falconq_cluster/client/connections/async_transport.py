@@ -2,8 +2,6 @@
 
 Rules:
 - The session is opened by the first request, in the loop that makes it, and closed by `close`.
-
-Must not know: what is asked for, retries.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""What a client shows to nodes, and how it knows them.
-
-Must not know: requests, transports.
-"""
+"""What a client shows to nodes, and how it knows them."""
 
 from __future__ import annotations
 

@@ -4,8 +4,6 @@ Rules:
 - What was surely not done is repeated; what may have been done is repeated only if a repeat does it once.
 - 503 and broken connections lead to the next node at once; 429 waits as long as the node says.
 - No call outlives its deadline. A call that may have been carried out then ends as `UnknownOutcome`, never as failed.
-
-Must not know: sockets, asyncio, what is asked for.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ Rules:
 - A client stays with one node while that works, since its connections are open.
 - A node that failed is left alone for a while, longer after each failure. If all failed, the one whose rest ends first
   is asked: no call waits for a rest.
-
-Must not know: requests, transports, clocks (time is given).
 """
 
 from __future__ import annotations

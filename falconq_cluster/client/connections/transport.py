@@ -3,8 +3,6 @@
 Rules:
 - Several threads may use it: a connection belongs to one of them until its answer was read.
 - A connection that rested for long is not used again, since its node may be closing it.
-
-Must not know: what is asked for, retries.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 Rules:
 - `publish` waits while the messages on their way fill the memory that they may have.
 - One task sends; it begins with the first message and ends when the producer is closed, after the last one.
-
-Must not know: how a batch is delivered.
 """
 
 from __future__ import annotations
@@ -17,7 +15,7 @@ from typing import Any, Self, Unpack
 from falconq_cluster.client.calls.messages import Beside, NewMessage
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import ProblemError
-from falconq_cluster.client.producers.producing import Collected, Failures, OnDelivery, Reports, Waiting, deliver
+from falconq_cluster.client.producers.accumulator import Collected, Failures, OnDelivery, Reports, Waiting, deliver
 
 Ask = Callable[[Call[Failures]], Awaitable[Failures]]
 

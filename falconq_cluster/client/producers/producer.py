@@ -2,8 +2,6 @@
 
 Rules:
 - `publish` returns at once, or sends what was collected when that fills a batch or has waited long enough.
-
-Must not know: how a batch is delivered.
 """
 
 from __future__ import annotations
@@ -16,7 +14,7 @@ from typing import Any, Self, Unpack
 from falconq_cluster.client.calls.messages import Beside, NewMessage
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import ProblemError
-from falconq_cluster.client.producers.producing import Collected, Failures, OnDelivery, Reports, deliver
+from falconq_cluster.client.producers.accumulator import Collected, Failures, OnDelivery, Reports, deliver
 
 Ask = Callable[[Call[Failures]], Failures]
 

@@ -5,8 +5,6 @@ Rules:
 - Leases are extended until they are settled; a handler whose lease is lost is cancelled.
 - A stop lets handlers end, and releases what is not done: nothing waits for the end of a lease.
 - Troubles of the cluster are logged and outlived; a refusal, such as a missing consumer, ends the worker.
-
-Must not know: requests, transports.
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import ProblemError, UnknownOutcome
 from falconq_cluster.client.tracing import in_trace_of_message
 from falconq_cluster.client.workers.handler_threads import HandlerThreads
-from falconq_cluster.client.workers.working import Outcomes, RejectMessage, RetryLater
+from falconq_cluster.client.workers.outcomes import Outcomes, RejectMessage, RetryLater
 
 T = TypeVar("T")
 Handler = TypeVar("Handler", bound=Callable[[Message], Any])

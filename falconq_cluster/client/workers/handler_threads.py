@@ -4,8 +4,6 @@ Rules:
 - A thread takes one message after the other. Only while its function takes time does another thread go on with the
   rest: a function that returns at once costs no change of threads.
 - The loop is told of all that ended since it last looked.
-
-Must not know: leases, how messages are settled.
 """
 
 from __future__ import annotations

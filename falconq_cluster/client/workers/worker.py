@@ -2,8 +2,6 @@
 
 Rules:
 - It is the asynchronous one, in a loop of its own that runs in the caller's thread.
-
-Must not know: how messages are pulled and settled.
 """
 
 from __future__ import annotations

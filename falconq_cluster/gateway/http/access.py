@@ -7,8 +7,6 @@ Rules:
 - A web token is verified once, and again after some minutes; requests between cost no signature.
 - A request counts in the usage of its token (usage.py).
 - Refusals and administrative requests are logged (audit.py).
-
-Must not know: aiohttp, what routes do, how tokens are stored.
 """
 
 from __future__ import annotations
@@ -21,15 +19,15 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
+from falconq_cluster.auth.caller import ANYONE, Caller
+from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.access import Token
+from falconq_cluster.broker.quotas.admission import AdmissionControl
+from falconq_cluster.broker.quotas.usage import Counted, Usages
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.declarations import Role
 from falconq_cluster.gateway.http.audit import RefusalLog, handle_audited
-from falconq_cluster.gateway.http.callers import ANYONE, Caller
 from falconq_cluster.gateway.http.heads import Head
-from falconq_cluster.gateway.http.intake import Intake
-from falconq_cluster.gateway.http.routing import Answer, Call
-from falconq_cluster.gateway.http.usage import Counted, Usages
+from falconq_cluster.gateway.http.routing import Request, Response
 from falconq_cluster.gateway.ports import TokenService
 
 AUTHORIZATION = "Authorization"
@@ -163,7 +161,7 @@ class Access:
             return caller
         return caller if intake.enter(connection, caller.usage, head.body_bytes) else None
 
-    async def admit_and_handle(self, call: Call, headers: Mapping[str, str], connection: Connection) -> Answer:
+    async def admit_and_handle(self, call: Request, headers: Mapping[str, str], connection: Connection) -> Response:
         """Runs the route's handler for a caller who may ask.
 
         Raises: unauthenticated, forbidden, quota_exceeded, overloaded, not_ready, and what the handler raises.
@@ -191,7 +189,7 @@ class Access:
         return replace(answer, stream=self._while_admitted(answer.stream, call, headers, connection.address))
 
     async def _while_admitted(
-        self, parts: AsyncGenerator[bytes, None], call: Call, headers: Mapping[str, str], address: str
+        self, parts: AsyncGenerator[bytes, None], call: Request, headers: Mapping[str, str], address: str
     ) -> AsyncGenerator[bytes, None]:
         """The parts of a consumer's event stream, which has no end of its own, until its token is no longer valid."""
         async with aclosing(parts):
@@ -202,7 +200,7 @@ class Access:
                     return  # The client connects again, and then learns why.
                 yield part
 
-    async def _admit(self, call: Call, caller: Caller | None, headers: Mapping[str, str], address: str) -> Caller:
+    async def _admit(self, call: Request, caller: Caller | None, headers: Mapping[str, str], address: str) -> Caller:
         """Who asks, after a closer look. Raises: unauthenticated, forbidden, not_ready; all are logged."""
         role = call.operation.role
         try:
@@ -217,7 +215,7 @@ class Access:
         return caller
 
 
-async def _publish_within(intake: Intake, call: Call, connection: Connection) -> Answer:
+async def _publish_within(intake: AdmissionControl, call: Request, connection: Connection) -> Response:
     """Runs the handler of a publish. Raises: overloaded if it gets no place."""
     if not intake.enter(connection, call.caller.usage, len(await call.body())):
         raise await intake.refusal()

@@ -4,8 +4,6 @@ Rules:
 - A line says who asked, from where, for what, and about which object. It never has a secret.
 - A request that fails names its object too, since its outcome may be unknown.
 - Each refusal has a line of its own, or is counted in one at the end of its second.
-
-Must not know: who may do what.
 """
 
 from __future__ import annotations
@@ -17,7 +15,7 @@ import structlog
 
 from falconq_cluster.clock import Clock, Timer
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.http.routing import Answer, Call
+from falconq_cluster.gateway.http.routing import Request, Response
 
 log = structlog.get_logger(__name__)
 
@@ -46,7 +44,7 @@ class RefusalLog:
         """Sets the lines of one second, so that nobody can fill the disk with them; 0 is no limit."""
         self._lines_max, self._clock = lines_max, clock if lines_max else None
 
-    def add(self, call: Call, error: FalconQError, caller: str, address: str) -> None:
+    def add(self, call: Request, error: FalconQError, caller: str, address: str) -> None:
         """Logs or counts a refusal; `caller` is "" without a valid token."""
         if self._clock is not None:
             if self._second is None:
@@ -77,7 +75,7 @@ def acts_on(**fields: str | Sequence[str] | None) -> None:
     _object.get({}).update((name, value) for name, value in fields.items() if value is not None)
 
 
-async def handle_audited(call: Call, address: str) -> Answer:
+async def handle_audited(call: Request, address: str) -> Response:
     """Runs the handler of an administrative request, and logs it however it ends."""
     fields: dict[str, object] = {
         name: value[:NAME_CHARS_MAX] for name in NAMED_IN_PATH if (value := call.variable(name))

@@ -3,8 +3,6 @@
 Rules:
 - Answers below 1 KiB, streams and binary bodies stay as they are.
 - An answer with a strong ETag stays as it is, because such a tag names exact bytes; weak tags are kept.
-
-Must not know: aiohttp, routes.
 """
 
 from __future__ import annotations
@@ -14,7 +12,7 @@ import zlib
 
 from msgspec.structs import replace
 
-from falconq_cluster.gateway.http.routing import Answer
+from falconq_cluster.gateway.http.routing import Response
 
 COMPRESSED_BYTES_MIN = 1024
 """A smaller answer fits into one packet anyway."""
@@ -25,7 +23,7 @@ LEVEL = 1
 _GZIP = 16 + zlib.MAX_WBITS
 
 
-async def compressed(answer: Answer, accept_encoding: str | None) -> Answer:
+async def compressed(answer: Response, accept_encoding: str | None) -> Response:
     """The answer as the client accepts it; call it only for bodies from `COMPRESSED_BYTES_MIN` on."""
     body, tag = answer.body, answer.headers.get("ETag", "W/")
     if len(body) < COMPRESSED_BYTES_MIN or not tag.startswith("W/") or not _is_text(answer.content_type):

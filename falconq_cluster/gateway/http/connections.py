@@ -4,8 +4,6 @@ Rules:
 - Beyond the bound, a few spare connections may send one request each, and only probes are answered: an orchestrator
   must not take a full node for a dead one.
 - When the spare places are full, the oldest connection without a request is closed.
-
-Must not know: routes, what is answered.
 """
 
 from __future__ import annotations
@@ -18,7 +16,7 @@ import structlog
 from aiohttp import web
 from aiohttp.web_protocol import RequestHandler
 
-from falconq_cluster.gateway.http.usage import Usage, disown
+from falconq_cluster.broker.quotas.usage import Usage, disown
 
 log = structlog.get_logger(__name__)
 

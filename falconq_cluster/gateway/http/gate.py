@@ -6,8 +6,6 @@ Rules:
 - Finished work frees its units only in the next loop iteration, so the gate's size, not the number of clients, limits
   how long the loop is blocked.
 - A request that is still waiting at its deadline is refused, and its work is not done.
-
-Must not know: what the work is.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ Rules:
 - Clients repeat their heads byte for byte, so a head is looked up before it is parsed.
 - Only a strict subset of HTTP/1.1 is read here: one head, a known length, no transfer encoding. aiohttp reads
   everything else, and decides what is wrong with it.
-
-Must not know: sockets, what routes do.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ Rules:
 - Handlers and checks are the same as behind aiohttp; a differential test holds that both answer the same bytes.
 - Unusual requests (a head that `Heads` does not read, a slow body, another route) go to aiohttp, byte for byte.
 - One request is answered at a time; bytes that arrive meanwhile wait for it.
-
-Must not know: what routes do.
 """
 
 from __future__ import annotations
@@ -15,7 +13,7 @@ from collections.abc import Callable, Sequence
 from enum import IntEnum
 from typing import Any, Protocol
 
-from falconq_cluster.gateway.http.callers import ANYONE, Caller
+from falconq_cluster.auth.caller import ANYONE, Caller
 from falconq_cluster.gateway.http.connections import BoundedServer, ClientConnection
 from falconq_cluster.gateway.http.heads import HEAD_BYTES_MAX, Head, Heads
 

@@ -3,8 +3,6 @@
 Rules:
 - A failed accept never closes the listener: without free file descriptors, accepting resumes after a moment.
 - One loop iteration accepts a bounded number of connections, so neither new nor connected clients starve.
-
-Must not know: HTTP, what is done with a connection.
 """
 
 from __future__ import annotations
@@ -16,7 +14,7 @@ from collections.abc import Callable
 
 import structlog
 
-from falconq_cluster.decrypted import BUFFER_BYTES, Decrypted
+from falconq_cluster.tls import BUFFER_BYTES, TlsReadBuffer
 
 log = structlog.get_logger(__name__)
 
@@ -123,7 +121,7 @@ class ClientListener:
                 await loop.connect_accepted_socket(self._make_protocol, accepted)
             else:
                 await loop.connect_accepted_socket(
-                    lambda: Decrypted(self._make_protocol(), self._decrypted),
+                    lambda: TlsReadBuffer(self._make_protocol(), self._decrypted),
                     accepted,
                     ssl=self._tls(),
                     ssl_handshake_timeout=HANDSHAKE_SECONDS,

@@ -6,8 +6,6 @@ Rules:
 - A browser that sends neither header may not use a GET that changes something.
 - A name that only foreign DNS points at the node (DNS rebinding) is refused.
 - Programs send no such headers and are admitted. Why: docs/adr/pages.md.
-
-Must not know: aiohttp, what routes do.
 """
 
 from __future__ import annotations
@@ -19,7 +17,7 @@ from dataclasses import dataclass
 
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import ANSWER_HEADERS, HttpOperation
-from falconq_cluster.gateway.http.routing import Answer, Route
+from falconq_cluster.gateway.http.routing import Response, Route
 
 ANY = "*"
 SAFE_METHODS = ("GET", "HEAD")
@@ -120,7 +118,7 @@ class Origins:
             return True
         return name == "localhost" or name.endswith(".localhost") or _is_address(name)
 
-    def preflight(self, route: Route, headers: Mapping[str, str]) -> Answer:
+    def preflight(self, route: Route, headers: Mapping[str, str]) -> Response:
         """Answers the browser's question whether a page may send a request (Fetch, section 4.8).
 
         Raises: foreign_page.
@@ -136,7 +134,7 @@ class Origins:
         if _HEADER_NAMES.fullmatch(wanted):
             # All are allowed: the request itself says which of them its route does not know.
             answer["Access-Control-Allow-Headers"] = wanted
-        return Answer(b"", status=204, headers=answer)
+        return Response(b"", status=204, headers=answer)
 
     def head(self, headers: Mapping[str, str]) -> str:
         """Header lines that let an admitted page read the answer."""

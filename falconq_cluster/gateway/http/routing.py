@@ -4,8 +4,6 @@ Rules:
 - A route's pattern is its name in documents and metrics, and each of its methods is described.
 - Path segments are decoded once, after the split, so an encoded slash never changes the route.
 - A known path with another method is 405 with `Allow`; an unknown path is 404.
-
-Must not know: aiohttp, the broker.
 """
 
 from __future__ import annotations
@@ -19,6 +17,7 @@ from urllib.parse import unquote
 
 import msgspec
 
+from falconq_cluster.auth.caller import Caller
 from falconq_cluster.broker.api.messages import (
     ConsumedBatch,
     Deliveries,
@@ -29,7 +28,6 @@ from falconq_cluster.broker.api.messages import (
 )
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import JSON, HttpOperation
-from falconq_cluster.gateway.http.callers import Caller
 
 Settlement = tuple[SettleRequest, Settled]
 NO_VARIABLES: Mapping[str, str] = {}
@@ -45,7 +43,7 @@ class PublishedBatch(msgspec.Struct, frozen=True, gc=False):
 Subject = Published | PublishedBatch | ConsumedBatch | Deliveries | list[Deliveries] | ForwardRequest
 
 
-class Answer(msgspec.Struct, frozen=True, gc=False):
+class Response(msgspec.Struct, frozen=True, gc=False):
     """One HTTP answer; `index` is the log index that it reflects, None for the node's applied index."""
 
     body: bytes
@@ -61,7 +59,7 @@ class Answer(msgspec.Struct, frozen=True, gc=False):
     """For traces too: what an ack settled, or a pull before it took messages."""
 
 
-class Call(Protocol):
+class Request(Protocol):
     """A request as handlers see it."""
 
     caller: Caller
@@ -105,7 +103,7 @@ class Call(Protocol):
         """The whole body, limited while it is read. Raises: body_too_large, request_timeout."""
 
 
-Handler = Callable[[Call], Awaitable[Answer]]
+Handler = Callable[[Request], Awaitable[Response]]
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,8 +3,6 @@
 Rules:
 - A body never takes more memory than its limit, even while it arrives.
 - Answer heads are built here: `web.Response` takes longer than all other work of a small publish.
-
-Must not know: routes, fields, the broker.
 """
 
 from __future__ import annotations
@@ -18,10 +16,10 @@ from typing import cast
 from aiohttp import HttpVersion10, HttpVersion11, web
 from aiohttp.helpers import rfc822_formatted_time
 
+from falconq_cluster.auth.caller import ANYONE, Caller
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.http.callers import ANYONE, Caller
 from falconq_cluster.gateway.http.connections import ClientConnection
-from falconq_cluster.gateway.http.routing import Answer, Route
+from falconq_cluster.gateway.http.routing import Response, Route
 
 CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 WITHOUT_BODY = (204, 304)
@@ -150,7 +148,7 @@ def framing_doubt(request: web.BaseRequest) -> str | None:
     return None
 
 
-def encode_answer(answer: Answer, head: str, data: bytes = b"", *, is_head: bool = False) -> tuple[bytes, ...]:
+def encode_answer(answer: Response, head: str, data: bytes = b"", *, is_head: bool = False) -> tuple[bytes, ...]:
     """The answer's bytes, in parts if it is large; `head` holds header lines."""
     if answer.status in WITHOUT_BODY:
         content = ""
@@ -168,7 +166,7 @@ def encode_answer(answer: Answer, head: str, data: bytes = b"", *, is_head: bool
 class WireAnswer(web.StreamResponse):
     """An answer for aiohttp's connection handler, which uses only `prepare`, `write_eof` and `keep_alive`."""
 
-    def __init__(self, request: web.BaseRequest, answer: Answer, head: str, sender: Sender, *, closes: bool) -> None:
+    def __init__(self, request: web.BaseRequest, answer: Response, head: str, sender: Sender, *, closes: bool) -> None:
         self._wire_request = request
         self._sender = sender
         self._answer = answer
@@ -205,7 +203,7 @@ class WireStream(WireAnswer):
     """An answer sent part by part; its connection closes at the end."""
 
     def __init__(
-        self, request: web.BaseRequest, answer: Answer, head: str, sender: Sender, held: AbstractContextManager[None]
+        self, request: web.BaseRequest, answer: Response, head: str, sender: Sender, held: AbstractContextManager[None]
     ) -> None:
         super().__init__(request, answer, head, sender, closes=True)
         self._held = held

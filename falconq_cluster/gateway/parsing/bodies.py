@@ -3,8 +3,6 @@
 Rules:
 - Unknown and repeated fields are refused by name, at any depth.
 - Bodies with parts that are kept byte for byte have their own readers.
-
-Must not know: aiohttp, routes, the broker.
 """
 
 from __future__ import annotations
@@ -15,9 +13,8 @@ from typing import TypeVar
 
 import msgspec
 
-from falconq_cluster.errors import FalconQError
+from falconq_cluster.errors import QUOTED_CHARS_MAX, FalconQError, bad_field, quoted
 from falconq_cluster.gateway.parsing.json_bounds import depth_exceeds
-from falconq_cluster.gateway.parsing.publish import SHOWN_CHARS_MAX, refuse, shown
 
 T = TypeVar("T", bound=msgspec.Struct)
 
@@ -53,8 +50,8 @@ def read_body(data: bytes, shape: type[T], *, depth_max: int, example: str) -> T
     try:
         _refuse_repeats(text)
     except _RepeatedFieldError as error:
-        name = error.name[:SHOWN_CHARS_MAX]
-        raise refuse(name, f"field {shown(error.name)} is there more than once; give it one value") from error
+        name = error.name[:QUOTED_CHARS_MAX]
+        raise bad_field(name, f"field {quoted(error.name)} is there more than once; give it one value") from error
     return body
 
 
@@ -78,13 +75,13 @@ def _too_deep(depth_max: int) -> FalconQError:
 def _explain(error: str, shape: type[msgspec.Struct], example: str) -> FalconQError:
     """Turns the decoder's message into an error that names the field."""
     if match := _UNKNOWN_FIELD.search(error):
-        name = match[1][:SHOWN_CHARS_MAX]
+        name = match[1][:QUOTED_CHARS_MAX]
         known = f"known here: {', '.join(shape.__struct_encode_fields__)}" if not match[2] else f"send {example}"
-        return refuse(name, f"field {shown(match[1])} is not known; {known}", code="unknown_field")
+        return bad_field(name, f"field {quoted(match[1])} is not known; {known}", code="unknown_field")
     if match := _MISSING_FIELD.search(error):
-        return refuse(match[1], f"field '{match[1]}' is missing; send {example}")
+        return bad_field(match[1], f"field '{match[1]}' is missing; send {example}")
     what = _PLACE.sub("", error).replace("`", "").replace("Expected", "expected", 1)
     if (place := _PLACE.search(error)) and place[1]:
-        name = place[1][:SHOWN_CHARS_MAX]
-        return refuse(name, f"field {shown(place[1])} is not right: {what}")
+        name = place[1][:QUOTED_CHARS_MAX]
+        return bad_field(name, f"field {quoted(place[1])} is not right: {what}")
     return FalconQError("bad_request", f"the body is not right: {what}; send {example}")

@@ -7,8 +7,6 @@ Rules:
 - Source and id form the idempotency key, so an event is appended once; an atomic batch has one key, built from all of
   its events.
 - `partitionkey` sets the partition key, `falconqpriority` the level, `falconqdelayms` and `falconqttlms` the timing.
-
-Must not know: aiohttp, routes.
 """
 
 from __future__ import annotations
@@ -23,7 +21,7 @@ from urllib.parse import unquote
 import msgspec
 
 from falconq_cluster.broker.api.messages import PublishRequest
-from falconq_cluster.errors import FalconQError
+from falconq_cluster.errors import FalconQError, bad_field, quoted
 from falconq_cluster.gateway.declarations import Number
 from falconq_cluster.gateway.parsing.json_bounds import depth_exceeds
 from falconq_cluster.gateway.parsing.publish import (
@@ -31,9 +29,7 @@ from falconq_cluster.gateway.parsing.publish import (
     HEADER_VALUE_CHARS_MAX,
     PARTITION_KEY_CHARS_MAX,
     media_type,
-    refuse,
     repeated_name,
-    shown,
 )
 from falconq_cluster.gateway.parsing.query import read_number
 from falconq_cluster.gateway.parsing.raw import DELAY, TTL, Timing, level_of_text, raw_message
@@ -118,14 +114,14 @@ def check_structured(content_type: str, wanted: str) -> None:
     kind, *parameters = (part.strip().lower() for part in content_type.split(";"))
     charsets = [part.partition("=")[2].strip('"') for part in parameters if part.startswith("charset=")]
     if kind != wanted or any(charset not in ("utf-8", "utf8") for charset in charsets):
-        message = f"Content-Type is {shown(content_type)}; events are taken here as '{wanted}' in UTF-8"
+        message = f"Content-Type is {quoted(content_type)}; events are taken here as '{wanted}' in UTF-8"
         raise FalconQError("unsupported_media_type", message)
 
 
 def refuse_key(keys: Sequence[str]) -> None:
     """Raises: bad_request if there is an `Idempotency-Key`."""
     if keys:
-        raise refuse("Idempotency-Key", "source and id are the key of an event; leave 'Idempotency-Key' out")
+        raise bad_field("Idempotency-Key", "source and id are the key of an event; leave 'Idempotency-Key' out")
 
 
 def binary_attributes(headers: Sequence[tuple[str, str]]) -> dict[str, str]:
@@ -139,14 +135,16 @@ def binary_attributes(headers: Sequence[tuple[str, str]]) -> dict[str, str]:
     for header, value in headers:
         name = header.removeprefix(PREFIX)
         if name in attributes:
-            raise refuse(header, f"header '{header}' is there more than once; give it one value")
+            raise bad_field(header, f"header '{header}' is there more than once; give it one value")
         if name in (DATA, DATA_BASE64, DATA_TYPE):
-            raise refuse(header, f"header '{header}' is not allowed: the body is the data and 'Content-Type' its type")
+            raise bad_field(
+                header, f"header '{header}' is not allowed: the body is the data and 'Content-Type' its type"
+            )
         try:
             attributes[name] = unquote(value, errors="strict")
             attributes[name].encode()
         except UnicodeError as error:
-            raise refuse(header, f"header '{header}' is not UTF-8 once percent-decoded") from error
+            raise bad_field(header, f"header '{header}' is not UTF-8 once percent-decoded") from error
     return attributes
 
 
@@ -190,7 +188,7 @@ def read_structured(
     content, base64 = event.pop(DATA, None), event.pop(DATA_BASE64, None)
     attributes = {name: value for name, raw in event.items() if (value := _text(name, bytes(raw))) is not None}
     if content is not None and base64 is not None:
-        raise refuse(DATA, f"the event has both '{DATA}' and '{DATA_BASE64}'; give one of them")
+        raise bad_field(DATA, f"the event has both '{DATA}' and '{DATA_BASE64}'; give one of them")
     if base64 is not None and bytes(base64) != b"null":
         request = _request(attributes, _checked_base64(bytes(base64)), "base64", topic, deadline_ms)
     else:
@@ -207,7 +205,7 @@ def batch_key(keys: Sequence[str | None]) -> str:
     for place, key in enumerate(keys):
         if first.setdefault(key, place) != place:
             text = f"it has source and id of message {first[key]}; a batch that is all or nothing has each event once"
-            raise refuse("id", text).at_place(place)
+            raise bad_field("id", text).at_place(place)
     return f"ces {blake2b(_encoder.encode(keys), digest_size=_DIGEST_BYTES).hexdigest()}"
 
 
@@ -245,7 +243,7 @@ def _time_of(attributes: Mapping[str, str], attribute: Number, header: Number, b
     own = None if text is None else read_number(text, attribute)
     if own is not None and beside is not None and own != beside:
         names = f"header '{header.name}' is {beside} and attribute '{attribute.name}' is {own}"
-        raise refuse(header.name, f"{names}; give one of them")
+        raise bad_field(header.name, f"{names}; give one of them")
     return (beside if own is None else own) or 0
 
 
@@ -255,8 +253,8 @@ def _request(
     _check(attributes)
     key = attributes.get(PARTITION_KEY)
     if key is not None and not 1 <= len(key) <= PARTITION_KEY_CHARS_MAX:
-        raise refuse(
-            PARTITION_KEY, f"'{PARTITION_KEY}' is {shown(key)}; a key has 1 to {PARTITION_KEY_CHARS_MAX} characters"
+        raise bad_field(
+            PARTITION_KEY, f"'{PARTITION_KEY}' is {quoted(key)}; a key has 1 to {PARTITION_KEY_CHARS_MAX} characters"
         )
     # A fixed order, so that a repeat with reordered attributes has the same headers.
     names = [*REQUIRED, *sorted(name for name in attributes if name not in (*REQUIRED, DATA_TYPE))]
@@ -294,32 +292,32 @@ def is_event(attributes: Mapping[str, str]) -> bool:
 def _check(attributes: Mapping[str, str]) -> None:
     for name in REQUIRED:
         if not attributes.get(name):
-            raise refuse(
+            raise bad_field(
                 name, f"an event has the attribute '{name}', and not empty; as a header it is '{PREFIX}{name}'"
             )
     if attributes["specversion"] != SPECVERSION:
-        text = f"'specversion' is {shown(attributes['specversion'])}; events are taken as '{SPECVERSION}'"
-        raise refuse("specversion", text)
+        text = f"'specversion' is {quoted(attributes['specversion'])}; events are taken as '{SPECVERSION}'"
+        raise bad_field("specversion", text)
     _check_count(len(attributes))
     for name, value in attributes.items():
         _check_name(name)
         if len(value) > HEADER_VALUE_CHARS_MAX:
-            raise refuse(
+            raise bad_field(
                 name, f"attribute '{name}' has {len(value)} characters; at most {HEADER_VALUE_CHARS_MAX} are kept"
             )
     time = attributes.get("time")
     if time is not None and _TIME.fullmatch(time) is None:
-        raise refuse("time", f"'time' is {shown(time)}; write an RFC 3339 time such as 2026-01-31T12:00:00Z")
+        raise bad_field("time", f"'time' is {quoted(time)}; write an RFC 3339 time such as 2026-01-31T12:00:00Z")
 
 
 def _check_name(name: str) -> None:
     if _NAME.fullmatch(name) is None:
-        raise refuse(name[:100], f"an attribute is named {shown(name)}; names have 1 to 100 of a-z and 0-9")
+        raise bad_field(name[:100], f"an attribute is named {quoted(name)}; names have 1 to 100 of a-z and 0-9")
 
 
 def _check_count(count: int) -> None:
     if count > HEADER_COUNT_MAX - 2:
-        raise refuse("body", f"an event has {count} attributes; at most {HEADER_COUNT_MAX - 2} are kept")
+        raise bad_field("body", f"an event has {count} attributes; at most {HEADER_COUNT_MAX - 2} are kept")
 
 
 def _text(name: str, raw: bytes) -> str | None:
@@ -328,13 +326,13 @@ def _text(name: str, raw: bytes) -> str | None:
     try:
         value = _value_decoder.decode(raw)
     except msgspec.MsgspecError as error:
-        raise refuse(
-            name[:100], f"attribute {shown(name)} is a string, a boolean or a whole number: {error}"
+        raise bad_field(
+            name[:100], f"attribute {quoted(name)} is a string, a boolean or a whole number: {error}"
         ) from error
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, int) and not -_INTEGER_MAX - 1 <= value <= _INTEGER_MAX:
-        raise refuse(name[:100], f"attribute {shown(name)} is {value}; whole numbers have 32 bits")
+        raise bad_field(name[:100], f"attribute {quoted(name)} is {value}; whole numbers have 32 bits")
     return None if value is None else str(value)
 
 
@@ -359,5 +357,5 @@ def _checked_base64(raw: bytes) -> bytes:
     try:
         b64decode(msgspec.json.decode(raw, type=str), validate=True)
     except (msgspec.MsgspecError, ValueError) as error:
-        raise refuse(DATA_BASE64, f"'{DATA_BASE64}' is a string in base64: {error}") from error
+        raise bad_field(DATA_BASE64, f"'{DATA_BASE64}' is a string in base64: {error}") from error
     return raw

@@ -3,8 +3,6 @@
 Rules:
 - A record is held to the limits of a message in JSON. One mistake refuses the whole batch, and names its record.
 - Each JSON text is checked alone, since answers embed it unchecked.
-
-Must not know: what happens to the messages.
 """
 
 from __future__ import annotations
@@ -15,12 +13,12 @@ import struct
 import msgspec
 
 from falconq_cluster.broker.api.messages import PackedMessages
-from falconq_cluster.errors import FalconQError
+from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.gateway.parsing.json_bounds import check_large, depth_exceeds
-from falconq_cluster.gateway.parsing.publish import PARTITION_KEY_CHARS_MAX, check_headers, refuse
+from falconq_cluster.gateway.parsing.publish import PARTITION_KEY_CHARS_MAX, check_headers
 from falconq_cluster.machine.format.records import LENGTHS, NO_HEADERS, NO_KEY
 
-TURN_RECORDS, TURN_BYTES = 1_000, 262_144
+RECORDS_PER_ITERATION, BYTES_PER_ITERATION = 1_000, 262_144
 """Checked in one loop iteration: about 1 ms, and 4 ms if all have headers."""
 
 _json = msgspec.json.Decoder(msgspec.Raw).decode
@@ -37,11 +35,11 @@ async def read_compact(body: bytes, priority: str | int | None, *, count_max: in
             raise error.at_place(len(reader.records)) from error
         # A body in JSON has an object around each message, which counts.
         if await _is_too_deep(texts, depth_max - 1):
-            raise refuse("message", f"a message is nested deeper than {depth_max - 1} levels; flatten it")
+            raise bad_field("message", f"a message is nested deeper than {depth_max - 1} levels; flatten it")
         count = len(reader.records)
         if not 1 <= count <= count_max:
             has = f"more than {count_max}" if count else "no"
-            raise refuse("body", f"the body has {has} messages; such a batch has 1 to {count_max}")
+            raise bad_field("body", f"the body has {has} messages; such a batch has 1 to {count_max}")
         if reader.position == len(body):
             keys = list(map(reader.keys.get, range(count)))
             return PackedMessages(reader.records, [priority] * count, keys, has_binary=reader.json_count < count)
@@ -76,20 +74,24 @@ class _Records:
         )
         texts: list[bytes] = []
         total = len(body)
-        stop = min(position + TURN_BYTES, total)
+        stop = min(position + BYTES_PER_ITERATION, total)
         try:
-            for _ in range(TURN_RECORDS):
+            for _ in range(RECORDS_PER_ITERATION):
                 if position >= stop:
                     break
                 length, key_length, headers_length = unpack(body, position)
                 start = position + size
                 end = start + length
                 if end > total or not length:
-                    raise _cut_off() if length else refuse("message", "the message is empty; send JSON, or a zero byte")
+                    raise (
+                        _cut_off()
+                        if length
+                        else bad_field("message", "the message is empty; send JSON, or a zero byte")
+                    )
                 if body[start]:
                     text = body[start:end]
                     if len(_json(text)) != length:
-                        raise refuse("message", "there is white space around the message's JSON; remove it")
+                        raise bad_field("message", "there is white space around the message's JSON; remove it")
                     if not text.isascii():
                         text.decode()
                     texts.append(text)
@@ -101,7 +103,7 @@ class _Records:
             raise _cut_off() from error
         except _UNREADABLE as error:
             why = f"the message is not JSON in UTF-8 ({error}); put a zero byte before other bytes"
-            raise refuse("message", why) from error
+            raise bad_field("message", why) from error
         self.position = position
         self.json_count += len(texts)
         return texts
@@ -126,19 +128,21 @@ def _read_key(data: bytes) -> str:
         key = ""
     if not 1 <= len(key) <= PARTITION_KEY_CHARS_MAX:
         text = f"a key has 1 to {PARTITION_KEY_CHARS_MAX} characters in UTF-8; without one, its length is {NO_KEY:#x}"
-        raise refuse("partitionKey", text)
+        raise bad_field("partitionKey", text)
     return key
 
 
 def _check_headers(data: bytes) -> None:
     text = f"headers are a JSON object of strings; without any, their length is {NO_HEADERS:#x}"
     if data[:1] != b"{" or data[-1:] != b"}":
-        raise refuse("headers", text)
+        raise bad_field("headers", text)
     try:
         check_headers(data)
     except _UNREADABLE as error:
-        raise refuse("headers", text) from error
+        raise bad_field("headers", text) from error
 
 
 def _cut_off() -> FalconQError:
-    return refuse("body", "the body ends within the record; its three lengths are little-endian, of 4, 2 and 4 bytes")
+    return bad_field(
+        "body", "the body ends within the record; its three lengths are little-endian, of 4, 2 and 4 bytes"
+    )

@@ -3,8 +3,6 @@
 Rules:
 - The depth is exact for valid JSON, whatever its strings contain; for invalid JSON it may be wrong either way.
 - The depth check scans one slice per loop iteration, at C speed, so no body blocks the loop longer than one of 64 KiB.
-
-Must not know: aiohttp, routes, what a body means.
 """
 
 from __future__ import annotations

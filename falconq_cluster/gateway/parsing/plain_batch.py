@@ -3,8 +3,6 @@
 Rules:
 - The checks are those of single messages (`publish.read_publish`), made over the whole body.
 - A batch that isn't plain or has a mistake is read again, message by message, which names the mistake.
-
-Must not know: what happens to the messages.
 """
 
 from __future__ import annotations

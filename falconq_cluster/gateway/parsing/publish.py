@@ -4,8 +4,6 @@ Rules:
 - Names and numbers are valid after this step; unknown, repeated or ambiguous fields are refused by name.
 - A message's JSON bytes are kept unchanged.
 - Checks that need the topic's configuration are left to the broker.
-
-Must not know: aiohttp, routes, the broker.
 """
 
 from __future__ import annotations
@@ -17,7 +15,7 @@ from typing import Annotated
 import msgspec
 
 from falconq_cluster.config.addresses import NAME_PATTERN
-from falconq_cluster.errors import FalconQError
+from falconq_cluster.errors import QUOTED_CHARS_MAX, FalconQError, bad_field, quoted
 from falconq_cluster.gateway.declarations import IDEMPOTENCY_KEY, NAME_SCHEMA, NUMBER_MAX, PARTITION_MAX, Text, describe
 from falconq_cluster.gateway.parsing.json_bounds import depth_exceeds
 from falconq_cluster.machine.delivery.repeated_pulls import DIGITS_MAX, is_number
@@ -32,8 +30,6 @@ SEQUENCE_MAX = 2**53 - 1
 IDEMPOTENCY_KEY_CHARS_MAX = 256
 FORM = "application/x-www-form-urlencoded"
 CURL_SAYS_FORM = "; curl -d sends a form's type unless -H names another"
-SHOWN_CHARS_MAX = 80
-"""How many characters of a refused value an error repeats."""
 _COUNTED_BYTES = 4096
 """Up to this body size, counting each field name is faster than parsing from name to name."""
 _NAME_QUOTES = 2
@@ -123,22 +119,12 @@ _producer_decoder = msgspec.json.Decoder(ProducerBody)
 _headers_decoder: msgspec.json.Decoder[dict[str, str]] = msgspec.json.Decoder(dict[str, str])
 
 
-def refuse(field: str, text: str, *, code: str = "bad_request") -> FalconQError:
-    """An error whose details name the refused field."""
-    return FalconQError(code, text, details={"field": field})
-
-
-def shown(value: str) -> str:
-    """The value in quotes, safe to repeat in an error: printable, on one line, and of limited length."""
-    text = value if len(value) <= SHOWN_CHARS_MAX else value[:SHOWN_CHARS_MAX] + "…"
-    return "'" + "".join(char if char.isprintable() else "�" for char in text) + "'"
-
-
 def read_name(value: str, field: str) -> str:
     """A topic's or consumer's name. Raises: bad_request."""
     if NAME_PATTERN.fullmatch(value) is None:
-        raise refuse(
-            field, f"{field} is {shown(value)}; a name has 1 to 200 of A-Z a-z 0-9 . _ - and does not start with . or -"
+        raise bad_field(
+            field,
+            f"{field} is {quoted(value)}; a name has 1 to 200 of A-Z a-z 0-9 . _ - and does not start with . or -",
         )
     return value
 
@@ -151,10 +137,10 @@ def read_attempt(attempt: str | None, worker: str | None) -> tuple[str, str]:
         return attempt or "", ""
     read_name(worker, "worker")
     if attempt is None:
-        raise refuse("worker", "there is a 'worker' and no 'attempt'; give both, or none of them")
+        raise bad_field("worker", "there is a 'worker' and no 'attempt'; give both, or none of them")
     if not is_number(attempt):
         text = f"with a 'worker', it is a whole number of up to {DIGITS_MAX} digits, larger for each new attempt"
-        raise refuse("attempt", f"'attempt' is {shown(attempt)}; {text}")
+        raise bad_field("attempt", f"'attempt' is {quoted(attempt)}; {text}")
     return attempt, worker
 
 
@@ -166,15 +152,15 @@ def read_idempotency_key(values: Sequence[str]) -> str | None:
     if not values:
         return None
     if len(values) > 1:
-        raise refuse("Idempotency-Key", "header 'Idempotency-Key' is there more than once; give it one value")
+        raise bad_field("Idempotency-Key", "header 'Idempotency-Key' is there more than once; give it one value")
     key = values[0]
     if len(key) > 2 and key[0] == key[-1] == '"':  # noqa: PLR2004
         key = key[1:-1]
     if _KEY.fullmatch(key) is None:
-        raise refuse(
+        raise bad_field(
             "Idempotency-Key",
-            f"header 'Idempotency-Key' is {shown(values[0])}; a key has 1 to {IDEMPOTENCY_KEY_CHARS_MAX} visible ASCII "
-            "characters and no space, such as a UUID",
+            f"header 'Idempotency-Key' is {quoted(values[0])}; a key has 1 to {IDEMPOTENCY_KEY_CHARS_MAX} visible "
+            "ASCII characters and no space, such as a UUID",
         )
     return key
 
@@ -188,9 +174,9 @@ def read_producer(raw: bytes) -> tuple[str, int] | None:
     except msgspec.ValidationError as error:
         code = "unknown_field" if "unknown field" in str(error) else "bad_request"
         text = str(error).replace("`", "'")
-        raise refuse("producer", f'field \'producer\' is {{"id": …, "sequence": 1 …}}: {text}', code=code) from error
+        raise bad_field("producer", f'field \'producer\' is {{"id": …, "sequence": 1 …}}: {text}', code=code) from error
     if repeated_name(raw, {}) is not None:
-        raise refuse("producer", "field 'producer' has a name more than once; give it one value")
+        raise bad_field("producer", "field 'producer' has a name more than once; give it one value")
     return read_name(producer.id, "producer.id"), producer.sequence
 
 
@@ -202,7 +188,7 @@ def media_type(value: str) -> str:
 def check_encoding(encoding: str | None) -> None:
     """Raises: unsupported_media_type when the body is compressed."""
     if encoding is not None and encoding.strip().lower() != "identity":
-        message = f"Content-Encoding is {shown(encoding)}; send the body without compression"
+        message = f"Content-Encoding is {quoted(encoding)}; send the body without compression"
         raise FalconQError("unsupported_media_type", message)
 
 
@@ -214,7 +200,7 @@ def check_content_type(value: str | None, encoding: str | None) -> None:
     kind, *parameters = (part.strip().lower() for part in value.split(";"))
     charsets = [part.partition("=")[2].strip('"') for part in parameters if part.startswith("charset=")]
     if kind != "application/json" or any(charset not in ("utf-8", "utf8") for charset in charsets):
-        message = f"Content-Type is {shown(value)}; send JSON in UTF-8 with 'Content-Type: application/json'"
+        message = f"Content-Type is {quoted(value)}; send JSON in UTF-8 with 'Content-Type: application/json'"
         raise FalconQError("unsupported_media_type", message + (CURL_SAYS_FORM if kind == FORM else ""))
 
 
@@ -261,14 +247,14 @@ def _explain(error: str) -> FalconQError:
     if match := _UNKNOWN_FIELD.search(error):
         known = ", ".join(PublishBody.__struct_encode_fields__)
         name = match[1]
-        text = f"field {shown(name)} is not known; known here: {known}"
-        return refuse(name[:SHOWN_CHARS_MAX], text, code="unknown_field")
+        text = f"field {quoted(name)} is not known; known here: {known}"
+        return bad_field(name[:QUOTED_CHARS_MAX], text, code="unknown_field")
     if match := _MISSING_FIELD.search(error):
-        return refuse(match[1], f"field '{match[1]}' is missing; the body needs at least {{\"message\": …}}")
+        return bad_field(match[1], f"field '{match[1]}' is missing; the body needs at least {{\"message\": …}}")
     what, _, _ = error.partition(" - at ")
     what = what.replace("`", "").replace("Expected", "expected", 1)
     if match := _FIELD_OF_ERROR.search(error):
-        return refuse(match[1], f"field '{match[1]}' is not right: {what}")
+        return bad_field(match[1], f"field '{match[1]}' is not right: {what}")
     return FalconQError("bad_request", f'the body is not right: {what}; send {{"message": …}}')
 
 
@@ -281,7 +267,7 @@ def _refuse_repeated_fields(data: bytes, body: PublishBody) -> None:
     raw = (("message", body.message), ("headers", body.headers), ("producer", body.producer))
     name = repeated_name(data, {name: bytes(value) for name, value in raw if bytes(value)})
     if name is not None:
-        raise refuse(name, f"field '{name}' is there more than once; give it one value")
+        raise bad_field(name, f"field '{name}' is there more than once; give it one value")
 
 
 def repeated_name(data: bytes, values: Mapping[str, bytes]) -> str | None:
@@ -316,18 +302,18 @@ def check_headers(raw: bytes) -> None:
     quote_count = raw.replace(b"\\\\", b"").replace(b'\\"', b"").count(b'"')
     if quote_count > HEADER_COUNT_MAX * _PAIR_QUOTES:  # First: decoding 300,000 names would block the loop for 0.2 s.
         count = -(-quote_count // _PAIR_QUOTES)
-        raise refuse("headers", f"field 'headers' has {count} names; at most {HEADER_COUNT_MAX} are kept")
+        raise bad_field("headers", f"field 'headers' has {count} names; at most {HEADER_COUNT_MAX} are kept")
     try:
         headers = _headers_decoder.decode(raw)
     except msgspec.ValidationError as error:
-        raise refuse("headers", f"field 'headers' is an object of strings: {error}") from error
+        raise bad_field("headers", f"field 'headers' is an object of strings: {error}") from error
     if len(headers) * _PAIR_QUOTES != quote_count:
-        raise refuse("headers", "field 'headers' has a name more than once; give it one value")
+        raise bad_field("headers", "field 'headers' has a name more than once; give it one value")
     for name, value in headers.items():
         if not 1 <= len(name) <= HEADER_NAME_CHARS_MAX or len(value) > HEADER_VALUE_CHARS_MAX:
-            raise refuse(
+            raise bad_field(
                 "headers",
-                f"header {shown(name)} is too long; a name has 1 to {HEADER_NAME_CHARS_MAX} characters, "
+                f"header {quoted(name)} is too long; a name has 1 to {HEADER_NAME_CHARS_MAX} characters, "
                 f"a value up to {HEADER_VALUE_CHARS_MAX}",
             )
 

@@ -4,8 +4,6 @@ Rules:
 - An undeclared or repeated parameter is refused by name.
 - A handler can read only declared parameters.
 - Bounds and choices come from the declaration; headers with numbers use the same reader.
-
-Must not know: routes, what a parameter is for.
 """
 
 from __future__ import annotations
@@ -15,9 +13,9 @@ from collections.abc import Sequence
 from datetime import datetime
 from urllib.parse import parse_qsl
 
-from falconq_cluster.errors import FalconQError
+from falconq_cluster.errors import QUOTED_CHARS_MAX, FalconQError, bad_field, quoted
 from falconq_cluster.gateway.declarations import NUMBER_MAX, Choice, Name, Number, Parameter, Time
-from falconq_cluster.gateway.parsing.publish import SHOWN_CHARS_MAX, read_name, refuse, shown
+from falconq_cluster.gateway.parsing.publish import read_name
 
 QUERY_PARAMETERS_MAX = 20
 
@@ -42,11 +40,11 @@ class Query:
         for name, value in pairs:
             if name not in names:
                 allowed = f"known here: {', '.join(names)}" if known else "there are none here"
-                raise refuse(
-                    name[:SHOWN_CHARS_MAX], f"parameter {shown(name)} is not known; {allowed}", code="unknown_field"
+                raise bad_field(
+                    name[:QUOTED_CHARS_MAX], f"parameter {quoted(name)} is not known; {allowed}", code="unknown_field"
                 )
             if name in self._values:
-                raise refuse(name, f"parameter '{name}' is there more than once; give it one value")
+                raise bad_field(name, f"parameter '{name}' is there more than once; give it one value")
             self._values[name] = value
 
     def _value(self, parameter: Parameter) -> str | None:
@@ -63,7 +61,7 @@ class Query:
         if value is None:
             name = parameter.name
             text = f"parameter '{name}' is missing; add it to the query, for example ?{name}={parameter.example}"
-            raise refuse(name, text)
+            raise bad_field(name, text)
         return value
 
     def name(self, parameter: Name) -> str | None:
@@ -89,9 +87,9 @@ class Query:
         if value is None:
             return choices[0]
         if value not in choices:
-            raise refuse(
+            raise bad_field(
                 parameter.name,
-                f"parameter '{parameter.name}' is {shown(value)}; it is one of {', '.join(choices)}",
+                f"parameter '{parameter.name}' is {quoted(value)}; it is one of {', '.join(choices)}",
             )
         return value
 
@@ -111,8 +109,8 @@ def read_time_ms(text: str, name: str, *, shown_value: str | None = None) -> int
             return max(0, round(datetime.fromisoformat(text.upper()).timestamp() * 1000))
         except (ValueError, OverflowError):
             pass
-    value = shown(text if shown_value is None else shown_value)
-    raise refuse(name, f"'{name}' is {value}; write an RFC 3339 time such as 2026-01-31T12:00:00Z")
+    value = quoted(text if shown_value is None else shown_value)
+    raise bad_field(name, f"'{name}' is {value}; write an RFC 3339 time such as 2026-01-31T12:00:00Z")
 
 
 def read_number(value: str, parameter: Number) -> int:
@@ -120,5 +118,5 @@ def read_number(value: str, parameter: Number) -> int:
     name, least, most = parameter.name, parameter.least, parameter.most
     if _DIGITS.fullmatch(value) is None or not least <= int(value) <= most:
         limits = f"from {least} to {most}" if most < NUMBER_MAX else f"from {least} on"
-        raise refuse(name, f"'{name}' is {shown(value)}; it is a whole number {limits}")
+        raise bad_field(name, f"'{name}' is {quoted(value)}; it is a whole number {limits}")
     return int(value)

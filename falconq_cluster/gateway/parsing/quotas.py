@@ -1,7 +1,4 @@
-"""Quotas of topics and access tokens, in requests and answers.
-
-Must not know: what enforces them.
-"""
+"""Quotas of topics and access tokens, in requests and answers."""
 
 from __future__ import annotations
 

@@ -3,8 +3,6 @@
 Rules:
 - A message is always JSON: UTF-8 text and forms become strings, all other bodies base64 strings.
 - The message's headers `contentType` and `encoding` record the original type and the encoding.
-
-Must not know: aiohttp, the broker.
 """
 
 from __future__ import annotations
@@ -14,10 +12,10 @@ from dataclasses import dataclass
 
 import msgspec
 
-from falconq_cluster.errors import FalconQError
+from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.gateway.declarations import Number, Text
-from falconq_cluster.gateway.http.routing import Call
-from falconq_cluster.gateway.parsing.publish import CURL_SAYS_FORM, FORM, media_type, refuse
+from falconq_cluster.gateway.http.routing import Request
+from falconq_cluster.gateway.parsing.publish import CURL_SAYS_FORM, FORM, media_type
 from falconq_cluster.gateway.parsing.query import read_number, read_time_ms
 from falconq_cluster.machine.operations.delayed.scheduled import DELAY_MS_MAX
 
@@ -52,14 +50,14 @@ def read_times(
     """
     for name, time, duration in ((names[0], due_at, delay_ms), (names[1], expires_at, ttl_ms)):
         if time is not None and duration is not None:
-            raise refuse(name, f"'{name}' and the duration in ms exclude each other; send one of them")
+            raise bad_field(name, f"'{name}' and the duration in ms exclude each other; send one of them")
     return (
         0 if due_at is None else read_time_ms(due_at, names[0]),
         0 if expires_at is None else max(1, read_time_ms(expires_at, names[1])),
     )
 
 
-def read_timing(call: Call) -> Timing:
+def read_timing(call: Request) -> Timing:
     """Reads delay and time to live from the headers. Raises: bad_request."""
     delay, ttl = single_header(call, DELAY.name), single_header(call, TTL.name)
     delay_ms = None if delay is None else read_number(delay, DELAY)
@@ -69,11 +67,11 @@ def read_timing(call: Call) -> Timing:
     return Timing(delay_ms=delay_ms, ttl_ms=ttl_ms, due_ms=due_ms, expires_ms=expires_ms)
 
 
-def single_header(call: Call, name: str) -> str | None:
+def single_header(call: Request, name: str) -> str | None:
     """The header's value, None if it is absent. Raises: bad_request if it is repeated."""
     values = call.headers(name)
     if len(values) > 1:
-        raise refuse(name, f"header '{name}' is there more than once; give it one value")
+        raise bad_field(name, f"header '{name}' is there more than once; give it one value")
     return values[0] if values else None
 
 

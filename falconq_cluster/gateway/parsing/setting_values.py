@@ -3,8 +3,6 @@
 Rules:
 - Objects arrive as `Pairs`, so that repeated names are seen.
 - A value of the wrong kind is refused with a sentence that says what is expected; the machine judges the bounds.
-
-Must not know: the names of settings, requests.
 """
 
 from __future__ import annotations
@@ -14,7 +12,7 @@ from operator import itemgetter
 
 import msgspec
 
-from falconq_cluster.gateway.parsing.publish import shown
+from falconq_cluster.errors import quoted
 from falconq_cluster.gateway.parsing.quotas import TopicQuotas, quotas_in
 from falconq_cluster.machine.operations.topics import FACTOR_MAX
 from falconq_cluster.machine.settings import CONSUMER_STARTS, FACTOR_ONE, OVERFLOWS, Quotas, Retention, Retry, Scheduler
@@ -29,7 +27,7 @@ class Pairs(list[tuple[str, object]]):
 def shown_json(value: object) -> str:
     if isinstance(value, Pairs):
         return "an object"
-    return shown(json.dumps(value, default=str))[1:-1]
+    return quoted(json.dumps(value, default=str))[1:-1]
 
 
 class WrongKindError(Exception):
@@ -70,7 +68,7 @@ def _by_level(what: str, pairs: object) -> tuple[tuple[str, int], ...]:
     numbers: list[tuple[str, int]] = []
     for level, number in sorted(pairs, key=itemgetter(0)):
         if type(number) is not int:
-            raise WrongKindError(f"the {what} of {shown(level)} is {shown_json(number)}; it is a whole number")
+            raise WrongKindError(f"the {what} of {quoted(level)} is {shown_json(number)}; it is a whole number")
         numbers.append((level, number))
     return tuple(numbers)
 

@@ -3,8 +3,6 @@
 Rules:
 - Every mistake is reported, each in a sentence with the setting, its value and the allowed values.
 - An unknown setting is a mistake, never ignored.
-
-Must not know: aiohttp, routes, the topic's present settings.
 """
 
 from __future__ import annotations
@@ -15,10 +13,9 @@ from typing import NamedTuple
 
 import msgspec
 
-from falconq_cluster.errors import FalconQError
+from falconq_cluster.errors import FalconQError, bad_field, quoted
 from falconq_cluster.gateway.declarations import NAME_SCHEMA, Schema
 from falconq_cluster.gateway.parsing.json_bounds import depth_exceeds
-from falconq_cluster.gateway.parsing.publish import refuse, shown
 from falconq_cluster.gateway.parsing.quotas import TOPIC_QUOTAS_SCHEMA
 from falconq_cluster.gateway.parsing.setting_values import (
     Pairs,
@@ -281,7 +278,7 @@ def read_settings(data: bytes, *, depth_max: int) -> tuple[TopicSettings, Quotas
     pairs = _read_object(data, depth_max) if data else []
     unknown = [name for name, _ in pairs if name not in SETTINGS]
     mistakes = [
-        (shown(name)[1:-1], f"Setting {shown(name)} is not known; known here: {', '.join(SETTINGS)}.")
+        (quoted(name)[1:-1], f"Setting {quoted(name)} is not known; known here: {', '.join(SETTINGS)}.")
         for name in unknown
     ]
     names = [name for name, _ in pairs]
@@ -344,5 +341,5 @@ def _read_object(data: bytes, depth_max: int) -> list[tuple[str, object]]:
     if depth_exceeds(data, depth_max):
         raise FalconQError("bad_request", f"the body is nested deeper than {depth_max} levels; {example}")
     if not isinstance(value, Pairs):
-        raise refuse("body", f"the body is {shown_json(value)}; {example}")
+        raise bad_field("body", f"the body is {shown_json(value)}; {example}")
     return list(value)

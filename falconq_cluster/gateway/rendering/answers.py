@@ -4,8 +4,6 @@ Rules:
 - Message bodies and headers are embedded byte for byte.
 - Times are RFC 3339 in UTC with milliseconds.
 - Errors are problem+json (RFC 9457).
-
-Must not know: aiohttp, routes, how the broker found the values.
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ from falconq_cluster.broker.api.messages import (
 from falconq_cluster.broker.api.reading import ReplayPage
 from falconq_cluster.broker.api.slices import Sliced
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.http.routing import NO_HEADERS, Answer
+from falconq_cluster.gateway.http.routing import NO_HEADERS, Response
 from falconq_cluster.gateway.parsing.quotas import TopicQuotas, shown_quotas
 from falconq_cluster.gateway.rendering.shapes import (
     COMMITTED,
@@ -74,20 +72,20 @@ def encode(answer: object) -> bytes:
     return _encoder.encode(answer) + b"\n"
 
 
-def published_answer(published: Published) -> Answer:
+def published_answer(published: Published) -> Response:
     """The answer of /topic/{topic}/publish."""
     replayed = REPLAYED if published.duplicate else NO_HEADERS
-    return Answer(encode(_published(published)), index=published.index, headers=replayed, about=published)
+    return Response(encode(_published(published)), index=published.index, headers=replayed, about=published)
 
 
-def created_answer(published: Published) -> Answer:
+def created_answer(published: Published) -> Response:
     """The answer of /v1/topics/{topic}/messages."""
     headers = dict(REPLAYED) if published.duplicate else {}
     if published.id is not None:
         headers["Location"] = f"/v1/topics/{published.topic}/messages/{published.id}"
     status = 200 if published.duplicate else 201
     body = encode(_published(published))
-    return Answer(body, status=status, index=published.index, headers=headers, about=published)
+    return Response(body, status=status, index=published.index, headers=headers, about=published)
 
 
 def encode_results(results: Sequence[Published | FalconQError]) -> bytes:

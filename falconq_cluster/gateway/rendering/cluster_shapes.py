@@ -2,8 +2,6 @@
 
 Rules:
 - Field names are the HTTP contract. Members also send each other their reports, so a new field of those has a default.
-
-Must not know: aiohttp, routes.
 """
 
 from __future__ import annotations

@@ -5,8 +5,6 @@ Rules:
 - A message that was published as a CloudEvent becomes the same event again; any other becomes an event of this topic.
 - A raw answer is one message as its publisher sent it. What a publisher wrote reaches an HTTP header only
   percent-encoded and under a prefix, so that no message can forge a header of the connection.
-
-Must not know: aiohttp, routes.
 """
 
 from __future__ import annotations
@@ -22,10 +20,11 @@ import msgspec
 
 from falconq_cluster.broker.api.messages import EMPTY, Delivery, Message
 from falconq_cluster.broker.api.slices import Sliced
+from falconq_cluster.errors import bad_field
 from falconq_cluster.gateway.declarations import COMPACT, JSON, NDJSON, HttpReply, Text
-from falconq_cluster.gateway.http.routing import Answer
+from falconq_cluster.gateway.http.routing import Response
 from falconq_cluster.gateway.parsing.cloudevents import CLOUDEVENT_BATCH_JSON, PREFIX, SPECVERSION, is_event, is_json
-from falconq_cluster.gateway.parsing.publish import media_type, refuse
+from falconq_cluster.gateway.parsing.publish import media_type
 from falconq_cluster.gateway.rendering.answers import encode, encode_lines, message_answer
 from falconq_cluster.gateway.rendering.shapes import MessageAnswer
 from falconq_cluster.gateway.rendering.slices import encode_compact, slices_of
@@ -92,7 +91,7 @@ def form_of(accept: str | None) -> Form:
 def check_count(form: Form, count: int) -> None:
     """Raises: bad_request for a raw answer of several messages."""
     if form is Form.RAW and count != 1:
-        raise refuse("max", f"'Accept: {RAW}' returns one message as it is, not up to {count}; set 'max' to 1")
+        raise bad_field("max", f"'Accept: {RAW}' returns one message as it is, not up to {count}; set 'max' to 1")
 
 
 def answer_as(
@@ -104,21 +103,21 @@ def answer_as(
     index: int,
     headers: Mapping[str, str],
     reason: str | None = None,
-) -> Answer:
+) -> Response:
     """The deliveries in a form other than JSON; `shown` makes the JSON form of one."""
     if form is Form.COMPACT:
         slices = deliveries.slices if isinstance(deliveries, Sliced) else slices_of([d.message for d in deliveries])
-        return Answer(encode_compact(slices), content_type=COMPACT, index=index, headers=headers)
+        return Response(encode_compact(slices), content_type=COMPACT, index=index, headers=headers)
     if form is Form.LINES:
-        return Answer(encode_lines(map(shown, deliveries)), content_type=NDJSON, index=index, headers=headers)
+        return Response(encode_lines(map(shown, deliveries)), content_type=NDJSON, index=index, headers=headers)
     if form is Form.EVENTS:
         events = [_event(topic, delivery) for delivery in deliveries]
-        return Answer(encode(events), content_type=CLOUDEVENT_BATCH_JSON, index=index, headers=headers)
+        return Response(encode(events), content_type=CLOUDEVENT_BATCH_JSON, index=index, headers=headers)
     if not deliveries:
-        return Answer(b"", status=204, index=index, headers={**headers, "FalconQ-Reason": reason or EMPTY})
+        return Response(b"", status=204, index=index, headers={**headers, "FalconQ-Reason": reason or EMPTY})
     [delivery] = deliveries
     body, content_type = _raw(delivery.message)
-    return Answer(body, content_type=content_type, index=index, headers={**headers, **_http_headers(delivery)})
+    return Response(body, content_type=content_type, index=index, headers={**headers, **_http_headers(delivery)})
 
 
 def shown_message(delivery: Delivery) -> MessageAnswer:

@@ -2,18 +2,16 @@
 
 Rules:
 - `Retry-After` is the time until what the request waits for, if the error knows it, and 1 second otherwise.
-
-Must not know: connections.
 """
 
 from __future__ import annotations
 
 import structlog
 
+from falconq_cluster.broker.quotas.usage import CONNECTIONS
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import RETRY_STATUSES
-from falconq_cluster.gateway.http.routing import Answer, Route
-from falconq_cluster.gateway.http.usage import CONNECTIONS
+from falconq_cluster.gateway.http.routing import Response, Route
 from falconq_cluster.gateway.rendering.answers import PROBLEM_JSON, encode_problem
 from falconq_cluster.storage.store import StoreClosedError
 
@@ -26,7 +24,7 @@ RETRY_AFTER_MS = "retryAfterMs"
 RETRY_MS_DEFAULT = 1000
 
 
-def defect(method: str, route: Route | None, error: Exception) -> Answer:
+def defect(method: str, route: Route | None, error: Exception) -> Response:
     """The answer to an exception that no route foresaw."""
     if isinstance(error, StoreClosedError):
         reason = "the node's store is being replaced by a snapshot, or the node stops"
@@ -39,7 +37,7 @@ def defect(method: str, route: Route | None, error: Exception) -> Answer:
     return problem(FalconQError("internal", "internal error; the node's log has the details"))
 
 
-def problem(error: FalconQError) -> Answer:
+def problem(error: FalconQError) -> Response:
     headers: dict[str, str] = {}
     if error.code.status in RETRY_STATUSES:
         headers["Retry-After"] = str(retry_seconds(error))
@@ -50,7 +48,7 @@ def problem(error: FalconQError) -> Answer:
     if CONNECTIONS in error.details:
         headers["Connection"] = "close"
     headers["Cache-Control"] = "no-store"
-    return Answer(encode_problem(error), status=error.code.status, content_type=PROBLEM_JSON, headers=headers)
+    return Response(encode_problem(error), status=error.code.status, content_type=PROBLEM_JSON, headers=headers)
 
 
 def retry_seconds(error: FalconQError) -> int:

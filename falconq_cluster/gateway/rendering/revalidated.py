@@ -1,7 +1,4 @@
-"""Answers that clients keep and ask for again: an `ETag`, and 304 while it is still current.
-
-Must not know: where the bytes come from.
-"""
+"""Answers that clients keep and ask for again: an `ETag`, and 304 while it is still current."""
 
 from __future__ import annotations
 
@@ -11,7 +8,7 @@ from collections.abc import Mapping
 import msgspec
 
 from falconq_cluster.gateway.declarations import Text
-from falconq_cluster.gateway.http.routing import NO_HEADERS, Answer, Call
+from falconq_cluster.gateway.http.routing import NO_HEADERS, Request, Response
 
 IF_NONE_MATCH = Text(name="If-None-Match", text="Known `ETag`; the answer is 304 if it is still current.")
 REVALIDATE = {"Cache-Control": "no-cache"}
@@ -30,10 +27,10 @@ def tagged(body: bytes, content_type: str) -> Tagged:
     return Tagged(body, content_type, f'W/"{hashlib.sha256(body).hexdigest()[:32]}"')
 
 
-def revalidated(call: Call, known: Tagged, more: Mapping[str, str] = NO_HEADERS) -> Answer:
+def revalidated(call: Request, known: Tagged, more: Mapping[str, str] = NO_HEADERS) -> Response:
     """The body, or 304 if the client already has it (RFC 9110 section 13.1.2)."""
     headers = {"ETag": known.tag, **REVALIDATE, **more}
     tags = [part.strip().removeprefix("W/") for part in (call.header(IF_NONE_MATCH.name) or "").split(",")]
     if known.tag.removeprefix("W/") in tags or tags == ["*"]:
-        return Answer(b"", status=304, headers=headers)
-    return Answer(known.body, content_type=known.content_type, headers=headers)
+        return Response(b"", status=304, headers=headers)
+    return Response(known.body, content_type=known.content_type, headers=headers)

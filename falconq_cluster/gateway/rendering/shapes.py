@@ -4,8 +4,6 @@ Rules:
 - Field names are the HTTP contract: fields are added, never renamed or removed.
 - Every struct and field has a description, which /v1/openapi.json shows.
 - answers.py encodes only these structs.
-
-Must not know: aiohttp, routes, where the values come from.
 """
 
 from __future__ import annotations

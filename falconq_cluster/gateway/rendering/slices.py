@@ -3,8 +3,6 @@
 Rules:
 - The JSON is byte for byte that of `MessageAnswer` and `DeliveryAnswer`; a test holds that.
 - The compact form is specified in docs/compact.md.
-
-Must not know: aiohttp, routes.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Times as answers show them.
-
-Must not know: what happened at them.
-"""
+"""Times as answers show them."""
 
 from __future__ import annotations
 

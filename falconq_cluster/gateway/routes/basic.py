@@ -4,17 +4,17 @@ Rules:
 - These routes are frozen: they may only gain fields.
 - Checks that do not need the topic's configuration run before the broker is called.
 - Every route waits for `FalconQ-Min-Index` before it does anything.
-
-Must not know: aiohttp, the log.
 """
 
 from __future__ import annotations
 
 from msgspec.structs import replace
 
+from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.messages import ConsumedBatch, ConsumeRequest, Producer, PublishRequest
 from falconq_cluster.broker.api.reading import ORDER_DELIVERY, ORDER_OFFSET, PeekRequest
-from falconq_cluster.broker.shares import keys_of
+from falconq_cluster.broker.quotas.token_quotas import keys_of
+from falconq_cluster.errors import bad_field
 from falconq_cluster.gateway.declarations import (
     CONSUMER_ID,
     IDEMPOTENCY_KEY,
@@ -29,11 +29,10 @@ from falconq_cluster.gateway.declarations import (
     HttpReply,
     Name,
     Number,
-    Role,
     Time,
 )
 from falconq_cluster.gateway.http.gate import LoadGate, units_of_body, units_of_read
-from falconq_cluster.gateway.http.routing import Answer, Call, Route
+from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.json_bounds import SLICE_BYTES, check_large
 from falconq_cluster.gateway.parsing.publish import (
     TRACEPARENT,
@@ -45,7 +44,6 @@ from falconq_cluster.gateway.parsing.publish import (
     read_producer,
     read_publish,
     read_traceparent,
-    refuse,
 )
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.parsing.raw import read_times
@@ -214,7 +212,7 @@ class BasicRoutes:
             Route(("GET", "HEAD"), "/topics/{topic}/partitions", self.partitions, PARTITIONS),
         ]
 
-    async def publish(self, call: Call) -> Answer:
+    async def publish(self, call: Request) -> Response:
         """Answers 200 once the message is on the disks of a majority."""
         topic = read_name(call.topic, "topic")
         Query(call.query, call.operation.parameters)
@@ -224,7 +222,7 @@ class BasicRoutes:
             call.caller.spend(1, request.size)
             return answers.published_answer(await self._service.publish(request))
 
-    async def consume(self, call: Call) -> Answer:
+    async def consume(self, call: Request) -> Response:
         """Returns the next messages, with the consumer's position already moved past them."""
         topic = read_name(call.topic, "topic")
         query = Query(call.query, call.operation.parameters)
@@ -236,7 +234,7 @@ class BasicRoutes:
         wait_ms = query.number_or_default(self._wait)
         attempt, worker = read_attempt(query.text(ATTEMPT), query.text(WORKER))
         if call.method == "POST" and await call.body():
-            raise refuse("body", "consume takes its parameters from the query; send an empty body")
+            raise bad_field("body", "consume takes its parameters from the query; send an empty body")
         await wait_min_index(self._service, call)
         taken = await self._service.consume(
             ConsumeRequest(
@@ -253,7 +251,7 @@ class BasicRoutes:
             )
         )
         if form is Form.JSON:
-            return Answer(answers.encode_batch(taken), index=taken.index, headers=NO_STORE, about=taken)
+            return Response(answers.encode_batch(taken), index=taken.index, headers=NO_STORE, about=taken)
         answer = answer_as(
             form,
             topic,
@@ -265,7 +263,7 @@ class BasicRoutes:
         )
         return replace(answer, about=taken)
 
-    async def peek(self, call: Call) -> Answer:
+    async def peek(self, call: Request) -> Response:
         """Returns stored messages; no consumer moves."""
         topic = read_name(call.topic, "topic")
         query = Query(call.query, call.operation.parameters)
@@ -283,21 +281,21 @@ class BasicRoutes:
             following = _next_offset(request, batch)
             body = answers.encode_batch(batch, following=following)
         headers = {} if following is None else _link(request, following, query)
-        return Answer(body, index=batch.index, headers=headers)
+        return Response(body, index=batch.index, headers=headers)
 
-    async def topics(self, call: Call) -> Answer:
+    async def topics(self, call: Request) -> Response:
         query = Query(call.query, call.operation.parameters)
         await wait_to_read(self._service, call, query)
-        return Answer(answers.encode_topics([topic for topic in self._service.topics() if call.caller.sees(topic)]))
+        return Response(answers.encode_topics([topic for topic in self._service.topics() if call.caller.sees(topic)]))
 
-    async def partitions(self, call: Call) -> Answer:
+    async def partitions(self, call: Request) -> Response:
         topic = read_name(call.topic, "topic")
         query = Query(call.query, call.operation.parameters)
         await wait_to_read(self._service, call, query)
-        return Answer(answers.encode_partitions(topic, self._service.partitions(topic)))
+        return Response(answers.encode_partitions(topic, self._service.partitions(topic)))
 
 
-async def read_json_publish(call: Call, topic: str, gate: LoadGate, *, depth_max: int) -> PublishRequest:
+async def read_json_publish(call: Request, topic: str, gate: LoadGate, *, depth_max: int) -> PublishRequest:
     """Reads a publish with a JSON body, and its headers. Raises: FalconQError."""
     key = read_idempotency_key(call.headers(IDEMPOTENCY_KEY.name))
     check_content_type(call.header("Content-Type"), call.header("Content-Encoding"))
@@ -309,7 +307,7 @@ async def read_json_publish(call: Call, topic: str, gate: LoadGate, *, depth_max
             depth_max = await check_large(body, depth_max)
             request = publish_request(body, topic, depth_max=depth_max, deadline_ms=call.deadline_ms)
     if key is not None and request.producer is not None:
-        raise refuse("producer", "there are both an 'Idempotency-Key' and a 'producer'; give one of them")
+        raise bad_field("producer", "there are both an 'Idempotency-Key' and a 'producer'; give one of them")
     return replace(request, idempotency_key=key, traceparent=read_traceparent(call.headers(TRACEPARENT.name)))
 
 
@@ -320,9 +318,9 @@ def publish_request(data: bytes, topic: str, *, depth_max: int, deadline_ms: int
     headers = bytes(body.headers)
     if body.expected_last_offset is not None and body.partition is None:
         text = "'expectedLastOffset' applies to one partition; add its 'partitionID'"
-        raise refuse("expectedLastOffset", text)
+        raise bad_field("expectedLastOffset", text)
     if body.expected_last_offset is not None and (body.delay_ms or body.due_at is not None):
-        raise refuse("delayMs", "a delayed message has no offset yet; give 'delayMs' or 'expectedLastOffset'")
+        raise bad_field("delayMs", "a delayed message has no offset yet; give 'delayMs' or 'expectedLastOffset'")
     due_ms = expires_ms = 0
     if body.due_at is not None or body.expires_at is not None:
         times = (body.due_at, body.expires_at, body.delay_ms, body.ttl_ms)
@@ -350,7 +348,7 @@ def _count(query: Query) -> int:
     if count is None:
         return query.number_or_default(BATCH)
     if query.text(BATCH) is not None:
-        raise refuse("max", "parameters 'batch' and 'max' are the same; send one of them")
+        raise bad_field("max", "parameters 'batch' and 'max' are the same; send one of them")
     return count
 
 

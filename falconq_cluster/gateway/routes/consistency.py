@@ -4,8 +4,6 @@ Rules:
 - `consistency=linearizable` sees everything acknowledged on any node before the request arrived, or is refused.
 - The parameter is validated before anything waits.
 - The read after the wait happens in one loop iteration.
-
-Must not know: what the route does.
 """
 
 from __future__ import annotations
@@ -15,7 +13,7 @@ from urllib.parse import urlencode
 
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import MIN_INDEX, Choice
-from falconq_cluster.gateway.http.routing import Call
+from falconq_cluster.gateway.http.routing import Request
 from falconq_cluster.gateway.parsing.query import Query, read_number
 from falconq_cluster.gateway.ports import Service
 
@@ -28,7 +26,7 @@ CONSISTENCY = Choice(
 )
 
 
-async def wait_to_read(service: Service, call: Call, query: Query) -> None:
+async def wait_to_read(service: Service, call: Request, query: Query) -> None:
     """Waits until the node meets the requested consistency. Raises: bad_request, index_not_reached, no_leader."""
     choice = query.choice(CONSISTENCY)
     await wait_min_index(service, call)
@@ -44,7 +42,7 @@ def next_page(path: str, parameters: Mapping[str, int | str], asked: Query) -> d
     return {"Link": f'<{path}?{urlencode(parameters, safe=":")}>; rel="next"'}
 
 
-async def wait_min_index(service: Service, call: Call) -> None:
+async def wait_min_index(service: Service, call: Request) -> None:
     """Waits until the node has applied the request's `FalconQ-Min-Index`. Raises: bad_request, index_not_reached."""
     value = call.header(MIN_INDEX.name)
     if value is not None:
@@ -52,7 +50,7 @@ async def wait_min_index(service: Service, call: Call) -> None:
         _check_token(call)
 
 
-async def confirm_token(service: Service, call: Call) -> None:
+async def confirm_token(service: Service, call: Request) -> None:
     """Before an act that outlasts the token: it was not revoked, anywhere, until the whole request was here.
 
     Raises: unauthenticated, no_leader.
@@ -62,7 +60,7 @@ async def confirm_token(service: Service, call: Call) -> None:
         _check_token(call)
 
 
-def _check_token(call: Call) -> None:
+def _check_token(call: Request) -> None:
     """A node that was behind may have learnt of a revocation during the wait."""
     if call.caller.is_revoked is not None and call.caller.is_revoked():
         raise FalconQError("unauthenticated", "the token was revoked; nothing was done")

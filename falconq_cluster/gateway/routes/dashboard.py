@@ -4,8 +4,6 @@ Rules:
 - The page and its files are the same for everybody; all data comes from the routes of the API, with the user's token.
 - The page loads nothing from elsewhere, and no script or style that is not a file here.
 - It may reach the other members, only to find out which of them lives when this node does not.
-
-Must not know: aiohttp, what the page shows.
 """
 
 from __future__ import annotations
@@ -15,9 +13,10 @@ from collections.abc import Mapping
 from functools import cached_property
 from importlib.resources import files
 
+from falconq_cluster.auth.roles import Role
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.declarations import HttpOperation, HttpReply, Role
-from falconq_cluster.gateway.http.routing import Answer, Call, Route
+from falconq_cluster.gateway.declarations import HttpOperation, HttpReply
+from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.ports import NodeStatus
 from falconq_cluster.gateway.rendering.revalidated import IF_NONE_MATCH, Tagged, revalidated, tagged
@@ -84,13 +83,13 @@ class DashboardRoutes:
             if file.name.endswith(tuple(TYPES))
         }
 
-    async def page(self, call: Call) -> Answer:
+    async def page(self, call: Request) -> Response:
         Query(call.query, call.operation.parameters)
         members = " ".join(self._others())
         policy = f"{POLICY} {members}".rstrip()
         return revalidated(call, self._files[PAGE_FILE], {"Content-Security-Policy": policy})
 
-    async def file(self, call: Call) -> Answer:
+    async def file(self, call: Request) -> Response:
         Query(call.query, call.operation.parameters)
         name = call.variable("file")
         found = self._files.get(name)

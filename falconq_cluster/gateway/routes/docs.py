@@ -3,8 +3,6 @@
 Rules:
 - The document is built once.
 - The page loads the document from this node, and nothing from anywhere else.
-
-Must not know: aiohttp, how the document is made.
 """
 
 from __future__ import annotations
@@ -17,8 +15,9 @@ from typing import Annotated
 import msgspec
 
 from falconq_cluster import __version__
-from falconq_cluster.gateway.declarations import JSON, HttpOperation, HttpReply, Role, Text, describe
-from falconq_cluster.gateway.http.routing import Answer, Call, Route
+from falconq_cluster.auth.roles import Role
+from falconq_cluster.gateway.declarations import JSON, HttpOperation, HttpReply, Text, describe
+from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.revalidated import IF_NONE_MATCH, Tagged, revalidated, tagged
@@ -113,12 +112,12 @@ class DocsRoutes:
             Route(READ, "/v1/docs", self.docs, DOCS),
         ]
 
-    async def start(self, call: Call) -> Answer:
+    async def start(self, call: Request) -> Response:
         """Leads browsers to the dashboard, and tells programs the paths."""
         Query(call.query, call.operation.parameters)
         if "text/html" in (call.header(ACCEPT.name) or ""):
-            return Answer(b"", status=302, headers={"Location": "/dashboard", "Vary": "Accept"})
-        return Answer(encode(StartAnswer()), headers={"Vary": "Accept"})
+            return Response(b"", status=302, headers={"Location": "/dashboard", "Vary": "Accept"})
+        return Response(encode(StartAnswer()), headers={"Vary": "Accept"})
 
     @cached_property
     def _document(self) -> Tagged:
@@ -128,10 +127,10 @@ class DocsRoutes:
     def _page(self) -> Tagged:
         return tagged(files(__package__).joinpath("static", "docs.html").read_bytes(), HTML)
 
-    async def openapi(self, call: Call) -> Answer:
+    async def openapi(self, call: Request) -> Response:
         Query(call.query, call.operation.parameters)
         return revalidated(call, self._document)
 
-    async def docs(self, call: Call) -> Answer:
+    async def docs(self, call: Request) -> Response:
         Query(call.query, call.operation.parameters)
         return revalidated(call, self._page, POLICY)

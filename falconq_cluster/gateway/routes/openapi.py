@@ -4,8 +4,6 @@ Rules:
 - Everything in it comes from the declarations and structs that validate requests and build answers.
 - The same routes give the same bytes on every node.
 - Common generators of clients build working ones from it (tests/clients).
-
-Must not know: aiohttp, what routes do.
 """
 
 from __future__ import annotations
@@ -16,6 +14,7 @@ from typing import Any
 import msgspec
 
 from falconq_cluster import __version__
+from falconq_cluster.auth.roles import Role
 from falconq_cluster.errors import ERROR_CODES
 from falconq_cluster.gateway.declarations import (
     ANSWER_HEADERS,
@@ -26,7 +25,6 @@ from falconq_cluster.gateway.declarations import (
     HttpOperation,
     HttpReply,
     Parameter,
-    Role,
     reference,
     schema_of,
     structs_of,

@@ -1,7 +1,4 @@
-"""All routes of a node, in the order of the contract's page.
-
-Must not know: how a request reaches its route.
-"""
+"""All routes of a node, in the order of the contract's page."""
 
 from __future__ import annotations
 
@@ -12,22 +9,22 @@ from falconq_cluster.gateway.http.gate import LoadGate
 from falconq_cluster.gateway.http.routing import Route
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.ports import NodeStatus, Service, TokenService
+from falconq_cluster.gateway.routes.ack_and_publish import ForwardRoutes
 from falconq_cluster.gateway.routes.basic import BasicRoutes
 from falconq_cluster.gateway.routes.consuming.consumers import ConsumerRoutes
 from falconq_cluster.gateway.routes.consuming.dead_letters import DeadLetterRoutes
 from falconq_cluster.gateway.routes.consuming.events import EventRoutes
-from falconq_cluster.gateway.routes.consuming.forward import ForwardRoutes
 from falconq_cluster.gateway.routes.consuming.held_leases import HeldLeaseRoutes
 from falconq_cluster.gateway.routes.consuming.leases import LeaseRoutes
 from falconq_cluster.gateway.routes.consuming.topic_pulls import TopicPullRoutes
 from falconq_cluster.gateway.routes.dashboard import DashboardRoutes
 from falconq_cluster.gateway.routes.docs import DocsRoutes
+from falconq_cluster.gateway.routes.messages import SingleMessageRoutes
 from falconq_cluster.gateway.routes.operating.cluster import BackupRoutes, ClusterRoutes
 from falconq_cluster.gateway.routes.operating.members import MembersRoutes
 from falconq_cluster.gateway.routes.operating.tokens import TokenRoutes
 from falconq_cluster.gateway.routes.operating.watching import WatchRoutes
 from falconq_cluster.gateway.routes.publishing.batches import IN_FLIGHT_MESSAGES, BatchRoutes
-from falconq_cluster.gateway.routes.publishing.message import SingleMessageRoutes
 from falconq_cluster.gateway.routes.publishing.messages import MessageRoutes
 from falconq_cluster.gateway.routes.topics import TopicRoutes
 from falconq_cluster.telemetry import Metrics

@@ -4,8 +4,6 @@ Rules:
 - An ETag names one version of a topic's settings forever, even after the topic is deleted and created again.
 - A condition is checked where the change is applied, so only one of two clients that saw the same version succeeds.
 - Unknown settings are refused.
-
-Must not know: aiohttp, the log.
 """
 
 from __future__ import annotations
@@ -15,8 +13,9 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.messages import TopicInfo, TopicRequest
-from falconq_cluster.errors import FalconQError
+from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.gateway.declarations import (
     JSON,
     MIN_INDEX,
@@ -27,13 +26,12 @@ from falconq_cluster.gateway.declarations import (
     HttpReply,
     Name,
     Number,
-    Role,
     Text,
 )
 from falconq_cluster.gateway.http.access import forbidden
 from falconq_cluster.gateway.http.gate import LoadGate, units_of_read
-from falconq_cluster.gateway.http.routing import Answer, Call, Route
-from falconq_cluster.gateway.parsing.publish import check_content_type, read_name, refuse
+from falconq_cluster.gateway.http.routing import Request, Response, Route
+from falconq_cluster.gateway.parsing.publish import check_content_type, read_name
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.parsing.topic_settings import SETTINGS_SCHEMA, read_settings
 from falconq_cluster.gateway.ports import Service
@@ -151,7 +149,7 @@ class TopicRoutes:
             Route(("POST",), "/v1/topics/{topic}/purge", self.purge, PURGE),
         ]
 
-    async def listed(self, call: Call) -> Answer:
+    async def listed(self, call: Request) -> Response:
         """Returns one page of topics, with a link to the next page."""
         query = Query(call.query, call.operation.parameters)
         limit = query.number_or_default(MAX)
@@ -164,10 +162,10 @@ class TopicRoutes:
             following = page[-1].topic if len(found) > limit else None
             body = answers.encode_topic_page(page, following)
         if following is None:
-            return Answer(body)
-        return Answer(body, headers=next_page("/v1/topics", {MAX.name: limit, AFTER.name: following}, query))
+            return Response(body)
+        return Response(body, headers=next_page("/v1/topics", {MAX.name: limit, AFTER.name: following}, query))
 
-    async def topic(self, call: Call) -> Answer:
+    async def topic(self, call: Request) -> Response:
         """Reads, creates, updates or deletes one topic, by method."""
         topic = read_name(call.topic, "topic")
         query = Query(call.query, call.operation.parameters)
@@ -182,17 +180,17 @@ class TopicRoutes:
                 await wait_to_read(self._service, call, query)
                 return _shown(await self._service.topic(topic))
 
-    async def purge(self, call: Call) -> Answer:
+    async def purge(self, call: Request) -> Response:
         """Removes all messages; the topic and its consumers stay."""
         topic = read_name(call.topic, "topic")
         Query(call.query, call.operation.parameters)
         if await call.body():
-            raise refuse("body", "a topic is purged without a body; send an empty one")
+            raise bad_field("body", "a topic is purged without a body; send an empty one")
         await wait_min_index(self._service, call)
         purged = await self._service.purge_topic(topic, deadline_ms=call.deadline_ms)
-        return Answer(answers.encode_topic_purged(topic, purged.count), index=purged.index)
+        return Response(answers.encode_topic_purged(topic, purged.count), index=purged.index)
 
-    async def _set(self, call: Call, topic: str, *, is_change: bool) -> Answer:
+    async def _set(self, call: Request, topic: str, *, is_change: bool) -> Response:
         if_version = read_condition(call.header("If-Match"), call.header("If-None-Match"), may_create=not is_change)
         body = await call.body()
         if body:
@@ -215,7 +213,7 @@ class TopicRoutes:
         )
         return _shown(info)
 
-    async def _may_name(self, call: Call, topic: str, name: str) -> bool:
+    async def _may_name(self, call: Request, topic: str, name: str) -> bool:
         """Whether the caller may send the topic's dead letters there; False if not, but they go there already.
 
         Messages then move between the two, so each role that the token has anywhere must hold for both.
@@ -231,7 +229,7 @@ class TopicRoutes:
                 return False
         raise forbidden(caller, *lacking[0])
 
-    async def _changes(self, call: Call, topic: str, quotas: Quotas) -> bool:
+    async def _changes(self, call: Request, topic: str, quotas: Quotas) -> bool:
         """Whether the topic has other quotas now; who puts back what a GET shows needs no role for it.
 
         Raises: forbidden, if the caller is no administrator: quotas bind those who manage a topic.
@@ -246,20 +244,22 @@ class TopicRoutes:
             raise forbidden(call.caller, Role.ADMIN, topic)
         return True
 
-    async def _delete(self, call: Call, topic: str) -> Answer:
+    async def _delete(self, call: Request, topic: str) -> Response:
         if_version = read_condition(call.header("If-Match"), call.header("If-None-Match"), may_create=False)
         if await call.body():
-            raise refuse("body", "a topic is deleted without a body; send an empty one")
+            raise bad_field("body", "a topic is deleted without a body; send an empty one")
         await wait_min_index(self._service, call)
         index = await self._service.delete_topic(topic, if_version=if_version, deadline_ms=call.deadline_ms)
-        return Answer(answers.encode_topic_deleted(topic), index=index)
+        return Response(answers.encode_topic_deleted(topic), index=index)
 
 
-def _shown(topic: TopicInfo) -> Answer:
+def _shown(topic: TopicInfo) -> Response:
     headers = {"ETag": f'"{answers.topic_version(topic)}"'}
     if topic.is_new:
         headers["Location"] = f"/v1/topics/{topic.topic}"
-    return Answer(answers.encode_topic(topic), status=201 if topic.is_new else 200, index=topic.index, headers=headers)
+    return Response(
+        answers.encode_topic(topic), status=201 if topic.is_new else 200, index=topic.index, headers=headers
+    )
 
 
 def read_condition(if_match: str | None, if_none_match: str | None, *, may_create: bool) -> int:
@@ -267,7 +267,7 @@ def read_condition(if_match: str | None, if_none_match: str | None, *, may_creat
     if if_none_match is not None:
         if not may_create or if_none_match.strip() != "*" or if_match is not None:
             text = "header 'If-None-Match' must be '*', in a PUT without If-Match that only creates; else use If-Match"
-            raise refuse("If-None-Match", text)
+            raise bad_field("If-None-Match", text)
         return MISSING_VERSION
     if if_match is None:
         return ANY_VERSION
@@ -275,7 +275,7 @@ def read_condition(if_match: str | None, if_none_match: str | None, *, may_creat
     if tag == "*":
         return EXISTING_VERSION
     if "," in tag or not tag.endswith('"'):
-        raise refuse("If-Match", "header 'If-Match' is '*' or one ETag as it was given, with its quotes")
+        raise bad_field("If-Match", "header 'If-Match' is '*' or one ETag as it was given, with its quotes")
     match = _ETAG.fullmatch(tag)
     if match is None:
         raise FalconQError("precondition_failed", "header 'If-Match' has an ETag that no topic ever had; get it again")

@@ -2,8 +2,6 @@
 
 Rules:
 - Times are readings of `Clock.monotonic_ns` on this node, which accepted the request.
-
-Must not know: who shows it.
 """
 
 from __future__ import annotations
@@ -15,7 +13,7 @@ import msgspec
 from falconq_cluster.broker.api.entry_times import EntryTimes
 from falconq_cluster.broker.api.messages import ConsumedBatch, Deliveries
 from falconq_cluster.gateway.declarations import HttpOperation
-from falconq_cluster.gateway.http.routing import Answer, Route, Subject
+from falconq_cluster.gateway.http.routing import Response, Route, Subject
 
 Taken = ConsumedBatch | Deliveries
 
@@ -37,7 +35,7 @@ class AnsweredRequest(msgspec.Struct, frozen=True):
     method: str
     route: Route
     variables: Mapping[str, str]
-    answer: Answer
+    answer: Response
     started_ns: int
     ended_ns: int
     entry: EntryTimes | None

@@ -3,8 +3,6 @@
 Rules:
 - A request that is neither slow nor traced costs a few comparisons beyond its count.
 - Publishes with the same head are counted together, whenever one is timed and before each scrape.
-
-Must not know: aiohttp, how requests are answered.
 """
 
 from __future__ import annotations
@@ -17,10 +15,10 @@ import msgspec
 import structlog
 from multidict import MultiMapping, istr
 
+from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.entry_times import EntryTimes
 from falconq_cluster.clock import Clock
-from falconq_cluster.gateway.declarations import Role
-from falconq_cluster.gateway.http.routing import NO_VARIABLES, Answer, Route
+from falconq_cluster.gateway.http.routing import NO_VARIABLES, Response, Route
 from falconq_cluster.gateway.parsing.publish import TRACEPARENT
 from falconq_cluster.gateway.rendering.problems import NO_ROUTE
 from falconq_cluster.gateway.telemetry.answered import AnsweredRequest, messages_in, taken_of
@@ -61,7 +59,7 @@ class RequestTracing(Protocol):
     """Until then it samples no request; those that name a trace are traced all the same."""
 
     def answered(
-        self, headers: MultiMapping[str], answer: Answer, described: Callable[[], AnsweredRequest]
+        self, headers: MultiMapping[str], answer: Response, described: Callable[[], AnsweredRequest]
     ) -> str | None:
         """The id of the request's trace; None if it is not traced."""
 
@@ -100,7 +98,7 @@ class AnsweredRequests:
         self,
         route: Route | None,
         method: str,
-        answer: Answer,
+        answer: Response,
         started_ns: int,
         headers: MultiMapping[str] | None = None,
         variables: Mapping[str, str] = NO_VARIABLES,
@@ -163,7 +161,7 @@ class AnsweredRequests:
         return counted
 
     def _trace(
-        self, headers: MultiMapping[str], answer: Answer, described: Callable[[], AnsweredRequest]
+        self, headers: MultiMapping[str], answer: Response, described: Callable[[], AnsweredRequest]
     ) -> str | None:
         if self._tracing is None:
             return None
@@ -178,7 +176,7 @@ class AnsweredRequests:
         route: Route,
         method: str,
         variables: Mapping[str, str],
-        answer: Answer,
+        answer: Response,
         started_ns: int,
         ended_ns: int,
     ) -> AnsweredRequest:
@@ -186,7 +184,7 @@ class AnsweredRequests:
         settled_entry = None if answer.settlement is None else self._entry_times(answer.settlement[1].index)
         return AnsweredRequest(method, route, variables, answer, started_ns, ended_ns, entry, settled_entry)
 
-    def _entry_of(self, route: Route, method: str, answer: Answer, started_ns: int) -> EntryTimes | None:
+    def _entry_of(self, route: Route, method: str, answer: Response, started_ns: int) -> EntryTimes | None:
         """The log entry that carried the request.
 
         A repeat may be answered with the entry of the first request, and a pull without messages with any entry.

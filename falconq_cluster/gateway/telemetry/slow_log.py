@@ -3,8 +3,6 @@
 Rules:
 - The time that a request waits for messages does not count.
 - There are at most `LINES_MAX` lines in a second; the next one says how many were left out.
-
-Must not know: how times are measured.
 """
 
 from __future__ import annotations

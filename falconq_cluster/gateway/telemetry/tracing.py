@@ -5,8 +5,6 @@ Rules:
 - A message of a recorded trace has a span for each delivery and each settlement, even if that request has no trace.
 - Where one log entry carried several requests, a span of its own links to those that are traced.
 - Names of attributes are those of the semantic conventions for messaging and HTTP; the rest begins with `falconq.`.
-
-Must not know: how times are measured, how requests are answered.
 """
 
 from __future__ import annotations
@@ -50,7 +48,7 @@ from falconq_cluster.broker.api.messages import (
 from falconq_cluster.broker.delivery.leases import lease_id, read_lease_id
 from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.http.routing import Answer, PublishedBatch
+from falconq_cluster.gateway.http.routing import PublishedBatch, Response
 from falconq_cluster.gateway.parsing.publish import TRACEPARENT, read_traceparent
 from falconq_cluster.gateway.telemetry.answered import AnsweredRequest, Taken, messages_in, taken_of
 
@@ -114,7 +112,7 @@ class Tracing:
         sending.join(within_s)
 
     def answered(
-        self, headers: MultiMapping[str], answer: Answer, described: Callable[[], AnsweredRequest]
+        self, headers: MultiMapping[str], answer: Response, described: Callable[[], AnsweredRequest]
     ) -> str | None:
         """The id of the request's trace; None if it is not traced."""
         parent: SpanContext | None = None
@@ -282,7 +280,7 @@ def _traced(taken: Taken) -> Iterator[tuple[Message, str | None, SpanContext]]:
                 return
 
 
-def _actions_of(answer: Answer) -> tuple[Sequence[LeaseAction], set[str]]:
+def _actions_of(answer: Response) -> tuple[Sequence[LeaseAction], set[str]]:
     """What the request did with leases, and the ids for which that failed."""
     if isinstance(answer.about, ForwardRequest):
         return [LeaseAction(kind=ActionKind.ACK, lease_id=each) for each in answer.about.lease_ids], set()

@@ -1,7 +1,4 @@
-"""Operations on access tokens.
-
-Must not know: what a role allows, the tokens themselves.
-"""
+"""Operations on access tokens."""
 
 from __future__ import annotations
 

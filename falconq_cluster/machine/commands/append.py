@@ -1,7 +1,4 @@
-"""Operations that append messages, and their results.
-
-Must not know: how messages are stored.
-"""
+"""Operations that append messages, and their results."""
 
 from __future__ import annotations
 

@@ -3,8 +3,6 @@
 Rules:
 - Tags and the order of fields are never reused or changed; a new field goes to the end and has a default.
 - An operation that clients ask for says how much it weighs and how many keys it may write (P12).
-
-Must not know: any single operation.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ Rules:
 - Nodes decide by the log alone, so a node's setting has an effect only once it is in the log.
 - A node whose limits are the defaults adds nothing.
 - Fields are never reordered or removed; a new one goes to the end and has a default.
-
-Must not know: the source of a node's limits.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 Rules:
 - `CountMember` and `DropMember` change majorities as soon as they are in the log, and only a leader makes them
   (docs/adr/membership.md).
-
-Must not know: who counts, and when.
 """
 
 from __future__ import annotations

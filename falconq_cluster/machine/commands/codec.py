@@ -6,8 +6,6 @@ Rules:
   origin has no gap and its client gets an answer (P9, P18).
 - An unknown operation in the log changes nothing and never ends a process.
 - Bytes that older nodes would write differently need a version command first (P18).
-
-Must not know: the log, the network, time.
 """
 
 from __future__ import annotations

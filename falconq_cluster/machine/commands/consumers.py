@@ -1,7 +1,4 @@
-"""A consumer's settings, and the operations on consumers with their results.
-
-Must not know: what a consumer has in flight.
-"""
+"""A consumer's settings, and the operations on consumers with their results."""
 
 from __future__ import annotations
 

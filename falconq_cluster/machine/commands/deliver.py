@@ -1,7 +1,4 @@
-"""Operations that deliver messages and settle leases, and their results.
-
-Must not know: which message is next.
-"""
+"""Operations that deliver messages and settle leases, and their results."""
 
 from __future__ import annotations
 

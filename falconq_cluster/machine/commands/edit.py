@@ -1,7 +1,4 @@
-"""Operations that change or cancel one stored message.
-
-Must not know: how a message is found.
-"""
+"""Operations that change or cancel one stored message."""
 
 from __future__ import annotations
 

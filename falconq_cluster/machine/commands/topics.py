@@ -1,7 +1,4 @@
-"""Operations on topics and on what they retain, and their results.
-
-Must not know: how a topic is stored.
-"""
+"""Operations on topics and on what they retain, and their results."""
 
 from __future__ import annotations
 

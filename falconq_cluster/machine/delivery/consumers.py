@@ -3,8 +3,6 @@
 Rules:
 - A consumer that a pull creates starts where its topic's `consumer_start` says; others at the first retained message,
   until their creator places them.
-
-Must not know: the choice of messages.
 """
 
 from __future__ import annotations

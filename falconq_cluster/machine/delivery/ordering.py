@@ -4,8 +4,6 @@ Rules (P12, P16):
 - The order `key` uses the message's key, `partition` its partition. Messages without a key are not ordered.
 - A message whose key is taken is blocked: it counts as in flight, and the cursor passes it, so other keys go on.
 - An entry blocks a bounded number of messages, and a pull reads a bounded number of bytes for keys.
-
-Must not know: leases, the schedulers of levels.
 """
 
 from __future__ import annotations

@@ -5,8 +5,6 @@ Rules:
 - Bytes are counted from keys.
 - A pull skips a bounded number of expired batches in a bounded number of partitions, then ends (P12).
 - No decision depends on caches that a restart would lose.
-
-Must not know: the priorities of levels, redeliveries.
 """
 
 from __future__ import annotations

@@ -6,8 +6,6 @@ Rules (P12, P13):
   late is refused, since nobody would receive its messages.
 - Without a worker, each attempt id is kept.
 - Each pull deletes a bounded number of expired attempts.
-
-Must not know: the choice of messages.
 """
 
 from __future__ import annotations

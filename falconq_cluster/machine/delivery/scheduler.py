@@ -7,8 +7,6 @@ Rules:
   turns with new ones.
 - For new messages, the partition after the last one served goes first, and delivers all it may before the next.
 - Bytes are counted as the batch's average, so `bytes_max` may be exceeded by less than one batch.
-
-Must not know: the purpose of a pull, the content of messages.
 """
 
 from __future__ import annotations

@@ -26,8 +26,6 @@ Rules:
 - A prefix is never reused.
 - Names occur only in the keys that map them to a number (P12): a new topic or consumer never inherits old data.
 - A batch's count, size and log time are in its key, so pulls and retention read no values.
-
-Must not know: what the values hold.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 Rules:
 - Each prefix of `keys` is here, so no pair is unknown.
-
-Must not know: how pairs refer to each other.
 """
 
 from __future__ import annotations

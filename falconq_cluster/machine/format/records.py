@@ -10,8 +10,6 @@ Rules:
 - A message is JSON, or from cluster version 4 on a zero byte and then any bytes.
 - A new format has a new version byte and is written only once all nodes can read it (P18).
 - Version 1 stays readable.
-
-Must not know: offsets, topics, the meaning of the JSON.
 """
 
 from __future__ import annotations

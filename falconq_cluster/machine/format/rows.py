@@ -6,8 +6,6 @@ Rules:
 - A change in the bytes that older nodes would write is first enabled by a version command (P18). Until then a field
   that is new has its default, and is left out (`Row.later_count`).
 - Maps are written in key order.
-
-Must not know: keys, the machine's state in memory.
 """
 
 from __future__ import annotations

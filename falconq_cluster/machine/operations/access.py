@@ -3,8 +3,6 @@
 Rules:
 - The state holds digests, never tokens.
 - Each change makes a new mapping, so that its readers notice it.
-
-Must not know: what a role allows, who asks.
 """
 
 from __future__ import annotations

@@ -6,8 +6,6 @@ Rules:
 - Records are stored as received, unread.
 - A message with a key is stored in the partition that the key has now, or refused (P16).
 - A repeated append returns the result of the first.
-
-Must not know: the content of records.
 """
 
 from __future__ import annotations

@@ -6,8 +6,6 @@ Rules (P12, P15):
 - A move ends all leases.
 - A change keeps every setting that it does not name, and never moves the consumer.
 - A consumer expires when it was not used for its configured time, by elapsed time, and none of its leases is open.
-
-Must not know: the choice of messages, the proposer.
 """
 
 from __future__ import annotations

@@ -8,8 +8,6 @@ Rules:
 - Rows are dropped only when expired or their topic is deleted: a full table refuses (P15).
 - Keys are grouped into generations by expiry, and looked up once in each: their number does not matter
   (docs/adr/dedupe.md).
-
-Must not know: the content of records.
 """
 
 from __future__ import annotations

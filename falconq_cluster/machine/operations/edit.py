@@ -4,8 +4,6 @@ Rules:
 - Only a message that no consumer has received can be edited; blocked and scheduled ones can.
 - The machine never searches: a message that had its id before it entered its level has a key with its position, and
   for all others the proposer names the position, which is checked against the batch.
-
-Must not know: the search for a message.
 """
 
 from __future__ import annotations

@@ -5,8 +5,6 @@ Rules (P12):
   first.
 - It stores the next key, since a scan from the start would pass over all deleted keys each time.
 - Changes of the current entry are not in the store yet and are left to a later command.
-
-Must not know: the reason for the deletion, the proposer.
 """
 
 from __future__ import annotations

@@ -5,8 +5,6 @@ Rules:
 - `CountMember` and `DropMember` hold, whatever came before them: they were in force once they were in the log.
 - A replaced disk never counts again: the record keeps the newest `RETIRED_MAX` ids of such disks, and a command that
   would bring one back changes nothing.
-
-Must not know: who is connected, why a disk was replaced.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ Rules:
 - A pull is validated before anything changes.
 - A repeated attempt returns the first result and moves nothing.
 - A consumer with messages in flight is refused: they would be left behind for ever.
-
-Must not know: the choice of messages, their content.
 """
 
 from __future__ import annotations

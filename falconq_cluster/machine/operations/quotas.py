@@ -1,7 +1,4 @@
-"""Quotas on what topics hold, and the words in which any quota refuses.
-
-Must not know: rates, who publishes.
-"""
+"""Quotas on what topics hold, and the words in which any quota refuses."""
 
 from __future__ import annotations
 

@@ -6,8 +6,6 @@ Rules:
 - The proposer has scanned the consumers (machine/views/retention_scan.py); only newer ones are checked here.
 - Batches in a remembered attempt are not erased before it expires (P13).
 - Batches written by the current entry are not in the store yet; a later command erases them.
-
-Must not know: the proposer, its schedule.
 """
 
 from __future__ import annotations

@@ -7,8 +7,6 @@ Rules:
 - An exclusive stream replaces the one before, which receives nothing from then on.
 - The streams that resume each other are a line: their nonces begin alike. A line that another one replaced never
   resumes; what its client has seen is acknowledged all the same, even if it was delivered again.
-
-Must not know: the content of messages, the client.
 """
 
 from __future__ import annotations

@@ -6,8 +6,6 @@ Rules (P12, P16):
   missing are at 0.
 - A deleted topic's name is free at once; a new topic with that name has another number.
 - A dead-letter topic is one from its beginning: its name is reserved, and a topic with messages never becomes one.
-
-Must not know: the erasure of a deleted topic's keys.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 Rules (P13):
 - An attempt is kept until it expires; only the next attempt of the same worker replaces it earlier.
 - Attempts are ordered by expiry.
-
-Must not know: the choice of messages, the limits on attempts.
 """
 
 from __future__ import annotations

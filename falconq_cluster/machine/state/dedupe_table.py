@@ -5,8 +5,6 @@ Rules:
 - A generation is dropped as a whole, once all its rows have expired.
 - Memory and start-up depend on the number of topics, not on that of keys.
 - A topic has at most `GENERATIONS_MAX` generations: a lookup reads a row of each (P12).
-
-Must not know: how long rows are kept, the answer to a repeat.
 """
 
 from __future__ import annotations

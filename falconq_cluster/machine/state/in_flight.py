@@ -6,8 +6,6 @@ Rules:
 - A message with an ordering key is ready only while no other message holds that key.
 - Stale heap entries are skipped; a heap is rebuilt before they outnumber live ones.
 - Only the first member of a lease run is in the heaps; the others are counted.
-
-Must not know: commands, the store, undelivered messages.
 """
 
 from __future__ import annotations

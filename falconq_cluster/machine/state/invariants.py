@@ -3,8 +3,6 @@
 Rules:
 - Everything in memory is checked: tests and the simulation call `broken` after each entry.
 - What one entry changed is checked on every node (machine/transaction.py).
-
-Must not know: commands, the store.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 Rules:
 - All members of a run have the same row. A message leaves its run before anything about it changes, and never returns.
 - Runs of a partition do not overlap, since a consumer receives each message for the first time only once.
-
-Must not know: time, the order of redelivery.
 """
 
 from __future__ import annotations

@@ -5,8 +5,6 @@ Rules:
 - Everything can be rebuilt from the store, except the cache `tail`: the newest batches, at least those of the
   command being applied, which the store does not have yet.
 - A batch may be split: lookups by its old base offset find the part that holds the offset.
-
-Must not know: commands, topics, the writing of changes.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 Rules:
 - Names become parts of keys, so each is validated here first.
 - Reading one page of a table does not scan the rest.
-
-Must not know: topics, consumers.
 """
 
 from __future__ import annotations

@@ -5,8 +5,6 @@ Rules (P16):
 - While a key has no owner, its next blocked message may be delivered: highest priority first, then lowest partition
   and offset.
 - The next message follows from the messages in flight alone.
-
-Must not know: leases, time, the meaning of a key.
 """
 
 from __future__ import annotations

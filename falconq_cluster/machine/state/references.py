@@ -3,8 +3,6 @@
 Rules:
 - Pairs come in key order, so a topic comes before its partitions, and these before their record batches.
 - What is trimmed, deleted or over may have left the store already.
-
-Must not know: how pairs are read, who asks.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 Rules:
 - It can be rebuilt from the store.
 - It is equal on all nodes at the same index.
-
-Must not know: commands, the writing of changes.
 """
 
 from __future__ import annotations

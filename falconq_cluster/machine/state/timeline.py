@@ -1,7 +1,4 @@
-"""Timelines: how many events are past, and when the next one comes.
-
-Must not know: what the events are.
-"""
+"""Timelines: how many events are past, and when the next one comes."""
 
 from __future__ import annotations
 

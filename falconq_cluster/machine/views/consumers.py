@@ -4,8 +4,6 @@ Rules:
 - An answer is valid only until the next `apply` (P13).
 - Ages come from the keys of record batches, so no message is read.
 - The number of lookups for one page of consumers is bounded.
-
-Must not know: HTTP, the display of levels and times.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 Rules:
 - It is derived from counters and messages in flight; no message is read.
 - An answer counts over a bounded number of levels and messages in flight; beyond that the count is None, not a guess.
-
-Must not know: message ids, the search for a message, HTTP.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 Rules:
 - Workers have no names. The messages of one pull, or of one event stream, are held by the same one.
 - A nonce settles messages, so only a digest of it is shown.
-
-Must not know: HTTP.
 """
 
 from __future__ import annotations

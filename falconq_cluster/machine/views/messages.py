@@ -4,8 +4,6 @@ Rules:
 - An answer describes the applied index and is valid only until the next `apply`.
 - A search runs in steps of one level and partition, so other work can run in between.
 - Batches entered a level in the order of their ids, so a message is found by bisection.
-
-Must not know: HTTP, the display of levels and times.
 """
 
 from __future__ import annotations

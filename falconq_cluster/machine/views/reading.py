@@ -5,8 +5,6 @@ Rules:
 - A cancelled message is not shown.
 - Ranges that lie close together in a level cost one scan; what lies between distant ones is not read.
 - Reads are bounded by count and bytes, but return at least one message if there is one.
-
-Must not know: HTTP, the display of levels and times.
 """
 
 from __future__ import annotations

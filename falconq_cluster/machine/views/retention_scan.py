@@ -6,8 +6,6 @@ Rules (P12, P13, P15):
 - Results stay valid: a consumer never needs again what it has settled, and a moved one gets a new number.
 - Consumers newer than the scan are checked by the command.
 - A scan only reads, so it may be abandoned or repeated.
-
-Must not know: the proposer, its schedule.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 Rules:
 - An answer describes the applied index and is valid only until the next `apply`, so callers finish before it (P13).
-
-Must not know: HTTP, the display of levels and times.
 """
 
 from __future__ import annotations
@@ -21,8 +19,8 @@ from falconq_cluster.machine.settings import Quotas, TopicConfig, dead_letter_to
 from falconq_cluster.machine.state.levels import PartitionState, first_undelivered
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.views.consumers import ConsumerViews
-from falconq_cluster.machine.views.holdings import HoldingViews
 from falconq_cluster.machine.views.messages import MessageViews
+from falconq_cluster.machine.views.quota_usage import QuotaUsage
 from falconq_cluster.machine.views.reading import StoredMessages, partitions_of
 
 MANY_DELAYED = 5_000
@@ -133,9 +131,9 @@ class Views(StoredMessages):
         """Views of single messages, for the current applied index."""
         return MessageViews(self._machine.state, self._reader, self._machine.ahead_ms)
 
-    def holdings(self, elapsed_ms: int) -> HoldingViews:
+    def holdings(self, elapsed_ms: int) -> QuotaUsage:
         """Views of keys and messages in flight at this elapsed time, for the current applied index."""
-        return HoldingViews(self._machine, self._reader, elapsed_ms)
+        return QuotaUsage(self._machine, self._reader, elapsed_ms)
 
     def consumer_exists(self, name: str, consumer: str) -> bool:
         topic = self._topic(name)

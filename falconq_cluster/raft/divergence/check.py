@@ -5,8 +5,6 @@ Rules:
 - A member that restarted or came back by snapshot has no earlier hash, so later ones decide too.
 - The majority continues, and the minority stops.
 - Until there is a majority, the leader accepts no commands.
-
-Must not know: the machine, the library, how frames travel.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ Rules:
 - The leader compares the hashes in all answers of its followers.
 - A follower that the leader reports as diverged asks the other members itself. It stops only when a majority wrote the
   same changes and this node others: no single member, not even the leader, can stop another.
-
-Must not know: entries, what was written.
 """
 
 from __future__ import annotations

@@ -5,8 +5,6 @@ Rules:
 - The leader takes no commands until the transfer succeeds or times out.
 - An offer that is not taken changes nothing.
 - Success means that the requested member leads, not that it was asked.
-
-Must not know: why leadership moves, the library's messages.
 """
 
 from __future__ import annotations

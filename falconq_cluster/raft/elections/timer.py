@@ -4,8 +4,6 @@ Rules:
 - A node campaigns only when it has heard no live leader for the timeout and a majority would vote for it.
 - A node that hears a live leader votes for no other.
 - A timer that fires late first waits, once, until pending frames are read: a loop that is always late still campaigns.
-
-Must not know: the library, the journal, frames on the wire.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ Rules:
 - A node asks for votes only after enough pre-votes, or when the leader transfers leadership to it.
 - No node votes while it hears a live leader, unless that leader transfers leadership.
 - Votes of members that do not count are ignored, and each voter counts once per term (S12).
-
-Must not know: entries, disks.
 """
 
 from __future__ import annotations

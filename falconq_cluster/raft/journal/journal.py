@@ -6,8 +6,6 @@ Rules:
 - `synced_index` never covers an entry that could be lost.
 - After a failed step the object is unusable, and the process must stop.
 - Only `SyncJob.steps` run off the loop.
-
-Must not know: when to sync, who leads, what a command means.
 """
 
 from __future__ import annotations

@@ -5,8 +5,6 @@ Rules:
   last sync (P3). So damage with a later segment or an intact group header behind it is corruption: recovery refuses.
 - Damage in the last group is a torn tail: nothing in it was acknowledged, and it is cut after its last whole record.
 - A length that was read is compared with the file's size before it is used.
-
-Must not know: how groups are written, PySyncObj.
 """
 
 from __future__ import annotations

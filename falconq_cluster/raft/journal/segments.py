@@ -8,8 +8,6 @@ Rules:
 - The loop decides; a worker thread runs the steps, which touch files alone.
 - A segment is named after its header is durable, and removed after the sync that made it unneeded.
 
-Must not know: what a record means.
-
     segment:  SegmentHeader, padded to a sector | group | group | ...
     group:    GroupHeader | record | record | ... | zeros up to the next sector
     record:   kind u8, body length u32, checksum u32, number u64, term u64, body

@@ -6,8 +6,6 @@ Rules:
   allows.
 - An entry that has not been written has segment 0.
 - The commands of entries that were cut leave memory in small steps: a flush cuts tens of thousands at once.
-
-Must not know: files, formats, who reads.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ Rules:
 - Heartbeats never wait for a step or a sync.
 - A leader whose sync stalls steps down at once.
 - A suspect disk is tested again even when nothing has to be written.
-
-Must not know: entries, votes.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ Rules:
 - Commands are accepted only in a formed cluster, after the term's no-op is applied, and while no difference between
   replicas is undecided (P18).
 - A disk goes on record only when its node holds all entries that were committed a moment ago (P4).
-
-Must not know: the library's messages, clients.
 """
 
 from __future__ import annotations

@@ -5,8 +5,6 @@ Rules:
 - It is returned once a majority has answered a round that started after the request; only members with a disk on
   record count. None had a higher term then, so no other leader had committed entries beyond the index.
 - Simultaneous requests share a round.
-
-Must not know: what is read, who reads.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ Rules:
 - A leader rests only while all members answer and have applied the whole log, which has not grown for a while.
 - Followers still get three keepalives in the shortest election timeout, and answer three in the leader's fallback time.
 - Nothing waits for a rest to end: commands and read index rounds begin by themselves.
-
-Must not know: frames, timers.
 """
 
 from __future__ import annotations

@@ -6,8 +6,6 @@ Rules:
 - A node whose settings name other members than the record stops, until they have changed while the cluster served.
 - A node whose release can't read the cluster's version is refused, and stops (P18).
 - Of two processes with one name, the one whose disk is on record stays connected; otherwise the first one.
-
-Must not know: sockets, elections, the log.
 """
 
 from __future__ import annotations

@@ -5,8 +5,6 @@ Rules:
   is undone, and a restart finds it again.
 - A record that was only heard makes no majority of this node.
 - While the cluster forms, the settings name the members.
-
-Must not know: who is connected, which disks count.
 """
 
 from __future__ import annotations

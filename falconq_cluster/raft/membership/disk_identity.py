@@ -3,8 +3,6 @@
 Rules:
 - The identity is written once, durably, before anything else in the directory.
 - A damaged file prevents the start.
-
-Must not know: members, terms.
 """
 
 from __future__ import annotations

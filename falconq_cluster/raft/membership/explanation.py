@@ -1,7 +1,4 @@
-"""Why the membership keeps a node from serving, in words for people.
-
-Must not know: the log, the leader.
-"""
+"""Why the membership keeps a node from serving, in words for people."""
 
 from __future__ import annotations
 

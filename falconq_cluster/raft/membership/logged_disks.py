@@ -4,8 +4,6 @@ Rules:
 - The log decides who counts, with which disk, as in Raft's configuration changes: an entry that is not applied here may
   be committed, and later acknowledgements rest on the disk that it names (P4).
 - So entries are known as soon as they are in the log, from its recovery on, and forgotten when the log drops them.
-
-Must not know: the journal, the machine, who is connected.
 """
 
 from __future__ import annotations

@@ -7,8 +7,6 @@ Rules:
   must win over empty disks.
 - A forming candidate needs every member's pre-vote, so that no member has a longer log than the winner. A member with
   unapplied entries still reports that it is forming.
-
-Must not know: how frames travel, PySyncObj, the machine's keys.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 Rules:
 - Only settings and data that people must change are obstacles; a member that is merely down is none.
 - A reason lasts until the member connects, or the obstacle is known to be gone.
-
-Must not know: sockets, what a member needs.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ Rules:
 - Every applied record is committed, so of two records of one cluster the newer one holds (P4).
 - An offline change only adds members and has no log index: after the same online changes, a record with more members
   is newer than any with fewer (P5).
-
-Must not know: who is connected, the log.
 """
 
 from __future__ import annotations

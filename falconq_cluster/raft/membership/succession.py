@@ -5,8 +5,6 @@ Rules:
 - Nobody counts before it has caught up. Members leave after the learners have joined, who may replace them.
 - A change never leaves the cluster without a majority that is connected.
 - A leader never drops itself.
-
-Must not know: the log, how leadership moves.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 Rules:
 - The version rises only while all members are connected and can read the next one.
 - A node that can't read the cluster's version stops, and says which release it needs.
-
-Must not know: what a version changes.
 """
 
 from __future__ import annotations

@@ -8,8 +8,6 @@ Rules:
 - A directory with an unfinished restore refuses to start.
 - A new format gets a new magic.
 
-Must not know: HTTP, prompts, how a running node works.
-
     backup:  MAGIC | frame with Head | frames with Pairs, in key order | frame with End
     frame:   length u32, CRC-32 u32, both little-endian, MessagePack array that begins with its kind
 """

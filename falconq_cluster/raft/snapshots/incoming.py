@@ -5,8 +5,6 @@ Rules:
   abandoned pull's files are gone before the next pull opens its store at the same path.
 - Once the store is no longer wanted, no more work is done on it and its errors are ignored.
 - The machine is also loaded in the worker: store and machine are used elsewhere only after `finish` has reported.
-
-Must not know: frames, the library, the journal.
 """
 
 from __future__ import annotations

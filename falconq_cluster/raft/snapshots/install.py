@@ -6,8 +6,6 @@ Rules:
 - No step runs while the stores are switched.
 - A journal that holds the snapshot's last entry keeps the later entries.
 - Work that grows with the state runs in the background worker, one job at a time.
-
-Must not know: votes, clients.
 """
 
 from __future__ import annotations

@@ -5,8 +5,6 @@ Rules:
 - A crash at any point leaves either the old cluster or a command that can be run again.
 - Entries from before the change name the old members, so they are never sent to new ones: a floor under the journal
   makes new members pull a snapshot.
-
-Must not know: how a running node works.
 """
 
 from __future__ import annotations

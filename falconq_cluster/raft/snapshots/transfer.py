@@ -7,8 +7,6 @@ Rules:
 - A chunk that does not match the running digest ends the pull; the current store stays unchanged until the whole
   snapshot is verified.
 - One pull runs at a time, and a served transfer without requests is closed.
-
-Must not know: the library, the journal, the use of a finished pull.
 """
 
 from __future__ import annotations

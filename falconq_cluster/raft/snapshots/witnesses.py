@@ -4,8 +4,6 @@ Rules:
 - The snapshot's source has one vote, and so has each witness; more than half of the votes must be for the snapshot.
 - A majority of all members decides at once. Otherwise the vote ends when all witnesses have answered, or with time.
 - So a single diverged member blocks nothing, and a diverged source is outvoted.
-
-Must not know: stores, frames, which members count.
 """
 
 from __future__ import annotations

@@ -5,8 +5,6 @@ Rules:
 - Until the handshake is done, a connection costs at most `HANDSHAKE_BYTES_MAX` and `handshake_timeout_ms`.
 - After `end`, no frame is delivered.
 - A frame of length 0 is the transport's keepalive, so silence means that the peer is gone.
-
-Must not know: other connections, back-off, what the frames mean.
 """
 
 from __future__ import annotations

@@ -7,8 +7,6 @@ Rules:
 - During a change of the secret the acceptor accepts two, and answers with the dialler's.
 - Only TLS protects the frames after `Ready`; without it, the network between members is trusted.
 
-Must not know: sockets, timers, which of two connections is kept (it asks).
-
     dialler                                   acceptor
        | -- Greeting(names, nonce) ---------->   |  checks the version, the members and its own name
        | <-- Challenge(nonce) ----------------   |

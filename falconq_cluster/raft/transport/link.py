@@ -4,8 +4,6 @@ Rules:
 - At most one connection is current; a newer one replaces it, and frames of the older one are dropped (L11).
 - Both sides dial while there is no connection. Of two crossing dials, the one from the smaller member is kept.
 - A name is resolved again for each dial (L9), with at most one lookup in progress.
-
-Must not know: frames, the accepting socket, other peers.
 """
 
 from __future__ import annotations
@@ -18,10 +16,9 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import structlog
 
-from falconq_cluster.config.tls import Tls
-from falconq_cluster.decrypted import reader_for
 from falconq_cluster.raft.transport.connection import ConnectionOwner, PeerConnection, TransportLimits
 from falconq_cluster.raft.transport.handshake import Channel, DiallerHandshake, PeerIdentity
+from falconq_cluster.tls import Tls, reader_for
 
 Resolve = Callable[[str, int], Awaitable[Sequence[str]]]
 """The addresses of (host, port), most wanted first. Raises: OSError."""

@@ -4,8 +4,6 @@ Rules:
 - A failed accept never closes the listener (L7); asyncio's own servers are not used, because uvloop's would.
 - Some file descriptors are reserved, so that clients that exhaust the process's limit cannot lock members out. Without
   any left, accepting resumes after a moment.
-
-Must not know: the use of an accepted socket.
 """
 
 from __future__ import annotations

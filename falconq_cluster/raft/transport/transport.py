@@ -7,8 +7,6 @@ Rules:
 - `send` never raises for a lost peer: the frame is dropped, and its sender must repeat it.
 - After `stop` begins, no event is reported.
 - An exception raised by `events` is a bug: it closes the connection and goes to the loop's exception handler.
-
-Must not know: what the frames mean.
 """
 
 from __future__ import annotations
@@ -21,14 +19,13 @@ from dataclasses import dataclass, field
 
 import structlog
 
-from falconq_cluster.config.tls import Tls
-from falconq_cluster.decrypted import reader_for
 from falconq_cluster.raft.frames import AppendEntries, Frame, Hello, SharedEntries
 from falconq_cluster.raft.ports import PeerEvents
 from falconq_cluster.raft.transport.connection import PeerConnection, TransportLimits, check_size, encode_checked
 from falconq_cluster.raft.transport.handshake import AcceptorHandshake, Channel, PeerIdentity
 from falconq_cluster.raft.transport.link import PeerLink, Resolve, is_yielded
 from falconq_cluster.raft.transport.listener import PeerListener
+from falconq_cluster.tls import Tls, reader_for
 
 _LOG_LINES_PER_SECOND = 10
 """Limit for lines about refused connections: strangers must not be able to fill the disk."""

@@ -1,7 +1,4 @@
-"""`make fuzz`, the first half: damaged bytes for every door, and a section of docs/fuzz.md.
-
-Must not know: what is behind the doors.
-"""
+"""`make fuzz`, the first half: damaged bytes for every door, and a section of docs/fuzz.md."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""What reads bytes of others, each with valid inputs and a promise that no damage to them may break.
-
-Must not know: how inputs are damaged, how many there are.
-"""
+"""What reads bytes of others, each with valid inputs and a promise that no damage to them may break."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Damage to valid bytes: the same seed does the same damage.
-
-Must not know: what the bytes mean.
-"""
+"""Damage to valid bytes: the same seed does the same damage."""
 
 from __future__ import annotations
 

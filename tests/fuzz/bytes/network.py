@@ -12,14 +12,14 @@ from tempfile import TemporaryDirectory
 
 import msgspec
 
+from falconq_cluster.auth.jwt import WebTokens
 from falconq_cluster.config.addresses import Address
-from falconq_cluster.config.tls import Tls
-from falconq_cluster.config.web_tokens import WebTokenSettings, read_rules
+from falconq_cluster.config.jwt import WebTokenSettings, read_rules
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.lane import LaneConnection
-from falconq_cluster.gateway.http.web_tokens import WebTokens
 from falconq_cluster.raft.frames import Forward, Vote, encode_frame
 from falconq_cluster.raft.transport.connection import TransportLimits
+from falconq_cluster.tls import Tls
 from tests.certificates import Authority
 from tests.fuzz.bytes.mutations import Mutator
 from tests.fuzz.bytes.opened import Opened

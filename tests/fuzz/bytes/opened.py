@@ -1,7 +1,4 @@
-"""A door that is ready for inputs.
-
-Must not know: what is behind it.
-"""
+"""A door that is ready for inputs."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""A number of damaged inputs for one door.
-
-Must not know: what is behind it.
-"""
+"""A number of damaged inputs for one door."""
 
 from __future__ import annotations
 

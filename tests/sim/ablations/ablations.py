@@ -5,7 +5,6 @@ reach, and for the others why it can't; `holes/` has what each switch does.
 Rules: a switch replaces a guard, in tests only and only while its context lasts; the product knows of none. Within
 its number of seeds each must be caught: by an invariant, by a node that stops itself, or by a cluster that does not
 come back after healing.
-Must not know: seeds.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: what stands in the place of a guard while a hole is open.
 Rules: those of ablations.py.
-Must not know: seeds.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: what stands in the place of a rule while a hole is open.
 Rules: those of ablations.py. All nodes and the replay of the log run with the open hole, so that it is a model of its
 own that sees it.
-Must not know: seeds, the log.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: what stands in the place of a rule while a hole is open.
 Rules: those of machine_holes.py.
-Must not know: seeds, the log.
 """
 
 from __future__ import annotations
@@ -16,8 +15,8 @@ from falconq_cluster.machine.commands.consumers import PauseConsumer
 from falconq_cluster.machine.commands.deliver import StreamKind
 from falconq_cluster.machine.delivery.consumers import add_in_flight
 from falconq_cluster.machine.delivery.ordering import OrderingGate
+from falconq_cluster.machine.operations import cleanup as reaping
 from falconq_cluster.machine.operations import consumers as managing
-from falconq_cluster.machine.operations import expiry as reaping
 from falconq_cluster.machine.operations.append import append
 from falconq_cluster.machine.operations.consumers import manage_consumer
 from falconq_cluster.machine.operations.leases.lease import lease_pull

@@ -2,7 +2,6 @@
 
 What lives here: what stands in the place of a rule of time to live, retention or expectation while a hole is open.
 Rules: those of machine_holes.py.
-Must not know: seeds, the log.
 """
 
 from __future__ import annotations

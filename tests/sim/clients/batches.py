@@ -4,7 +4,6 @@ What lives here: publishers that repeat a batch with its key until they know, an
 Rules: of a batch all is stored or still waits for its time, or nothing is there; nothing is stored twice or before its
 time; what was acknowledged is there, at the places that every answer names. Publishers draw from a random of their own
 and have a topic of their own.
-Must not know: consensus, disks, faults.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from random import Random
 
-from falconq_cluster.broker.waiting import Outcome
+from falconq_cluster.broker.proposals.waiters import Outcome
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import AppendedMany, AppendMany, DedupeId, Duplicate, Part
 from falconq_cluster.machine.commands.base import Refused

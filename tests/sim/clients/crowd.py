@@ -3,7 +3,6 @@
 What lives here: the base of clients that come in a crowd, what they are told, and who carries what they ask.
 Rules: a crowd draws from a random of its own: whatever it does, the others of a seed draw the same. After `stop`
 nobody asks any more.
-Must not know: what is asked, consensus, disks, faults.
 """
 
 from __future__ import annotations

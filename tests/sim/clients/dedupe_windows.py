@@ -2,7 +2,6 @@
 
 What lives here: changes of the dedupe windows of the topics that clients publish to, in the seeds that have them.
 Rules: windows are shorter than a client's patience, so repeats also come when they are over.
-Must not know: consensus, disks, faults.
 """
 
 from __future__ import annotations

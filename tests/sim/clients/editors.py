@@ -3,7 +3,6 @@
 What lives here: what they ask for, when, and how often they repeat it.
 Rules: they know the ids that publishes were answered with, and name the place that the asked node's store shows, as a
 node does. They repeat what they do not know the outcome of, through any node, and some of what they know.
-Must not know: consensus, disks, faults, what a model says of it.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: publishers that repeat a batch through any node until they know, whole, in part, or message by message.
 Rules: each message is stored once, and every answer names its one place.
-Must not know: consensus, disks, faults.
 """
 
 from __future__ import annotations

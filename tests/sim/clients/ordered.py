@@ -4,7 +4,6 @@ What lives here: three topics to which partitions are added, publishers of messa
 the topics and their workers, an operator, and passers-by whose consumers expire. The third topic is `feeds.py`'s.
 Rules: those of workers.py: a random of their own. A key's partition is what the node that is asked believes, as in the
 product. Whoever is told that a consumer is there, or is gone, may be told so too late.
-Must not know: consensus, disks, faults, what a model says of it.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from functools import partial
 from random import Random
 from unittest.mock import patch
 
-from falconq_cluster.broker.proposals.routing import partition_of_key
+from falconq_cluster.broker.proposals.partitioner import partition_of_key
 from falconq_cluster.machine.commands.append import Append
 from falconq_cluster.machine.commands.codec import ClientOperation
 from falconq_cluster.machine.commands.consumers import (

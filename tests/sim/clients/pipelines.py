@@ -3,7 +3,6 @@
 What lives here: the two topics, their publishers and workers, and what must be true of them at the end.
 Rules: a worker is slow, crashes, or repeats its request through any node until it is answered. Whatever happens, each
 message has exactly one result, or is still to be processed.
-Must not know: consensus, disks, faults.
 """
 
 from __future__ import annotations

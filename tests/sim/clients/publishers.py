@@ -3,7 +3,6 @@
 What lives here: publishers, consumers, and the ledger of what was asked and answered.
 Rules: a client knows only what a node told it; a node's death is silence. An answer of status 504 or silence leaves
 the outcome open, any other error says that nothing was applied, and the ledger holds the node to that.
-Must not know: consensus, disks, faults.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from msgspec.structs import replace
 
 from falconq_cluster.broker.api.messages import ActionKind, LeaseAction, SettleRequest
 from falconq_cluster.broker.delivery.leases import as_ranges, lease_id
-from falconq_cluster.broker.waiting import Outcome
+from falconq_cluster.broker.proposals.waiters import Outcome
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import (
     Append,

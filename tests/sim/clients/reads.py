@@ -3,7 +3,6 @@
 What lives here: readers, and the floor below which no read may be that begins now.
 Rules: a read shows all that was acknowledged to anybody, and all that another read showed, before it began, whichever
 nodes were asked; or it is refused. Readers draw from a random of their own.
-Must not know: consensus, disks, faults.
 """
 
 from __future__ import annotations

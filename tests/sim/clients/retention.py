@@ -4,7 +4,6 @@ What lives here: the topics that they make and change, publishers that repeat wi
 consumers that repeat attempts, workers that lease and settle.
 Rules: they draw from a random of their own, so that whatever they do, the others of a seed draw the same. All messages
 have the same size, so that a limit of bytes is one of messages too. A client knows only what a node told it.
-Must not know: consensus, disks, faults, what a model says of it.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: the clients of two consumers of one topic: streams that replace each other, and streams that share.
 Rules: those of ordered.py. A client knows the numbers that it was handed; it goes on from the last one that it has
 seen, from an older one, or without any.
-Must not know: consensus, disks, faults, what a model says of it.
 """
 
 from __future__ import annotations

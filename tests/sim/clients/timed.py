@@ -5,7 +5,6 @@ Rules: a lease begins after it was asked for and is granted again before that is
 are compared by the earliest begin of the first and the latest moment of the second: what is called wrong is wrong. The
 same holds for two publishes of one key that are both stored. Log time is not asked: that may be what is wrong. A lease
 that somebody has settled, or tried to, binds nobody. They draw from a random of their own.
-Must not know: consensus, log time, disks, faults.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: the topics that they make, publishers to those, consumers that take, and workers that share one.
 Rules: they draw from a random of their own, so that whatever they do, the others of a seed draw the same. A worker
 knows only the lease that it was given; it may settle it late, twice, through another node, or not at all.
-Must not know: consensus, disks, faults, what a model says of it.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: who stays away, and whether the others are enough.
 Rules: the others are enough if those with an intact disk are a majority of the members that their best log names.
-Must not know: how nodes elect.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: taking a backup of a node, and giving all nodes its data instead of theirs.
 Rules: a restored cluster is another one, whose history begins where the backup ends: the run watches it anew. The disks
 that it replaces stay on the shelf.
-Must not know: what is in a store.
 """
 
 from __future__ import annotations

@@ -4,7 +4,6 @@ What lives here: these faults, and how each is put right.
 Rules: at most one node at a time is told other members, and it always names one more member of the cluster, since a
 node that names itself alone is a cluster of its own; the clock that is wrong is always the same one, so that a majority
 is right. What a fault draws comes from the world's random.
-Must not know: what nodes do about it.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: every kind of fault of `swarm.FAULTS`, their schedule, and the healing of all.
 Rules: at most a minority has lost or damaged disks at a time (more than that no quorum survives, and nothing is
 promised); every fault ends by itself or by `heal`. What a fault draws comes from the world's random.
-Must not know: what nodes do about it.
 """
 
 from __future__ import annotations

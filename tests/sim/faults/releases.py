@@ -4,7 +4,6 @@ What lives here: the fault that changes a node's release, and the next release's
 as `two_releases` lasts.
 Rules: nodes begin with the older release. One is rolled back only while nobody says that the cluster's version has
 risen. It may rise all the same before that node is back: then the node asks for the newer release, and gets it.
-Must not know: how the cluster agrees on a version.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: what is added to a seed's profile by its number, without a draw.
 Rules: the other seeds play as they did before there was such a thing, so that what they found stays found; none that
 was kept before is among those with it.
-Must not know: nodes, what clients and faults do.
 """
 
 from __future__ import annotations

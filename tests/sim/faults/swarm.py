@@ -3,7 +3,6 @@
 What lives here: the profile of a run.
 Rules: everything comes from the seed; a mix without a fault is as likely as one with it, because faults that always
 come together hide what each of them finds alone (swarm testing, Groce et al. 2012).
-Must not know: nodes.
 """
 
 from __future__ import annotations

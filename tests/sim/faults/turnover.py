@@ -4,7 +4,6 @@ What lives here: the fault, and the lines of stories that do the same by hand.
 Rules: a new node gets a new name and an empty disk, and is told all members that there are. It is started once the
 cluster has heard of it. A removed node must end by itself, unless it has lost its disk or never joined; it is
 taken away then.
-Must not know: how the cluster changes its members.
 """
 
 from __future__ import annotations

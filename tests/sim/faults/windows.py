@@ -1,7 +1,6 @@
 """A narrow send window is a fault: it may carry less than the clients write. So healing ends it.
 
 Rules: a window widens only when a frame is sent. One that is stuck stays stuck, and fails its seed.
-Must not know: which seeds have narrow windows.
 """
 
 from __future__ import annotations

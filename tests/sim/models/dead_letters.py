@@ -2,7 +2,6 @@
 
 What lives here: which messages are in them, and whether these are the right ones.
 Rules: what died of a consumer is there once, as it was published, or was trimmed before it could be moved.
-Must not know: why something is trimmed.
 """
 
 from __future__ import annotations

@@ -4,7 +4,6 @@ What lives here: a model of the promise, fed with each applied entry.
 Rules: within the window that its topic had at the append, a key is appended once and every repeat gets the first
 result; a producer's sequences are appended in order, each once. Only what is new is appended, only what is known is a
 repeat, only a gap is a gap.
-Must not know: how the machine remembers.
 """
 
 from __future__ import annotations

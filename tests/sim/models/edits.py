@@ -4,7 +4,6 @@ What lives here: the judgement of each such operation.
 Rules: what waits may be changed and cancelled; what is in its level too, until it was handed to somebody; nothing else.
 A message keeps its id, its record and its time to live; it is at one place, or waits, or is gone. The others that were
 stored with it stay where they are.
-Must not know: how the machine finds messages and takes them out.
 """
 
 from __future__ import annotations

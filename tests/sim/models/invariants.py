@@ -5,7 +5,6 @@ Rules: one leader a term; equal (index, term) means equal entries; what was comm
 everywhere; a new leader holds what was committed before its term; nodes that applied the same index wrote the same;
 an acknowledged operation is durable on a majority of the simulated disks at that moment, as the disks say, not the
 nodes.
-Must not know: how nodes come to be, what clients want.
 """
 
 from __future__ import annotations

@@ -5,7 +5,6 @@ Rules: a message in hand is leased to one at a time, by log time; what was ackno
 fresh is skipped; what failed too often or was rejected is in hand or in the dead letters, once, and a redrive brings it
 back once; an item of a settlement takes effect if and only if it names the lease that the message is under; a pull
 gives as much as it may; and no delivery breaks the topic's policy (docs/topics.md, docs/queues.md).
-Must not know: how the machine remembers and chooses.
 """
 
 from __future__ import annotations

@@ -6,7 +6,6 @@ consumer is given nothing; after a seek exactly what lies at or behind its place
 consumer that was deleted or has expired leaves nothing to its name, and expires not before its time; numbers of
 deliveries to streams rise by one; a stream that goes on from n acknowledges what is up to n and gives back the rest;
 one that was replaced is given nothing (P15, P16, P20; docs/consumers.md).
-Must not know: how the machine remembers and chooses.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from dataclasses import replace
 from msgspec.structs import asdict
 from msgspec.structs import replace as changed
 
-from falconq_cluster.broker.proposals.routing import partition_of_key
+from falconq_cluster.broker.proposals.partitioner import partition_of_key
 from falconq_cluster.machine.commands.append import Append, Appended
 from falconq_cluster.machine.commands.base import Done, Refused
 from falconq_cluster.machine.commands.codec import AnyOperation, Result

@@ -5,7 +5,6 @@ Rules: of a lane nothing is given while something of it is in hand; of a line th
 is given while a more urgent level has something that may surely be given, or as the policy says. A message of an added
 partition may surely be given once all is given of its level that the others held then (P16); with an order
 it may be given earlier than that, and what a pull leaves lying comes within a bounded number of pulls (P12).
-Must not know: how the machine remembers and chooses.
 """
 
 from __future__ import annotations

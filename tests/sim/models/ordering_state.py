@@ -4,7 +4,6 @@ What lives here: messages, what a consumer has in hand, and the lines in which m
 Rules: a line is what a consumer gets in its order, one after the other. With the order `key` a key has one line for
 each level, over all partitions, in the order of the log; with `partition` a partition has; without an order each level
 of a partition is a line too, but no line waits for what is in hand of it.
-Must not know: how the machine remembers, what may be given when.
 """
 
 from __future__ import annotations

@@ -6,7 +6,6 @@ Rules: equal stores byte for byte (a snapshot equals a replay); an acknowledged 
 refused operation is nowhere; offsets are dense; no command takes effect twice; a consumer gets every message once, in
 order within a level, the most urgent level first, or as leases and the topic's policy say; a change of a topic that
 names a version is the only one that does.
-Must not know: how the log came to be.
 """
 
 from __future__ import annotations

@@ -6,7 +6,6 @@ Rules: an append is stored, known as a repeat, or refused for the one reason tha
 the same last offset one is stored. What waits enters its level once and in time. Nothing is trimmed but what is too
 old, what every consumer is done with, or what is too much: the oldest, or of the least urgent level, and no more than
 that. In the end nothing is left that need not be kept, in the store neither, but what a remembered attempt names.
-Must not know: how the machine counts and erases.
 """
 
 from __future__ import annotations

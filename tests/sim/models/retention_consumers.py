@@ -5,7 +5,6 @@ Rules: what is expired by log time, or trimmed, is given to nobody from then on,
 else is given: nothing fresh is skipped, what is leased is with one worker at a time, a pull gives as much as it may. A
 strict topic gives the most urgent level first. A lease is settled by whoever names it in time, also of what is expired
 by then, but not of what is trimmed. An attempt that comes again gets what it got.
-Must not know: why something is trimmed, how the machine remembers and chooses.
 """
 
 from __future__ import annotations

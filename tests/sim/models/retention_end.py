@@ -4,7 +4,6 @@ What lives here: the checks of a machine and its store after a run, against the 
 Rules: what is kept is there, byte for byte, and nothing that need not be; the store holds no batch that is trimmed but
 what a remembered attempt may name, and no lease of what is trimmed; what consumers lost is counted; what clients were
 told is what happened, and of those who named the same last offset one was told that it was stored.
-Must not know: how the machine trims and erases.
 """
 
 from __future__ import annotations

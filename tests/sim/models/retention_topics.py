@@ -2,7 +2,6 @@
 
 What lives here: a topic's messages, those that wait for their time, and what is known of its publishes.
 Rules: everything that ever was is remembered; the model's other modules say what may become of it.
-Must not know: operations and results, the machine's state.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: the promise of docs/queues.md about delays, and a judgement of each delay that the machine draws.
 Rules: a delay is `minMs` times `factor` for each failure before, a fifth more or less, and from `minMs` to `maxMs`.
-Must not know: how the machine spreads delays.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Lines of stories about disks that are always slow, and replicas that write something else.
 
 Rules: those of player.py.
-Must not know: how nodes do it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Lines of stories about members that come and go while the cluster serves.
 
 Rules: those of player.py.
-Must not know: how nodes do it.
 """
 
 from __future__ import annotations

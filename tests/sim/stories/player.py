@@ -5,7 +5,6 @@ Rules: a story is one command a line, comments begin with #; time passes only in
 hold all the while, and at the end everything is healed, converges, and the log is replayed as after any run. A story
 with five nodes says so in its first line.
 `leader` names whoever leads at that moment, a name given by `call` stays with its node.
-Must not know: how nodes do it.
 """
 
 from __future__ import annotations

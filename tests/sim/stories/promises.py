@@ -2,7 +2,6 @@
 
 What lives here: publishes with a key and pulls under a lease, as a story asks for them, and what it expects of them.
 Rules: those of stories.py.
-Must not know: how nodes do it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Lines of stories about upgrades and downgrades: which release a node runs, and what the cluster says of it.
 
 Rules: those of player.py.
-Must not know: how nodes do it.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: hosts with their disks and clocks, the life of the processes on them, and what a death may mean.
 Rules: a process dies at once and its machine may lose power with it; something restarts it later, as a supervisor
 does. A node may stop by itself only for a reason that the faults gave it: anything else ends the run.
-Must not know: which faults come when, what clients do.
 """
 
 from __future__ import annotations

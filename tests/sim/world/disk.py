@@ -4,7 +4,6 @@ What lives here: the directory tree, files with what is synced and what is not, 
 Rules: a crash of the process loses nothing that was written; a power loss keeps a random subset of the 512-byte
 sectors and of the directory operations that were not synced. A failed sync drops what it should have written.
 A disk outlives the processes that use it; a dead process can reach it no more.
-Must not know: formats.
 """
 
 from __future__ import annotations

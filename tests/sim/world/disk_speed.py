@@ -2,7 +2,6 @@
 
 What lives here: the speed of a disk as data, changed by faults.
 Rules: a hung disk finishes nothing until its moment has come.
-Must not know: who waits for it.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: the tree's nodes and the functions that read and change them.
 Rules: a node says both what a reader sees and what a power loss would leave.
-Must not know: processes, faults, who writes.
 """
 
 from __future__ import annotations

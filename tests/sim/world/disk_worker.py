@@ -2,7 +2,6 @@
 
 What lives here: a job's steps spread over time, as slow as the machine's disk is at that moment.
 Rules: one job at a time, in order; the loop goes on between the steps, so a crash can fall between any two.
-Must not know: what a step does.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: log time and elapsed time together, for models that judge by both (P11).
 Rules: what people read from a clock is judged by log time, what was promised to last by elapsed time.
-Must not know: what is judged.
 """
 
 from __future__ import annotations

@@ -4,7 +4,6 @@ What lives here: latency, bandwidth, partitions, stalls, lost connections, the h
 Rules: frames of one connection come in order and are encoded and decoded, so that nothing is shared by reference; a
 lost connection drops a suffix of what was in flight; a blocked direction holds frames until it heals or the receiver
 gives the connection up; an end learns of a loss at its own time, and a replaced connection delivers nothing more.
-Must not know: what frames mean.
 """
 
 from __future__ import annotations

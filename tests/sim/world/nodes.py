@@ -3,7 +3,6 @@
 What lives here: the construction of `falconq_cluster.node.node.Node` over simulated parts, and what is read of it.
 Rules: the node is the product's, unchanged; only the parts that it is handed are simulated. PySyncObj's clock and
 chance are the world's while a run lasts.
-Must not know: faults, clients.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: ordered reads and atomic batches over a `disk.StoreImage`.
 Rules: what survives a crash is a prefix of the batches that holds at least all flushed ones (P1).
 A snapshot is a copy: states are small here. What is retired or closed is used no more: whoever does gets an error.
-Must not know: what the bytes mean.
 """
 
 from __future__ import annotations

@@ -4,7 +4,6 @@ What lives here: the world (events, time, random, trace), processes that can cra
 Rules: time moves only to the next event; events of one instant run in the order in which they were asked for; a dead
 process runs nothing, a paused one runs everything later, in order. Every call of a process into the outside goes
 through `Process.touch`, where a planned crash strikes, so a crash can fall between any two effects.
-Must not know: what a node is, how disks and networks behave.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: the event trace of one run.
 Rules: the hash covers every event with its virtual time, so two runs with the same hash did the same; texts are made
 only when a transcript is asked for, since most runs never show one.
-Must not know: what the events mean.
 """
 
 from __future__ import annotations

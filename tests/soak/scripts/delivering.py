@@ -3,7 +3,6 @@
 What lives here: the scripts, by name.
 Rules: those of scripts.py. The answer of a pull with leases may get lost, and takes its messages with it
 until they come again; so what is said of such pulls holds also when some did.
-Must not know: how a node schedules.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: the scripts, by name.
 Rules: those of scripts.py. Nobody is handed a message before it is changed or cancelled, so both succeed.
-Must not know: how a node finds a message.
 """
 
 from __future__ import annotations

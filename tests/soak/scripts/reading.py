@@ -2,7 +2,6 @@
 
 What lives here: the scripts, by name.
 Rules: those of scripts.py.
-Must not know: consumers' leases.
 """
 
 from __future__ import annotations

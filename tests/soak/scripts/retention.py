@@ -2,7 +2,6 @@
 
 What lives here: the scripts, by name.
 Rules: those of scripts.py. What is trimmed goes soon, so it is waited for; what is kept is there always.
-Must not know: how a node trims.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: one topic after the other, each for one script, and what scripts share.
 Rules: all that a script asks is repeated until it is answered, so it is exact also while nodes die: publishes have
 keys, consumes an `attempt`. Its topic is deleted in the end. The scripts are in this folder.
-Must not know: which node is asked.
 """
 
 from __future__ import annotations

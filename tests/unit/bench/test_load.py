@@ -13,9 +13,9 @@ from typer.testing import CliRunner
 
 from falconq_cluster.bench.load import Load, Running
 from falconq_cluster.bench.workloads import BATCH, CONSUME, MIXED, PUBLISH, PULL, Plan
-from falconq_cluster.cli import app
+from falconq_cluster.cli.benchmark import is_local
+from falconq_cluster.cli.main import app
 from falconq_cluster.client.connections.credentials import Credentials
-from falconq_cluster.commands.benchmark import is_local
 
 PROBLEM = b'{"code": "backpressure", "status": 429}'
 Behave = Callable[[int], tuple[int, float]]

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.broker.proposals.pipeline import Proposals
-from falconq_cluster.broker.waiting import Outcome, Waiter
+from falconq_cluster.broker.proposals.waiters import Outcome, Waiter
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import Append, AppendDeduped, DedupeId
 from falconq_cluster.machine.commands.cluster import Form, RaiseVersion

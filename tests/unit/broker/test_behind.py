@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from falconq_cluster.broker.awaited import AwaitedProposals
-from falconq_cluster.broker.delivery.pulls import Pulls
+from falconq_cluster.broker.delivery.dispatcher import Dispatcher
 from falconq_cluster.broker.limits import BrokerLimits
+from falconq_cluster.broker.proposals.futures import AwaitedProposals
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.settings import TopicConfig
 from tests.unit.broker.loopback import settled
@@ -23,7 +23,7 @@ CASES = pytest.mark.parametrize(("leader", "code"), [("n1", "topic_not_found"), 
 def test_a_pull_is_refused_for_good_only_if_a_leader_confirms_the_state(leader: str | None, code: str) -> None:
     cluster = settled("n1", "n2", leader="n1", limits=LIMITS)
     cluster.elect(leader)
-    worker = Worker(Pulls(cluster["n2"].proposals))
+    worker = Worker(Dispatcher(cluster["n2"].proposals))
     cluster.advance(LIMITS.fresh_wait_ms + 100)
     assert worker.code == code
 

@@ -9,7 +9,7 @@ import pytest
 
 from falconq_cluster.broker import batches as service_batches
 from falconq_cluster.broker.api.messages import ActionKind, Delivery, LeaseAction, Published, PullRequest, SettleRequest
-from falconq_cluster.broker.delivery import pulls
+from falconq_cluster.broker.delivery import dispatcher as pulls
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.format.records import skip_records

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from falconq_cluster.broker.delivery.pulls import WAKES_MAX
+from falconq_cluster.broker.delivery.dispatcher import WAKES_MAX
 from tests.unit.broker.test_pulls import Rig
 
 

@@ -11,8 +11,8 @@ from falconq_cluster.broker.api.messages import (
     PullRequest,
     SettleRequest,
 )
+from falconq_cluster.broker.delivery.dispatcher import Dispatcher
 from falconq_cluster.broker.delivery.leases import Settlement, as_ranges, joint_lease_ids, lease_id, read_lease_id
-from falconq_cluster.broker.delivery.pulls import Pulls
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.deliver import LeasePull, LeaseSettled, Range, Settle, SettleItem, SettleKind
 from falconq_cluster.machine.commands.topics import SetTopic
@@ -27,7 +27,7 @@ class Worker:
 
     def __init__(
         self,
-        pulls: Pulls,
+        pulls: Dispatcher,
         *,
         count: int = 1,
         wait_ms: int = 0,
@@ -80,7 +80,7 @@ class Rig:
 
     def __init__(self) -> None:
         self.cluster = Loopback("n1", "n2", leader="n1")
-        self.pulls = {name: Pulls(node.proposals) for name, node in self.cluster.nodes.items()}
+        self.pulls = {name: Dispatcher(node.proposals) for name, node in self.cluster.nodes.items()}
         self.cluster.settle()
 
     def publish(self, *messages: str, level: int = 0) -> None:

@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from falconq_cluster.broker.limits import BrokerLimits
-from falconq_cluster.broker.proposals.routing import RoundRobin, partition_of_key
-from falconq_cluster.broker.waiting import EXPIRED_MAX, GRAIN_MS, Deadlines
+from falconq_cluster.broker.proposals.partitioner import RoundRobin, partition_of_key
+from falconq_cluster.broker.proposals.waiters import EXPIRED_MAX, GRAIN_MS, Deadlines
 from falconq_cluster.errors import FalconQError
 from tests.unit.broker.loopback import Loopback
 from tests.unit.broker.manual_clock import ManualClock

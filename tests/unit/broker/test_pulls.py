@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from falconq_cluster.broker.api.messages import ConsumedBatch, ConsumeRequest
+from falconq_cluster.broker.delivery.dispatcher import Dispatcher
 from falconq_cluster.broker.delivery.polls import ConsumePoll
-from falconq_cluster.broker.delivery.pulls import Pulls
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.deliver import Pull
@@ -16,7 +16,7 @@ class Consumer:
 
     def __init__(
         self,
-        pulls: Pulls,
+        pulls: Dispatcher,
         *,
         batch: int = 1,
         wait_ms: int = 0,
@@ -61,7 +61,7 @@ class Rig:
 
     def __init__(self, *names: str, leader: str = "n1", limits: BrokerLimits | None = None) -> None:
         self.cluster = Loopback(*names, leader=leader, limits=limits)
-        self.pulls = {name: Pulls(node.proposals) for name, node in self.cluster.nodes.items()}
+        self.pulls = {name: Dispatcher(node.proposals) for name, node in self.cluster.nodes.items()}
         self.cluster.settle()
 
     def publish(self, *messages: str, node: str = "n1", level: int = 0) -> None:

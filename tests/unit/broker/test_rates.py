@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from falconq_cluster.broker.rates import Bucket, Rates
+from falconq_cluster.broker.quotas.rate_limits import Bucket, Rates
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.topics import SetLimitedTopic
 from falconq_cluster.machine.settings import Quotas, TopicSettings

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from falconq_cluster.broker.api.reading import ReplayPage, ReplayRequest
-from falconq_cluster.broker.reading import replayed_page
+from falconq_cluster.broker.delivery.results import replayed_page
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.topics import Purge, SetTopic
 from falconq_cluster.machine.settings import DROP_LOWEST, Retention, TopicConfig, TopicSettings

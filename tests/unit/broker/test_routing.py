@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from falconq_cluster.broker.api.messages import AtomicRequest, Published
-from falconq_cluster.broker.proposals.routing import partition_of_key
+from falconq_cluster.broker.proposals.partitioner import partition_of_key
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import Append, AppendDeduped, Appended, AppendMany, DedupeId, Part
 from falconq_cluster.machine.commands.base import Refused

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from falconq_cluster.broker.api.messages import ConsumeRequest, Producer, TopicRequest
 from falconq_cluster.broker.api.reading import PeekRequest
 from falconq_cluster.broker.limits import BrokerLimits
-from falconq_cluster.broker.proposals.routing import partition_of_key
+from falconq_cluster.broker.proposals.partitioner import partition_of_key
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.settings import TopicConfig, TopicSettings
 from tests.unit.broker.loopback import append, stored

@@ -6,7 +6,7 @@ from functools import partial
 from typing import Any
 
 from falconq_cluster.broker.limits import BrokerLimits
-from falconq_cluster.broker.proposals.routing import partition_of_key
+from falconq_cluster.broker.proposals.partitioner import partition_of_key
 from falconq_cluster.machine.commands.topics import SetLimitedTopic, SetTopic
 from falconq_cluster.machine.settings import Quotas, TopicSettings
 from tests.unit.broker.service_rig import Rig

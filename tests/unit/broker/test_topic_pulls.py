@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from falconq_cluster.broker.api.messages import Deliveries, PullRequest, TopicsPullRequest
-from falconq_cluster.broker.delivery.pulls import Pulls
+from falconq_cluster.broker.delivery.dispatcher import Dispatcher
 from falconq_cluster.broker.delivery.topic_pulls import TopicsPull
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.errors import FalconQError
@@ -49,7 +49,7 @@ class Rig(LeaseRig):
         super().__init__()
         if limits is not None:
             self.cluster = Loopback("n1", "n2", leader="n1", limits=limits)
-            self.pulls = {name: Pulls(node.proposals) for name, node in self.cluster.nodes.items()}
+            self.pulls = {name: Dispatcher(node.proposals) for name, node in self.cluster.nodes.items()}
             self.cluster.settle()
         for topic in topics:
             self.put(topic, '"old"')

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from falconq_cluster.broker.api.messages import ConsumedBatch, ConsumeRequest
-from falconq_cluster.broker.delivery.pulls import Pulls
+from falconq_cluster.broker.delivery.dispatcher import Dispatcher
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import Done
@@ -118,7 +118,7 @@ def test_who_waits_for_messages_of_a_topic_is_told_that_it_was_deleted():
     cluster = settled("n1", "n2", leader="n1")
     cluster["n1"].submit(append("a"))
     cluster.settle()
-    pulls = Pulls(cluster["n2"].proposals)
+    pulls = Dispatcher(cluster["n2"].proposals)
     answers: list[ConsumedBatch | FalconQError] = []
     now_ms = cluster.clock.now_ms
     request = ConsumeRequest(topic="t", consumer="c", wait_ms=9_000, deadline_ms=now_ms + 9_000)

@@ -2,7 +2,6 @@
 
 What lives here: the shim that writes down what a process does to its disk, and what is made of that.
 Rules: the operations are those of a process of its own, on real files.
-Must not know: nodes.
 """
 
 from __future__ import annotations

@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from falconq_cluster.client.connections.exchange import Call
+from falconq_cluster.client.producers.accumulator import Failures
 from falconq_cluster.client.producers.async_producer import AsyncProducer
-from falconq_cluster.client.producers.producing import Failures
 
 PATIENCE_S = 5
 

@@ -15,10 +15,10 @@ from falconq_cluster.client import AsyncClient, Client
 from falconq_cluster.client.answers import Message
 from falconq_cluster.client.calls.messages import NewMessage
 from falconq_cluster.client.errors import BodyTooLarge, NoLeader, ProblemError, UnknownPriority
-from falconq_cluster.client.following import Following
-from falconq_cluster.client.producers.producing import COUNT_MAX, Collected, Reports, deliver
+from falconq_cluster.client.event_stream import Following
+from falconq_cluster.client.producers.accumulator import COUNT_MAX, Collected, Reports, deliver
 from falconq_cluster.client.reading import reader
-from falconq_cluster.client.workers.working import Outcomes, RejectMessage, RetryLater
+from falconq_cluster.client.workers.outcomes import Outcomes, RejectMessage, RetryLater
 
 SERVER = ("broker", "machine", "raft", "gateway", "node", "storage", "config", "telemetry", "cli", "app")
 

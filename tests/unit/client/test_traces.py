@@ -12,7 +12,7 @@ from opentelemetry.trace import NonRecordingSpan, SpanContext, TraceFlags
 from falconq_cluster.client import tracing
 from falconq_cluster.client.answers import Message
 from falconq_cluster.client.calls.messages import NewMessage, publish, publish_lines
-from falconq_cluster.client.producers.producing import Collected
+from falconq_cluster.client.producers.accumulator import Collected
 from falconq_cluster.client.tracing import in_trace_of_message
 from tests.unit.client.script import Script, reply
 

@@ -2,7 +2,6 @@
 
 What lives here: answers that are always the same, and what was asked.
 Rules: as in rig.py.
-Must not know: how the gateway works.
 """
 
 from __future__ import annotations

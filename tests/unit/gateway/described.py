@@ -3,7 +3,6 @@
 What lives here: `Described`, which finds what an answer has and the document does not.
 Rules: schemas are closed here, unlike in the document: a field that it does not name is our mistake, while clients
 must bear new ones.
-Must not know: how the document is made.
 """
 
 from __future__ import annotations

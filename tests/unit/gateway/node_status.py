@@ -2,7 +2,6 @@
 
 What lives here: what the gateway's probes and operators' routes ask of a node.
 Rules: as in rig.py.
-Must not know: how the gateway works.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 What lives here: the recording service, a node status that is set by hand, and the gateway around both.
 Rules: HTTP is real, the broker is not: what the gateway asks for is exactly what a test can see. Whatever is answered
 must be described; else the test fails when the gateway stops.
-Must not know: how the gateway works.
 """
 
 from __future__ import annotations

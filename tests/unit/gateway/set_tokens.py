@@ -1,7 +1,4 @@
-"""Access tokens that a test sets by hand.
-
-Must not know: how tokens are replicated.
-"""
+"""Access tokens that a test sets by hand."""
 
 from __future__ import annotations
 

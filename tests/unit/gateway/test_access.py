@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from falconq_cluster.gateway.declarations import Role
-from falconq_cluster.gateway.http.callers import Caller
+from falconq_cluster.auth.caller import Caller
+from falconq_cluster.auth.roles import Role
 from falconq_cluster.gateway.routes.openapi import each_operation
 from tests.unit.gateway.rig import Rig, exchange, running_gateway
 

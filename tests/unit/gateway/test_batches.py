@@ -172,6 +172,6 @@ async def test_large_messages_are_judged_in_several_turns_of_the_loop(monkeypatc
     monkeypatch.setattr(batches, "publish_request", judge)
     async with running_gateway(batch_bytes_max=1 << 20) as rig:
         asyncio.get_running_loop().call_soon(count)
-        body = json.dumps([{"message": "x" * batches.TURN_BYTES}] * 4).encode()
+        body = json.dumps([{"message": "x" * batches.BYTES_PER_ITERATION}] * 4).encode()
         status, _ = await post(rig, body)
     assert (status, len(set(judged_in))) == (200, 4)

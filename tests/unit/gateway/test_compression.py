@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from falconq_cluster.gateway.http.compression import LOOP_BYTES_MAX, accepts_gzip, compressed
-from falconq_cluster.gateway.http.routing import Answer
+from falconq_cluster.gateway.http.routing import Response
 from tests.unit.gateway.recording_service import MESSAGE
 from tests.unit.gateway.rig import Rig
 
@@ -59,12 +59,12 @@ async def test_a_small_answer_stays_as_it_is(rig: Rig) -> None:
 
 async def test_what_is_too_large_for_the_loop_is_the_same_too() -> None:
     body = b"falcon" * LOOP_BYTES_MAX
-    answer = await compressed(Answer(body), "gzip")
+    answer = await compressed(Response(body), "gzip")
     assert gzip.decompress(answer.body) == body
 
 
 @pytest.mark.parametrize(
-    "answer", [Answer(b"x" * 5000, headers={"ETag": '"1"'}), Answer(b"x" * 5000, content_type="image/png")]
+    "answer", [Response(b"x" * 5000, headers={"ETag": '"1"'}), Response(b"x" * 5000, content_type="image/png")]
 )
-async def test_a_body_of_a_strong_tag_or_of_no_text_stays_as_it_is(answer: Answer) -> None:
+async def test_a_body_of_a_strong_tag_or_of_no_text_stays_as_it_is(answer: Response) -> None:
     assert await compressed(answer, "gzip") is answer

@@ -11,11 +11,11 @@ import pytest
 from jwt.algorithms import ECAlgorithm
 from structlog.testing import capture_logs
 
+from falconq_cluster.auth import jwks as issuer_keys
+from falconq_cluster.auth.jwks import IssuerKeys, keys_in
 from falconq_cluster.clock import LoopClock
-from falconq_cluster.config.tls import Tls
-from falconq_cluster.config.web_tokens import WebTokenSettings, read_rules
-from falconq_cluster.gateway.http import issuer_keys
-from falconq_cluster.gateway.http.issuer_keys import IssuerKeys, keys_in
+from falconq_cluster.config.jwt import WebTokenSettings, read_rules
+from falconq_cluster.tls import Tls
 from tests.certificates import Authority
 from tests.issuer import Issuer
 

@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator
 import aiohttp
 import pytest
 
+from falconq_cluster.auth.roles import Role
 from falconq_cluster.config.addresses import Address
-from falconq_cluster.gateway.declarations import Role
 from falconq_cluster.gateway.routes.openapi import each_operation
 from tests.unit.gateway.node_status import SetStatus
 from tests.unit.gateway.recording_service import RecordingService

@@ -13,13 +13,13 @@ from multidict import CIMultiDict
 from prometheus_client import CollectorRegistry
 
 from falconq_cluster.assembly import page_rules
+from falconq_cluster.auth.caller import Caller
 from falconq_cluster.broker.access import AccessTokens
 from falconq_cluster.config.settings import Settings
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.http.callers import Caller
 from falconq_cluster.gateway.http.heads import Head
 from falconq_cluster.gateway.http.lane import LaneCall
-from falconq_cluster.gateway.http.routing import Answer, Route
+from falconq_cluster.gateway.http.routing import Response, Route
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.parsing.cloudevents import CLOUDEVENT_BATCH_JSON, CLOUDEVENT_JSON
 from falconq_cluster.gateway.server import Gateway
@@ -92,7 +92,7 @@ class Http:
         answer = await self.whole_answer(sent, node)
         return json.loads(answer.body) if answer.body else None
 
-    async def whole_answer(self, sent: Sent, node: int = 0) -> Answer:
+    async def whole_answer(self, sent: Sent, node: int = 0) -> Response:
         """With its status and headers. Raises: FalconQError."""
         path, _, query = sent.path.partition("?")
         route, variables = self._gateways[node].router.find(sent.method, path)

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import pytest
 
+from falconq_cluster.auth.roles import Role
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.declarations import HttpOperation, HttpReply, Role
-from falconq_cluster.gateway.http.routing import Answer, Call, Route, Router
+from falconq_cluster.gateway.declarations import HttpOperation, HttpReply
+from falconq_cluster.gateway.http.routing import Request, Response, Route, Router
 
 
-async def _handler(call: Call) -> Answer:
+async def _handler(call: Request) -> Response:
     raise AssertionError(f"{call.route.pattern}: to find a route calls no handler")
 
 

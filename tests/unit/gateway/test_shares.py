@@ -12,7 +12,7 @@ from aiohttp import ClientSession
 
 from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.limits import BrokerLimits
-from falconq_cluster.broker.shares import SUM_MS
+from falconq_cluster.broker.quotas.token_quotas import SUM_MS
 from falconq_cluster.config.addresses import Address
 from falconq_cluster.machine.commands.capacity import Capacity
 from falconq_cluster.machine.settings import Quotas

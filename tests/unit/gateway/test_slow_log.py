@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 
 from falconq_cluster.broker.api.entry_times import EntryTimes
 from falconq_cluster.broker.api.messages import Deliveries, Delivery, Published
-from falconq_cluster.gateway.http.routing import Answer, Route
+from falconq_cluster.gateway.http.routing import Response, Route
 from falconq_cluster.gateway.rendering.answers import published_answer
 from falconq_cluster.gateway.routes.basic import PUBLISH
 from falconq_cluster.gateway.routes.consuming.leases import PULL
@@ -27,7 +27,7 @@ MS = 1_000_000
 SLOW_MS = 500
 
 
-async def unused(_: object) -> Answer:
+async def unused(_: object) -> Response:
     raise AssertionError("nothing is routed here")
 
 
@@ -57,7 +57,7 @@ class Rig:
         """An entry with these times since the beginning of the requests."""
         self.entries[index] = EntryTimes(index, *((1_000 + each) * MS for each in times_ms))
 
-    def answer(self, route: Route, answer: Answer, *, took_ms: int, **variables: str) -> list[Any]:
+    def answer(self, route: Route, answer: Response, *, took_ms: int, **variables: str) -> list[Any]:
         self.clock.now_ms = 1_000 + took_ms
         with capture_logs() as logs:
             self.requests.add(route, "POST", answer, 1_000 * MS, CIMultiDict(), variables)
@@ -100,10 +100,10 @@ def test_the_wait_for_messages_is_not_slowness():
     empty = Deliveries(topic="t", consumer="c", deliveries=[], index=9)
     full = Deliveries(topic="t", consumer="c", deliveries=[Delivery(MESSAGE, "l", 1)], index=9)
     rig.entry(9, 19_000, 19_001, 19_002, 19_003, 19_004)
-    assert rig.answer(PULLING, Answer(b"", index=9, about=empty), took_ms=20_000) == []
-    assert rig.answer(PULLING, Answer(b"", index=9, about=[empty, empty]), took_ms=20_000) == []
-    assert rig.answer(PULLING, Answer(b"", index=9, about=full), took_ms=19_499) == []
-    [line] = rig.answer(PULLING, Answer(b"", index=9, about=full), took_ms=19_600, consumer="c")
+    assert rig.answer(PULLING, Response(b"", index=9, about=empty), took_ms=20_000) == []
+    assert rig.answer(PULLING, Response(b"", index=9, about=[empty, empty]), took_ms=20_000) == []
+    assert rig.answer(PULLING, Response(b"", index=9, about=full), took_ms=19_499) == []
+    [line] = rig.answer(PULLING, Response(b"", index=9, about=full), took_ms=19_600, consumer="c")
     assert (line["took_ms"], line["consumer"], "queue_ms" in line) == (600.0, "c", False)
 
 
@@ -148,7 +148,7 @@ def test_publishes_with_the_same_head_are_counted_as_if_one_by_one():
         requests = AnsweredRequests(metrics=metrics, clock=clock, entry_times=lambda _: None, slow_ms=0, tracing=None)
         for number, headers in enumerate(heads):
             clock.now_ms += 7
-            answer = PUBLISHED if number % 9 else Answer(b"", status=429)
+            answer = PUBLISHED if number % 9 else Response(b"", status=429)
             requests.add(PUBLISHING, "POST", answer, clock.monotonic_ns() - number**2 * 10 * MS, headers)
         return [line for line in b"".join(metrics.scrape()).splitlines() if line.startswith(b"falconq_http")]
 
@@ -160,6 +160,8 @@ def test_what_stands_for_the_name_of_a_token_is_not_logged() -> None:
     started_ns = rig.clock.monotonic_ns()
     rig.clock.now_ms += SLOW_MS
     with capture_logs() as lines:
-        rig.requests.add(revoking, "DELETE", Answer(b"", status=404), started_ns, CIMultiDict(), {"token": "fq_secret"})
+        rig.requests.add(
+            revoking, "DELETE", Response(b"", status=404), started_ns, CIMultiDict(), {"token": "fq_secret"}
+        )
     assert [line["event"] for line in lines] == ["request_slow"]
     assert "fq_secret" not in str(lines)

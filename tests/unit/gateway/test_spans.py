@@ -19,7 +19,7 @@ from falconq_cluster.broker.api.messages import ActionKind, FailedAction, LeaseA
 from falconq_cluster.clock import LoopClock
 from falconq_cluster.config.settings import Settings
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.http.routing import Answer
+from falconq_cluster.gateway.http.routing import Response
 from falconq_cluster.gateway.telemetry.tracing import _actions_of
 from tests.collector import Collector, running_collector
 from tests.unit.gateway.recording_service import MESSAGE
@@ -207,4 +207,4 @@ def test_an_id_of_several_leases_that_failed_as_a_whole_settles_none_of_them():
         topic="t", consumer="c", actions=[LeaseAction(kind=ActionKind.ACK, lease_id=joint)], deadline_ms=0
     )
     settled = Settled(ok_count=0, failed=[FailedAction(joint, "overloaded", "")], index=0)
-    assert _actions_of(Answer(b"", settlement=(asked, settled))) == ([], {joint})
+    assert _actions_of(Response(b"", settlement=(asked, settled))) == ([], {joint})

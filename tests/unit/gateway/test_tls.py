@@ -12,8 +12,8 @@ from random import Random
 import aiohttp
 import pytest
 
-from falconq_cluster.config import tls as tls_files
-from falconq_cluster.config.tls import Tls
+from falconq_cluster import tls as tls_files
+from falconq_cluster.tls import Tls
 from tests.certificates import Authority
 from tests.unit.gateway.rig import Rig, exchange, running_gateway
 

@@ -10,8 +10,8 @@ from typing import Any
 import aiohttp
 import pytest
 
+from falconq_cluster.auth.caller import ANYONE
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.http.callers import ANYONE
 from falconq_cluster.gateway.ports import ClusterEvent
 from falconq_cluster.gateway.routes.operating.overview import Overviews
 from tests.unit.broker.manual_clock import ManualClock

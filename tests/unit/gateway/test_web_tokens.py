@@ -14,10 +14,10 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 from structlog.testing import capture_logs
 
-from falconq_cluster.config.web_tokens import WebTokenSettings, read_rules
+from falconq_cluster.auth.jwks import KEEP_MS, RETRY_MS, keys_in
+from falconq_cluster.auth.jwt import WebTokens, roles_of
+from falconq_cluster.config.jwt import WebTokenSettings, read_rules
 from falconq_cluster.errors import ConfigurationError
-from falconq_cluster.gateway.http.issuer_keys import KEEP_MS, RETRY_MS, keys_in
-from falconq_cluster.gateway.http.web_tokens import WebTokens, roles_of
 from tests.issuer import ISSUER, Issuer
 from tests.unit.broker.manual_clock import ManualClock
 from tests.unit.gateway.rig import Rig, running_gateway

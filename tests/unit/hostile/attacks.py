@@ -3,8 +3,6 @@
 Rules:
 - After each attack a probe is sent on the same connection. It is answered only if node and sender agree on where the
   attack ended; else the connection must be closed.
-
-Must not know: how the gateway works.
 """
 
 from __future__ import annotations

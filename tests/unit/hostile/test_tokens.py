@@ -15,8 +15,8 @@ import pytest
 import pytest_asyncio
 from cryptography.hazmat.primitives import serialization
 
-from falconq_cluster.config.web_tokens import WebTokenSettings, read_rules
-from falconq_cluster.gateway.http.web_tokens import WebTokens
+from falconq_cluster.auth.jwt import WebTokens
+from falconq_cluster.config.jwt import WebTokenSettings, read_rules
 from tests.issuer import ISSUER, Issuer
 from tests.unit.broker.manual_clock import ManualClock
 from tests.unit.gateway.rig import Rig, running_gateway

@@ -23,7 +23,6 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.settings import TopicConfig
 from falconq_cluster.machine.views.retention_scan import is_due, trim_now
-from tests.unit.machine.amends import cancel
 from tests.unit.machine.dead_topics import (
     LEVELS,
     NONCE,
@@ -36,6 +35,7 @@ from tests.unit.machine.dead_topics import (
     settle,
     stored,
 )
+from tests.unit.machine.edits import cancel
 from tests.unit.machine.helpers import append
 
 

@@ -35,7 +35,7 @@ from falconq_cluster.machine.machine import NO_OP, Machine
 from falconq_cluster.machine.operations.dedupe import DIGEST_BYTES
 from falconq_cluster.machine.settings import OVERFLOWS, Retention, TopicSettings
 from falconq_cluster.machine.views.retention_scan import trim_now
-from tests.unit.machine.amends import cancelling, changing
+from tests.unit.machine.edits import cancelling, changing
 from tests.unit.machine.helpers import Node, append, pull
 
 LIMITS = MachineLimits(release_keys_max=8, trim_keys_max=10, trim_batches_max=5, move_count_max=3)

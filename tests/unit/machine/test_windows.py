@@ -14,7 +14,7 @@ from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.settings import DEDUPE_WINDOW_MS, TopicSettings
 from falconq_cluster.machine.state.dedupe_table import GENERATIONS_MAX
 from tests.unit.machine.helpers import Node, append
-from tests.unit.machine.test_once import code_of
+from tests.unit.machine.test_dedupe import code_of
 
 
 class TopicsAndWindows(RuleBasedStateMachine):

@@ -2,7 +2,6 @@
 
 What lives here: `Bench`, a node on a clock, a network and disks that move by hand.
 Rules: frames are encoded and decoded; nothing moves by itself. PySyncObj reads the rig's clock while a test runs.
-Must not know: which hole a test is about.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: a disk worker, files with stores, a network that only remembers, and a broker that only waits.
 Rules: nothing happens before the test says so; frames are encoded and decoded.
-Must not know: the node.
 """
 
 from __future__ import annotations

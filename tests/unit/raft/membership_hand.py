@@ -2,7 +2,6 @@
 
 What lives here: `Hand`.
 Rules: nothing is connected but what the test connects; time moves by hand.
-Must not know: which rule a test is about.
 """
 
 from __future__ import annotations

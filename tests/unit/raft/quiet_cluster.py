@@ -2,7 +2,6 @@
 
 What lives here: `QuietCluster`; a test adds the faults that it is about.
 Rules: every invariant of the simulation is checked after every event. The same run each time: one seed.
-Must not know: which hole a test is about.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 What lives here: `Pair`.
 Rules: nothing is served, taken or written before the test says so.
-Must not know: the node around them.
 """
 
 from __future__ import annotations

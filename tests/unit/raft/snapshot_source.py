@@ -2,7 +2,6 @@
 
 What lives here: the leader n2 of term 3, with a store that is far ahead, and the frames that it sends.
 Rules: everything it knows comes from the frames that the node sent.
-Must not know: the node's parts.
 """
 
 from __future__ import annotations

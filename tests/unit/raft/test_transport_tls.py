@@ -10,8 +10,8 @@ from unittest.mock import patch
 
 import pytest
 
-from falconq_cluster.config import tls as tls_files
-from falconq_cluster.config.tls import Tls
+from falconq_cluster import tls as tls_files
+from falconq_cluster.tls import Tls
 from tests.certificates import Authority
 from tests.unit.raft.transport_rig import Caller, Member, on_both_loops, started, stopped, until
 

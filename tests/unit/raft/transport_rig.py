@@ -12,13 +12,13 @@ import msgspec
 import pytest
 import uvloop
 
-from falconq_cluster.config.tls import Tls
 from falconq_cluster.machine.format.rows import MemberChanges
 from falconq_cluster.raft.frames import Frame, Hello, Status, encode_frame
 from falconq_cluster.raft.transport.connection import TransportLimits
 from falconq_cluster.raft.transport.handshake import Channel, DiallerHandshake, HandshakeError, PeerIdentity
 from falconq_cluster.raft.transport.link import Resolve
 from falconq_cluster.raft.transport.transport import PeerTransport
+from falconq_cluster.tls import Tls
 
 NOBODY = "127.0.0.1:9"
 """Refuses connections at once."""

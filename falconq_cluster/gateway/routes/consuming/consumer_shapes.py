@@ -3,8 +3,6 @@
 Rules:
 - Field names are the HTTP contract: fields are added, never renamed or removed.
 - Every field has a description, which /v1/openapi.json shows.
-
-Must not know: aiohttp, routes, the log.
 """
 
 from __future__ import annotations
@@ -14,8 +12,8 @@ from typing import Annotated, Literal, TypeVar, assert_never
 import msgspec
 
 from falconq_cluster.broker.api.consumers import ConsumerInfo
+from falconq_cluster.errors import bad_field, quoted
 from falconq_cluster.gateway.declarations import describe
-from falconq_cluster.gateway.parsing.publish import refuse, shown
 from falconq_cluster.gateway.parsing.query import read_time_ms
 from falconq_cluster.gateway.rendering.times import rfc3339
 from falconq_cluster.machine.commands.consumers import ConsumerSettings, Ordering, Start, StartKind
@@ -156,7 +154,7 @@ def read_consumer_settings(body: ConsumerBody) -> ConsumerSettings:
     after_ms = _given(body.expire_after_ms, 0)
     if after_ms is not None and 0 < after_ms < EXPIRE_AFTER_MS_MIN:
         text = f"field 'expireAfterMs' is {after_ms}; it is 0 for never, or from {EXPIRE_AFTER_MS_MIN}"
-        raise refuse("expireAfterMs", text)
+        raise bad_field("expireAfterMs", text)
     return ConsumerSettings(
         start=None if body.start is msgspec.UNSET else read_place(body.start, "start"),
         lease_ms=_given(body.lease_ms, 0),
@@ -178,12 +176,12 @@ def read_place(value: str | PlaceBody, field: str) -> Start:
     if isinstance(value, str):
         if value not in _WORDS:
             text = (
-                f"field '{field}' is {shown(value)}; it is 'earliest', 'latest', {{\"offset\": …}} or {{\"time\": …}}"
+                f"field '{field}' is {quoted(value)}; it is 'earliest', 'latest', {{\"offset\": …}} or {{\"time\": …}}"
             )
-            raise refuse(field, text)
+            raise bad_field(field, text)
         return Start(_WORDS[value])
     if (value.offset is None) == (value.time is None):
-        raise refuse(field, f"field '{field}' is an object with one of 'offset' and 'time'")
+        raise bad_field(field, f"field '{field}' is an object with one of 'offset' and 'time'")
     if value.offset is not None:
         return Start(StartKind.OFFSET, value.offset)
     return Start(StartKind.TIME, read_time_ms(value.time or "", f"{field}.time"))

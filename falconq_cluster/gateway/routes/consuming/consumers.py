@@ -3,13 +3,13 @@
 Rules:
 - PUT and PATCH keep the settings that they do not name; PUT creates a missing consumer, PATCH refuses it.
 - Checks that do not need the topic run before the broker is called.
-
-Must not know: aiohttp, the log, how a consumer's position is kept.
 """
 
 from __future__ import annotations
 
+from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.consumers import ConsumerInfo, ConsumerRequest, SeekRequest
+from falconq_cluster.errors import bad_field
 from falconq_cluster.gateway.declarations import (
     JSON,
     MIN_INDEX,
@@ -20,12 +20,11 @@ from falconq_cluster.gateway.declarations import (
     HttpReply,
     Name,
     Number,
-    Role,
 )
 from falconq_cluster.gateway.http.gate import LoadGate, units_of_read
-from falconq_cluster.gateway.http.routing import Answer, Call, Route
+from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.bodies import read_body
-from falconq_cluster.gateway.parsing.publish import check_content_type, read_name, refuse
+from falconq_cluster.gateway.parsing.publish import check_content_type, read_name
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.rendering.answers import encode
@@ -169,7 +168,7 @@ class ConsumerRoutes:
             Route(("POST",), f"{consumers}/{{consumer}}/resume", self.resume, RESUME),
         ]
 
-    async def listed(self, call: Call) -> Answer:
+    async def listed(self, call: Request) -> Response:
         """Returns one page of consumers, with a link to the next page."""
         topic = read_name(call.topic, "topic")
         query = Query(call.query, call.operation.parameters)
@@ -181,11 +180,11 @@ class ConsumerRoutes:
             following = shown[-1].consumer if has_more else None
             body = encode(ConsumerPageAnswer(shown, following))
         if following is None:
-            return Answer(body)
+            return Response(body)
         link = next_page(f"/v1/topics/{topic}/consumers", {MAX.name: limit, AFTER.name: following}, query)
-        return Answer(body, headers=link)
+        return Response(body, headers=link)
 
-    async def consumer(self, call: Call) -> Answer:
+    async def consumer(self, call: Request) -> Response:
         """Reads, creates, updates or deletes one consumer, by method."""
         topic, consumer = _names(call)
         query = Query(call.query, call.operation.parameters)
@@ -198,12 +197,12 @@ class ConsumerRoutes:
                 await _refuse_body(call)
                 await wait_min_index(self._service, call)
                 index = await self._service.delete_consumer(topic, consumer, deadline_ms=call.deadline_ms)
-                return Answer(encode(ConsumerDeletedAnswer(DELETED, topic, consumer)), index=index)
+                return Response(encode(ConsumerDeletedAnswer(DELETED, topic, consumer)), index=index)
             case _:
                 await wait_to_read(self._service, call, query)
                 return _answer(await self._service.consumer(topic, consumer))
 
-    async def _set(self, call: Call, topic: str, consumer: str, *, is_change: bool) -> Answer:
+    async def _set(self, call: Request, topic: str, consumer: str, *, is_change: bool) -> Response:
         given = read_consumer_settings(await self._read(call, ConsumerBody, _CONSUMER_EXAMPLE) or ConsumerBody())
         await wait_min_index(self._service, call)
         request = ConsumerRequest(
@@ -211,25 +210,25 @@ class ConsumerRoutes:
         )
         return _answer(await self._service.set_consumer(request))
 
-    async def seek(self, call: Call) -> Answer:
+    async def seek(self, call: Request) -> Response:
         """Moves the consumer to a position and ends its leases."""
         topic, consumer = _names(call)
         Query(call.query, ())
         body = await self._read(call, SeekBody, _SEEK_EXAMPLE)
         if body is None:
-            raise refuse("to", f"field 'to' is missing; send {_SEEK_EXAMPLE}")
+            raise bad_field("to", f"field 'to' is missing; send {_SEEK_EXAMPLE}")
         to = read_place(body.to, "to")
         await wait_min_index(self._service, call)
         request = SeekRequest(topic=topic, consumer=consumer, to=to, deadline_ms=call.deadline_ms)
         return _answer(await self._service.seek_consumer(request))
 
-    async def pause(self, call: Call) -> Answer:
+    async def pause(self, call: Request) -> Response:
         return await self._pause(call, is_paused=True)
 
-    async def resume(self, call: Call) -> Answer:
+    async def resume(self, call: Request) -> Response:
         return await self._pause(call, is_paused=False)
 
-    async def _pause(self, call: Call, *, is_paused: bool) -> Answer:
+    async def _pause(self, call: Request, *, is_paused: bool) -> Response:
         topic, consumer = _names(call)
         Query(call.query, ())
         await _refuse_body(call)
@@ -238,7 +237,7 @@ class ConsumerRoutes:
             await self._service.pause_consumer(topic, consumer, is_paused=is_paused, deadline_ms=call.deadline_ms)
         )
 
-    async def _read(self, call: Call, shape: type[Shape], example: str) -> Shape | None:
+    async def _read(self, call: Request, shape: type[Shape], example: str) -> Shape | None:
         """Decodes and validates the body; None if it is empty. Raises: bad_request, unknown_field."""
         data = await call.body()
         if not data:
@@ -247,17 +246,17 @@ class ConsumerRoutes:
         return read_body(data, shape, depth_max=self._json_depth_max, example=example)
 
 
-def _names(call: Call) -> tuple[str, str]:
+def _names(call: Request) -> tuple[str, str]:
     """(topic, consumer). Raises: bad_request."""
     return read_name(call.topic, "topic"), read_name(call.variable("consumer"), "consumer")
 
 
-async def _refuse_body(call: Call) -> None:
+async def _refuse_body(call: Request) -> None:
     if await call.body():
-        raise refuse("body", f"{call.method} {call.route.pattern} has no body; send an empty one")
+        raise bad_field("body", f"{call.method} {call.route.pattern} has no body; send an empty one")
 
 
-def _answer(info: ConsumerInfo) -> Answer:
+def _answer(info: ConsumerInfo) -> Response:
     shown = shown_consumer(info)
     headers = {"Location": f"/v1/topics/{shown.topic}/consumers/{shown.consumer}"} if info.is_new else {}
-    return Answer(encode(shown), status=201 if info.is_new else 200, index=info.index, headers=headers)
+    return Response(encode(shown), status=201 if info.is_new else 200, index=info.index, headers=headers)

@@ -2,8 +2,6 @@
 
 Rules:
 - Field names are the HTTP contract: fields are added, never renamed or removed.
-
-Must not know: aiohttp, the log, how dead letters are stored.
 """
 
 from __future__ import annotations
@@ -13,7 +11,9 @@ from typing import Annotated
 
 import msgspec
 
+from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.dead_letters import DeadLetter, DeadLetterPage, DeadLettersRequest, RedriveRequest
+from falconq_cluster.errors import bad_field, quoted
 from falconq_cluster.gateway.declarations import (
     JSON,
     MIN_INDEX,
@@ -23,14 +23,13 @@ from falconq_cluster.gateway.declarations import (
     HttpOperation,
     HttpReply,
     Number,
-    Role,
     Text,
     describe,
 )
 from falconq_cluster.gateway.http.gate import LoadGate, units_of_read
-from falconq_cluster.gateway.http.routing import Answer, Call, Route
+from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.bodies import read_body
-from falconq_cluster.gateway.parsing.publish import check_content_type, read_name, refuse, shown
+from falconq_cluster.gateway.parsing.publish import check_content_type, read_name
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.rendering.answers import encode
@@ -165,7 +164,7 @@ class DeadLetterRoutes:
             Route(("POST",), "/v1/topics/{topic}/dead-letters:redrive", self.redrive, REDRIVE),
         ]
 
-    async def listed(self, call: Call) -> Answer:
+    async def listed(self, call: Request) -> Response:
         """Returns one page of dead letters, with a link to the next page."""
         topic = read_name(call.topic, "topic")
         query = Query(call.query, call.operation.parameters)
@@ -178,11 +177,13 @@ class DeadLetterRoutes:
             shown_page = _shown_page(page)
             body = encode(shown_page)
         if shown_page.following is None:
-            return Answer(body, index=page.index)
+            return Response(body, index=page.index)
         parameters: dict[str, int | str] = {MAX.name: request.limit, AFTER.name: shown_page.following}
-        return Answer(body, index=page.index, headers=next_page(f"/v1/topics/{topic}/dead-letters", parameters, query))
+        return Response(
+            body, index=page.index, headers=next_page(f"/v1/topics/{topic}/dead-letters", parameters, query)
+        )
 
-    async def redrive(self, call: Call) -> Answer:
+    async def redrive(self, call: Request) -> Response:
         """Moves dead letters back to their topic."""
         topic = read_name(call.topic, "topic")
         Query(call.query, ())
@@ -195,7 +196,7 @@ class DeadLetterRoutes:
             RedriveRequest(topic=topic, count_max=body.count, rate=body.rate or 0, deadline_ms=call.deadline_ms)
         )
         answer = RedrivenAnswer(REDRIVEN, info.topic, info.dead_letter_topic, info.count)
-        return Answer(encode(answer), index=info.index)
+        return Response(encode(answer), index=info.index)
 
 
 def _read_after(value: str | None) -> tuple[int, int]:
@@ -204,7 +205,7 @@ def _read_after(value: str | None) -> tuple[int, int]:
         return 0, -1
     found = _PLACE.fullmatch(value)
     if found is None:
-        raise refuse("after", f"parameter 'after' is {shown(value)}; copy it from 'next' of the previous page")
+        raise bad_field("after", f"parameter 'after' is {quoted(value)}; copy it from 'next' of the previous page")
     return int(found[1]), int(found[2])
 
 

@@ -5,8 +5,6 @@ Rules:
 - Only deliveries move the position; the `goodbye` of a replaced stream repeats it, so that its client is known again.
 - Comments and `retry` stand without a blank line: some libraries would take it for an empty event.
 - `goodbye` is the last event and carries the reason.
-
-Must not know: aiohttp, the log, when messages come.
 """
 
 from __future__ import annotations
@@ -17,8 +15,10 @@ from contextlib import aclosing
 
 import msgspec
 
+from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.messages import Delivery
 from falconq_cluster.broker.api.streams import SeenDelivery, StreamEnd, StreamFull, StreamPart, StreamRequest
+from falconq_cluster.errors import bad_field, quoted
 from falconq_cluster.gateway.declarations import (
     MIN_INDEX,
     PROBLEMS_OF_WRITES,
@@ -26,11 +26,10 @@ from falconq_cluster.gateway.declarations import (
     HttpOperation,
     HttpReply,
     Number,
-    Role,
     Text,
 )
-from falconq_cluster.gateway.http.routing import Answer, Call, Route
-from falconq_cluster.gateway.parsing.publish import read_name, refuse, shown
+from falconq_cluster.gateway.http.routing import Request, Response, Route
+from falconq_cluster.gateway.parsing.publish import read_name
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.parsing.raw import level_of_text
 from falconq_cluster.gateway.ports import Service
@@ -106,7 +105,7 @@ class EventRoutes:
     def routes(self) -> list[Route]:
         return [Route(("GET",), "/v1/topics/{topic}/consumers/{consumer}/events", self.events, EVENTS)]
 
-    async def events(self, call: Call) -> Answer:
+    async def events(self, call: Request) -> Response:
         """Opens the stream; errors are answered before the first event.
 
         204 is the one answer after which `EventSource` does not connect again (WHATWG HTML, section 9.2.3).
@@ -127,10 +126,10 @@ class EventRoutes:
         await wait_min_index(self._service, call)
         parts = await self._service.open_stream(request)
         if parts is None:
-            return Answer(b"", status=204)
+            return Response(b"", status=204)
         retry = RETRY_OF_AUTO if request.is_auto_acked else RETRY
         headers = {"Cache-Control": "no-store"}
-        return Answer(b"", content_type=EVENT_STREAM, headers=headers, stream=_written(parts, retry))
+        return Response(b"", content_type=EVENT_STREAM, headers=headers, stream=_written(parts, retry))
 
 
 def read_last_event_id(value: str | None) -> SeenDelivery | None:
@@ -139,8 +138,10 @@ def read_last_event_id(value: str | None) -> SeenDelivery | None:
         return None
     match = _LAST_EVENT_ID.fullmatch(value)
     if match is None:
-        text = f"header 'Last-Event-ID' is {shown(value)}; send the id of an event of this consumer, or omit the header"
-        raise refuse(LAST_EVENT_ID.name, text)
+        text = (
+            f"header 'Last-Event-ID' is {quoted(value)}; send the id of an event of this consumer, or omit the header"
+        )
+        raise bad_field(LAST_EVENT_ID.name, text)
     return SeenDelivery(int(match[1]), bytes.fromhex(match[2] or ""))
 
 

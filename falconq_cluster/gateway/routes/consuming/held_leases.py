@@ -2,8 +2,6 @@
 
 Rules:
 - Nothing in the answer settles a message.
-
-Must not know: aiohttp, how leases are kept.
 """
 
 from __future__ import annotations
@@ -12,8 +10,9 @@ from typing import Annotated
 
 import msgspec
 
-from falconq_cluster.gateway.declarations import MIN_INDEX, PROBLEMS_OF_READS, HttpOperation, HttpReply, Role, describe
-from falconq_cluster.gateway.http.routing import Answer, Call, Route
+from falconq_cluster.auth.roles import Role
+from falconq_cluster.gateway.declarations import MIN_INDEX, PROBLEMS_OF_READS, HttpOperation, HttpReply, describe
+from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.publish import read_name
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.ports import Service
@@ -63,7 +62,7 @@ class HeldLeaseRoutes:
     def routes(self) -> list[Route]:
         return [Route(("GET", "HEAD"), "/v1/topics/{topic}/consumers/{consumer}/leases", self.listed, LIST)]
 
-    async def listed(self, call: Call) -> Answer:
+    async def listed(self, call: Request) -> Response:
         topic, consumer = read_name(call.topic, "topic"), read_name(call.variable("consumer"), "consumer")
         await wait_to_read(self._service, call, Query(call.query, call.operation.parameters))
         view = await self._service.leases(topic, consumer)
@@ -79,4 +78,4 @@ class HeldLeaseRoutes:
             )
             for each in view.holders
         ]
-        return Answer(encode(HoldersAnswer(holders, view.is_complete)))
+        return Response(encode(HoldersAnswer(holders, view.is_complete)))

@@ -4,8 +4,6 @@ Rules:
 - Each lease of an ack succeeds or fails alone: failed ones are listed and are unchanged. If none succeeds, the answer
   is an error.
 - Checks that do not need the topic run before the broker is called.
-
-Must not know: aiohttp, the log, what is in a lease's id.
 """
 
 from __future__ import annotations
@@ -16,6 +14,7 @@ from typing import Annotated
 
 import msgspec
 
+from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.messages import (
     AS_RETRIED,
     EMPTY,
@@ -27,7 +26,7 @@ from falconq_cluster.broker.api.messages import (
     Settled,
     SettleRequest,
 )
-from falconq_cluster.errors import FalconQError
+from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.gateway.declarations import (
     JSON,
     MIN_INDEX,
@@ -36,12 +35,11 @@ from falconq_cluster.gateway.declarations import (
     Body,
     HttpOperation,
     HttpReply,
-    Role,
     describe,
 )
-from falconq_cluster.gateway.http.routing import Answer, Call, Route, Settlement
+from falconq_cluster.gateway.http.routing import Request, Response, Route, Settlement
 from falconq_cluster.gateway.parsing.bodies import read_body
-from falconq_cluster.gateway.parsing.publish import check_content_type, read_attempt, read_name, refuse
+from falconq_cluster.gateway.parsing.publish import check_content_type, read_attempt, read_name
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.rendering.answers import encode, message_answer, shown_all
@@ -274,18 +272,18 @@ class LeaseRoutes:
             Route(("POST",), f"{consumer}/ack", self.ack, ACK),
         ]
 
-    async def pull(self, call: Call) -> Answer:
+    async def pull(self, call: Request) -> Response:
         """Returns the next messages; 204 if none arrives within `waitMs`."""
         topic, consumer = _names(call)
         data = await _json_body(call)
         body = read_body(data, PullBody, depth_max=self._json_depth_max, example=_PULL_EXAMPLE) if data else PullBody()
         if body.wait_ms > self._long_poll_ms_max:
-            raise refuse("waitMs", f"field 'waitMs' is {body.wait_ms}; it is at most {self._long_poll_ms_max}")
+            raise bad_field("waitMs", f"field 'waitMs' is {body.wait_ms}; it is at most {self._long_poll_ms_max}")
         form = form_of(call.header(ACCEPT.name))
         check_count(form, body.count)
         attempt, worker = read_attempt(body.attempt, body.worker)
         if attempt and not body.auto_commit:
-            raise refuse("attempt", "'attempt' needs 'autoCommit'; leased messages are redelivered automatically")
+            raise bad_field("attempt", "'attempt' needs 'autoCommit'; leased messages are redelivered automatically")
         await wait_min_index(self._service, call)
         settling = asyncio.ensure_future(self._settle_before(call, topic, consumer, body.ack)) if body.ack else None
         if settling is not None:  # It is proposed first: in the same log entry, unless a quota must see its result.
@@ -313,15 +311,15 @@ class LeaseRoutes:
         failed = [] if settlement is None else _failed(settlement[1])
         if not taken.deliveries and (not failed or form is not Form.JSON):
             reason = {"FalconQ-Reason": taken.reason or EMPTY}
-            return Answer(b"", status=204, index=taken.index, headers=reason, about=taken, settlement=settlement)
+            return Response(b"", status=204, index=taken.index, headers=reason, about=taken, settlement=settlement)
         if form is not Form.JSON:
             answer = answer_as(form, topic, taken.deliveries, delivery_answer, index=taken.index, headers={})
             return msgspec.structs.replace(answer, about=taken, settlement=settlement)
         deliveries = shown_all(taken.deliveries, delivery_answer, shows_leases=True)
         shown = DeliveriesAnswer(deliveries, taken.lease_ids, failed or msgspec.UNSET)
-        return Answer(encode(shown), index=taken.index, about=taken, settlement=settlement)
+        return Response(encode(shown), index=taken.index, about=taken, settlement=settlement)
 
-    async def _settle_before(self, call: Call, topic: str, consumer: str, lease_ids: Sequence[str]) -> Settlement:
+    async def _settle_before(self, call: Request, topic: str, consumer: str, lease_ids: Sequence[str]) -> Settlement:
         """Acknowledges these leases; an error of the whole is one of each lease."""
         actions = [LeaseAction(kind=ActionKind.ACK, lease_id=lease_id) for lease_id in lease_ids]
         request = SettleRequest(topic=topic, consumer=consumer, actions=actions, deadline_ms=call.deadline_ms)
@@ -331,30 +329,30 @@ class LeaseRoutes:
             failed = [FailedAction(lease_id, error.code.code, error.message) for lease_id in lease_ids]
             return request, Settled(ok_count=0, failed=failed, index=0)
 
-    async def ack(self, call: Call) -> Answer:
+    async def ack(self, call: Request) -> Response:
         """Settles or extends leases; failed ones are listed in the answer."""
         topic, consumer = _names(call)
         body = read_body(await _json_body(call), AckBody, depth_max=self._json_depth_max, example=_ACK_EXAMPLE)
         actions = _actions(body)
         if len(actions) > LEASES_MAX:
-            raise refuse("body", f"the body names {len(actions)} leases; at most {LEASES_MAX} are settled at a time")
+            raise bad_field("body", f"the body names {len(actions)} leases; at most {LEASES_MAX} are settled at a time")
         await wait_min_index(self._service, call)
         request = SettleRequest(topic=topic, consumer=consumer, actions=actions, deadline_ms=call.deadline_ms)
         settled = await self._service.settle(request)
         if settled.failed and not settled.ok_count:
             raise _nothing_settled(settled)
         shown = SettledAnswer(settled.ok_count, _failed(settled))
-        return Answer(encode(shown), index=settled.index, settlement=(request, settled))
+        return Response(encode(shown), index=settled.index, settlement=(request, settled))
 
 
-def _names(call: Call) -> tuple[str, str]:
+def _names(call: Request) -> tuple[str, str]:
     """(topic, consumer). Raises: bad_request, unknown_field."""
     names = read_name(call.topic, "topic"), read_name(call.variable("consumer"), "consumer")
     Query(call.query, call.operation.parameters)
     return names
 
 
-async def _json_body(call: Call) -> bytes:
+async def _json_body(call: Request) -> bytes:
     if body := await call.body():
         check_content_type(call.header("Content-Type"), call.header("Content-Encoding"))
     return body

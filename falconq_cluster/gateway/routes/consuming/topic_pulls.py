@@ -4,8 +4,6 @@ Rules:
 - The consumer has the same name in each topic, unless the topic is asked for with another one, as `topic/consumer`.
 - Leases are settled by the ack route of their own topic and consumer.
 - A token needs the role `consume` for each topic that is named; a pattern stands for those that it may consume.
-
-Must not know: aiohttp, how a pull waits.
 """
 
 from __future__ import annotations
@@ -15,8 +13,10 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from falconq_cluster.auth.caller import Caller
+from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.messages import EMPTY, Deliveries, Delivery, PullRequest, TopicsPullRequest
-from falconq_cluster.errors import FalconQError
+from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.gateway.declarations import (
     JSON,
     MIN_INDEX,
@@ -24,14 +24,12 @@ from falconq_cluster.gateway.declarations import (
     Body,
     HttpOperation,
     HttpReply,
-    Role,
     describe,
 )
 from falconq_cluster.gateway.http.access import forbidden
-from falconq_cluster.gateway.http.callers import Caller
-from falconq_cluster.gateway.http.routing import Answer, Call, Route
+from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.bodies import read_body
-from falconq_cluster.gateway.parsing.publish import check_content_type, read_name, refuse
+from falconq_cluster.gateway.parsing.publish import check_content_type, read_name
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.rendering.answers import encode
@@ -131,7 +129,7 @@ class TopicPullRoutes:
         """Methods, path, handler and operation of the route."""
         return [Route(("POST",), "/v1/pull", self.pull, PULL_TOPICS)]
 
-    async def pull(self, call: Call) -> Answer:
+    async def pull(self, call: Request) -> Response:
         """Returns the next messages, or after `waitMs` why there are none."""
         Query(call.query, call.operation.parameters)
         data = await call.body()
@@ -139,7 +137,7 @@ class TopicPullRoutes:
         body = read_body(data, TopicsPullBody, depth_max=self._json_depth_max, example=_EXAMPLE)
         consumer = read_name(body.consumer, "consumer")
         if body.wait_ms > self._long_poll_ms_max:
-            raise refuse("waitMs", f"field 'waitMs' is {body.wait_ms}; it is at most {self._long_poll_ms_max}")
+            raise bad_field("waitMs", f"field 'waitMs' is {body.wait_ms}; it is at most {self._long_poll_ms_max}")
         await wait_min_index(self._service, call)
         each = PullRequest(
             topic="",
@@ -159,7 +157,7 @@ class TopicPullRoutes:
         shown = [_shown(part, delivery) for part in taken for delivery in part.deliveries]
         reasons = {} if shown else {asked[part.topic, part.consumer]: part.reason or EMPTY for part in taken}
         answer = encode(TopicsDeliveriesAnswer(shown, reasons))
-        return Answer(answer, index=max(part.index for part in taken), about=list(taken))
+        return Response(answer, index=max(part.index for part in taken), about=list(taken))
 
     def _consumers(self, words: Sequence[str], consumer: str, caller: Caller) -> dict[tuple[str, str], str]:
         """(topic, consumer) -> how it was asked for. Raises: forbidden, topic_not_found."""
@@ -178,7 +176,7 @@ class TopicPullRoutes:
             text = f"no topic fits {', '.join(words)}; also name one that may be created while the pull waits"
             raise FalconQError("topic_not_found", text)
         if len(asked) > TOPICS_MAX:
-            raise refuse("topics", f"more than {TOPICS_MAX} topics fit 'topics'; pull from fewer at a time")
+            raise bad_field("topics", f"more than {TOPICS_MAX} topics fit 'topics'; pull from fewer at a time")
         return asked
 
     def _matching(self, start: str, caller: Caller) -> Sequence[str]:

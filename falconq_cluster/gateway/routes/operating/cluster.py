@@ -3,8 +3,6 @@
 Rules:
 - Status and probes are answered from what the node knows, even when it is overloaded or without a leader.
 - They answer at once; a change of leader is answered when it has happened or timed out.
-
-Must not know: the broker.
 """
 
 from __future__ import annotations
@@ -16,6 +14,7 @@ from typing import Annotated
 
 import msgspec
 
+from falconq_cluster.auth.roles import Role
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import (
     JSON,
@@ -24,12 +23,11 @@ from falconq_cluster.gateway.declarations import (
     Body,
     HttpOperation,
     HttpReply,
-    Role,
     Text,
     describe,
 )
 from falconq_cluster.gateway.http.audit import NAME_CHARS_MAX, acts_on
-from falconq_cluster.gateway.http.routing import Answer, Call, Route
+from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.bodies import read_body
 from falconq_cluster.gateway.parsing.publish import check_content_type
 from falconq_cluster.gateway.parsing.query import Query
@@ -154,31 +152,31 @@ class ClusterRoutes:
             Route(READ, "/metrics", self.scrape, METRICS),
         ]
 
-    async def livez(self, call: Call) -> Answer:
+    async def livez(self, call: Request) -> Response:
         Query(call.query, ())
         is_live = self._node.live()
-        return Answer(answers.encode_live(is_live=is_live), status=200 if is_live else 503)
+        return Response(answers.encode_live(is_live=is_live), status=200 if is_live else 503)
 
-    async def readyz(self, call: Call) -> Answer:
+    async def readyz(self, call: Request) -> Response:
         """Answers 503 with the reasons when the node accepts no requests, also while it stops."""
         Query(call.query, ())
         is_ready, reasons = self._node.ready()
         if self._is_draining():
             is_ready, reasons = False, [*reasons, "the node is stopping"]
         body = answers.encode_ready(is_ready=is_ready, reasons=reasons)
-        return Answer(body, status=200 if is_ready else 503)
+        return Response(body, status=200 if is_ready else 503)
 
-    async def quorum_critical(self, call: Call) -> Answer:
+    async def quorum_critical(self, call: Request) -> Response:
         Query(call.query, ())
         reasons = self._node.needed()
         body = answers.encode_quorum(is_critical=bool(reasons), reasons=reasons)
-        return Answer(body, status=503 if reasons else 200)
+        return Response(body, status=503 if reasons else 200)
 
-    async def cluster(self, call: Call) -> Answer:
+    async def cluster(self, call: Request) -> Response:
         Query(call.query, call.operation.parameters)
-        return Answer(answers.encode_cluster(self._node.status()))
+        return Response(answers.encode_cluster(self._node.status()))
 
-    async def move_leader(self, call: Call) -> Answer:
+    async def move_leader(self, call: Request) -> Response:
         """Answers once the member leads. Raises: leader_not_moved when it does not in time."""
         Query(call.query, call.operation.parameters)
         data = await call.body()
@@ -187,14 +185,14 @@ class ClusterRoutes:
         body = read_body(data or b"{}", LeaderBody, depth_max=self._json_depth_max, example=_LEADER_EXAMPLE)
         acts_on(member=body.to[:NAME_CHARS_MAX])
         if await self._node.move_leader(body.to):
-            return Answer(answers.encode_cluster(self._node.status()))
+            return Response(answers.encode_cluster(self._node.status()))
         text = (
             f"{body.to} did not take over: it may be down, unreachable from the leader or behind its log, see "
             f"/v1/cluster; the leader is {self._node.leader or 'not known here'}"
         )
         raise FalconQError("leader_not_moved", text)
 
-    async def scrape(self, call: Call) -> Answer:
+    async def scrape(self, call: Request) -> Response:
         """Encodes the metrics in parts, one per loop iteration."""
         Query(call.query, ())
         is_open = OPEN_METRICS in (call.header(ACCEPT_METRICS.name) or "")
@@ -205,7 +203,7 @@ class ClusterRoutes:
                 parts.append(part)
                 await asyncio.sleep(0)
         content_type = OPEN_METRICS_CONTENT_TYPE if is_open else METRICS_CONTENT_TYPE
-        return Answer(b"".join(parts), content_type=content_type)
+        return Response(b"".join(parts), content_type=content_type)
 
 
 BACKUP_TYPE = "application/octet-stream"
@@ -244,7 +242,7 @@ class BackupRoutes:
     def routes(self) -> list[Route]:
         return [Route(("GET",), "/v1/cluster/backup", self.backup, BACKUP)]
 
-    async def backup(self, call: Call) -> Answer:
+    async def backup(self, call: Request) -> Response:
         """Streams a backup. Raises: overloaded while another one is being written."""
         await wait_to_read(self._service, call, Query(call.query, call.operation.parameters))
         if self._is_busy:
@@ -255,7 +253,9 @@ class BackupRoutes:
         stream = self._written(parts)
         # A started generator runs its `finally` when it is closed, even if the client reads nothing.
         await anext(stream)
-        return Answer(b"", content_type=BACKUP_TYPE, index=index, headers={"Cache-Control": "no-store"}, stream=stream)
+        return Response(
+            b"", content_type=BACKUP_TYPE, index=index, headers={"Cache-Control": "no-store"}, stream=stream
+        )
 
     async def _written(self, parts: Generator[bytes]) -> AsyncGenerator[bytes, None]:
         """Yields one empty part, then the backup."""

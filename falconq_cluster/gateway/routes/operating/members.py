@@ -2,8 +2,6 @@
 
 Rules:
 - They answer once the cluster has taken the request; the change follows as soon as it is safe (docs/adr/membership.md).
-
-Must not know: how members change.
 """
 
 from __future__ import annotations
@@ -12,20 +10,14 @@ from typing import Annotated
 
 import msgspec
 
+from falconq_cluster.auth.roles import Role
 from falconq_cluster.config.addresses import Address
-from falconq_cluster.gateway.declarations import (
-    JSON,
-    PROBLEMS_OF_WRITES,
-    Body,
-    HttpOperation,
-    HttpReply,
-    Role,
-    describe,
-)
+from falconq_cluster.errors import bad_field
+from falconq_cluster.gateway.declarations import JSON, PROBLEMS_OF_WRITES, Body, HttpOperation, HttpReply, describe
 from falconq_cluster.gateway.http.audit import acts_on
-from falconq_cluster.gateway.http.routing import Answer, Call, Route
+from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.bodies import read_body
-from falconq_cluster.gateway.parsing.publish import check_content_type, read_name, refuse
+from falconq_cluster.gateway.parsing.publish import check_content_type, read_name
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.ports import NodeStatus, Service
 from falconq_cluster.gateway.rendering import answers
@@ -86,7 +78,7 @@ class MembersRoutes:
             Route(("DELETE",), "/v1/cluster/members/{member}", self.remove, MEMBER),
         ]
 
-    async def add(self, call: Call) -> Answer:
+    async def add(self, call: Request) -> Response:
         """Asks for a new member, and for the removal of the one that it replaces."""
         Query(call.query, call.operation.parameters)
         check_content_type(call.header("Content-Type"), call.header("Content-Encoding"))
@@ -95,23 +87,23 @@ class MembersRoutes:
         try:
             address = Address.parse(body.address)
         except ValueError as error:
-            raise refuse("address", f"address: {error}") from error
+            raise bad_field("address", f"address: {error}") from error
         if not address.port or address.is_wildcard:
-            raise refuse("address", f"address is {address}, which other members can't connect to")
+            raise bad_field("address", f"address is {address}, which other members can't connect to")
         replaced = None if body.replaces is None else read_name(body.replaces, "replaces")
         if replaced == name:
-            raise refuse("replaces", f"{name} can't replace itself: choose another id for the new node")
+            raise bad_field("replaces", f"{name} can't replace itself: choose another id for the new node")
         acts_on(member=name, member_address=str(address), replaces=replaced)
         await confirm_token(self._service, call)
         await self._node.add_member(name, str(address), replaced=replaced, deadline_ms=call.deadline_ms)
-        return Answer(answers.encode_cluster(self._node.status()))
+        return Response(answers.encode_cluster(self._node.status()))
 
-    async def remove(self, call: Call) -> Answer:
+    async def remove(self, call: Request) -> Response:
         """Asks for the removal of a member."""
         name = read_name(call.variable("member"), "member")
         Query(call.query, call.operation.parameters)
         if await call.body():
-            raise refuse("body", "this request has no body")
+            raise bad_field("body", "this request has no body")
         await confirm_token(self._service, call)
         await self._node.remove_member(name, deadline_ms=call.deadline_ms)
-        return Answer(answers.encode_cluster(self._node.status()))
+        return Response(answers.encode_cluster(self._node.status()))

@@ -3,8 +3,6 @@
 Rules:
 - Its parts are the answers of the other routes, and need the same roles.
 - A topic is read once for all who watch it, in a loop iteration of its own.
-
-Must not know: aiohttp, streams.
 """
 
 from __future__ import annotations
@@ -15,11 +13,12 @@ from typing import Annotated
 
 import msgspec
 
+from falconq_cluster.auth.caller import Caller
+from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.messages import TopicInfo
 from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.declarations import Role, describe
-from falconq_cluster.gateway.http.callers import Caller
+from falconq_cluster.gateway.declarations import describe
 from falconq_cluster.gateway.ports import ClusterEvent, NodeStatus, Service
 from falconq_cluster.gateway.rendering.answers import encode, shown_topic
 from falconq_cluster.gateway.rendering.cluster_shapes import EventAnswer

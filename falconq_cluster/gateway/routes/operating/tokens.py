@@ -3,8 +3,6 @@
 Rules:
 - A secret is drawn here and shown once, in the answer to its creation.
 - The first tokens are made with the node's `admin_token`: without one, access control could lock everybody out.
-
-Must not know: how tokens are checked.
 """
 
 from __future__ import annotations
@@ -14,9 +12,11 @@ from typing import Annotated
 
 import msgspec
 
+from falconq_cluster.auth.caller import ANYONE
+from falconq_cluster.auth.roles import Role, read_roles
 from falconq_cluster.broker.api.access import Token, TokenRequest
 from falconq_cluster.config.addresses import NAME_PATTERN
-from falconq_cluster.errors import FalconQError
+from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.gateway.declarations import (
     JSON,
     MIN_INDEX,
@@ -25,18 +25,15 @@ from falconq_cluster.gateway.declarations import (
     Body,
     HttpOperation,
     HttpReply,
-    Role,
     describe,
 )
 from falconq_cluster.gateway.http.access import digest_of
 from falconq_cluster.gateway.http.audit import acts_on
-from falconq_cluster.gateway.http.callers import ANYONE
-from falconq_cluster.gateway.http.routing import Answer, Call, Route
+from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.bodies import read_body
-from falconq_cluster.gateway.parsing.publish import check_content_type, read_name, refuse
+from falconq_cluster.gateway.parsing.publish import check_content_type, read_name
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.parsing.quotas import TokenQuotas, quotas_in, shown_quotas
-from falconq_cluster.gateway.parsing.roles import read_roles
 from falconq_cluster.gateway.ports import Service, TokenService
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.times import rfc3339
@@ -160,16 +157,16 @@ class TokenRoutes:
             Route(("DELETE",), "/v1/tokens/{token}", self.revoke, TOKEN),
         ]
 
-    async def tokens(self, call: Call) -> Answer:
+    async def tokens(self, call: Request) -> Response:
         """Lists the tokens, or creates one, by method."""
         query = Query(call.query, call.operation.parameters)
         if call.method == "POST":
             return await self._create(call)
         await wait_to_read(self._service, call, query)
         tokens = self._tokens.tokens()
-        return Answer(encode(TokensAnswer([TokenAnswer(*_fields(tokens[name])) for name in sorted(tokens)])))
+        return Response(encode(TokensAnswer([TokenAnswer(*_fields(tokens[name])) for name in sorted(tokens)])))
 
-    async def _create(self, call: Call) -> Answer:
+    async def _create(self, call: Request) -> Response:
         if call.caller is ANYONE:
             text = "access control is off: set admin_token on every node first, and send it with this request"
             raise FalconQError("precondition_failed", text)
@@ -178,7 +175,7 @@ class TokenRoutes:
         name = read_name(body.name, "name")
         if not 1 <= len(body.roles) <= ROLES_MAX:
             text = f"'roles' has {len(body.roles)} entries; it has 1 to {ROLES_MAX}, such as {_EXAMPLE_TEXT}"
-            raise refuse("roles", text)
+            raise bad_field("roles", text)
         roles = read_roles(body.roles, field="roles")
         acts_on(token_name=name, roles=list(roles))
         await wait_min_index(self._service, call)
@@ -195,14 +192,14 @@ class TokenRoutes:
         token, index = await self._tokens.create_token(request)
         answer = NewTokenAnswer(*_fields(token), secret)
         headers = {"Location": f"/v1/tokens/{name}", "Cache-Control": "no-store"}
-        return Answer(encode(answer), status=201, index=index, headers=headers)
+        return Response(encode(answer), status=201, index=index, headers=headers)
 
-    async def revoke(self, call: Call) -> Answer:
+    async def revoke(self, call: Request) -> Response:
         """Revokes one token."""
         name = read_name(call.variable("token"), "token")
         Query(call.query, call.operation.parameters)
         if await call.body():
-            raise refuse("body", "a token is revoked without a body; send an empty one")
+            raise bad_field("body", "a token is revoked without a body; send an empty one")
         await wait_min_index(self._service, call)
         await confirm_token(self._service, call)
         if name.startswith(PREFIX) and name not in self._tokens.tokens():
@@ -211,7 +208,7 @@ class TokenRoutes:
             acts_on(token_name=name)
         index = await self._tokens.revoke_token(name, deadline_ms=call.deadline_ms)
         acts_on(token_name=name)  # This node may not have known it before.
-        return Answer(encode(TokenRevokedAnswer(REVOKED, name)), index=index)
+        return Response(encode(TokenRevokedAnswer(REVOKED, name)), index=index)
 
 
 def _fields(token: Token) -> tuple[str, list[str], str, str | None, TokenQuotas]:

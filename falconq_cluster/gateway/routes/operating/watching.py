@@ -4,8 +4,6 @@ Rules:
 - The number of streams is bounded, and all of them wake together.
 - A token gets another stream only while it has fewer than are free: alone it gets half of them.
 - A stream ends when the node stops. One with a token also ends after a minute, so that the token is checked again.
-
-Must not know: aiohttp, where events come from.
 """
 
 from __future__ import annotations
@@ -16,11 +14,12 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from functools import partial
 from itertools import dropwhile
 
+from falconq_cluster.auth.roles import Role
+from falconq_cluster.broker.quotas.usage import Usage
 from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.declarations import HttpOperation, HttpReply, Name, Number, Role, Text
-from falconq_cluster.gateway.http.routing import Answer, Call, Route
-from falconq_cluster.gateway.http.usage import Usage
+from falconq_cluster.gateway.declarations import HttpOperation, HttpReply, Name, Number, Text
+from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.ports import NodeStatus, Service
 from falconq_cluster.gateway.rendering.answers import encode
@@ -86,11 +85,11 @@ class WatchRoutes:
             Route(READ, "/v1/cluster/overview", self.overview, OVERVIEW),
         ]
 
-    async def events(self, call: Call) -> Answer:
+    async def events(self, call: Request) -> Response:
         limit = Query(call.query, call.operation.parameters).number_or_default(MAX)
         past = self._node.events(EVENTS_MAX, call.caller.sees)
         if not _wants_stream(call):
-            return Answer(encode(EventsAnswer(self._node.node_id, [shown_event(each) for each in past[:limit]])))
+            return Response(encode(EventsAnswer(self._node.node_id, [shown_event(each) for each in past[:limit]])))
         last_id = call.header(LAST_EVENT_ID.name)
         seen = {each.id for each in list(dropwhile(lambda each: each.id != last_id, past)) or past[limit:]}
 
@@ -104,13 +103,13 @@ class WatchRoutes:
 
         return await self._stream(call, new_events)
 
-    async def overview(self, call: Call) -> Answer:
+    async def overview(self, call: Request) -> Response:
         query = Query(call.query, call.operation.parameters)
         after, topic = query.name(AFTER) or "", query.name(TOPIC)
         self._overviews.forget()  # Who has just changed something must see it.
         read = partial(self._overviews.read, call.caller, after=after, topic=topic)
         if not _wants_stream(call):
-            return Answer(await read(deadline_ms=call.deadline_ms))
+            return Response(await read(deadline_ms=call.deadline_ms))
         timeout_ms = call.deadline_ms - self._clock.monotonic_ms()
 
         async def next_overview() -> bytes:
@@ -121,7 +120,7 @@ class WatchRoutes:
 
         return await self._stream(call, next_overview)
 
-    async def _stream(self, call: Call, next_part: NextPart) -> Answer:
+    async def _stream(self, call: Request, next_part: NextPart) -> Response:
         """Raises: overloaded."""
         token, free_count = call.caller.usage, self._streams_max - self._streams.total()
         if free_count <= 0:
@@ -133,7 +132,7 @@ class WatchRoutes:
         stream = self._parts(next_part, token)
         # A started generator runs its `finally` when it is closed, even if the client reads nothing.
         await anext(stream)
-        return Answer(b"", content_type=EVENT_STREAM, headers={"Cache-Control": "no-store"}, stream=stream)
+        return Response(b"", content_type=EVENT_STREAM, headers={"Cache-Control": "no-store"}, stream=stream)
 
     async def _parts(self, next_part: NextPart, token: Usage | None) -> AsyncGenerator[bytes, None]:
         """Yields one empty part, then the stream."""
@@ -151,5 +150,5 @@ class WatchRoutes:
             self._streams -= Counter([token])  # This also forgets a token that has none left.
 
 
-def _wants_stream(call: Call) -> bool:
+def _wants_stream(call: Request) -> bool:
     return call.method == "GET" and EVENT_STREAM in (call.header(ACCEPT.name) or "")

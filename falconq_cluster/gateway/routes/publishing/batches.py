@@ -7,8 +7,6 @@ Rules:
   space keeps it apart from every key of a single message.
 - With `atomic=true`, one operation appends all messages or none.
 - A batch that the node has no room for is refused whole, before it is split.
-
-Must not know: aiohttp, the log.
 """
 
 from __future__ import annotations
@@ -19,9 +17,10 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.messages import AppendedRange, AtomicRequest, PackedMessages, Published, PublishRequest
-from falconq_cluster.broker.shares import keys_of, keys_of_batch
-from falconq_cluster.errors import FalconQError
+from falconq_cluster.broker.quotas.token_quotas import keys_of, keys_of_batch
+from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.gateway.declarations import (
     COMPACT,
     IDEMPOTENCY_KEY,
@@ -32,12 +31,11 @@ from falconq_cluster.gateway.declarations import (
     Choice,
     HttpOperation,
     HttpReply,
-    Role,
     Text,
     reference,
 )
 from falconq_cluster.gateway.http.gate import LoadGate, units_of_read
-from falconq_cluster.gateway.http.routing import Answer, Call, PublishedBatch, Route
+from falconq_cluster.gateway.http.routing import PublishedBatch, Request, Response, Route
 from falconq_cluster.gateway.parsing.cloudevents import (
     CLOUDEVENT,
     CLOUDEVENT_BATCH_JSON,
@@ -61,7 +59,6 @@ from falconq_cluster.gateway.parsing.publish import (
     read_idempotency_key,
     read_name,
     read_traceparent,
-    refuse,
 )
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.parsing.raw import level_of_text
@@ -83,16 +80,16 @@ WHOLE = " all"
 IN_FLIGHT_MESSAGES = 1_000
 """Limit of batch messages between validation and answer; a larger batch passes alone. Applying and answering them can
 take 10 ms in one loop iteration, the longest that a single publish waits behind them."""
-TURN_MESSAGES = 25
+MESSAGES_PER_ITERATION = 25
 """Messages validated per loop iteration: up to 1 ms, so that heartbeats continue."""
-TURN_RESULTS = 500
+RESULTS_PER_ITERATION = 500
 """Results encoded per loop iteration: 0.5 ms."""
 ENCODE_MS = 60_000
 """Extra time to encode results: appended messages are answered, however late. The gate never takes this long."""
-TURN_BYTES = 65_536
+BYTES_PER_ITERATION = 65_536
 """Bytes of messages validated per loop iteration: about 1 ms."""
 
-TURN_PLAIN_BYTES = 131_072
+PLAIN_BYTES_PER_ITERATION = 131_072
 """Bytes of a plain batch that are read in about 1 ms."""
 PLAIN_SHARE = 10
 """So many plain messages cost as much as one that is published by itself."""
@@ -190,7 +187,7 @@ class BatchRoutes:
         pattern = "/v1/topics/{topic}/messages:batch"
         return [Route(("POST",), pattern, self.publish, BATCH, body_bytes_max=self._batch_bytes_max)]
 
-    async def publish(self, call: Call) -> Answer:
+    async def publish(self, call: Request) -> Response:
         """Answers 200 with one result per message; an atomic batch succeeds or fails whole."""
         topic = read_name(call.topic, "topic")
         query = Query(call.query, call.operation.parameters)
@@ -199,7 +196,7 @@ class BatchRoutes:
         key = read_idempotency_key(call.headers(IDEMPOTENCY_KEY.name))
         if key is not None and len(key) > IDEMPOTENCY_KEY_CHARS_MAX - PLACE_CHARS:
             most = IDEMPOTENCY_KEY_CHARS_MAX - PLACE_CHARS
-            raise refuse("Idempotency-Key", f"the key of a batch has at most {most} characters")
+            raise bad_field("Idempotency-Key", f"the key of a batch has at most {most} characters")
         has_events = _has_events(call)
         if has_events:
             refuse_key([] if key is None else [key])
@@ -209,7 +206,9 @@ class BatchRoutes:
         if media_type(call.header("Content-Type") or JSON) == COMPACT:
             return await self._publish_compact(call, asked, level_of_text(query.text(PRIORITY)))
         if query.text(PRIORITY) is not None:
-            raise refuse("priority", "parameter 'priority' is for the compact form; in JSON, each message has its own")
+            raise bad_field(
+                "priority", "parameter 'priority' is for the compact form; in JSON, each message has its own"
+            )
         if not (has_events or call.headers(TRACEPARENT.name)):
             answer = await self._publish_plain(call, asked)
             if answer is not None:
@@ -224,20 +223,20 @@ class BatchRoutes:
                 return await self._publish_atomic(call, topic, asked.key, requests, has_events=has_events)
             results = await self._publish_all(call, topic, requests)
         index = max((result.index for result in results if isinstance(result, Published)), default=None)
-        return Answer(await self._encoded(call, results), index=index, about=PublishedBatch(len(results)))
+        return Response(await self._encoded(call, results), index=index, about=PublishedBatch(len(results)))
 
-    async def _publish_plain(self, call: Call, asked: _Asked) -> Answer | None:
+    async def _publish_plain(self, call: Request, asked: _Asked) -> Response | None:
         """Publishes messages that have nothing beside them as vectors; None if the batch needs the long way."""
         content_type = call.header("Content-Type")
         is_lines = content_type is not None and media_type(content_type) == NDJSON
         check_content_type(None if is_lines else content_type, call.header("Content-Encoding"))
         body = await call.body()
         self._service.check_room(len(body))
-        async with self._gate.passed(1 + len(body) // TURN_PLAIN_BYTES, deadline_ms=call.deadline_ms):
+        async with self._gate.passed(1 + len(body) // PLAIN_BYTES_PER_ITERATION, deadline_ms=call.deadline_ms):
             messages = read_plain(body, is_lines=is_lines, count_max=asked.count_max, depth_max=self._json_depth_max)
         return None if messages is None else await self._publish_packed(call, asked, messages, len(body))
 
-    async def _publish_compact(self, call: Call, asked: _Asked, priority: str | int | None) -> Answer:
+    async def _publish_compact(self, call: Request, asked: _Asked, priority: str | int | None) -> Response:
         check_encoding(call.header("Content-Encoding"))
         body = await call.body()
         self._service.check_room(len(body))
@@ -248,8 +247,8 @@ class BatchRoutes:
         return answer
 
     async def _publish_packed(
-        self, call: Call, asked: _Asked, messages: PackedMessages, size: int, *, may_decline: bool = True
-    ) -> Answer | None:
+        self, call: Request, asked: _Asked, messages: PackedMessages, size: int, *, may_decline: bool = True
+    ) -> Response | None:
         """`size` is that of the body, in bytes."""
         count = len(messages.records)
         await wait_min_index(self._service, call)
@@ -273,14 +272,14 @@ class BatchRoutes:
         index = max((result.index for result in results if not isinstance(result, FalconQError)), default=None)
         ranges = [result for result in results if isinstance(result, AppendedRange)]
         if ranges:
-            return Answer(answers.encode_ranges(ranges), index=index, headers=MINIMAL, about=PublishedBatch(count))
+            return Response(answers.encode_ranges(ranges), index=index, headers=MINIMAL, about=PublishedBatch(count))
         shown = [result for result in results if not isinstance(result, AppendedRange)]
         is_repeat = asked.is_atomic and isinstance(shown[0], Published) and shown[0].duplicate
         headers = answers.REPLAYED if is_repeat else {}
-        return Answer(await self._encoded(call, shown), index=index, headers=headers, about=PublishedBatch(count))
+        return Response(await self._encoded(call, shown), index=index, headers=headers, about=PublishedBatch(count))
 
     async def _requests(
-        self, call: Call, parts: Sequence[bytes], topic: str, key: str | None, *, is_event: bool
+        self, call: Request, parts: Sequence[bytes], topic: str, key: str | None, *, is_event: bool
     ) -> list[PublishRequest | FalconQError]:
         """One publish request per message, or the error that refuses it."""
         trace = read_traceparent(call.headers(TRACEPARENT.name))
@@ -295,37 +294,37 @@ class BatchRoutes:
                 continue
             requests.append(self._request(part, call, topic, own_key, trace, depth_max, is_event=is_event))
             turn_bytes += len(part)
-            if place % TURN_MESSAGES == TURN_MESSAGES - 1 or turn_bytes >= TURN_BYTES:
+            if place % MESSAGES_PER_ITERATION == MESSAGES_PER_ITERATION - 1 or turn_bytes >= BYTES_PER_ITERATION:
                 turn_bytes = 0
                 await asyncio.sleep(0)
         return requests
 
-    async def _encoded(self, call: Call, results: Sequence[Published | FalconQError]) -> bytes:
+    async def _encoded(self, call: Request, results: Sequence[Published | FalconQError]) -> bytes:
         """Encodes the answer in steps, one per loop iteration."""
         pieces: list[bytes] = []
         async with self._gate.passed(1, deadline_ms=call.deadline_ms + ENCODE_MS):
-            for start in range(0, len(results), TURN_RESULTS):
-                pieces.append(answers.encode_results(results[start : start + TURN_RESULTS]))
-                if start + TURN_RESULTS < len(results):
+            for start in range(0, len(results), RESULTS_PER_ITERATION):
+                pieces.append(answers.encode_results(results[start : start + RESULTS_PER_ITERATION]))
+                if start + RESULTS_PER_ITERATION < len(results):
                     await asyncio.sleep(0)
         return answers.join_results(pieces)
 
     async def _publish_atomic(
         self,
-        call: Call,
+        call: Request,
         topic: str,
         key: str | None,
         requests: Sequence[PublishRequest | FalconQError],
         *,
         has_events: bool,
-    ) -> Answer:
+    ) -> Response:
         messages: list[PublishRequest] = []
         for place, request in enumerate(requests):
             if isinstance(request, FalconQError):
                 raise request.at_place(place)
             if request.producer is not None:
                 text = "messages of an atomic batch have no 'producer'; give the batch an 'Idempotency-Key'"
-                raise refuse("producer", text).at_place(place)
+                raise bad_field("producer", text).at_place(place)
             messages.append(request)
         if has_events:
             key = batch_key([message.idempotency_key for message in messages])
@@ -337,9 +336,9 @@ class BatchRoutes:
             published = await publishing
         headers = answers.REPLAYED if published[0].duplicate else {}
         body = await self._encoded(call, published)
-        return Answer(body, index=published[0].index, headers=headers, about=PublishedBatch(len(published)))
+        return Response(body, index=published[0].index, headers=headers, about=PublishedBatch(len(published)))
 
-    async def _parts(self, call: Call, count_max: int, *, has_events: bool) -> list[bytes]:
+    async def _parts(self, call: Request, count_max: int, *, has_events: bool) -> list[bytes]:
         """Splits the body into raw messages. Raises: bad_request."""
         content_type = call.header("Content-Type")
         is_lines = content_type is not None and media_type(content_type) == NDJSON
@@ -352,13 +351,13 @@ class BatchRoutes:
             parts = await (split_lines if is_lines else split_array)(body, count_max)
         if not 1 <= len(parts) <= count_max:
             has = f"more than {count_max}" if parts else "no"
-            raise refuse("body", f"the body has {has} messages; such a batch has 1 to {count_max}")
+            raise bad_field("body", f"the body has {has} messages; such a batch has 1 to {count_max}")
         return parts
 
     def _request(
         self,
         part: bytes,
-        call: Call,
+        call: Request,
         topic: str,
         key: str | None,
         trace: str | None,
@@ -371,13 +370,13 @@ class BatchRoutes:
             request = read(part, topic, depth_max=depth_max, deadline_ms=call.deadline_ms)
             refuse_two_partitions(request)
             if key is not None and request.producer is not None:
-                raise refuse("producer", "there are both an 'Idempotency-Key' and a 'producer'; give one of them")
+                raise bad_field("producer", "there are both an 'Idempotency-Key' and a 'producer'; give one of them")
         except FalconQError as error:
             return error
         return replace(request, idempotency_key=request.idempotency_key or key, traceparent=trace)
 
     async def _publish_all(
-        self, call: Call, topic: str, requests: Sequence[PublishRequest | FalconQError]
+        self, call: Request, topic: str, requests: Sequence[PublishRequest | FalconQError]
     ) -> list[Published | FalconQError]:
         """One result per message. Raises: overloaded when none was proposed."""
         wanted = [request for request in requests if isinstance(request, PublishRequest)]
@@ -392,5 +391,5 @@ class BatchRoutes:
         return [request if isinstance(request, FalconQError) else next(outcomes) for request in requests]
 
 
-def _has_events(call: Call) -> bool:
+def _has_events(call: Request) -> bool:
     return media_type(call.header("Content-Type") or JSON).startswith(CLOUDEVENT)

@@ -4,8 +4,6 @@ Rules:
 - An application/json body is the publish body of the basic API; a CloudEvent becomes a message with its attributes as
   headers; a body of any other type is the message itself.
 - Raw text is stored as a JSON string, all other raw bodies as a base64 string; the message's headers say which.
-
-Must not know: aiohttp, the log.
 """
 
 from __future__ import annotations
@@ -16,10 +14,11 @@ from collections.abc import Sequence
 import msgspec
 from msgspec.structs import replace
 
+from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.messages import PublishRequest
 from falconq_cluster.broker.api.reading import ReplayPage, ReplayRequest
-from falconq_cluster.broker.shares import keys_of
-from falconq_cluster.errors import FalconQError
+from falconq_cluster.broker.quotas.token_quotas import keys_of
+from falconq_cluster.errors import FalconQError, bad_field, quoted
 from falconq_cluster.gateway.declarations import (
     IDEMPOTENCY_KEY,
     JSON,
@@ -31,11 +30,10 @@ from falconq_cluster.gateway.declarations import (
     HttpOperation,
     HttpReply,
     Number,
-    Role,
     Text,
 )
 from falconq_cluster.gateway.http.gate import LoadGate, units_of_read
-from falconq_cluster.gateway.http.routing import Answer, Call, Route
+from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.cloudevents import (
     CLOUDEVENT,
     CLOUDEVENT_JSON,
@@ -59,8 +57,6 @@ from falconq_cluster.gateway.parsing.publish import (
     read_idempotency_key,
     read_name,
     read_traceparent,
-    refuse,
-    shown,
 )
 from falconq_cluster.gateway.parsing.query import Query, read_number, read_time_ms
 from falconq_cluster.gateway.parsing.raw import (
@@ -174,13 +170,13 @@ class MessageRoutes:
             Route(("POST",), "/v1/topics/{topic}/sink", self.sink, {"POST": SINK}),
         ]
 
-    async def sink(self, call: Call) -> Answer:
+    async def sink(self, call: Request) -> Response:
         return replace(await self.publish(call), body=b"", status=204)
 
-    async def messages(self, call: Call) -> Answer:
+    async def messages(self, call: Request) -> Response:
         return await (self.publish(call) if call.method == "POST" else replay(self._service, self._gate, call))
 
-    async def publish(self, call: Call) -> Answer:
+    async def publish(self, call: Request) -> Response:
         """Appends one message; the content type decides how the body is read."""
         topic = read_name(call.topic, "topic")
         Query(call.query, call.operation.parameters)
@@ -202,7 +198,7 @@ class MessageRoutes:
         except FalconQError as error:
             raise refusal_of_event(error, request) from None
 
-    async def _read_event(self, call: Call, topic: str, attributes: dict[str, str]) -> PublishRequest:
+    async def _read_event(self, call: Request, topic: str, attributes: dict[str, str]) -> PublishRequest:
         """Reads a CloudEvent; in binary mode the body is its data. Raises: FalconQError."""
         refuse_raw_headers(call, (PRIORITY, KEY))
         refuse_key(call.headers(IDEMPOTENCY_KEY.name))
@@ -225,33 +221,33 @@ class MessageRoutes:
         return replace(request, traceparent=read_traceparent(call.headers(TRACEPARENT.name)))
 
 
-def refuse_raw_headers(call: Call, names: Sequence[str] = RAW_HEADERS) -> None:
+def refuse_raw_headers(call: Request, names: Sequence[str] = RAW_HEADERS) -> None:
     """Raises: bad_request if a header duplicates a field of the JSON body."""
     for name in names:
         if call.headers(name):
-            raise refuse(name, f"header '{name}' is for raw bodies; in JSON, give the field in the body")
+            raise bad_field(name, f"header '{name}' is for raw bodies; in JSON, give the field in the body")
 
 
 def refuse_two_partitions(request: PublishRequest) -> None:
     """Raises: bad_request if key and number both choose the partition; the basic API lets the number win."""
     if request.partition is not None and request.partition_key is not None:
-        raise refuse("partitionID", "fields 'partitionKey' and 'partitionID' exclude each other; send one of them")
+        raise bad_field("partitionID", "fields 'partitionKey' and 'partitionID' exclude each other; send one of them")
 
 
-async def _read_raw_publish(call: Call, topic: str) -> PublishRequest:
+async def _read_raw_publish(call: Request, topic: str) -> PublishRequest:
     """Reads a raw body, which is the message itself. Raises: bad_request, unsupported_media_type."""
     key = read_idempotency_key(call.headers(IDEMPOTENCY_KEY.name))
     content_type = call.header("Content-Type") or ""
     check_encoding(call.header("Content-Encoding"))
     if len(content_type) > CONTENT_TYPE_CHARS_MAX or not content_type.isascii():
         text = f"header 'Content-Type' has at most {CONTENT_TYPE_CHARS_MAX} ASCII characters"
-        raise refuse("Content-Type", text)
+        raise bad_field("Content-Type", text)
     priority = single_header(call, PRIORITY)
     partition_key = single_header(call, KEY)
     if partition_key is not None and not (
         partition_key.isascii() and 1 <= len(partition_key) <= PARTITION_KEY_CHARS_MAX
     ):
-        raise refuse(KEY, f"header '{KEY}' is {shown(partition_key)}; a key has 1 to 256 ASCII characters here")
+        raise bad_field(KEY, f"header '{KEY}' is {quoted(partition_key)}; a key has 1 to 256 ASCII characters here")
     timing = read_timing(call)
     message, headers = raw_message(await call.body(), content_type)
     return PublishRequest(
@@ -310,7 +306,7 @@ REPLAY = HttpOperation(
 _OFFSET = Number(name="from", text="Offset in `from`.")
 
 
-async def replay(service: Service, gate: LoadGate, call: Call) -> Answer:
+async def replay(service: Service, gate: LoadGate, call: Request) -> Response:
     """Answers one page of a partition's messages."""
     topic = read_name(call.topic, "topic")
     query = Query(call.query, call.operation.parameters)
@@ -329,7 +325,7 @@ async def replay(service: Service, gate: LoadGate, call: Call) -> Answer:
         page = await service.replay(request)
         headers = _next_page(request, page, query)
         if form is Form.JSON:
-            return Answer(answers.encode_replay(page), index=page.index, headers=headers)
+            return Response(answers.encode_replay(page), index=page.index, headers=headers)
         deliveries = of_messages(page.messages)
         return answer_as(form, topic, deliveries, shown_message, index=page.index, headers=headers)
 
@@ -344,7 +340,7 @@ def read_from(value: str | None) -> tuple[int | None, int | None]:
         # An unencoded plus sign arrives as a space.
         text = value.removeprefix(FROM_TIME).replace(" ", "+")
         return None, read_time_ms(text, "from", shown_value=value)
-    raise refuse("from", f"parameter 'from' is {shown(value)}; write offset:0 or time:2026-01-31T12:00:00Z")
+    raise bad_field("from", f"parameter 'from' is {quoted(value)}; write offset:0 or time:2026-01-31T12:00:00Z")
 
 
 def _next_page(request: ReplayRequest, page: ReplayPage, asked: Query) -> dict[str, str]:

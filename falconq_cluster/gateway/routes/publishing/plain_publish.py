@@ -3,8 +3,6 @@
 Rules:
 - The route's handler answers every other publish, and each one that can't be proposed.
 - A plain publish needs no task and no future: a callback answers it when its entry is applied.
-
-Must not know: aiohttp, connections.
 """
 
 from __future__ import annotations
@@ -12,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import lru_cache
 
+from falconq_cluster.auth.caller import Caller
 from falconq_cluster.broker.api.messages import Published
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.http.callers import Caller
 from falconq_cluster.gateway.http.heads import Head
 from falconq_cluster.gateway.parsing.json_bounds import SLICE_BYTES
 from falconq_cluster.gateway.parsing.plain_batch import read_plain_one

@@ -5,8 +5,6 @@ Rules (P12, P15):
   message, key, level and headers; added headers give its origin and the reason.
 - Messages that do not fit into the entry stay in flight as dead, undelivered, for a later one.
 - Dead-letter topics ignore the limit on topics and have no dead letters of their own.
-
-Must not know: the cause of the failure, the proposer.
 """
 
 from __future__ import annotations

@@ -6,8 +6,6 @@ Rules (P12, P15):
 - A redrive moves the dead letters that were there when it began, the most urgent level first, then the oldest. Messages
   that fail again meanwhile stay.
 - With a rate, the entry's elapsed time says how many may go, so a new leader goes on at the same pace.
-
-Must not know: the proposer, its schedule.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ Rules (P14):
 - A scheduled message gets its id when published, and its offset when it enters its level.
 - Bodies are stored below the topic's number; due times are stored in one order for all topics.
 - A deleted topic's bodies and due times are erased with it; a due time that is left goes when it is reached.
-
-Must not know: the content of records, the release into levels.
 """
 
 from __future__ import annotations

@@ -5,8 +5,6 @@ Rules (P12, P14):
 - A ReleaseScheduled moves a bounded number. It is alone in its command: the store has none of the command's writes yet.
 - Its scan starts where the last one ended, so that it need not skip all keys deleted before.
 - Messages enter even if the topic is full by then.
-
-Must not know: the content of records, the proposer.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 Rules:
 - All of it happens, or nothing.
 - A repeat returns the first result, though its leases are over.
-
-Must not know: the content of messages.
 """
 
 from __future__ import annotations

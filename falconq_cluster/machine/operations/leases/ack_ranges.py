@@ -2,8 +2,6 @@
 
 Rules:
 - Result and state are those of a `Settle` that acknowledges each message.
-
-Must not know: why a lease can't be settled.
 """
 
 from __future__ import annotations

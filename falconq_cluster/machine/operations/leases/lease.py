@@ -6,8 +6,6 @@ Rules:
 - A settled message is never redelivered.
 - A nack with a priority only changes the order of redelivery (P14).
 - A message in flight has a key, or shares that of its lease run: an operation writes at most both (P12).
-
-Must not know: the content of messages, waiting requests.
 """
 
 from __future__ import annotations

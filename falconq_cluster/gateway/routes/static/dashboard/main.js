@@ -1,7 +1,7 @@
 // Starts the page: follows the node, shows what it says, and moves on when the node is gone.
 
 import { lives, token } from "./api.js";
-import { closeDialog, openDeed, runDeed } from "./deeds.js";
+import { closeDialog, openDeed, runDeed } from "./actions.js";
 import { clock, make, morph, say } from "./dom.js";
 import { nodeView } from "./node.js";
 import { overview, pageAddress, troubles } from "./overview.js";

@@ -1,7 +1,7 @@
 // The first view: the members, all topics and all consumers, as the node last answered.
 
 import { levelRates, levels, meter, sparkline } from "./charts.js";
-import { deed } from "./deeds.js";
+import { deed } from "./actions.js";
 import { bytes, clock, duration, make, micros, number, rate, sum } from "./dom.js";
 
 const BAD = /_(lost|low|given_up|differ|begun|stepped_down)$/;

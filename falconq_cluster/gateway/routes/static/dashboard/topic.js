@@ -1,7 +1,7 @@
 // The view of one topic: its consumers, its messages, where one of them is, and its dead letters.
 
 import { levelRates, levels } from "./charts.js";
-import { deed } from "./deeds.js";
+import { deed } from "./actions.js";
 import { bytes, duration, make, number } from "./dom.js";
 import { CONSUMER_COLUMNS, consumerRow, heading, table, tile } from "./overview.js";
 

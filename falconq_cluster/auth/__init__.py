@@ -1,0 +1,1 @@
+"""Authentication and authorization for every protocol: callers, roles and JSON web tokens."""

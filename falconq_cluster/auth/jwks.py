@@ -1,0 +1,123 @@
+"""Public keys of the issuer of web tokens, from a file or over https.
+
+Rules:
+- They are read again after five minutes, and for an unknown key at most every ten seconds: nobody can make the node ask
+  more often.
+- If they can't be read, the last ones stay in use.
+- Only keys whose owner alone can sign are taken, each for one algorithm.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import http.client
+import json
+import ssl
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import jwt
+import structlog
+
+from falconq_cluster.clock import Clock
+from falconq_cluster.config.jwt import WebTokenSettings
+
+log = structlog.get_logger(__name__)
+
+ALGORITHMS = (
+    *("RS256", "RS384", "RS512", "PS256", "PS384", "PS512"),
+    *("ES256", "ES384", "ES512", "EdDSA"),
+)
+"""All are asymmetric: what verifies a token can't make one."""
+KEEP_MS = 300_000
+RETRY_MS = 10_000
+ANSWER_SECONDS = 5.0
+"""A name server, or an answer that comes byte by byte, may take longer: then nobody waits on."""
+BYTES_MAX = 1_048_576
+
+
+class IssuerKeys:
+    """Looked up by their id."""
+
+    def __init__(self, settings: WebTokenSettings, clock: Clock) -> None:
+        self._settings = settings
+        self._clock = clock
+        self._keys: Mapping[str, jwt.PyJWK] = {}
+        self.are_known = False
+        """Whether they have been read at least once."""
+        self._looked_ms: int | None = None
+        self._reading: asyncio.Future[None] | None = None
+
+    async def find(self, key_id: str) -> jwt.PyJWK | None:
+        """The key, or None if the issuer has none with this id."""
+        is_due = self._is_due(key_id)
+        if is_due and self._reading is None:
+            self._looked_ms = self._clock.monotonic_ms()
+            # On a thread: a slow issuer must not stop the loop. It replaces the keys as a whole.
+            self._reading = asyncio.get_running_loop().run_in_executor(None, self._read)
+            self._reading.add_done_callback(self._has_read)
+        if self._reading is not None and (is_due or key_id not in self._keys):
+            # Others wait for it, too; those with a known key don't have to.
+            with suppress(TimeoutError):
+                async with asyncio.timeout(ANSWER_SECONDS):
+                    await asyncio.shield(self._reading)
+        return self._keys.get(key_id)
+
+    def _is_due(self, key_id: str) -> bool:
+        if self._looked_ms is None:
+            return True
+        return self._clock.monotonic_ms() - self._looked_ms >= (KEEP_MS if key_id in self._keys else RETRY_MS)
+
+    def _has_read(self, _reading: asyncio.Future[None]) -> None:
+        self._reading = None
+
+    def _read(self) -> None:
+        source = self._settings.keys
+        try:
+            self._keys = keys_in(_ask(self._settings) if self._settings.is_url else Path(source).read_bytes())
+            self.are_known = True
+        except (OSError, ValueError, http.client.HTTPException) as error:
+            log.warning("issuer_keys_not_read", source=source, reason=str(error) or type(error).__name__)
+
+
+def keys_in(data: bytes) -> dict[str, jwt.PyJWK]:
+    """The usable keys of a JSON Web Key Set (RFC 7517) by their id. Raises: ValueError."""
+    found = json.loads(data)
+    entries = found.get("keys") if isinstance(found, dict) else None
+    keys = {}
+    for entry in entries if isinstance(entries, list) else ():
+        if not isinstance(entry, dict) or entry.get("kty") == "oct" or entry.get("use", "sig") != "sig":
+            continue
+        if "d" in entry:
+            continue  # A private key can't verify, and has no business here.
+        try:
+            key = jwt.PyJWK(entry)
+        except (jwt.PyJWTError, NotImplementedError, TypeError, ValueError):
+            continue  # Of a kind that is not known here; others may be.
+        if key.algorithm_name in ALGORITHMS:
+            keys[str(entry.get("kid", ""))] = key
+    if not keys and entries != []:  # An empty list withdraws all keys.
+        raise ValueError("there are no public keys for signatures in it")
+    return keys
+
+
+def _ask(settings: WebTokenSettings) -> bytes:
+    """Follows no redirects: the node's own token is for this server alone. Raises: OSError, HTTPException."""
+    parts = urlsplit(settings.keys)
+    headers = {"Accept": "application/json"}
+    if settings.token_file is not None:
+        headers["Authorization"] = f"Bearer {settings.token_file.read_text().strip()}"
+    context = ssl.create_default_context(cafile=settings.ca_file)
+    assert parts.hostname is not None
+    connection = http.client.HTTPSConnection(parts.hostname, parts.port, timeout=ANSWER_SECONDS, context=context)
+    try:
+        connection.request("GET", f"{parts.path or '/'}{f'?{parts.query}' if parts.query else ''}", headers=headers)
+        answer = connection.getresponse()
+        data = answer.read(BYTES_MAX)
+    finally:
+        connection.close()
+    if answer.status != http.client.OK:
+        raise OSError(f"the answer has status {answer.status}")
+    return data

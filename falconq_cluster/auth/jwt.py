@@ -1,0 +1,124 @@
+"""JSON web tokens (RFC 7519): verified with their issuer's keys, and turned into callers by their claims.
+
+Rules:
+- A refusal says what is wrong with the token, and never repeats it.
+- A verdict holds until the token expires, and at most five minutes: then a key that its issuer withdrew counts no more.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import jwt
+
+from falconq_cluster.auth.caller import Caller
+from falconq_cluster.auth.jwks import ALGORITHMS, KEEP_MS, IssuerKeys
+from falconq_cluster.auth.roles import read_roles
+from falconq_cluster.clock import Clock
+from falconq_cluster.config.jwt import ClaimRule, WebTokenSettings
+from falconq_cluster.errors import ConfigurationError, FalconQError, quoted
+
+CHARS_MAX = 16_384
+"""Issuers write a few thousand; `header_bytes_max` is usually less."""
+EARLY_MS = 30_000
+"""How far the issuer's clock may be ahead."""
+NAME_CHARS_MAX = 200
+WORDS = ("scope", "scp")
+"""Claims that hold several values with spaces between (RFC 8693 section 4.2)."""
+OPTIONS: Any = {"require": ["exp", "iss", "aud"], "verify_exp": False, "verify_nbf": False, "verify_iat": False}
+"""Times are checked here, by the cluster's clock."""
+
+
+class WebTokens:
+    """Accepts the tokens of one issuer."""
+
+    def __init__(self, settings: WebTokenSettings, clock: Clock) -> None:
+        """Raises: ConfigurationError for roles that there are not."""
+        self._settings = settings
+        self._keys = IssuerKeys(settings, clock)
+        try:
+            for rule in settings.rules:
+                read_roles(rule.roles, field="jwt_roles")
+        except FalconQError as error:
+            raise ConfigurationError(f"jwt_roles: {error.message}") from error
+
+    def reads(self, secret: str) -> bool:
+        """Whether it looks like a web token: three parts, the first of which is JSON in base64."""
+        return secret.startswith("eyJ") and secret.isascii() and secret.count(".") == 2  # noqa: PLR2004
+
+    async def caller(self, token: str, now_ms: int) -> Caller:
+        """Who has the token, and until when that is known. Raises: unauthenticated, with the reason; not_ready."""
+        if len(token) > CHARS_MAX:
+            raise _refuse(f"has {len(token)} characters; at most {CHARS_MAX} are read")
+        try:
+            header = jwt.get_unverified_header(token)
+            if header.get("alg") not in ALGORITHMS:
+                raise _refuse(f"is signed by {quoted(str(header.get('alg')))}; accepted are {', '.join(ALGORITHMS)}")
+            key_id = str(header.get("kid", ""))
+            key = await self._keys.find(key_id)
+            if not self._keys.are_known:
+                raise FalconQError("not_ready", "this node could not read the keys of the issuer yet; ask another one")
+            if key is None:
+                raise _refuse(f"is signed by the key {quoted(key_id)}, which is none of {self._settings.issuer}")
+            claims = self._verified(token, key)
+        except (jwt.PyJWTError, RecursionError) as error:
+            raise _refuse(f"can't be read: {type(error).__name__}") from error
+        until_ms = _check_times(claims, now_ms)
+        name = str(claims.get("sub", "web token"))[:NAME_CHARS_MAX]
+        return Caller(name, roles_of(claims, self._settings.rules), until_ms)
+
+    def _verified(self, token: str, key: jwt.PyJWK) -> Mapping[str, Any]:
+        audience, issuer = self._settings.audience, self._settings.issuer
+        try:
+            return jwt.decode(token, key, algorithms=ALGORITHMS, audience=audience, issuer=issuer, options=OPTIONS)
+        except jwt.InvalidSignatureError as error:
+            raise _refuse("has a signature that is not its issuer's") from error
+        except jwt.InvalidAudienceError as error:
+            raise _refuse(f"is not meant for the audience {quoted(audience)}") from error
+        except jwt.InvalidIssuerError as error:
+            raise _refuse(f"was not issued by {issuer}") from error
+        except jwt.MissingRequiredClaimError as error:
+            raise _refuse(f"lacks the claim {quoted(error.claim)}") from error
+
+
+def roles_of(claims: Mapping[str, Any], rules: tuple[ClaimRule, ...]) -> tuple[str, ...]:
+    """What somebody with these claims may do."""
+    return tuple(
+        role
+        for rule in rules
+        if any(_matches(rule.value, value) for value in _values(claims, rule.claim))
+        for role in rule.roles
+    )
+
+
+def _matches(wanted: str, value: str) -> bool:
+    return value.startswith(wanted[:-1]) if wanted.endswith("*") else value == wanted
+
+
+def _values(claims: Mapping[str, Any], name: str) -> Iterator[str]:
+    """The texts in a claim: of that name, or else within the claim of its first part."""
+    found: Any = claims.get(name)
+    if found is None and "/" in name:
+        found = claims
+        for part in name.split("/"):
+            found = found.get(part) if isinstance(found, Mapping) else None
+    if isinstance(found, str) and name in WORDS:
+        found = found.split()
+    yield from (value for value in (found if isinstance(found, list) else [found]) if isinstance(value, str))
+
+
+def _check_times(claims: Mapping[str, Any], now_ms: int) -> int:
+    """Until when the verdict holds. Raises: unauthenticated."""
+    ends, begins = claims["exp"], claims.get("nbf", 0)
+    if not isinstance(ends, int | float) or not isinstance(begins, int | float):
+        raise _refuse("has times that are not numbers")
+    if not ends * 1000 > now_ms:  # So that "not a number", which JSON can't have and Python reads, is refused.
+        raise _refuse("has expired")
+    if not begins * 1000 <= now_ms + EARLY_MS:
+        raise _refuse("is not valid yet")
+    return int(min(ends * 1000, now_ms + KEEP_MS))
+
+
+def _refuse(text: str) -> FalconQError:
+    return FalconQError("unauthenticated", f"the web token {text}")

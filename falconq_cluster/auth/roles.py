@@ -1,0 +1,43 @@
+"""Roles as people write them: `publish`, `consume:orders`, `manage:orders.*`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from enum import StrEnum
+
+from falconq_cluster.config.addresses import NAME_PATTERN
+from falconq_cluster.errors import bad_field, quoted
+
+
+class Role(StrEnum):
+    """Whose requests an operation answers."""
+
+    EVERYBODY = "everybody"
+    """Also those without a token."""
+    ANY = "any"
+    """Those with any of the following."""
+    PUBLISH = "publish"
+    CONSUME = "consume"
+    MANAGE = "manage"
+    METRICS = "metrics"
+    ADMIN = "admin"
+    """A token with it may do everything."""
+
+
+GRANTED_ROLES = tuple(role for role in Role if role not in (Role.EVERYBODY, Role.ANY))
+"""What tokens may have."""
+WITHOUT_TOPICS = (Role.METRICS, Role.ADMIN)
+
+
+def read_roles(values: Sequence[str], *, field: str) -> tuple[str, ...]:
+    """The roles without repeats. Raises: bad_request for anything but roles with optional topics."""
+    for value in values:
+        role, colon, pattern = value.partition(":")
+        if role not in GRANTED_ROLES:
+            raise bad_field(field, f"{quoted(value)} is no role; there are {', '.join(GRANTED_ROLES)}")
+        if colon and role in WITHOUT_TOPICS:
+            raise bad_field(field, f"{quoted(value)}: the role '{role}' is not limited to topics; leave them out")
+        if colon and pattern != "*" and not NAME_PATTERN.fullmatch(pattern.removesuffix("*")):
+            text = f"{quoted(value)} does not name topics: after the colon comes a topic, or its beginning and '*'"
+            raise bad_field(field, text)
+    return tuple(dict.fromkeys(values))

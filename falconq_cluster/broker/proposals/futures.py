@@ -1,0 +1,72 @@
+"""Proposals for code that awaits: callbacks become answers, and a cancelled wait cancels what it began."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import TypeVar
+
+from falconq_cluster.broker.proposals.pipeline import Proposals
+from falconq_cluster.broker.proposals.waiters import Cancellable, Outcome
+from falconq_cluster.broker.reads.freshness import unconfirmed
+from falconq_cluster.errors import FalconQError
+from falconq_cluster.machine.commands.codec import ClientOperation
+from falconq_cluster.machine.settings import TopicConfig
+
+T = TypeVar("T")
+
+
+class AwaitedProposals:
+    """One node's proposals on an event loop."""
+
+    def __init__(self, proposals: Proposals, loop: asyncio.AbstractEventLoop) -> None:
+        self._proposals = proposals
+        self._loop = loop
+
+    async def outcome(self, operation: ClientOperation, deadline_ms: int) -> Outcome:
+        """Proposes the operation and awaits its outcome. Raises: FalconQError (it was not accepted)."""
+        return await self.answer_to(lambda done: self._proposals.submit(operation, deadline_ms=deadline_ms, done=done))
+
+    async def rest(self, ms: int) -> None:
+        """Pauses for `ms`; 0 lets other tasks run."""
+        await asyncio.sleep(ms / 1000)
+
+    async def answer_to(self, begin: Callable[[Callable[[T], None]], Cancellable | None]) -> T:
+        """Awaits the answer that `begin` passes to its callback; cancelling this cancels what `begin` returned."""
+        future: asyncio.Future[T] = self._loop.create_future()
+        begun = begin(lambda answer: None if future.done() else future.set_result(answer))
+        try:
+            return await future
+        except asyncio.CancelledError:
+            if begun is not None:
+                begun.cancel()
+            raise
+
+    async def fresh(self) -> bool:
+        """True once this node has applied all that is committed now; False if it could not find out in time."""
+        future: asyncio.Future[bool] = self._loop.create_future()
+        self._proposals.freshness.when_fresh(lambda is_sure: None if future.done() else future.set_result(is_sure))
+        return await future
+
+    async def composed(self, topic: str, compose: Callable[[TopicConfig], T]) -> tuple[T, TopicConfig]:
+        """Calls `compose` with the topic's settings; returns its result and the settings. Raises: FalconQError."""
+        try:
+            config = self._config_to_publish(topic)
+            return compose(config), config
+        except FalconQError as error:
+            if self._proposals.views().topic(topic) is not None:
+                raise
+            # The topic may have been created through another node a moment ago.
+            if not await self.fresh() and self._proposals.views().topic(topic) is None:
+                raise unconfirmed(error) from error
+            config = self._config_to_publish(topic)
+            return compose(config), config
+
+    def _config_to_publish(self, name: str) -> TopicConfig:
+        config = self._proposals.topic_config(name)
+        if config is not None:
+            return config
+        if not self._proposals.limits.auto_create:
+            message = f"there is no topic {name!r}, and this cluster does not create topics by publishing"
+            raise FalconQError("topic_not_found", message)
+        return TopicConfig()

@@ -1,0 +1,100 @@
+"""Routing: the level and the partition of a message, which is chosen again when its topic has got more (P16).
+
+Rules:
+- A key has one partition for each number of partitions; adding one moves only keys that go to it.
+- An append says by how many partitions it was routed. What the client placed itself says 0 and is never moved.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from hashlib import blake2b
+
+from msgspec.structs import replace
+
+from falconq_cluster.errors import FalconQError
+from falconq_cluster.machine.commands.append import Append, AppendMany
+from falconq_cluster.machine.commands.codec import ClientOperation
+from falconq_cluster.machine.format.records import iter_records
+from falconq_cluster.machine.settings import TopicConfig
+
+_DEFAULTS = TopicConfig()
+_LCG = 2862933555777941757
+_MASK = (1 << 64) - 1
+_TURNS_MAX = 10_000
+
+
+def level_of(priority: str | int | None, levels: Sequence[str]) -> int:
+    """The position of a level, from its name or position; None is the least urgent. Raises: unknown_priority."""
+    if priority is None:
+        return 0
+    if isinstance(priority, int):
+        if 0 <= priority < len(levels):
+            return priority
+    elif priority in levels:
+        return levels.index(priority)
+    known = ", ".join(repr(level) for level in levels)
+    message = f"priority {priority!r} is not a level of the topic: use {known}, or 0 to {len(levels) - 1}"
+    raise FalconQError("unknown_priority", message)
+
+
+def partition_of_key(key: str, partitions: int) -> int:
+    """The key's partition, 0 .. partitions - 1: jump consistent hashing (Lamping and Veach, 2014, figure 1).
+
+    Integers replace the paper's floating-point division; the quotient is the same.
+    """
+    if partitions == 1:
+        return 0
+    state = int.from_bytes(blake2b(key.encode(), digest_size=8).digest(), "big")
+    bucket, jump = 0, 0
+    while jump < partitions:
+        bucket = jump
+        state = (state * _LCG + 1) & _MASK
+        jump = ((bucket + 1) << 31) // ((state >> 33) + 1)
+    return bucket
+
+
+class RoundRobin:
+    """Picks each topic's partitions in turn."""
+
+    def __init__(self) -> None:
+        self._next: dict[str, int] = {}
+
+    def take(self, topic: str, partitions: int) -> int:
+        """The next partition of the topic."""
+        if partitions == 1:
+            return 0
+        turn = self._next.get(topic, 0)
+        if len(self._next) >= _TURNS_MAX and topic not in self._next:
+            # Starting over costs only evenness, and bounds the memory for many topics.
+            self._next.clear()
+        self._next[topic] = turn + 1
+        return turn % partitions
+
+
+def partitions_in(config: TopicConfig | None) -> int:
+    """The number of partitions by which to route; None stands for a topic that is still to be created."""
+    return (config or _DEFAULTS).partitions
+
+
+def is_stale(operation: ClientOperation, partitions: int) -> bool:
+    """Whether the append was routed by another number of partitions than its topic has."""
+    return isinstance(operation, Append | AppendMany) and operation.routed_by not in (0, partitions)
+
+
+def rerouted(operation: ClientOperation, partitions: int) -> ClientOperation | None:
+    """The append of a single message, routed again for `partitions` partitions; None for any other operation."""
+    if isinstance(operation, Append) and operation.count == 1:
+        partition = _routed(operation.records, operation.partition, partitions)
+        return replace(operation, partition=partition, routed_by=partitions)
+    if isinstance(operation, AppendMany) and len(operation.parts) == 1 and operation.parts[0].count == 1:
+        part = operation.parts[0]
+        part = replace(part, partition=_routed(part.records, part.partition, partitions))
+        return replace(operation, parts=[part], routed_by=partitions)
+    return None
+
+
+def _routed(record: bytes, partition: int, partitions: int) -> int:
+    key = next(iter_records(record)).key
+    # Without a key any partition is right that exists; a topic that was created anew may have fewer.
+    return partition % partitions if key is None else partition_of_key(key, partitions)

@@ -1,0 +1,227 @@
+"""Submitted operations: their outcomes, waiters and deadlines.
+
+Rules:
+- Every waiter ends exactly once: with the operation's result, with an error that says whether it may have been applied,
+  or cancelled.
+- A submitter's defect never reaches the apply that called it.
+"""
+
+from __future__ import annotations
+
+import heapq
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from typing import Generic, Protocol, TypeVar
+
+import msgspec
+import structlog
+
+from falconq_cluster.clock import Clock, Timer
+from falconq_cluster.errors import FalconQError
+from falconq_cluster.machine.commands.base import Refused
+from falconq_cluster.machine.commands.codec import ClientOperation, Result
+
+
+class Outcome(msgspec.Struct, frozen=True, gc=False):
+    """The outcome of an operation."""
+
+    result: Result | FalconQError
+    """A result is exact and final. After an error of status 504 the operation may have been applied, or may still be;
+    after any other error it was not and never will be."""
+    index: int = 0
+    """Log index at which it was applied; 0 with an error."""
+
+
+ResultT = TypeVar("ResultT", bound=Result)
+
+
+def accepted(outcome: Outcome, kind: type[ResultT]) -> ResultT:
+    """The result of an operation that took effect. Raises: FalconQError when it did not, or may not have."""
+    result = outcome.result
+    if isinstance(result, FalconQError):
+        raise result
+    if isinstance(result, Refused):
+        raise FalconQError(result.code, result.detail, details=dict(result.details))
+    if not isinstance(result, kind):
+        message = f"an operation was answered with {type(result).__name__}, not {kind.__name__}"
+        raise TypeError(message)
+    return result
+
+
+class Cancellable(Protocol):
+    """Work that stops when its caller gives up."""
+
+    def cancel(self) -> None: ...
+
+
+class Owner(Protocol):
+    """The owner of a waiter."""
+
+    def cancelled(self, waiter: Waiter) -> None:
+        """Called when an operation is cancelled before it has a sequence."""
+
+
+class Waiter:
+    """A submitted operation."""
+
+    __slots__ = (
+        "_done",
+        "_owner",
+        "deadline_ms",
+        "is_cancelled",
+        "is_sequenced",
+        "keeps_route",
+        "operation",
+        "partitions",
+        "size_bytes",
+    )
+
+    def __init__(
+        self,
+        owner: Owner,
+        operation: ClientOperation,
+        *,
+        size_bytes: int,
+        partitions: int,
+        deadline_ms: int,
+        done: Callable[[Outcome], None],
+    ) -> None:
+        self._owner = owner
+        self._done: Callable[[Outcome], None] | None = done
+        self.operation = operation
+        self.size_bytes = size_bytes
+        self.partitions = partitions
+        """Most partitions that the operation touches."""
+        self.deadline_ms = deadline_ms
+        self.is_cancelled = False
+        self.keeps_route = False
+        """Its submitter chooses other partitions by itself when the topic has got some (P16)."""
+        self.is_sequenced = False
+        """Whether the operation is part of a command, and so may be applied."""
+
+    @property
+    def is_over(self) -> bool:
+        return self._done is None
+
+    def cancel(self) -> None:
+        """Cancels. An operation that has no sequence yet is dropped silently.
+
+        One that has a sequence may still be applied and reports its outcome, but is not proposed under another
+        sequence.
+        """
+        self.is_cancelled = True
+        if self._done is not None and not self.is_sequenced:
+            self._done = None
+            self._owner.cancelled(self)
+
+    def finish(self, outcome: Outcome) -> None:
+        """Reports the outcome to the submitter, once."""
+        done, self._done = self._done, None
+        if done is None:
+            return
+        try:
+            done(outcome)
+        except Exception:  # noqa: BLE001
+            # The log must go on, whatever a submitter does with its result.
+            structlog.get_logger().exception("waiter_failed", index=outcome.index)
+
+
+GRAIN_MS = 10
+"""Fine enough for request timeouts, coarse enough that a thousand requests share a bucket."""
+EXPIRED_MAX = 100
+"""Items that expire in one loop iteration: each may answer a request, and the loop has other work."""
+
+Item = TypeVar("Item")
+
+
+class Deadlines(Generic[Item]):
+    """Calls `expire(item)` when an item's deadline has passed."""
+
+    def __init__(self, clock: Clock, expire: Callable[[Item], None]) -> None:
+        self._clock = clock
+        self._expire = expire
+        self._buckets: dict[int, dict[Item, None]] = {}
+        self._order: list[int] = []
+        self._timer: Timer | None = None
+        self._timer_bucket = 0
+
+    def add(self, item: Item, deadline_ms: int) -> None:
+        """Watches the item, which must not be watched already."""
+        number = -(-deadline_ms // GRAIN_MS)
+        bucket = self._buckets.get(number)
+        if bucket is None:
+            self._buckets[number] = {item: None}
+            heapq.heappush(self._order, number)
+            self._arm()
+        else:
+            bucket[item] = None
+
+    def remove(self, item: Item, deadline_ms: int) -> None:
+        """Stops watching the item; `deadline_ms` as it was added. Harmless when it is not watched."""
+        bucket = self._buckets.get(-(-deadline_ms // GRAIN_MS))
+        if bucket is not None:
+            bucket.pop(item, None)
+
+    def clear(self) -> None:
+        """Forgets all items without expiring them."""
+        self._buckets.clear()
+        self._order.clear()
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _arm(self) -> None:
+        if not self._order or (self._timer is not None and self._timer_bucket <= self._order[0]):
+            return
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer_bucket = self._order[0]
+        delay_ms = max(1, self._timer_bucket * GRAIN_MS - self._clock.monotonic_ms())
+        self._timer = self._clock.call_later(delay_ms, self._fire)
+
+    def _fire(self) -> None:
+        self._timer = None
+        now_ms = self._clock.monotonic_ms()
+        left_count = EXPIRED_MAX
+        while self._order and self._order[0] * GRAIN_MS <= now_ms and left_count > 0:
+            number = self._order[0]
+            bucket = self._buckets[number]
+            while bucket and left_count > 0:
+                # `expire` may add or remove other items.
+                item = next(iter(bucket))
+                del bucket[item]
+                left_count -= 1
+                self._expire(item)
+            if not bucket and self._buckets.get(number) is bucket:
+                del self._buckets[number]
+                heapq.heappop(self._order)
+        self._arm()
+
+
+T = TypeVar("T")
+
+
+class Pending(ABC, Generic[T]):
+    """A wait that ends with an answer or is cancelled."""
+
+    __slots__ = ("done",)
+
+    def __init__(self, done: Callable[[T], None]) -> None:
+        self.done: Callable[[T], None] | None = done
+        """None once it is over."""
+
+    def finish(self, answer: T) -> None:
+        """Answers, once."""
+        done, self.done = self.done, None
+        if done is not None:
+            done(answer)
+
+    def cancel(self) -> None:
+        """Cancels the wait; it is never answered."""
+        if self.done is not None:
+            self.done = None
+            self._given_up()
+
+    @abstractmethod
+    def _given_up(self) -> None:
+        """Removes the cancelled wait from its owner."""

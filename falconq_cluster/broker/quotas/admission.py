@@ -1,0 +1,86 @@
+"""Intake: a bound on the publishes in progress, so that those within it stay fast (docs/overload.md).
+
+Rules:
+- A publish of any size enters while a place is free.
+- A publish enters once its body is here, and leaves before its answer is sent: slow clients hold no place.
+- A token with less than an equal share of the places enters even when all are taken.
+- Refusals take turns, so clients that repeat at once can't keep the loop busy.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+
+from falconq_cluster.clock import Clock
+from falconq_cluster.errors import FalconQError
+
+PLACE_BYTES = 1024
+"""This much of a batch of small messages costs about as much as a single publish."""
+OVERBOOKING = 2
+"""Small tokens take at most this many times the places, however many of them there are."""
+REFUSALS_COUNT, REFUSALS_MS = 2, 1
+"""Refusals of one turn, and the time between two turns: at most a sixth of a core."""
+
+
+class AdmissionControl:
+    """The publishes that are in progress at one node."""
+
+    def __init__(self, clock: Clock, *, places_max: int) -> None:
+        self._clock = clock
+        self._places_max = places_max
+        self.taken_count = 0
+        """Places of the publishes in progress."""
+        self._entered: dict[object, tuple[object, int]] = {}
+        """Connection -> (token, places of its publish)."""
+        self._taken: dict[object, int] = {}
+        """Token -> its places, if it has any."""
+        self._refused: OrderedDict[asyncio.Future[None], None] = OrderedDict()
+        self._is_turn_due = False
+
+    def enter(self, connection: object, token: object, body_bytes: int) -> bool:
+        """Whether the connection's publish has its places now, or had them already."""
+        if connection in self._entered:
+            return True
+        own_count, most = self._taken.get(token, 0), self._places_max
+        has_share = own_count * len(self._taken) >= most
+        if self.taken_count >= (most if has_share else OVERBOOKING * most):
+            return False
+        count = min(1 + body_bytes // PLACE_BYTES, most)
+        self._entered[connection] = token, count
+        self._taken[token] = own_count + count
+        self.taken_count += count
+        return True
+
+    def leave(self, connection: object) -> None:
+        """The connection's publish is over, if it had one."""
+        entered = self._entered.pop(connection, None)
+        if entered is None:
+            return
+        token, count = entered
+        self.taken_count -= count
+        self._taken[token] -= count
+        if not self._taken[token]:
+            del self._taken[token]
+
+    async def refusal(self) -> FalconQError:
+        """The answer to a publish without a place, when its turn has come; `requests_max` bounds the wait."""
+        turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._refused[turn] = None
+        if not self._is_turn_due:
+            self._turn()
+        try:
+            await turn
+        finally:
+            self._refused.pop(turn, None)
+        text = f"the node has as many publishes in progress as publishes_max allows, which is {self._places_max}"
+        return FalconQError("overloaded", f"{text}; nothing was stored, try again shortly")
+
+    def _turn(self) -> None:
+        self._is_turn_due = bool(self._refused)
+        if self._is_turn_due:
+            self._clock.call_later(REFUSALS_MS, self._turn)
+        for _ in range(min(REFUSALS_COUNT, len(self._refused))):
+            turn, _ = self._refused.popitem(last=False)
+            if not turn.done():
+                turn.set_result(None)

@@ -1,0 +1,214 @@
+"""Usage of the node by access token: what its quotas allow, and who gives way while the node is full.
+
+Rules:
+- Requests and rates are counted at this node alone; stored bytes are those of the cluster.
+- A token may have `SHARE` times as many requests in progress as there is room for others (dynamic thresholds: Choudhury
+  and Hahne, IEEE/ACM Transactions on Networking 6(2), 1998). A full node refuses the token with most requests first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Protocol
+from weakref import WeakValueDictionary
+
+import msgspec
+
+from falconq_cluster.broker.api.shares import Share, ShareLimits
+from falconq_cluster.broker.quotas.admission import AdmissionControl
+from falconq_cluster.broker.quotas.rate_limits import Rates, refusal
+from falconq_cluster.errors import FalconQError
+from falconq_cluster.machine.operations.quotas import STORED_BYTES, no_room
+from falconq_cluster.machine.settings import NO_QUOTAS, Quotas
+
+REQUESTS, CONNECTIONS = "requests", "connections"
+"""Names of quotas, as in HTTP."""
+SHARE = 8
+"""Alone, a token gets 8/9 of `requests_max`; of two that want all, each gets 8/17."""
+STORED_MS = 1000
+"""How old the sum of stored bytes may be: it visits each topic of the token."""
+TOKENS_MAX = 4096
+"""Tokens whose usage is remembered; issuers of web tokens may name any number."""
+
+
+class Usage:
+    """What one token uses."""
+
+    __slots__ = (
+        "_now_ms",
+        "_rates",
+        "_stored_bytes",
+        "_stored_ms",
+        "_stored_now",
+        "_topics",
+        "connections",
+        "connections_max",
+        "requests",
+        "share",
+        "whose",
+    )
+
+    def __init__(self, whose: str, now_ms: Callable[[], int], stored_bytes: Callable[[Sequence[str]], int]) -> None:
+        """`whose` is such as "token 'billing'"; `stored_bytes` is of topics by their patterns, as in roles."""
+        self.whose = whose
+        self.requests = 0
+        """In progress."""
+        self.connections = 0
+        """Open ones whose last request had this token; counted only while there is a limit."""
+        self.connections_max = 0
+        self.share: Share | None = None
+        """None without quotas on keys, messages in flight and polls."""
+        self._now_ms = now_ms
+        self._stored_now = stored_bytes
+        self._stored_bytes = 0
+        self._stored_ms: int | None = None
+        """When they were summed up."""
+        self._topics: Sequence[str] = ()
+        self._rates = Rates(whose, NO_QUOTAS, now_ms())
+
+    @property
+    def quotas(self) -> Quotas:
+        return self._rates.quotas
+
+    def limit(self, quotas: Quotas, topics: Sequence[str]) -> None:
+        """Sets the quotas, and the patterns of the topics to which the token may publish."""
+        if quotas != self.quotas:
+            self._rates = Rates(self.whose, quotas, self._now_ms())
+        self._topics, self._stored_ms = topics, None
+
+    def check(self, size: int) -> None:
+        """Raises: quota_exceeded if no messages of `size` bytes may be published now."""
+        now_ms, most = self._now_ms(), self.quotas.stored_bytes
+        self._rates.check(now_ms)
+        if most:
+            if self._stored_ms is None or now_ms - self._stored_ms >= STORED_MS:
+                self._stored_bytes, self._stored_ms = self._stored_now(self._topics), now_ms
+            if self._stored_bytes + size > most:
+                raise refusal(self.whose, STORED_BYTES, most, no_room(self._stored_bytes, size))
+
+    def take(self, count: int, size: int) -> None:
+        """Counts published messages, of `size` bytes together."""
+        self._stored_bytes += size
+        self._rates.take(count, size)
+
+
+class Counted(Protocol):
+    """A connection, with the token whose request is in progress on it."""
+
+    usage: Usage | None
+    owner: Usage | None
+    """The token among whose connections it counts."""
+
+    def dismiss(self) -> None:
+        """Closes it, once its client has had time to read an answer."""
+
+
+class Usages:
+    """The usage of all tokens that this node has seen."""
+
+    def __init__(
+        self,
+        defaults: Quotas,
+        requests_max: int,
+        now_ms: Callable[[], int],
+        stored_bytes: Callable[[Sequence[str]], int],
+        *,
+        intake: AdmissionControl | None = None,
+        connections_max: int = 0,
+        polls_max: int = 0,
+        new_share: Callable[[ShareLimits], Share] = Share,
+    ) -> None:
+        """`defaults` hold for tokens that have no others; `connections_max` and `polls_max` are of each, 0 for none."""
+        self._polls_max = polls_max
+        self._new_share = new_share
+        self._connections_max = connections_max
+        self.intake = intake
+        self._defaults = defaults
+        self._requests_max = requests_max
+        self._now_ms = now_ms
+        self._stored_bytes = stored_bytes
+        self._usages: dict[str, Usage] = {}
+        self._shares: WeakValueDictionary[ShareLimits, Share] = WeakValueDictionary()
+        """Web tokens of one name may differ in their roles; going back to earlier ones begins no new count."""
+        self._requests = 0
+        """In progress, of all tokens."""
+
+    def of(self, whose: str, quotas: Quotas | None, topics: Sequence[str], *, consumed: Sequence[str] = ()) -> Usage:
+        """The token's usage, with these quotas from now on; None: no limits, not even the defaults.
+
+        `topics` and `consumed` are the patterns of the topics to which it may publish, and from which it may consume.
+        """
+        usage = self._usages.get(whose)
+        if usage is None:
+            if len(self._usages) >= TOKENS_MAX:
+                self._usages = {
+                    name: known for name, known in self._usages.items() if known.requests or known.connections
+                }
+            usage = self._usages[whose] = Usage(whose, self._now_ms, self._stored_bytes)
+        usage.limit(NO_QUOTAS if quotas is None else _with_defaults(quotas, self._defaults), topics)
+        usage.connections_max = 0 if quotas is None else self._connections_max
+        limits = ShareLimits(
+            whose=whose,
+            keys_max=usage.quotas.remembered_keys,
+            in_flight_max=usage.quotas.in_flight,
+            polls_max=0 if quotas is None else self._polls_max,
+            publish_patterns=tuple(topics),
+            consume_patterns=tuple(consumed),
+        )
+        if not (limits.keys_max or limits.in_flight_max or limits.polls_max):
+            usage.share = None
+        else:
+            usage.share = self._shares[limits] = self._shares.get(limits) or self._new_share(limits)
+        return usage
+
+    def begin(self, connection: Counted, usage: Usage | None) -> None:
+        """Counts a request, once. Raises: quota_exceeded, overloaded."""
+        if usage is None or connection.usage is not None:
+            return
+        if usage.connections_max and connection.owner is not usage:
+            _adopt(connection, usage)
+        most = usage.quotas.requests
+        if most and usage.requests >= most:
+            raise refusal(usage.whose, REQUESTS, most, "wait until one of its requests has ended")
+        if usage.requests >= SHARE * (self._requests_max - self._requests):
+            text = f"{self._requests} requests are in progress, {usage.requests} of them with {usage.whose}"
+            raise FalconQError("overloaded", f"{text}, which leaves little room for others; try again shortly")
+        self.resume(connection, usage)
+
+    def resume(self, connection: Counted, usage: Usage) -> None:
+        """Counts a request that goes on."""
+        connection.usage = usage
+        usage.requests += 1
+        self._requests += 1
+
+    def end(self, connection: Counted) -> None:
+        """The connection's request is over, if it had one."""
+        if self.intake is not None:
+            self.intake.leave(connection)
+        if connection.usage is not None:
+            connection.usage.requests -= 1
+            self._requests -= 1
+            connection.usage = None
+
+
+def disown(connection: Counted) -> None:
+    """The connection counts for no token any more."""
+    if connection.owner is not None:
+        connection.owner.connections -= 1
+        connection.owner = None
+
+
+def _adopt(connection: Counted, usage: Usage) -> None:
+    """Counts the connection for this token. Raises: quota_exceeded."""
+    if usage.connections >= usage.connections_max:
+        connection.dismiss()
+        raise refusal(usage.whose, CONNECTIONS, usage.connections_max, "use one that is open, close some")
+    disown(connection)
+    connection.owner = usage
+    usage.connections += 1
+
+
+def _with_defaults(own: Quotas, defaults: Quotas) -> Quotas:
+    """The quotas, with the default in place of each that is not set."""
+    pairs = zip(msgspec.structs.astuple(own), msgspec.structs.astuple(defaults), strict=True)
+    return own if defaults == NO_QUOTAS else Quotas(*(most or default for most, default in pairs))

@@ -1,0 +1,138 @@
+"""Leader-side expiry sweep: proposes Expire for consumers with something to expire, and for unfinished redrives.
+
+Rules:
+- At most one Expire is outstanding in a term (P12, P15).
+- What an entry leaves undone is in the next Expire, `trim_interval_ms` later; a redrive with a rate waits for its time.
+- Consumers that are due by time alone are found by scanning all of them in rounds, a bounded number every
+  `expire_interval_ms`.
+- Nothing kept here decides anything: the next leader finds what is due in the machine's state.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from itertools import islice
+
+from falconq_cluster.broker.limits import BrokerLimits
+from falconq_cluster.clock import Clock, Timer
+from falconq_cluster.machine.commands.codec import Command, encode_command
+from falconq_cluster.machine.commands.consumers import Expire
+from falconq_cluster.machine.events import LeftUndone
+from falconq_cluster.machine.operations.cleanup import EXPIRED_MAX, is_due
+from falconq_cluster.machine.operations.dead_letters.redrive import redrive_wait_ms
+from falconq_cluster.machine.state.state import State
+from falconq_cluster.raft.ports import RaftView
+
+LOOKED_AT_MAX = 2_000
+"""Consumers and topics scanned in one loop iteration: about 2 ms."""
+
+
+class ExpirySweep:
+    """Proposes Expire on the leader; idle elsewhere."""
+
+    def __init__(self, *, raft: RaftView, state: Callable[[], State], clock: Clock, limits: BrokerLimits) -> None:
+        self._raft = raft
+        self._state = state
+        self._clock = clock
+        self._limits = limits
+        self._term = 0
+        """Term in which an Expire is outstanding; 0 when none is."""
+        self._timer: Timer | None = None
+        self._sweep_timer: Timer | None = None
+        self._due: dict[tuple[str, str], None] = {}
+        """(topic, consumer); each is checked again before it is proposed."""
+        self._redrives: dict[str, None] = {}
+        self._to_scan: deque[tuple[str, str]] = deque()
+        """(topic, last consumer scanned) of the rest of this round."""
+
+    def take(self) -> list[bytes]:
+        """On the leader: the Expire to append now, if one is due."""
+        if self._timer is not None or self._term == self._raft.term or not (self._due or self._redrives):
+            return []
+        topics, elapsed_ms = self._state().topics, self._raft.elapsed_ms()
+        consumers: list[tuple[str, str]] = []
+        while self._due and len(consumers) < EXPIRED_MAX:
+            name = next(iter(self._due))
+            del self._due[name]
+            found = topics.get(name[0])
+            consumer = None if found is None else found.consumers.get(name[1])
+            if consumer is not None and is_due(consumer, elapsed_ms):
+                consumers.append(name)
+        self._redrives = {name: None for name in self._redrives if name in topics and topics[name].redrive_left}
+        ready = (name for name in self._redrives if not redrive_wait_ms(topics[name], elapsed_ms))
+        redrives = list(islice(ready, EXPIRED_MAX))
+        for topic_name in redrives:
+            del self._redrives[topic_name]
+        if not consumers and not redrives:
+            self._propose_soon()
+            return []
+        self._term = self._raft.term
+        return [encode_command(Command("", 0, 0, [Expire(consumers, redrives)]))]
+
+    def left_undone(self, event: LeftUndone) -> None:
+        """Schedules what an entry had no room for."""
+        if not self._raft.is_leader:
+            return
+        self._due |= dict.fromkeys(event.consumers)
+        self._redrives |= dict.fromkeys(event.redrives)
+        self._propose_soon()
+
+    def applied(self) -> None:
+        """Allows the next Expire, a little later."""
+        self._term = 0
+        self._propose_soon()
+
+    def consider(self) -> None:
+        """Starts scanning, if this node is the leader now."""
+        if self._raft.is_leader and self._sweep_timer is None:
+            self._sweep_timer = self._clock.call_later(self._limits.expire_interval_ms, self._sweep)
+
+    def stop(self) -> None:
+        """Stops proposing."""
+        for timer in (self._timer, self._sweep_timer):
+            if timer is not None:
+                timer.cancel()
+        self._timer = self._sweep_timer = None
+
+    def _propose_soon(self) -> None:
+        if self._timer is None and self._raft.is_leader and (self._due or self._redrives):
+            wait_ms = 0 if self._due else self._redrive_wait_ms()
+            self._timer = self._clock.call_later(max(wait_ms, self._limits.trim_interval_ms), self._request_step)
+
+    def _redrive_wait_ms(self) -> int:
+        topics, elapsed_ms = self._state().topics, self._raft.elapsed_ms()
+        known = (topics[name] for name in self._redrives if name in topics)
+        return min((redrive_wait_ms(topic, elapsed_ms) for topic in known), default=0)
+
+    def _request_step(self) -> None:
+        self._timer = None
+        if self._raft.is_leader:
+            self._raft.request_step()
+
+    def _sweep(self) -> None:
+        """Scans the next consumers of the round."""
+        self._sweep_timer = None
+        if not self._raft.is_leader:
+            self._due.clear()
+            self._redrives.clear()
+            self._to_scan.clear()
+            return
+        topics, elapsed_ms, count = self._state().topics, self._raft.elapsed_ms(), 0
+        if not self._to_scan:
+            self._to_scan.extend((name, "") for name in topics)
+        while self._to_scan and count < LOOKED_AT_MAX:
+            name, after = self._to_scan.popleft()
+            topic = topics.get(name)
+            if topic is None:
+                continue
+            names = topic.consumers.after(after, LOOKED_AT_MAX - count)
+            if len(names) == LOOKED_AT_MAX - count:
+                self._to_scan.appendleft((name, names[-1]))
+            count += 1 + len(names)
+            if topic.redrive_left:
+                self._redrives[name] = None
+            self._due |= {(name, found): None for found in names if is_due(topic.consumers[found], elapsed_ms)}
+        if self._due or self._redrives:
+            self._raft.request_step()
+        self.consider()

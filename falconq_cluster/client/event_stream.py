@@ -1,0 +1,87 @@
+"""An event stream that goes on where it broke, without I/O (Server-Sent Events: WHATWG HTML, section 9.2).
+
+Rules:
+- A message counts as seen when the next one is asked for; resuming acknowledges what was seen, and no more.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+import msgspec
+
+from falconq_cluster.client.answers import Message
+from falconq_cluster.client.calls.queues import LEASES_MAX, events
+from falconq_cluster.client.connections.exchange import Call
+from falconq_cluster.client.errors import BadRequest, TopicNotFound
+from falconq_cluster.client.reading import reader
+
+STOPPED = 204
+"""Another stream took the place of this one."""
+OVER = frozenset({"replaced", "deleted"})
+PAUSE_S = 0.1
+
+_read_message = reader(Message)
+
+
+class Following:
+    """The state of one consumer's stream, over all of its connections."""
+
+    def __init__(self, topic: str, consumer: str, *, lease_ms: int | None, shared: bool) -> None:
+        self._call = events(topic, consumer, lease_ms=lease_ms, shared=shared)
+        self._last_id = ""
+        self._rest = b""
+        self._fields: dict[str, list[str]] = {}
+        self._unsettled: list[str] = []
+        """Leases of messages that were seen and that no resuming has acknowledged."""
+        self._has_connected = False
+        self.is_over = False
+
+    def connect(self) -> Call[None]:
+        """The call that opens the stream, or goes on with it."""
+        self._rest, self._fields = b"", {}
+        return replace(self._call, headers={**self._call.headers, "Last-Event-ID": self._last_id})
+
+    def connected(self, status: int) -> None:
+        """What was seen before is acknowledged now."""
+        self._unsettled.clear()
+        self._has_connected, self.is_over = True, status == STOPPED
+
+    def refused(self, error: BadRequest | TopicNotFound) -> None:
+        """Takes a refusal to resume: the topic was deleted, or older data were restored. Raises: any other."""
+        number, _, name = self._last_id.partition("-")
+        if self._has_connected and isinstance(error, TopicNotFound):
+            self.is_over = True
+        elif name and number != "0":
+            self._last_id = f"0-{name}"
+        else:
+            raise error
+
+    def feed(self, data: bytes) -> Iterator[Message]:
+        """Yields the messages that these bytes complete."""
+        *lines, self._rest = (self._rest + data).split(b"\n")
+        for line in lines:
+            name, _, value = line.decode().partition(":")
+            if name:
+                self._fields.setdefault(name, []).append(value.removeprefix(" "))
+            elif not line:
+                fields, self._fields = self._fields, {}
+                yield from self._event(fields)
+
+    def take_unsettled(self) -> Iterator[list[str]]:
+        """Yields the leases to acknowledge when the reader leaves, as many as one request may settle."""
+        while self._unsettled and not self.is_over:
+            part, self._unsettled = self._unsettled[:LEASES_MAX], self._unsettled[LEASES_MAX:]
+            yield part
+
+    def _event(self, fields: dict[str, list[str]]) -> Iterator[Message]:
+        kind, data = fields.get("event", [""])[-1], "\n".join(fields.get("data", []))
+        if kind == "goodbye":
+            self.is_over = msgspec.json.decode(data)["reason"] in OVER
+        elif kind == "message":
+            message = _read_message(data)
+            yield message
+            self._last_id = fields["id"][-1]
+            if message.lease is not None:
+                self._unsettled.append(message.lease.id)

@@ -1,0 +1,306 @@
+"""Single-message routes: /v1/topics/{topic}/messages/{id}, with their request and response bodies.
+
+Rules:
+- Field names are the HTTP contract: fields are added, never renamed or removed.
+- Every field has a description, which /v1/openapi.json shows.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated, get_args
+
+import msgspec
+
+from falconq_cluster.auth.roles import Role
+from falconq_cluster.broker.api.message import (
+    CONSUMERS_SHOWN,
+    ChangeRequest,
+    ExplainedMessage,
+    ExplainRequest,
+    MessageDeliveryState,
+    MessageId,
+)
+from falconq_cluster.errors import bad_field, quoted
+from falconq_cluster.gateway.declarations import (
+    JSON,
+    MESSAGE_ID_PATTERN,
+    MIN_INDEX,
+    NUMBER_MAX,
+    PARTITION_MAX,
+    PROBLEMS_OF_READS,
+    PROBLEMS_OF_WRITES,
+    Body,
+    HttpOperation,
+    HttpReply,
+    Name,
+    Number,
+    describe,
+)
+from falconq_cluster.gateway.http.routing import Request, Response, Route
+from falconq_cluster.gateway.parsing.bodies import read_body
+from falconq_cluster.gateway.parsing.publish import check_content_type, read_name
+from falconq_cluster.gateway.parsing.query import Query, read_time_ms
+from falconq_cluster.gateway.ports import Service
+from falconq_cluster.gateway.rendering.answers import encode
+from falconq_cluster.gateway.rendering.times import rfc3339
+from falconq_cluster.gateway.routes.consistency import CONSISTENCY, next_page, wait_min_index, wait_to_read
+from falconq_cluster.machine.operations.delayed.scheduled import DELAY_MS_MAX
+from falconq_cluster.machine.views.delivery_state import MessageState
+
+CANCELLED = "message cancelled"
+STATES = list(get_args(MessageState))
+
+_ID = re.compile(MESSAGE_ID_PATTERN, re.ASCII)
+_NULL = msgspec.Raw(b"null")
+
+
+class MessageChangeBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """Changes to a message; omitted fields stay unchanged."""
+
+    priority: Annotated[
+        str | Annotated[int, msgspec.Meta(ge=0, le=PARTITION_MAX)] | None,
+        describe("New priority level, by name or number."),
+    ] = None
+    delay_ms: Annotated[
+        Annotated[int, msgspec.Meta(ge=0, le=DELAY_MS_MAX)] | None,
+        describe("New delay from now, in ms; 0: no delay; not allowed with `dueAt`."),
+    ] = msgspec.field(name="delayMs", default=None)
+    due_at: Annotated[
+        str | None,
+        describe("New time at which it enters its level; a past time means at once.", format="date-time"),
+    ] = msgspec.field(name="dueAt", default=None)
+
+
+class ConsumerStateAnswer(msgspec.Struct, frozen=True):
+    """A message's delivery state for one consumer."""
+
+    consumer: Annotated[str, describe("Consumer name.")]
+    state: Annotated[str, describe("Delivery state for this consumer.", enum=STATES)]
+    ahead: Annotated[
+        int | None, describe("Number of messages to be delivered before this one; null unless `ready` and counted.")
+    ]
+    deliveries: Annotated[
+        int | None, describe("Number of deliveries to the consumer; null if settled and no longer known.")
+    ]
+    due_at: Annotated[str | None, describe("Time of redelivery; null unless `delayed`.", format="date-time")] = (
+        msgspec.field(name="dueAt")
+    )
+    lease_expires_at: Annotated[
+        str | None, describe("When the lease expires; null unless `leased`.", format="date-time")
+    ] = msgspec.field(name="leaseExpiresAt")
+
+
+class ExplainedMessageAnswer(msgspec.Struct, frozen=True):
+    """A message with its delivery state."""
+
+    topic: Annotated[str, describe("Topic name.")]
+    id: Annotated[str, describe("Permanent message id.")]
+    message: Annotated[msgspec.Raw, describe("The JSON as it was published, byte for byte.")]
+    priority: Annotated[str, describe("Name of its priority level.")]
+    offset: Annotated[int | None, describe("Offset in its partition; null while the message is scheduled.")]
+    partition: Annotated[int, describe("Its partition.")] = msgspec.field(name="partitionID")
+    timestamp: Annotated[
+        str | None, describe("When it entered its level; null while the message is scheduled.", format="date-time")
+    ]
+    headers: Annotated[
+        msgspec.Raw,
+        describe("Message headers as published.", type=["object", "null"], additionalProperties={"type": "string"}),
+    ]
+    partition_key: Annotated[str | None, describe("Key that determined its partition.")] = msgspec.field(
+        name="partitionKey"
+    )
+    state: Annotated[str, describe("Delivery state for the requested consumer, or for all together.", enum=STATES)]
+    ahead: Annotated[
+        int | None, describe("Number of messages to be delivered before this one; null unless `ready` and counted.")
+    ]
+    deliveries: Annotated[int | None, describe("Number of deliveries; null if settled and no longer known.")]
+    due_at: Annotated[
+        str | None,
+        describe("When it enters its level or is redelivered; null unless `delayed`.", format="date-time"),
+    ] = msgspec.field(name="dueAt")
+    expires_at: Annotated[str | None, describe("When it expires; null: never.", format="date-time")] = msgspec.field(
+        name="expiresAt"
+    )
+    consumers: Annotated[
+        list[ConsumerStateAnswer],
+        describe("State for the requested consumer, or for each consumer, sorted by name."),
+    ]
+    following: Annotated[str | None, describe("Value of `after` for the next consumers; null on the last page.")] = (
+        msgspec.field(name="next")
+    )
+
+
+class MessageCancelledAnswer(msgspec.Struct, frozen=True):
+    """The message is cancelled and is never delivered."""
+
+    status: Annotated[str, describe("Outcome of the request.", const=CANCELLED)]
+    topic: Annotated[str, describe("Topic name.")]
+    id: Annotated[str, describe("Message id.")]
+
+
+def read_message_id(value: str) -> MessageId:
+    """Parses the message id of a path. Raises: bad_request."""
+    match = _ID.fullmatch(value)
+    if match is None or max(int(part) for part in match.groups()) > NUMBER_MAX:
+        raise bad_field("id", f"the message's id is {quoted(value)}; it is as a publish answered it, such as 52.0")
+    return MessageId(int(match[1]), int(match[2]))
+
+
+def shown_message(message: ExplainedMessage) -> ExplainedMessageAnswer:
+    """The JSON form of a message and its delivery state."""
+    return ExplainedMessageAnswer(
+        topic=message.topic,
+        id=message.id,
+        message=msgspec.Raw(message.message),
+        priority=message.priority,
+        offset=message.offset,
+        partition=message.partition,
+        timestamp=_time(message.timestamp_ms),
+        headers=_NULL if message.headers is None else msgspec.Raw(message.headers),
+        partition_key=message.partition_key,
+        state=message.state,
+        ahead=message.ahead,
+        deliveries=message.deliveries,
+        due_at=_time(message.due_ms),
+        expires_at=_time(message.expires_ms),
+        consumers=[_shown_consumer(consumer) for consumer in message.consumers],
+        following=message.consumers[-1].consumer if message.has_more else None,
+    )
+
+
+def _shown_consumer(state: MessageDeliveryState) -> ConsumerStateAnswer:
+    lease_ends, due = _time(state.lease_ends_ms), _time(state.due_ms)
+    return ConsumerStateAnswer(state.consumer, state.state, state.ahead, state.deliveries, due, lease_ends)
+
+
+def _time(time_ms: int | None) -> str | None:
+    return None if time_ms is None else rfc3339(time_ms)
+
+
+COUNT_MAX = 1000
+CONSUMER = Name(name="consumer", text="Consumer whose delivery state is shown; default: all consumers, page by page.")
+MAX = Number(
+    name="max", text="Maximum number of consumers in the answer.", least=1, most=COUNT_MAX, default=CONSUMERS_SHOWN
+)
+AFTER = Name(name="after", text="Last consumer on the previous page; not allowed with `consumer`.")
+CHANGE_EXAMPLE = '{"priority": "high"}'
+_PROBLEMS = ("topic_not_found", "message_not_found")
+_PROBLEMS_OF_CHANGES = (*_PROBLEMS, "already_delivered", *PROBLEMS_OF_WRITES)
+
+MESSAGE: dict[str, HttpOperation] = {
+    "GET": HttpOperation(
+        id="getMessage",
+        summary="A message with its delivery state",
+        tag="Messages",
+        role=Role.CONSUME,
+        has_large_answers=True,
+        text="States: `delayed` waits for its due time; `ready` waits for delivery; `leased` is in flight; `acked` is "
+        "settled, or was delivered without a lease; `dead` was dead-lettered.",
+        parameters=(CONSUMER, MAX, AFTER, CONSISTENCY),
+        headers=(MIN_INDEX,),
+        replies=(HttpReply(text="The message.", body=ExplainedMessageAnswer, headers=("Link",)),),
+        problems=(*_PROBLEMS, "consumer_not_found", *PROBLEMS_OF_READS),
+    ),
+    "PATCH": HttpOperation(
+        id="patchMessage",
+        summary="Change the priority or due time of a message that was never delivered",
+        tag="Messages",
+        role=Role.PUBLISH,
+        text="Omitted fields stay unchanged. Safe to repeat. Content and consumers are shown to the role `consume`.",
+        headers=(MIN_INDEX,),
+        body=Body(content={JSON: MessageChangeBody}, examples={JSON: {"priority": "high"}}),
+        replies=(HttpReply(text="The changed message.", body=ExplainedMessageAnswer),),
+        problems=("unknown_priority", "delayed_full", *_PROBLEMS_OF_CHANGES),
+    ),
+    "DELETE": HttpOperation(
+        id="deleteMessage",
+        summary="Cancel a message that was never delivered",
+        tag="Messages",
+        role=Role.PUBLISH,
+        text="It is never delivered afterwards. Safe to repeat: 404 means that it is already gone.",
+        headers=(MIN_INDEX,),
+        replies=(HttpReply(text="The message is cancelled.", body=MessageCancelledAnswer),),
+        problems=("request_timeout", "body_too_large", *_PROBLEMS_OF_CHANGES),
+    ),
+}
+
+
+class SingleMessageRoutes:
+    """Handlers that call one broker service."""
+
+    def __init__(self, service: Service, *, json_depth_max: int) -> None:
+        self._service = service
+        self._json_depth_max = json_depth_max
+
+    def routes(self) -> list[Route]:
+        methods = ("GET", "HEAD", "PATCH", "DELETE")
+        return [Route(methods, "/v1/topics/{topic}/messages/{id}", self.message, MESSAGE)]
+
+    async def message(self, call: Request) -> Response:
+        """Reads, changes or cancels one message, by method."""
+        topic = read_name(call.topic, "topic")
+        query = Query(call.query, call.operation.parameters)
+        message = read_message_id(call.variable("id"))
+        match call.method:
+            case "PATCH":
+                return await self._change(call, topic, message)
+            case "DELETE":
+                return await self._cancel(call, topic, message)
+            case _:
+                return await self._explain(call, query, topic, message)
+
+    async def _explain(self, call: Request, query: Query, topic: str, message: MessageId) -> Response:
+        consumer, after = query.name(CONSUMER), query.name(AFTER)
+        if consumer is not None and after is not None:
+            raise bad_field("after", "parameters 'after' and 'consumer' exclude each other; send one of them")
+        limit = query.number_or_default(MAX)
+        await wait_to_read(self._service, call, query)
+        request = ExplainRequest(
+            topic=topic, id=message, consumer=consumer, after=after or "", limit=limit, deadline_ms=call.deadline_ms
+        )
+        found = await self._service.explain_message(request)
+        if not found.has_more:
+            return _answer(found)
+        following: dict[str, int | str] = {MAX.name: limit, AFTER.name: found.consumers[-1].consumer}
+        return _answer(found, next_page(f"/v1/topics/{topic}/messages/{message}", following, query))
+
+    async def _change(self, call: Request, topic: str, message: MessageId) -> Response:
+        data, body = await call.body(), MessageChangeBody()
+        if data:
+            check_content_type(call.header("Content-Type"), call.header("Content-Encoding"))
+            body = read_body(data, MessageChangeBody, depth_max=self._json_depth_max, example=CHANGE_EXAMPLE)
+        if body.priority is None and body.delay_ms is None and body.due_at is None:
+            text = f"the body changes nothing; give 'priority', 'delayMs' or 'dueAt', such as {CHANGE_EXAMPLE}"
+            raise bad_field("body", text)
+        if body.delay_ms is not None and body.due_at is not None:
+            raise bad_field("dueAt", "fields 'delayMs' and 'dueAt' exclude each other; send one of them")
+        due_ms = None if body.due_at is None else read_time_ms(body.due_at, "dueAt")
+        await wait_min_index(self._service, call)
+        request = ChangeRequest(
+            topic=topic,
+            id=message,
+            priority=body.priority,
+            delay_ms=body.delay_ms,
+            due_ms=due_ms,
+            deadline_ms=call.deadline_ms,
+        )
+        call.caller.check(1)  # The message is stored again; its size is known only afterwards.
+        changed = await self._service.change_message(request)
+        call.caller.take(0, len(changed.message))
+        if not call.caller.may(Role.CONSUME, topic):  # It may be another publisher's.
+            changed = msgspec.structs.replace(
+                changed, message=b"null", headers=None, partition_key=None, consumers=(), has_more=False
+            )
+        return _answer(changed)
+
+    async def _cancel(self, call: Request, topic: str, message: MessageId) -> Response:
+        if await call.body():
+            raise bad_field("body", "a message is cancelled without a body; send an empty one")
+        await wait_min_index(self._service, call)
+        index = await self._service.cancel_message(topic, message, deadline_ms=call.deadline_ms)
+        return Response(encode(MessageCancelledAnswer(CANCELLED, topic, str(message))), index=index)
+
+
+def _answer(message: ExplainedMessage, link: dict[str, str] | None = None) -> Response:
+    return Response(encode(shown_message(message)), index=message.index, headers=link or {})

@@ -1,0 +1,71 @@
+"""Due work besides the end of leases: unused consumers, dead messages, old attempts, unfinished redrives.
+
+Rules (P12, P15):
+- The proposer names consumers and dead-letter topics that may have due work; each is checked again by elapsed time.
+- Unused consumers are deleted, dead messages dead-lettered, expired attempts dropped, and redrives continued, as far
+  as the entry has room.
+- An event names those with work left, so that they are proposed again.
+"""
+
+from __future__ import annotations
+
+from falconq_cluster.machine.commands.consumers import Expire
+from falconq_cluster.machine.delivery.repeated_pulls import forget_over, has_over
+from falconq_cluster.machine.events import ConsumerExpired, ExpireApplied, InFlightChanged, LeftUndone
+from falconq_cluster.machine.operations.consumers import delete_consumer, is_abandoned
+from falconq_cluster.machine.operations.dead_letters.dead_letters import dead_letter_failed
+from falconq_cluster.machine.operations.dead_letters.redrive import redrive_on
+from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
+from falconq_cluster.machine.transaction import Transaction
+
+ATTEMPTS_LATE_MS = 60_000
+"""Delay before Expire drops an expired attempt: a consumer that continues to pull drops it earlier by itself."""
+EXPIRED_MAX = 100
+"""Consumers, and also topics, that one operation checks."""
+
+
+def is_due(consumer: ConsumerState, elapsed_ms: int) -> bool:
+    """Whether an Expire has work for the consumer at this elapsed time. Reads only."""
+    if consumer.in_flight.has_dead_at(elapsed_ms) or is_abandoned(consumer, elapsed_ms):
+        return True
+    return has_over(consumer, elapsed_ms - ATTEMPTS_LATE_MS)
+
+
+def expire(tx: Transaction, operation: Expire) -> None:
+    """Does the due work of the named consumers and redrives; LeftUndone names the rest."""
+    left: list[tuple[str, str]] = []
+    for name in operation.consumers[:EXPIRED_MAX]:
+        found = _find(tx.state, *name)
+        if found is not None and _expire_consumer(tx, *found):
+            left.append(name)
+    redrives: list[str] = []
+    for topic_name in operation.redrives[:EXPIRED_MAX]:
+        dead_topic = tx.state.topics.get(topic_name)
+        if dead_topic is not None and dead_topic.redrive_left:
+            redrive_on(tx, dead_topic)
+            if dead_topic.redrive_left:
+                redrives.append(topic_name)
+    tx.events.append(ExpireApplied())
+    if left or redrives:
+        tx.events.append(LeftUndone(tuple(left), tuple(redrives)))
+
+
+def _expire_consumer(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> bool:
+    """Does the consumer's due work; returns whether some is left."""
+    if consumer.in_flight.advance(tx.elapsed_ms):
+        tx.events.append(InFlightChanged(topic.name, consumer.name))
+    if consumer.in_flight.first_dead() is not None:
+        dead_letter_failed(tx, topic, consumer)
+        return consumer.in_flight.first_dead() is not None
+    if is_abandoned(consumer, tx.elapsed_ms):
+        delete_consumer(tx, topic, consumer)
+        tx.events.append(ConsumerExpired(topic.name, consumer.name, tx.elapsed_ms - consumer.used_ms))
+        return False
+    tx.move_count_left -= forget_over(tx, topic, consumer, tx.move_count_left)
+    return has_over(consumer, tx.elapsed_ms)
+
+
+def _find(state: State, topic_name: str, name: str) -> tuple[TopicState, ConsumerState] | None:
+    topic = state.topics.get(topic_name)
+    consumer = None if topic is None else topic.consumers.get(name)
+    return None if topic is None or consumer is None else (topic, consumer)

@@ -1,0 +1,108 @@
+"""Bulletins: members tell each other their events and how they are, so that each can show the whole cluster.
+
+Rules:
+- They travel beside the log: most is to be told while there is no leader (docs/adr/bulletins.md).
+- Each has a digest of the sender's events. A member with another digest is sent all events, once a second; that repairs
+  lost bulletins, partitions and restarts alike.
+- Fields are only added, with a default: members of other releases read them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+
+from falconq_cluster.clock import Clock, Timer, until_tick_ms
+from falconq_cluster.gateway.ports import ClusterEvent
+from falconq_cluster.gateway.rendering.cluster_shapes import ReportAnswer
+from falconq_cluster.node.history import History
+from falconq_cluster.raft.frames import Bulletin, Frame
+from falconq_cluster.raft.mailbox import Mailbox
+
+REPORT_MS = 1000
+
+
+class _Content(msgspec.Struct, frozen=True):
+    report: ReportAnswer
+    digest: bytes
+    events: list[ClusterEvent]
+
+
+class Bulletins:
+    """Sends and reads the bulletins of one member, from `start` to `stop`."""
+
+    def __init__(
+        self,
+        history: History,
+        mailbox: Mailbox,
+        *,
+        send: Callable[[str, Frame], None],
+        report: Callable[[], ReportAnswer],
+        clock: Clock,
+    ) -> None:
+        self._history = history
+        self._mailbox = mailbox
+        self._send = send
+        self.own_report = report
+        self._clock = clock
+        self._reports: dict[str, tuple[ReportAnswer, int]] = {}
+        """Member -> its last report, and when that came."""
+        self._differing: set[str] = set()
+        self._is_due = False
+        self._timer: Timer | None = None
+
+    def report_of(self, member: str) -> ReportAnswer | None:
+        """The last report of another member, with its age; None if it has sent none."""
+        if member not in self._reports:
+            return None
+        report, at_ms = self._reports[member]
+        return msgspec.structs.replace(report, age_ms=self._clock.monotonic_ms() - at_ms)
+
+    def start(self) -> None:
+        self._history.on_event = self._mailbox.on_arrival = self._exchange_soon
+        self._report()
+
+    def stop(self) -> None:
+        """Sends the last events."""
+        self._history.on_event = self._mailbox.on_arrival = lambda: None
+        if self._timer is not None:
+            self._timer.cancel()
+        self._write(all_events_to=set())
+
+    def _report(self) -> None:
+        self._timer = self._clock.call_later(until_tick_ms(self._clock, REPORT_MS), self._report)
+        differing, self._differing = self._differing, set()
+        self._write(all_events_to=differing)
+
+    def _exchange_soon(self) -> None:
+        """Called within the driver's steps, where an exception would end the process."""
+        if not self._is_due:
+            self._is_due = True
+            self._clock.call_later(0, self._exchange)
+
+    def _exchange(self) -> None:
+        self._is_due = False
+        while self._mailbox.unread:
+            self._read(*self._mailbox.unread.popleft())
+        if self._history.unsent:
+            self._write(all_events_to=set())
+
+    def _read(self, member: str, data: bytes) -> None:
+        content = msgspec.msgpack.decode(data, type=_Content)
+        self._reports[member] = content.report, self._clock.monotonic_ms()
+        for event in content.events:
+            self._history.events.add(event)
+        if content.digest == self._history.events.digest():
+            self._differing.discard(member)
+        else:
+            self._differing.add(member)
+
+    def _write(self, *, all_events_to: set[str]) -> None:
+        events, new = self._history.events, list(self._history.unsent)
+        self._history.unsent.clear()
+        report, digest = self.own_report(), events.digest()
+        for member, takes_bulletins in self._mailbox.takers.items():
+            if takes_bulletins:
+                content = _Content(report, digest, events.kept if member in all_events_to else new)
+                self._send(member, Bulletin(msgspec.msgpack.encode(content)))

@@ -1,0 +1,67 @@
+"""The report of a member about itself: its log, its disk, its pauses.
+
+Rules:
+- Means are those of the node's metrics, over the last second in which there was anything to count.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from falconq_cluster.clock import Clock
+from falconq_cluster.gateway.rendering.cluster_shapes import DiskAnswer, ReportAnswer
+from falconq_cluster.gateway.rendering.times import rfc3339
+from falconq_cluster.node.disk_space import space_of
+from falconq_cluster.node.node import Node
+from falconq_cluster.telemetry import Metrics
+from falconq_cluster.telemetry.collectors import Durations
+
+WINDOW_MS = 1000
+
+
+class Vitals:
+    """Reads one node."""
+
+    def __init__(self, node: Node, metrics: Metrics, clock: Clock, admin_address: str | None) -> None:
+        self._admin_address = admin_address
+        self._node = node
+        self._clock = clock
+        self._started_at = rfc3339(clock.wall_ms())
+        self._sync = _RecentMean(metrics.journal_sync_latency)
+        self._loop_delay = _RecentMean(metrics.loop_delay)
+        self._disk = DiskAnswer(0, 0)
+
+    def report(self) -> ReportAnswer:
+        node, raft, now_ms = self._node, self._node.raft, self._clock.monotonic_ms()
+        with suppress(OSError):  # The disk's own watch logs it, and the rest is wanted all the more.
+            self._disk = DiskAnswer(*space_of(node.settings.data_dir))
+        return ReportAnswer(
+            age_ms=0,
+            started_at=self._started_at,
+            reasons=raft.readiness(),
+            term=raft.term,
+            first_index=node.journal.first_index,
+            last_index=node.journal.last_index,
+            commit_index=raft.commit_index,
+            applied_index=raft.applied_index,
+            lags_ms={name: lag_ms for name in raft.members if (lag_ms := raft.lag_ms(name)) is not None},
+            sync_us=self._sync.read_us(now_ms),
+            loop_delay_us=self._loop_delay.read_us(now_ms),
+            waiting_operations=node.proposals.outbox.waiting_count,
+            journal_bytes=node.journal.bytes_on_disk,
+            disk=self._disk,
+            admin_address=self._admin_address,
+        )
+
+
+class _RecentMean:
+    def __init__(self, durations: Durations) -> None:
+        self._durations = durations
+        self._count = self._sum_ns = self._mean_us = self._due_ms = 0
+
+    def read_us(self, now_ms: int) -> int:
+        count, sum_ns = sum(self._durations.counts), self._durations.sum_ns
+        if now_ms >= self._due_ms and count > self._count:
+            self._mean_us = (sum_ns - self._sum_ns) // (count - self._count) // 1000
+            self._count, self._sum_ns, self._due_ms = count, sum_ns, now_ms + WINDOW_MS
+        return self._mean_us

@@ -1,0 +1,257 @@
+"""The architecture holds: imports go down the layers, the machine is pure, and each library has its place."""
+
+from __future__ import annotations
+
+import ast
+import re
+import subprocess
+from collections.abc import Iterator
+from functools import cache
+from graphlib import CycleError, TopologicalSorter
+from pathlib import Path
+
+import pytest
+from prometheus_client import CollectorRegistry
+
+from falconq_cluster.telemetry import Metrics
+
+ROOT = Path(__file__).parents[2]
+PACKAGE = "falconq_cluster"
+
+LAYERS = (
+    # From the lowest to the highest; a module imports from its own layer or from those before it. Anything new has to
+    # be placed here.
+    "errors",
+    "client",
+    "tasks",
+    "celery",
+    "clock",
+    "tls",
+    "telemetry",
+    "config",
+    "storage",
+    "machine/limits",
+    "machine/settings",
+    "machine/versions",
+    "machine/events",
+    "machine/commands",
+    "machine/format",
+    "machine/state",
+    "machine/transaction",
+    "machine/delivery",
+    "machine/operations",
+    "machine/machine",
+    "machine/views",
+    "raft",
+    "broker",
+    "auth",
+    "gateway",
+    "node",
+    "dev",
+    "bench",
+    "assembly",
+    "app",
+    "cli",
+    "entry",
+    "__main__",
+)
+ONLY_IN: dict[str, tuple[str, ...]] = {
+    # Library -> the parts that may import it.
+    "aiohttp": ("gateway", "client/connections/async_transport"),
+    "plyvel": ("storage/library",),
+    "plyvel_next": ("storage/library",),
+    "pysyncobj": ("raft",),
+    "prometheus_client": ("telemetry", "app"),
+    "typer": ("cli",),
+    "rich": ("cli", "dev"),
+    "pydantic": ("config", "cli/serve"),
+    "pydantic_settings": ("config",),
+    "uvloop": ("app", "bench/load"),
+    "yaml": ("cli/apply",),
+    "cryptography": ("cli/certificate_authority",),
+    "opentelemetry": ("gateway/telemetry/tracing", "client/tracing"),
+    "dramatiq": ("tasks/dramatiq",),
+    "taskiq": ("tasks/taskiq",),
+    "kombu": ("celery",),
+    "jwt": ("auth/jwks", "auth/jwt"),
+}
+MACHINE_MAY_IMPORT = frozenset(
+    [
+        "__future__",
+        "base64",
+        "bisect",
+        "collections",
+        "dataclasses",
+        "enum",
+        "functools",
+        "hashlib",
+        "heapq",
+        "itertools",
+        "math",  # For whole numbers: no float literal is allowed here, and no division.
+        "operator",
+        "re",
+        "struct",
+        "typing",
+        "zlib",
+    ]
+) | {"msgspec", PACKAGE}
+NOT_IN_MACHINE = frozenset(("hash", "id", "open", "input", "eval", "exec"))
+CALLBACK_LAYERS = ("machine", "storage", "broker", "raft")
+MAY_AWAIT = (
+    "broker/broker",
+    "broker/proposals/futures",
+    "broker/appends",
+    "broker/batches",
+    "broker/plain_batches",
+    "broker/consumers",
+    "broker/publish",
+    "broker/quotas/admission",
+    "raft/transport",
+    "raft/disk_worker",
+)
+"""Below the gateway, only what faces the event loop knows asyncio: the simulation runs all the rest."""
+CLOCK_READERS = (
+    "clock",
+    "client",
+    "tasks",
+    "celery",
+    "cli/publish",
+    "bench/load",
+    "dev",
+    "raft/disk_worker",
+    "node/probe",
+)
+"""`node/probe` and `dev` wait for other processes, `raft/disk_worker` times a job on another thread, `client`,
+`celery`, `cli` and `bench` run in programs of others; all else asks the Clock."""
+ELSEWHERE = re.compile(r"/work/|/tmp/venv|/root/|/home/\w|\bTODO\b|\bFIXME\b|\bXXX\b")
+METRIC_NAME = re.compile(r"(falconq|process)(_[a-z]+){2,}")
+
+
+def part_of(path: Path) -> str:
+    """`broker/service` for falconq_cluster/broker/service.py."""
+    return path.relative_to(ROOT / PACKAGE).with_suffix("").as_posix()
+
+
+def layer_of(part: str) -> str:
+    """The layer of a module, by its folders."""
+    [layer] = [layer for layer in LAYERS if part == layer or part.startswith(f"{layer}/")]
+    return layer
+
+
+def is_within(part: str, places: tuple[str, ...]) -> bool:
+    return any(part == place or part.startswith((f"{place}/", f"{place}_")) for place in places)
+
+
+@cache
+def tree_of(path: Path) -> ast.Module:
+    return ast.parse(path.read_text(), str(path))
+
+
+def imports_of(path: Path) -> Iterator[str]:
+    """Full names of the modules that a file imports."""
+    for node in ast.walk(tree_of(path)):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom) and node.module is not None:
+            assert node.level == 0, f"{path}: imports are absolute"
+            yield node.module
+            yield from (f"{node.module}.{alias.name}" for alias in node.names if node.module == PACKAGE)
+
+
+def imported_modules(path: Path) -> Iterator[str]:
+    """Names that may be modules: `a.b` and `a.b.c` of `from a.b import c`."""
+    for node in ast.walk(tree_of(path)):
+        if isinstance(node, ast.ImportFrom) and node.module is not None:
+            yield node.module
+            yield from (f"{node.module}.{alias.name}" for alias in node.names)
+
+
+SOURCES = sorted((ROOT / PACKAGE).rglob("*.py"))
+MODULES = [path for path in SOURCES if path != ROOT / PACKAGE / "__init__.py"]
+TESTS = sorted((ROOT / "tests").rglob("*.py"))
+by_part = pytest.mark.parametrize("path", MODULES, ids=part_of)
+
+
+def tracked_files() -> list[Path]:
+    listed = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, check=False)
+    names = listed.stdout.decode().split("\0") if listed.returncode == 0 else []
+    return [ROOT / name for name in names if name and (ROOT / name).is_file()]
+
+
+@by_part
+def test_imports_go_down_only(path: Path) -> None:
+    part = part_of(path)
+    for name in imports_of(path):
+        if name.startswith(f"{PACKAGE}."):
+            other = name.removeprefix(f"{PACKAGE}.").replace(".", "/")
+            if other == "__version__":
+                continue
+            assert LAYERS.index(layer_of(other)) <= LAYERS.index(layer_of(part)), (
+                f"{part} imports {other}, a layer above it"
+            )
+
+
+def test_no_modules_import_each_other_in_a_circle() -> None:
+    """Imports for types alone and those inside functions count as well; so do tests."""
+    files = {path.relative_to(ROOT).with_suffix("").as_posix().replace("/", "."): path for path in SOURCES + TESTS}
+    graph = {name: {other for other in imported_modules(path) if other in files} for name, path in files.items()}
+    try:
+        TopologicalSorter(graph).prepare()
+    except CycleError as error:
+        pytest.fail(" -> ".join(error.args[1]))
+
+
+@by_part
+def test_each_library_has_its_place(path: Path) -> None:
+    part = part_of(path)
+    for name in imports_of(path):
+        places = ONLY_IN.get(name.split(".")[0])
+        assert places is None or is_within(part, places), f"{part} imports {name}; only {places} may"
+
+
+@pytest.mark.parametrize("path", [path for path in MODULES if part_of(path).startswith("machine/")], ids=part_of)
+def test_the_machine_is_pure(path: Path) -> None:
+    for name in imports_of(path):
+        assert name.split(".")[0] in MACHINE_MAY_IMPORT, f"{path.name} imports {name}"
+    for node in ast.walk(tree_of(path)):
+        if isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
+            assert node.func.id not in NOT_IN_MACHINE, f"{path.name}:{node.lineno} calls {node.func.id}"
+        assert not (isinstance(node, ast.Constant) and isinstance(node.value, float)), f"{path.name}:{node.lineno}"
+
+
+@by_part
+def test_below_the_gateway_only_what_faces_the_loop_knows_asyncio(path: Path) -> None:
+    part = part_of(path)
+    if part.split("/", 1)[0] not in CALLBACK_LAYERS or is_within(part, MAY_AWAIT):
+        return
+    assert "asyncio" not in {name.split(".")[0] for name in imports_of(path)}
+
+
+@by_part
+def test_only_the_clock_reads_a_clock(path: Path) -> None:
+    if not is_within(part_of(path), CLOCK_READERS):
+        assert "time" not in {name.split(".")[0] for name in imports_of(path)}
+
+
+@by_part
+def test_no_module_keeps_state_that_changes(path: Path) -> None:
+    for node in tree_of(path).body:
+        value = node.value if isinstance(node, ast.Assign | ast.AnnAssign) else None
+        is_mutable = isinstance(value, ast.List | ast.Set | ast.ListComp | ast.SetComp)
+        assert not is_mutable, f"{path.name}:{node.lineno} is a list or set; use a tuple or frozenset"
+        assert not isinstance(node, ast.Global)
+
+
+def test_metrics_are_named_by_one_pattern() -> None:
+    registry = CollectorRegistry()
+    Metrics(registry)
+    for metric in registry.collect():
+        assert METRIC_NAME.fullmatch(metric.name), metric.name
+
+
+def test_nothing_tells_of_the_machine_it_was_written_on() -> None:
+    for path in tracked_files():
+        if path == Path(__file__) or path.suffix in (".png", ".svg"):
+            continue
+        found = ELSEWHERE.search(path.read_text(errors="replace"))
+        assert found is None, f"{path.relative_to(ROOT)}: {found and found[0]}"

@@ -1,0 +1,91 @@
+"""Members end up with the same events, whatever became of their bulletins."""
+
+from __future__ import annotations
+
+import random
+from functools import partial
+
+import pytest
+
+from falconq_cluster.gateway.rendering.cluster_shapes import DiskAnswer, ReportAnswer
+from falconq_cluster.node.events import EVENTS_MAX
+from falconq_cluster.node.gossip import REPORT_MS, Bulletins
+from falconq_cluster.node.history import History
+from falconq_cluster.raft.frames import Bulletin, Frame
+from falconq_cluster.raft.mailbox import Mailbox
+from tests.unit.broker.manual_clock import ManualClock
+
+PERIOD_MS = 100
+NAMES = ("n1", "n2", "n3")
+REPORT = ReportAnswer(0, "", [], 1, 1, 9, 9, 9, {}, 500, 0, 0, 0, DiskAnswer(1, 2))
+
+
+class Members:
+    """Three members on a network that loses a share of all frames."""
+
+    def __init__(self, seed: int = 0) -> None:
+        self.clock, self.chance, self.loss = ManualClock(), random.Random(seed), 0.0
+        self.histories: dict[str, History] = {}
+        self.bulletins: dict[str, Bulletins] = {}
+        self.mailboxes = {name: Mailbox() for name in NAMES}
+        self.sent: list[tuple[str, int]] = []
+        for name in NAMES:
+            self.start(name)
+            self.mailboxes[name].takers = {other: True for other in NAMES if other != name}
+
+    def start(self, name: str) -> None:
+        history = self.histories[name] = History(name, self.clock, lambda event, **_: None, lambda: (0, 0))
+        send = partial(self._send, name)
+        self.bulletins[name] = Bulletins(
+            history, self.mailboxes[name], send=send, report=lambda: REPORT, clock=self.clock
+        )
+        self.bulletins[name].start()
+
+    def _send(self, sender: str, to: str, frame: Frame) -> None:
+        assert isinstance(frame, Bulletin)
+        self.sent.append((to, len(frame.content)))
+        if self.chance.random() >= self.loss:
+            self.mailboxes[to].received(sender, frame)
+
+    def run(self, duration_ms: int) -> None:
+        for _ in range(duration_ms // PERIOD_MS):
+            self.clock.now_ms += PERIOD_MS
+            self.clock.run_due()
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_after_losses_and_a_restart_all_have_the_same_events_and_send_them_no_more(seed: int) -> None:
+    members = Members(seed)
+    members.loss = 0.7
+    for number in range(2 * EVENTS_MAX):
+        members.histories[members.chance.choice(NAMES)].log("disk_low", free_bytes=number)
+        if number % 20 == 0:
+            members.run(PERIOD_MS)
+    members.bulletins["n2"].stop()
+    members.start("n2")
+    members.loss = 0
+    members.run(4 * REPORT_MS)
+    first, second, third = (history.events.kept for history in members.histories.values())
+    assert first == second == third
+    assert len({event.id for event in first}) == EVENTS_MAX
+    members.sent.clear()
+    members.run(REPORT_MS)
+    assert [size < 300 for _, size in members.sent] == [True] * 6
+
+
+def test_a_member_of_an_older_release_is_sent_nothing() -> None:
+    members = Members()
+    members.mailboxes["n1"].takers["n3"] = members.mailboxes["n2"].takers["n3"] = False
+    members.run(REPORT_MS)
+    assert {to for to, _ in members.sent} == {"n1", "n2"}
+
+
+def test_the_report_of_a_silent_member_stays_and_says_its_age() -> None:
+    members = Members()
+    assert members.bulletins["n2"].report_of("n1") is None
+    members.run(REPORT_MS + PERIOD_MS)
+    members.loss = 1
+    members.run(5000)
+    report = members.bulletins["n2"].report_of("n1")
+    assert report is not None
+    assert (report.last_index, report.age_ms // 1000) == (9, 5)
