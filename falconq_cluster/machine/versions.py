@@ -16,14 +16,18 @@ from falconq_cluster import __version__
 from falconq_cluster.errors import ConfigurationError, FalconQError
 
 FIRST_VERSION = 1
-LATEST_VERSION = 7
-"""What this release reads and writes. Raise it with the first operation, row or result that earlier ones lack.
+LATEST_VERSION = 8
+"""The version that this release reads and writes. Raise it for the first change after a release that needs one.
 
-2 has quotas of topics and access tokens, and appends of many messages with keys. In 3, members change while the cluster
-serves. 4 has lease runs and binary messages. 5 corrects the policy `aged` for consumers with an order. In 6,
-delayed messages count for quotas and are erased with their topic, and a redrive checks where dead letters came from.
-In 7, redrives and changes of messages stay within quotas, dead letters never join an ordinary topic, the
-rolling hash takes checksums of large values, and the id of an event acknowledges only its own line of streams.
+- Version 2 adds quotas of topics and access tokens, and appends of many messages with keys.
+- Version 3 lets members change while the cluster serves.
+- Version 4 adds lease runs and binary messages.
+- Version 5 corrects the policy `aged` for ordered consumers.
+- In version 6, delayed messages count toward quotas and are erased with their topic, and a redrive checks where dead
+  letters came from.
+- In version 7 (release 0.1.0), redrives and changes of messages stay within quotas, dead letters never join an ordinary
+  topic, the rolling hash takes checksums of large values, and an event's id acknowledges only its own line of streams.
+- Version 8 (release 0.2.0) adds what the constants with that value describe below.
 """
 LEASE_RUNS_VERSION = BINARY_VERSION = 4
 AGED_ORDER_VERSION = 5

@@ -1,14 +1,14 @@
 """Writes a data directory and its backup with every kind of stored pair, to be read by all later releases.
 
-    python -m tests.stored.make tests/stored/version-7.tar.gz
+    python -m tests.stored.make
 
-Run it only for a new cluster version, with a new name: a file that is here once is never written again.
+The command writes the file of the latest cluster version. Run it again whenever that version gains an operation or a
+row, and to resolve a merge conflict in the file. The file of a released version is never written again.
 """
 
 from __future__ import annotations
 
 import random
-import sys
 import tarfile
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -48,6 +48,7 @@ from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.machine import NO_OP
 from falconq_cluster.machine.operations.dedupe import digest_of
 from falconq_cluster.machine.settings import AGED, WEIGHTED, Quotas, Retention, Retry, Scheduler, TopicSettings
+from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.raft.journal.journal import Journal
 from falconq_cluster.raft.membership.disk_identity import load_or_create_identity
 from falconq_cluster.raft.replica import Replica
@@ -55,7 +56,10 @@ from falconq_cluster.raft.snapshots.backup import write_backup
 from falconq_cluster.raft.snapshots.transfer import KEY_SPACE_END
 from falconq_cluster.storage.files import RealFileSystem
 from falconq_cluster.storage.leveldb import LevelStore
+from tests.stored.opened import archive_of
 
+RELEASED_VERSION = 7
+"""The cluster version of the latest release."""
 START_MS = 1_700_000_000_000
 SEGMENT_BYTES = 4096
 NONCE = bytes(range(16))
@@ -131,6 +135,8 @@ def commands(disk_id: str) -> list[list[AnyOperation]]:
         [AppendMany(0, "shares", [Part(0, 0, 1, pack_record(b"6"), delay_ms=10**10)], may_create=True)],
         [RaiseVersion(7)],
         [append("runs", "7" * 2000)],
+        [RaiseVersion(8)],
+        # Each feature of version 8 uses topics of its own.
     ]
 
 
@@ -167,8 +173,10 @@ def write(directory: Path) -> None:
         log.unlink()
 
 
-def main(target: str) -> None:
-    with TemporaryDirectory() as directory, tarfile.open(target, "x:gz") as archive:
+def main() -> None:
+    if LATEST_VERSION <= RELEASED_VERSION:
+        raise SystemExit(f"Version {LATEST_VERSION} is released, so its file stays. Raise LATEST_VERSION first.")
+    with TemporaryDirectory() as directory, tarfile.open(archive_of(LATEST_VERSION), "w:gz") as archive:
         write(Path(directory))
         archive.add(directory, ".", filter=_without_owner)
 
@@ -181,4 +189,4 @@ def _without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main()

@@ -5,13 +5,13 @@ from __future__ import annotations
 import tarfile
 from pathlib import Path
 
-VERSION_1 = Path(__file__).with_name("version-1.tar.gz")
-VERSION_2 = Path(__file__).with_name("version-2.tar.gz")
-VERSION_3 = Path(__file__).with_name("version-3.tar.gz")
-VERSION_4 = Path(__file__).with_name("version-4.tar.gz")
-VERSION_5 = Path(__file__).with_name("version-5.tar.gz")
-VERSION_6 = Path(__file__).with_name("version-6.tar.gz")
-VERSION_7 = Path(__file__).with_name("version-7.tar.gz")
+
+def archive_of(version: int) -> Path:
+    """The file that `make.py` wrote for this cluster version."""
+    return Path(__file__).with_name(f"version-{version}.tar.gz")
+
+
+VERSION_1 = archive_of(1)
 
 
 def unpack(archive: Path, directory: Path) -> Path:

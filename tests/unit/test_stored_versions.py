@@ -13,6 +13,7 @@ from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.settings import NO_QUOTAS
 from falconq_cluster.machine.state.in_flight import Phase
+from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.node.offline import check_backup, restore_backup
 from falconq_cluster.node.verification import verify
@@ -24,8 +25,8 @@ from falconq_cluster.storage.files import RealFileSystem
 from falconq_cluster.storage.leveldb import LevelStore
 from falconq_cluster.storage.store import Reader
 from tests.memory_store import MemoryStore
-from tests.stored.make import QUOTAS
-from tests.stored.opened import VERSION_1, VERSION_2, VERSION_3, VERSION_4, VERSION_5, VERSION_6, VERSION_7, unpack
+from tests.stored.make import QUOTAS, write
+from tests.stored.opened import archive_of, unpack
 from tests.unit.machine.test_golden import ROWS
 
 HELD = {
@@ -45,11 +46,9 @@ IN_FLIGHT = {
 """Consumer of `jobs` -> (partition, offset, phase) of what it has in flight."""
 
 
-@pytest.fixture(
-    params=[VERSION_1, VERSION_2, VERSION_3, VERSION_4, VERSION_5, VERSION_6, VERSION_7], ids=list("1234567")
-)
+@pytest.fixture(params=range(1, LATEST_VERSION + 1))
 def data(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    return unpack(request.param, tmp_path)
+    return unpack(archive_of(request.param), tmp_path)
 
 
 @contextmanager
@@ -80,14 +79,16 @@ def test_a_data_directory_is_read_with_all_that_it_holds(data: Path) -> None:
             large = ["7" * 2000] if state.cluster.version >= 7 else []
             assert held.pop("runs") == ["60", "61", "62", "63", '"YmluYXJ5"', *large]
             assert [each.offset for each in state.topics["runs"].consumers["c"].in_flight] == [0, 3, 4]
-        assert held == HELD
+        assert {name: held[name] for name in HELD} == HELD
+        assert state.cluster.version >= 8 or held.keys() == HELD.keys()
         in_flight = {
             name: sorted((held.partition, held.offset, held.phase) for held in consumer.in_flight)
             for name, consumer in state.topics["jobs"].consumers.items()
         }
         assert in_flight == IN_FLIGHT
         has_sizes = state.cluster.version >= 6
-        assert (state.delays.count, len(state.deletions)) == (2 + has_sizes, 2)
+        assert sum(state.topics[name].delayed_count for name in HELD) == 2 + has_sizes
+        assert state.cluster.version >= 8 or len(state.deletions) == 2
         assert bool(state.topics["shares"].delayed_bytes) == has_sizes
         tokens = {name: token.quotas for name, token in state.tokens.items()}
         assert tokens == {"ci": NO_QUOTAS} | ({"limited": QUOTAS} if state.cluster.version > 1 else {})
@@ -116,10 +117,19 @@ def test_a_journal_writes_the_same_bytes_as_then(data: Path) -> None:
 
 def test_a_backup_is_restored_pair_for_pair(data: Path, tmp_path: Path) -> None:
     backup, restored = data.with_name("backup"), tmp_path / "restored"
-    assert check_backup(backup).head.index in (32, 35, 37, 40, 41, 43, 45)
     restore_backup(backup, restored)
     assert verify(restored, lambda *_: None).problems == []
     with replica_of(data) as old, replica_of(restored) as new:
+        assert check_backup(backup).head.index == old.machine.applied_index
+        assert pairs_of(new.store) == pairs_of(old.store)
+
+
+def test_the_file_of_the_latest_version_has_all_that_its_script_writes(tmp_path: Path) -> None:
+    """If this fails, run `python -m tests.stored.make`."""
+    write(tmp_path)
+    stored = unpack(archive_of(LATEST_VERSION), tmp_path / "stored")
+    with replica_of(stored) as old, replica_of(tmp_path / "data") as new:
+        assert old.machine.cluster.version == LATEST_VERSION
         assert pairs_of(new.store) == pairs_of(old.store)
 
 

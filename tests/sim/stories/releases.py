@@ -8,6 +8,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 
+from falconq_cluster.machine.versions import LATEST_VERSION
 from tests.sim.run import Run
 from tests.sim.world.cluster import Host, SimCluster
 from tests.sim.world.nodes import RunningNode
@@ -32,7 +33,7 @@ class ReleaseLines(ABC):
     def _install(self, version: str, *names: str) -> None:
         """The release that these nodes run from their next start on reads cluster versions up to this one."""
         for host in self._hosts(names):
-            host.reads_version = int(version)
+            host.reads_version = _number(version)
 
     def _expect_version(self, version: str, seconds: str) -> None:
         """Every node that runs has applied this version of the cluster."""
@@ -40,7 +41,7 @@ class ReleaseLines(ABC):
         def is_true() -> bool:
             nodes = [host.node for host in self.cluster.live_hosts()]
             found = {node.node.machine.cluster.version for node in nodes if isinstance(node, RunningNode)}
-            return found == {int(version)}
+            return found == {_number(version)}
 
         if not is_true() and not self._pass(float(seconds), is_true):
             raise Violation(self.run.states())
@@ -50,3 +51,8 @@ class ReleaseLines(ABC):
         host, before = self._host(name), self.cluster.counts.refusals_to_start
         if not self._pass(float(seconds), lambda: self.cluster.counts.refusals_to_start > before and not host.node):
             raise Violation(self.run.states())
+
+
+def _number(version: str) -> int:
+    """A story names a cluster version by its number, or as `latest` or `next`."""
+    return {"latest": LATEST_VERSION, "next": LATEST_VERSION + 1}.get(version) or int(version)
