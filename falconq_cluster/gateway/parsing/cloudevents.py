@@ -23,12 +23,12 @@ import msgspec
 from falconq_cluster.broker.api.messages import PublishRequest
 from falconq_cluster.errors import FalconQError, bad_field, quoted
 from falconq_cluster.gateway.declarations import Number
+from falconq_cluster.gateway.parsing.fields import media_type
 from falconq_cluster.gateway.parsing.json_bounds import depth_exceeds
 from falconq_cluster.gateway.parsing.publish import (
     HEADER_COUNT_MAX,
     HEADER_VALUE_CHARS_MAX,
     PARTITION_KEY_CHARS_MAX,
-    media_type,
     repeated_name,
 )
 from falconq_cluster.gateway.parsing.query import read_number

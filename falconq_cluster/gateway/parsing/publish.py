@@ -14,11 +14,10 @@ from typing import Annotated
 
 import msgspec
 
-from falconq_cluster.config.addresses import NAME_PATTERN
 from falconq_cluster.errors import QUOTED_CHARS_MAX, FalconQError, bad_field, quoted
 from falconq_cluster.gateway.declarations import IDEMPOTENCY_KEY, NAME_SCHEMA, NUMBER_MAX, PARTITION_MAX, Text, describe
+from falconq_cluster.gateway.parsing.fields import read_name
 from falconq_cluster.gateway.parsing.json_bounds import depth_exceeds
-from falconq_cluster.machine.delivery.repeated_pulls import DIGITS_MAX, is_number
 from falconq_cluster.machine.operations.delayed.scheduled import DELAY_MS_MAX
 
 PARTITION_KEY_CHARS_MAX = 256
@@ -28,8 +27,6 @@ HEADER_VALUE_CHARS_MAX = 4096
 SEQUENCE_MAX = 2**53 - 1
 """The largest integer that every JSON reader keeps exact (RFC 8259 section 6)."""
 IDEMPOTENCY_KEY_CHARS_MAX = 256
-FORM = "application/x-www-form-urlencoded"
-CURL_SAYS_FORM = "; curl -d sends a form's type unless -H names another"
 _COUNTED_BYTES = 4096
 """Up to this body size, counting each field name is faster than parsing from name to name."""
 _NAME_QUOTES = 2
@@ -119,31 +116,6 @@ _producer_decoder = msgspec.json.Decoder(ProducerBody)
 _headers_decoder: msgspec.json.Decoder[dict[str, str]] = msgspec.json.Decoder(dict[str, str])
 
 
-def read_name(value: str, field: str) -> str:
-    """A topic's or consumer's name. Raises: bad_request."""
-    if NAME_PATTERN.fullmatch(value) is None:
-        raise bad_field(
-            field,
-            f"{field} is {quoted(value)}; a name has 1 to 200 of A-Z a-z 0-9 . _ - and does not start with . or -",
-        )
-    return value
-
-
-def read_attempt(attempt: str | None, worker: str | None) -> tuple[str, str]:
-    """Validates (attempt, worker); an absent one becomes "". Raises: bad_request."""
-    if attempt is not None:
-        read_name(attempt, "attempt")
-    if worker is None:
-        return attempt or "", ""
-    read_name(worker, "worker")
-    if attempt is None:
-        raise bad_field("worker", "there is a 'worker' and no 'attempt'; give both, or none of them")
-    if not is_number(attempt):
-        text = f"with a 'worker', it is a whole number of up to {DIGITS_MAX} digits, larger for each new attempt"
-        raise bad_field("attempt", f"'attempt' is {quoted(attempt)}; {text}")
-    return attempt, worker
-
-
 def read_idempotency_key(values: Sequence[str]) -> str | None:
     """The key of the `Idempotency-Key` header; None without the header. Raises: bad_request.
 
@@ -178,30 +150,6 @@ def read_producer(raw: bytes) -> tuple[str, int] | None:
     if repeated_name(raw, {}) is not None:
         raise bad_field("producer", "field 'producer' has a name more than once; give it one value")
     return read_name(producer.id, "producer.id"), producer.sequence
-
-
-def media_type(value: str) -> str:
-    """A Content-Type without its parameters."""
-    return value.partition(";")[0].strip().lower()
-
-
-def check_encoding(encoding: str | None) -> None:
-    """Raises: unsupported_media_type when the body is compressed."""
-    if encoding is not None and encoding.strip().lower() != "identity":
-        message = f"Content-Encoding is {quoted(encoding)}; send the body without compression"
-        raise FalconQError("unsupported_media_type", message)
-
-
-def check_content_type(value: str | None, encoding: str | None) -> None:
-    """Raises: unsupported_media_type when the body isn't plain JSON in UTF-8."""
-    check_encoding(encoding)
-    if value is None or value == "application/json":
-        return
-    kind, *parameters = (part.strip().lower() for part in value.split(";"))
-    charsets = [part.partition("=")[2].strip('"') for part in parameters if part.startswith("charset=")]
-    if kind != "application/json" or any(charset not in ("utf-8", "utf8") for charset in charsets):
-        message = f"Content-Type is {quoted(value)}; send JSON in UTF-8 with 'Content-Type: application/json'"
-        raise FalconQError("unsupported_media_type", message + (CURL_SAYS_FORM if kind == FORM else ""))
 
 
 def read_publish(data: bytes, *, depth_max: int) -> PublishBody:

@@ -15,7 +15,7 @@ from urllib.parse import parse_qsl
 
 from falconq_cluster.errors import QUOTED_CHARS_MAX, FalconQError, bad_field, quoted
 from falconq_cluster.gateway.declarations import NUMBER_MAX, Choice, Name, Number, Parameter, Time
-from falconq_cluster.gateway.parsing.publish import read_name
+from falconq_cluster.gateway.parsing.fields import read_name
 
 QUERY_PARAMETERS_MAX = 20
 

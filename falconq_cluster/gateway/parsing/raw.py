@@ -15,7 +15,7 @@ import msgspec
 from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.gateway.declarations import Number, Text
 from falconq_cluster.gateway.http.routing import Request
-from falconq_cluster.gateway.parsing.publish import CURL_SAYS_FORM, FORM, media_type
+from falconq_cluster.gateway.parsing.fields import CURL_SAYS_FORM, FORM, media_type
 from falconq_cluster.gateway.parsing.query import read_number, read_time_ms
 from falconq_cluster.machine.operations.delayed.scheduled import DELAY_MS_MAX
 

@@ -24,7 +24,7 @@ from falconq_cluster.errors import bad_field
 from falconq_cluster.gateway.declarations import COMPACT, JSON, NDJSON, HttpReply, Text
 from falconq_cluster.gateway.http.routing import Response
 from falconq_cluster.gateway.parsing.cloudevents import CLOUDEVENT_BATCH_JSON, PREFIX, SPECVERSION, is_event, is_json
-from falconq_cluster.gateway.parsing.publish import media_type
+from falconq_cluster.gateway.parsing.fields import media_type
 from falconq_cluster.gateway.rendering.answers import encode, encode_lines, message_answer
 from falconq_cluster.gateway.rendering.shapes import MessageAnswer
 from falconq_cluster.gateway.rendering.slices import encode_compact, slices_of

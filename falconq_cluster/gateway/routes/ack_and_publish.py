@@ -19,7 +19,8 @@ from falconq_cluster.gateway.declarations import JSON, MIN_INDEX, Body, HttpOper
 from falconq_cluster.gateway.http.access import forbidden
 from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.bodies import read_body
-from falconq_cluster.gateway.parsing.publish import PublishBody, check_content_type, read_name
+from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
+from falconq_cluster.gateway.parsing.publish import PublishBody
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.rendering import answers

@@ -33,14 +33,12 @@ from falconq_cluster.gateway.declarations import (
 )
 from falconq_cluster.gateway.http.gate import LoadGate, units_of_body, units_of_read
 from falconq_cluster.gateway.http.routing import Request, Response, Route
+from falconq_cluster.gateway.parsing.fields import check_content_type, read_attempt, read_name
 from falconq_cluster.gateway.parsing.json_bounds import SLICE_BYTES, check_large
 from falconq_cluster.gateway.parsing.publish import (
     TRACEPARENT,
     PublishBody,
-    check_content_type,
-    read_attempt,
     read_idempotency_key,
-    read_name,
     read_producer,
     read_publish,
     read_traceparent,

@@ -10,7 +10,7 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from falconq_cluster.broker.api.messages import PublishRequest
-from falconq_cluster.gateway.parsing.publish import FORM
+from falconq_cluster.gateway.parsing.fields import FORM
 from falconq_cluster.gateway.parsing.raw import raw_message
 from tests.unit.gateway.rig import running_gateway
 

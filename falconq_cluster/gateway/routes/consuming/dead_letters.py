@@ -29,7 +29,7 @@ from falconq_cluster.gateway.declarations import (
 from falconq_cluster.gateway.http.gate import LoadGate, units_of_read
 from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.bodies import read_body
-from falconq_cluster.gateway.parsing.publish import check_content_type, read_name
+from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.rendering.answers import encode

@@ -29,7 +29,7 @@ from falconq_cluster.gateway.declarations import (
     Text,
 )
 from falconq_cluster.gateway.http.routing import Request, Response, Route
-from falconq_cluster.gateway.parsing.publish import read_name
+from falconq_cluster.gateway.parsing.fields import read_name
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.parsing.raw import level_of_text
 from falconq_cluster.gateway.ports import Service

@@ -13,7 +13,7 @@ import msgspec
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.gateway.declarations import MIN_INDEX, PROBLEMS_OF_READS, HttpOperation, HttpReply, describe
 from falconq_cluster.gateway.http.routing import Request, Response, Route
-from falconq_cluster.gateway.parsing.publish import read_name
+from falconq_cluster.gateway.parsing.fields import read_name
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.rendering.answers import encode

@@ -39,7 +39,7 @@ from falconq_cluster.gateway.declarations import (
 )
 from falconq_cluster.gateway.http.routing import Request, Response, Route, Settlement
 from falconq_cluster.gateway.parsing.bodies import read_body
-from falconq_cluster.gateway.parsing.publish import check_content_type, read_attempt, read_name
+from falconq_cluster.gateway.parsing.fields import check_content_type, read_attempt, read_name
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.rendering.answers import encode, message_answer, shown_all

@@ -17,7 +17,7 @@ from falconq_cluster.gateway.declarations import JSON, PROBLEMS_OF_WRITES, Body,
 from falconq_cluster.gateway.http.audit import acts_on
 from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.bodies import read_body
-from falconq_cluster.gateway.parsing.publish import check_content_type, read_name
+from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.ports import NodeStatus, Service
 from falconq_cluster.gateway.rendering import answers

@@ -31,7 +31,7 @@ from falconq_cluster.gateway.http.access import digest_of
 from falconq_cluster.gateway.http.audit import acts_on
 from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.bodies import read_body
-from falconq_cluster.gateway.parsing.publish import check_content_type, read_name
+from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.parsing.quotas import TokenQuotas, quotas_in, shown_quotas
 from falconq_cluster.gateway.ports import Service, TokenService

@@ -47,17 +47,14 @@ from falconq_cluster.gateway.parsing.cloudevents import (
     refuse_key,
 )
 from falconq_cluster.gateway.parsing.compact import read_compact
+from falconq_cluster.gateway.parsing.fields import check_content_type, check_encoding, media_type, read_name
 from falconq_cluster.gateway.parsing.json_bounds import check_large, split_array, split_lines
 from falconq_cluster.gateway.parsing.plain_batch import read_plain
 from falconq_cluster.gateway.parsing.publish import (
     IDEMPOTENCY_KEY_CHARS_MAX,
     TRACEPARENT,
     PublishBody,
-    check_content_type,
-    check_encoding,
-    media_type,
     read_idempotency_key,
-    read_name,
     read_traceparent,
 )
 from falconq_cluster.gateway.parsing.query import Query

@@ -47,15 +47,13 @@ from falconq_cluster.gateway.parsing.cloudevents import (
     refusal_of_event,
     refuse_key,
 )
+from falconq_cluster.gateway.parsing.fields import check_encoding, media_type, read_name
 from falconq_cluster.gateway.parsing.json_bounds import check_large
 from falconq_cluster.gateway.parsing.publish import (
     PARTITION_KEY_CHARS_MAX,
     TRACEPARENT,
     PublishBody,
-    check_encoding,
-    media_type,
     read_idempotency_key,
-    read_name,
     read_traceparent,
 )
 from falconq_cluster.gateway.parsing.query import Query, read_number, read_time_ms

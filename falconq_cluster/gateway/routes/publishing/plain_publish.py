@@ -14,9 +14,9 @@ from falconq_cluster.auth.caller import Caller
 from falconq_cluster.broker.api.messages import Published
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.heads import Head
+from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
 from falconq_cluster.gateway.parsing.json_bounds import SLICE_BYTES
 from falconq_cluster.gateway.parsing.plain_batch import read_plain_one
-from falconq_cluster.gateway.parsing.publish import check_content_type, read_name
 from falconq_cluster.gateway.ports import Begun, Service
 
 Done = Callable[[Published | FalconQError], None]
