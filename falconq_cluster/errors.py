@@ -9,15 +9,14 @@ Rules:
 
 from __future__ import annotations
 
-import os
 from dataclasses import dataclass
 
-EXIT_BUG = os.EX_SOFTWARE
-"""70: a bug, or a replica that diverged; the process must not start again by itself."""
-EXIT_DISK = os.EX_IOERR
-"""74: the disk failed or is full; starting again may help."""
-EXIT_CONFIGURATION = os.EX_CONFIG
-"""78: the settings or the data directory are wrong; only a person can help."""
+EXIT_BUG = 70
+"""A bug, or a replica that diverged; the process must not start again by itself."""
+EXIT_DISK = 74
+"""The disk failed or is full; starting again may help."""
+EXIT_CONFIGURATION = 78
+"""The settings or the data directory are wrong; only a person can help."""
 QUOTED_CHARS_MAX = 80
 """How many characters of a refused value an error repeats."""
 

@@ -16,6 +16,8 @@ from typing import Any
 import msgspec
 import structlog
 
+from falconq_cluster.text import check_pem_files
+
 log = structlog.get_logger(__name__)
 
 LOOK_MS = 1000
@@ -72,6 +74,7 @@ class Tls:
 
     def _read(self) -> tuple[ssl.SSLContext, ssl.SSLContext]:
         files = self._files
+        check_pem_files(files.cert_file, files.key_file, files.ca_file)
         contexts = _DirectContext(ssl.PROTOCOL_TLS_SERVER), _DirectContext(ssl.PROTOCOL_TLS_CLIENT)
         contexts[1].check_hostname = False
         for context in contexts:

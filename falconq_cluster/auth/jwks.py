@@ -23,6 +23,7 @@ import structlog
 
 from falconq_cluster.clock import Clock
 from falconq_cluster.config.jwt import WebTokenSettings
+from falconq_cluster.text import check_pem_files, decode, read_text
 
 log = structlog.get_logger(__name__)
 
@@ -84,7 +85,7 @@ class IssuerKeys:
 
 def keys_in(data: bytes) -> dict[str, jwt.PyJWK]:
     """The usable keys of a JSON Web Key Set (RFC 7517) by their id. Raises: ValueError."""
-    found = json.loads(data)
+    found = json.loads(decode(data, "the key set"))
     entries = found.get("keys") if isinstance(found, dict) else None
     keys = {}
     for entry in entries if isinstance(entries, list) else ():
@@ -108,7 +109,8 @@ def _ask(settings: WebTokenSettings) -> bytes:
     parts = urlsplit(settings.keys)
     headers = {"Accept": "application/json"}
     if settings.token_file is not None:
-        headers["Authorization"] = f"Bearer {settings.token_file.read_text().strip()}"
+        headers["Authorization"] = f"Bearer {read_text(settings.token_file).strip()}"
+    check_pem_files(settings.ca_file)
     context = ssl.create_default_context(cafile=settings.ca_file)
     assert parts.hostname is not None
     connection = http.client.HTTPSConnection(parts.hostname, parts.port, timeout=ANSWER_SECONDS, context=context)

@@ -11,6 +11,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from falconq_cluster.text import EncodingError, decode
+
 SECRET_CHARS_MIN = 16
 """96 bits of base64: an eavesdropper on the handshake can test guesses offline."""
 SECRETS_MAX = 2
@@ -27,10 +29,10 @@ def read_secrets(name: str, value: str, file: Path | None) -> tuple[str, ...]:
     if value:
         raise ValueError(f"{name} and {source} are both given: leave one of them out")
     try:
-        secrets = _parse(file.read_text(), source)
+        secrets = _parse(decode(file.read_bytes(), source), source)
     except OSError as error:
         raise ValueError(f"{source} can't be read: {error.strerror}") from error
-    except UnicodeDecodeError as error:
+    except EncodingError as error:
         raise ValueError(f"{source} is not UTF-8: write the secret in base64, for example") from error
     if not secrets:
         raise ValueError(f"{source} is empty: write the same secret into it on all nodes")

@@ -22,6 +22,7 @@ LAYERS = (
     # From the lowest to the highest; a module imports from its own layer or from those before it. Anything new has to
     # be placed here.
     "errors",
+    "text",
     "client",
     "tasks",
     "celery",

@@ -8,6 +8,8 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 
+from falconq_cluster.text import check_pem_files, read_text
+
 
 @dataclass(frozen=True)
 class Credentials:
@@ -26,7 +28,7 @@ class Credentials:
         if not isinstance(self.token, Path):
             return self._fixed
         try:
-            words = self.token.read_text().split()
+            words = read_text(self.token).split()
         except OSError as error:
             if not self._last_read:
                 raise ValueError(f"the token in {self.token} can't be read: {error.strerror}") from error
@@ -42,6 +44,7 @@ class Credentials:
     @cached_property
     def tls(self) -> ssl.SSLContext:
         """For nodes with https addresses. Raises: OSError if `ca_file` can't be read."""
+        check_pem_files(self.ca_file)
         return ssl.create_default_context(cafile=self.ca_file)
 
 
