@@ -1,10 +1,18 @@
 """Topic settings: the stored configuration, and the partial settings of a request.
 
-Rules:
-- Both have the same fields in the same order; in a request, None means "not set".
-- Both are stored or sent as arrays: fields are never reordered or removed, and new ones go to the end with a default.
-- A new setting also needs: `config_mistakes` in machine/operations/topics.py, `SETTINGS` in
-  gateway/parsing/topic_settings.py, `TopicAnswer` in gateway/rendering/shapes.py, and docs/topics.md.
+`TopicConfig` and `TopicSettings` have the same fields in the same order. In a request, None means "not set". Both are
+encoded as arrays, inside every topic row and every `SetTopic` operation, so they and the structs in them are frozen:
+even a new field with a default changes the bytes that old cluster versions write, and replicas would diverge during a
+rolling upgrade.
+
+To add a setting, follow `quotas`:
+
+1. Store it in a new last field of `TopicRow` (machine/format/rows.py), with a default, and raise the row's
+   `later_count`. A row is then written without the field as long as the field has its default.
+2. Set it with a new subclass of `SetTopic` whose `since` is the new cluster version, like `SetLimitedTopic`, and pass
+   it through `TopicRequest` and `TopicInfo` (broker/api/messages.py).
+3. Declare it once in gateway/parsing/topic_settings.py. Its validation, schemas and shown form follow from that.
+4. Add it to tests/stored/make.py and to the manual.
 """
 
 from __future__ import annotations

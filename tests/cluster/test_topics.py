@@ -74,7 +74,7 @@ async def test_topics_are_changed_through_any_node_and_of_two_changes_that_saw_o
         )
         assert (shown.body, shown.headers["Etag"]) == (winner.body, winner.headers["Etag"])
     refused = await change(nodes[1], "PUT", json={"partitions": 1})
-    assert (refused.status, "never shrink" in refused.body["detail"]) == (400, True)
+    assert (refused.status, "can't be removed" in refused.body["detail"]) == (400, True)
     gone = await change(nodes[2], "DELETE", headers={"If-Match": winner.headers["Etag"]})
     assert gone.status == 200
     for node in nodes:

@@ -15,6 +15,7 @@ import msgspec
 
 from falconq_cluster.errors import QUOTED_CHARS_MAX, FalconQError, bad_field, quoted
 from falconq_cluster.gateway.parsing.json_bounds import depth_exceeds
+from falconq_cluster.text import EncodingError, decode
 
 T = TypeVar("T", bound=msgspec.Struct)
 
@@ -31,28 +32,52 @@ class _RepeatedFieldError(ValueError):
         self.name = name
 
 
+def body_text(data: bytes) -> str:
+    """Decodes a request body, which may have been saved with a byte order mark or as UTF-16. Raises: bad_request."""
+    try:
+        return decode(data)
+    except EncodingError as error:
+        raise FalconQError("bad_request", str(error)) from error
+
+
 def read_body(data: bytes, shape: type[T], *, depth_max: int, example: str) -> T:
     """Decodes and validates a body. Raises: bad_request, unknown_field."""
+    text = body_text(data)
     try:
-        text = data.decode()
-        body = msgspec.json.decode(data, type=shape)
-    except UnicodeDecodeError as error:
-        raise FalconQError("bad_request", f"the body is not UTF-8: {error.reason} at byte {error.start}") from error
+        body = _decode(text, shape)
     except msgspec.ValidationError as error:
         raise _explain(str(error), shape, example) from error
     except msgspec.DecodeError as error:
         why = str(error).removeprefix("JSON is malformed: ")
         raise FalconQError("bad_request", f"the body is not valid JSON: {why}; send {example}") from error
     except RecursionError as error:
-        raise _too_deep(depth_max) from error
-    if depth_exceeds(data, depth_max):
-        raise _too_deep(depth_max)
+        raise too_deep(depth_max) from error
+    if depth_exceeds(text.encode(), depth_max):
+        raise too_deep(depth_max)
     try:
         _refuse_repeats(text)
     except _RepeatedFieldError as error:
         name = error.name[:QUOTED_CHARS_MAX]
         raise bad_field(name, f"field {quoted(error.name)} is there more than once; give it one value") from error
     return body
+
+
+def _decode(text: str, shape: type[T]) -> T:
+    """Decodes the body, accepting a number such as 600000.0 where a whole number is expected."""
+    try:
+        return msgspec.json.decode(text, type=shape)
+    except msgspec.ValidationError as error:
+        if "got `float`" not in str(error):
+            raise
+    return msgspec.json.decode(msgspec.json.encode(_decode_whole_floats(text)), type=shape)
+
+
+def _whole_if_exact(text: str) -> float | int:
+    number = float(text)
+    return int(number) if number.is_integer() and abs(number) < 2**53 else number
+
+
+_decode_whole_floats = msgspec.json.Decoder(float_hook=_whole_if_exact).decode
 
 
 def _without_repeats(pairs: list[tuple[str, object]]) -> dict[str, object]:
@@ -68,7 +93,7 @@ def _without_repeats(pairs: list[tuple[str, object]]) -> dict[str, object]:
 _refuse_repeats = json.JSONDecoder(object_pairs_hook=_without_repeats, parse_int=str, parse_float=str).decode
 
 
-def _too_deep(depth_max: int) -> FalconQError:
+def too_deep(depth_max: int) -> FalconQError:
     return FalconQError("bad_request", f"the body is nested deeper than {depth_max} levels; flatten it")
 
 

@@ -9,8 +9,9 @@ import msgspec
 from falconq_cluster.gateway.declarations import describe
 from falconq_cluster.machine.settings import Quotas
 
-Most = Annotated[int, msgspec.Meta(ge=1, le=2**53 - 1)] | msgspec.UnsetType
-"""The largest that every JSON reader keeps exact (RFC 8259 section 6)."""
+QUOTA_MAX = 2**53 - 1
+"""The largest number that every JSON parser keeps exact (RFC 8259 section 6)."""
+Most = Annotated[int, msgspec.Meta(ge=1, le=QUOTA_MAX)] | msgspec.UnsetType
 
 
 class TopicQuotas(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
@@ -23,9 +24,6 @@ class TopicQuotas(msgspec.Struct, frozen=True, forbid_unknown_fields=True, renam
     stored_bytes: Annotated[Most, describe("Bytes that it holds; then nothing is published to it.")] = msgspec.UNSET
     remembered_keys: Annotated[Most, describe("Idempotency keys and producers that it remembers.")] = msgspec.UNSET
     in_flight: Annotated[Most, describe("Messages in flight of all its consumers together.")] = msgspec.UNSET
-
-
-TOPIC_QUOTAS_SCHEMA = msgspec.json.schema_components([TopicQuotas])[1][TopicQuotas.__name__] | {"default": {}}
 
 
 class TokenQuotas(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):

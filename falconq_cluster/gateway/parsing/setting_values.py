@@ -1,142 +1,173 @@
-"""JSON values of topic settings, converted to those of the machine.
+"""The types that a topic setting can have.
 
-Rules:
-- Objects arrive as `Pairs`, so that repeated names are seen.
-- A value of the wrong kind is refused with a sentence that says what is expected; the machine judges the bounds.
+A `ValueType` knows everything about one type of JSON value: its schema in requests, its type in responses, how to
+validate it and convert it for the state machine, and how to convert it back. JSON objects arrive as `Pairs`, so that
+repeated names can be refused.
 """
 
 from __future__ import annotations
 
 import json
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from operator import itemgetter
+from typing import Annotated, Any
 
 import msgspec
 
 from falconq_cluster.errors import quoted
-from falconq_cluster.gateway.parsing.quotas import TopicQuotas, quotas_in
-from falconq_cluster.machine.operations.topics import FACTOR_MAX
-from falconq_cluster.machine.settings import CONSUMER_STARTS, FACTOR_ONE, OVERFLOWS, Quotas, Retention, Retry, Scheduler
-
-_RETENTION_FIELDS = Retention.__struct_fields__
+from falconq_cluster.gateway.declarations import Schema, describe
 
 
 class Pairs(list[tuple[str, object]]):
-    """A JSON object; a plain list is an array."""
+    """A JSON object as (name, value) pairs. A plain list is an array."""
+
+
+class WrongValueError(Exception):
+    """A value does not fit its type. The message is a sentence for the client."""
+
+    def __init__(self, path: str, value: object, expected: str) -> None:
+        super().__init__(f"{quoted(path)} is {shown_json(value)}; it must be {expected}.")
 
 
 def shown_json(value: object) -> str:
-    if isinstance(value, Pairs):
-        return "an object"
-    return quoted(json.dumps(value, default=str))[1:-1]
+    """Returns a short form of a JSON value for an error message."""
+    return "an object" if isinstance(value, Pairs) else quoted(json.dumps(value, default=str))[1:-1]
 
 
-class WrongKindError(Exception):
-    """The value has the wrong type; the text says what is expected."""
-
-
-def read_number(value: object) -> int:
-    if type(value) is not int:
-        raise WrongKindError("it is a whole number")
+def _unchanged(value: object) -> object:
     return value
 
 
-def read_names(value: object) -> tuple[str, ...]:
-    if not isinstance(value, list) or type(value) is Pairs or not all(isinstance(name, str) for name in value):
-        raise WrongKindError("it is a list of names, least to most urgent")
-    return tuple(value)
+@dataclass(frozen=True, slots=True)
+class ValueType:
+    """How values of one type are described, read and shown."""
+
+    schema: Schema
+    response_type: object
+    read: Callable[[object, str], Any]
+    """Validates a JSON value and converts it. The second argument is its path in errors. Raises WrongValueError."""
+    show: Callable[[Any], object] = _unchanged
+    """Converts a stored value back to JSON."""
 
 
-def read_scheduler(value: object) -> Scheduler:
-    wanted = 'it is an object such as {"policy": "weighted", "weights": {"low": 1, "high": 4}}'
-    if not isinstance(value, Pairs):
-        raise WrongKindError(wanted)
-    fields = dict(value)
-    by_level = [fields.get(name, Pairs()) for name in ("weights", "overdueAfterMs")]
-    if (
-        len(fields) != len(value)
-        or not fields.keys() <= {"policy", "weights", "overdueAfterMs"}
-        or not isinstance(fields.get("policy"), str)
-        or not all(isinstance(pairs, Pairs) and len(dict(pairs)) == len(pairs) for pairs in by_level)
-    ):
-        raise WrongKindError(wanted)
-    weights, limits = by_level
-    return Scheduler(str(fields["policy"]), _by_level("weight", weights), _by_level("overdueAfterMs", limits))
+@dataclass(frozen=True, slots=True)
+class Member:
+    """A named member of a JSON object."""
+
+    name: str
+    type: ValueType
+    text: str
+    is_always_shown: bool = True
+
+    @property
+    def schema(self) -> Schema:
+        return {**self.type.schema, "description": self.text}
 
 
-def _by_level(what: str, pairs: object) -> tuple[tuple[str, int], ...]:
-    assert isinstance(pairs, Pairs)  # The caller has checked.
-    numbers: list[tuple[str, int]] = []
-    for level, number in sorted(pairs, key=itemgetter(0)):
-        if type(number) is not int:
-            raise WrongKindError(f"the {what} of {quoted(level)} is {shown_json(number)}; it is a whole number")
-        numbers.append((level, number))
-    return tuple(numbers)
+def response_struct(name: str, text: str, members: Sequence[Member]) -> type[msgspec.Struct]:
+    """Builds the struct that describes these members in the OpenAPI document."""
+    annotated: Any = Annotated
+    fields: list[Any] = [
+        (each.name, annotated[each.type.response_type, describe(each.text)])
+        + (() if each.is_always_shown else (each.type.schema.get("default", msgspec.UNSET),))
+        for each in members
+    ]
+    return msgspec.defstruct(name, fields, frozen=True, namespace={"__doc__": text})
 
 
-def read_topic_name(value: object) -> str:
-    if not isinstance(value, str):
-        raise WrongKindError("it is the name of a topic, or empty for the topic's own with '.dead'")
-    return value
+def _checked(schema: Schema, response_type: object, expected: str, fits: Callable[[Any], bool]) -> ValueType:
+    def read(value: object, path: str) -> object:
+        if not fits(value):
+            raise WrongValueError(path, value, expected)
+        return value
+
+    return ValueType(schema, response_type, read)
 
 
-def read_retry(value: object) -> Retry:
-    wanted = 'it is an object such as {"minMs": 1000, "maxMs": 60000, "factor": 2}'
-    if not isinstance(value, Pairs):
-        raise WrongKindError(wanted)
-    fields, default = dict(value), Retry()
-    factor = fields.get("factor", default.factor // FACTOR_ONE)
-    if len(fields) != len(value) or not fields.keys() <= {"minMs", "maxMs", "factor"}:
-        raise WrongKindError(wanted)
-    if (type(factor) is not int and type(factor) is not float) or not 1 <= factor <= FACTOR_MAX:
-        raise WrongKindError(f"its 'factor' is a number from 1 to {FACTOR_MAX}")
-    min_ms, max_ms = fields.get("minMs", default.min_ms), fields.get("maxMs", default.max_ms)
-    if type(min_ms) is not int or type(max_ms) is not int:
-        raise WrongKindError(wanted)
-    # A default gives way to the limit that is set.
-    if "minMs" not in fields:
-        min_ms = min(min_ms, max_ms)
-    elif "maxMs" not in fields:
-        max_ms = max(min_ms, max_ms)
-    return Retry(min_ms, max_ms, round(factor * FACTOR_ONE))
+def whole_number(least: int, most: int, *, hint: str = "") -> ValueType:
+    """A whole number within bounds. 600000.0 counts as whole, as it does in JSON Schema."""
+
+    def read(value: object, path: str) -> int:
+        number = int(value) if isinstance(value, float) and value.is_integer() else value
+        if type(number) is not int or not least <= number <= most:
+            raise WrongValueError(path, value, f"a whole number from {least} to {most}{hint}")
+        return number
+
+    return ValueType({"type": "integer", "minimum": least, "maximum": most}, int, read)
 
 
-def read_retention(value: object) -> Retention:
-    wanted = 'it is an object such as {"ms": 86400000, "bytes": 1073741824, "messages": 100000, "acked": true}'
-    fields = dict(value) if isinstance(value, Pairs) else {}
-    if not isinstance(value, Pairs) or len(fields) != len(value) or not fields.keys() <= set(_RETENTION_FIELDS):
-        raise WrongKindError(wanted)
-    for name, given in fields.items():
-        if name == "acked":
-            if not isinstance(given, bool):
-                raise WrongKindError(f"'acked' is {shown_json(given)}; it is true or false")
-        elif type(given) is not int or given < 1:
-            raise WrongKindError(f"'{name}' is {shown_json(given)}; it is a whole number, or left out for no limit")
-    return msgspec.structs.replace(Retention(), **fields)
+def number(least: int, most: int) -> ValueType:
+    return _checked(
+        {"type": "number", "minimum": least, "maximum": most},
+        float | int,
+        f"a number from {least} to {most}",
+        lambda value: type(value) in (int, float) and least <= value <= most,
+    )
 
 
-def read_quotas(value: object) -> Quotas:
-    wanted = f"it is an object with some of {', '.join(TopicQuotas.__struct_encode_fields__)}, each a number from 1 on"
-    if not isinstance(value, Pairs) or len(dict(value)) != len(value):
-        raise WrongKindError(wanted)
-    try:
-        return quotas_in(msgspec.convert(dict(value), TopicQuotas))
-    except msgspec.ValidationError as error:
-        raise WrongKindError(wanted) from error
+def choice(choices: Sequence[str]) -> ValueType:
+    return _checked(
+        {"type": "string", "enum": list(choices)},
+        Annotated[str, msgspec.Meta(extra_json_schema={"enum": list(choices)})],
+        f"one of {', '.join(choices)}",
+        lambda value: value in choices,
+    )
 
 
-def read_overflow(value: object) -> str:
-    if not isinstance(value, str):
-        raise WrongKindError(f"it is one of {', '.join(OVERFLOWS)}")
-    return value
+def text(schema: Schema, expected: str) -> ValueType:
+    """A string. The state machine checks what `schema` says about its content."""
+    return _checked(schema, str, expected, lambda value: isinstance(value, str))
 
 
-def read_flag(value: object) -> bool:
-    if not isinstance(value, bool):
-        raise WrongKindError("it is true or false")
-    return value
+FLAG = _checked({"type": "boolean"}, bool, "true or false", lambda value: isinstance(value, bool))
 
 
-def read_consumer_start(value: object) -> str:
-    if not isinstance(value, str):
-        raise WrongKindError(f"it is one of {', '.join(CONSUMER_STARTS)}")
-    return value
+def names(schema: Schema, expected: str) -> ValueType:
+    """A list of strings. The state machine checks what `schema` says about its content."""
+
+    def read(value: object, path: str) -> tuple[str, ...]:
+        if type(value) is not list or not all(isinstance(name, str) for name in value):
+            raise WrongValueError(path, value, expected)
+        return tuple(value)
+
+    return ValueType(schema, tuple[str, ...], read, list)
+
+
+def by_level(item: ValueType) -> ValueType:
+    """An object with a whole number for each priority level. It is stored as pairs that are sorted by name."""
+
+    def read(value: object, path: str) -> tuple[tuple[str, int], ...]:
+        if not isinstance(value, Pairs) or len(dict(value)) != len(value):
+            raise WrongValueError(path, value, "an object that names each level at most once")
+        return tuple((level, item.read(each, f"{path}.{level}")) for level, each in sorted(value, key=itemgetter(0)))
+
+    return ValueType({"type": "object", "additionalProperties": item.schema}, dict[str, int], read)
+
+
+def record(
+    name: str,
+    text: str,
+    members: Sequence[Member],
+    *,
+    example: str,
+    build: Callable[[dict[str, Any]], object],
+    show: Callable[[Any], Mapping[str, object]],
+    required: Sequence[str] = (),
+) -> ValueType:
+    """An object with known members. `name` and `text` describe its schema in responses.
+
+    `build` makes the stored value from the members that a request has, and `show` does the reverse.
+    """
+    known = {member.name: member for member in members}
+
+    def read(value: object, path: str) -> object:
+        given = dict(value) if isinstance(value, Pairs) else {}
+        if not isinstance(value, Pairs) or len(given) != len(value) or not set(required) <= given.keys() <= set(known):
+            raise WrongValueError(path, value, f"an object such as {example}")
+        return build({key: known[key].type.read(each, f"{path}.{key}") for key, each in given.items()})
+
+    schema: dict[str, object] = {"type": "object", "properties": {member.name: member.schema for member in members}}
+    if required:
+        schema["required"] = list(required)
+    return ValueType(schema | {"additionalProperties": False}, response_struct(name, text, members), read, show)

@@ -1,269 +1,249 @@
-"""Validation and JSON Schema of topic settings, for PUT and PATCH.
+"""The settings of a topic, as the HTTP API has them.
 
-Rules:
-- Every mistake is reported, each in a sentence with the setting, its value and the allowed values.
-- An unknown setting is a mistake, never ignored.
+`SETTINGS` is their only declaration. The validation of PUT and PATCH bodies, the JSON Schema of requests and responses,
+and the values that a response shows are all derived from it. machine/settings.py says how to store a new setting.
+
+A refused body gets one sentence for each mistake. An unknown setting is a mistake and is never ignored.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import json
-from collections.abc import Callable
-from typing import NamedTuple
+from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
+from falconq_cluster.broker.api.messages import TopicInfo
 from falconq_cluster.errors import FalconQError, bad_field, quoted
 from falconq_cluster.gateway.declarations import NAME_SCHEMA, Schema
+from falconq_cluster.gateway.parsing import setting_values as values
+from falconq_cluster.gateway.parsing.bodies import body_text, too_deep
 from falconq_cluster.gateway.parsing.json_bounds import depth_exceeds
-from falconq_cluster.gateway.parsing.quotas import TOPIC_QUOTAS_SCHEMA
-from falconq_cluster.gateway.parsing.setting_values import (
-    Pairs,
-    WrongKindError,
-    read_consumer_start,
-    read_flag,
-    read_names,
-    read_number,
-    read_overflow,
-    read_quotas,
-    read_retention,
-    read_retry,
-    read_scheduler,
-    read_topic_name,
-    shown_json,
-)
+from falconq_cluster.gateway.parsing.quotas import QUOTA_MAX, TopicQuotas, quotas_in, shown_quotas
+from falconq_cluster.gateway.parsing.setting_values import Member, Pairs, ValueType, WrongValueError, whole_number
+from falconq_cluster.machine import settings as stored
 from falconq_cluster.machine.machine import DEFAULT_LIMITS
-from falconq_cluster.machine.operations.topics import (
-    DEDUPE_WINDOW_MS_MAX,
-    DEDUPE_WINDOW_MS_MIN,
-    DELIVERIES_MAX,
-    FACTOR_MAX,
-    IN_FLIGHT_MAX,
-    LEVELS_MAX,
-    MAX_WAIT_MS_MAX,
-    RETENTION_BYTES_MIN,
-    RETENTION_COUNT_MAX,
-    RETENTION_MS_MAX,
-    RETENTION_MS_MIN,
-    WEIGHT_MAX,
-    Mistake,
-    config_mistakes,
-)
-from falconq_cluster.machine.settings import (
-    AGED,
-    CONSUMER_STARTS,
-    DROP_OLDEST,
-    EARLIEST,
-    FACTOR_ONE,
-    LEASE_MS_MAX,
-    LEASE_MS_MIN,
-    OVERFLOWS,
-    RETURN_MS_MAX,
-    STRICT,
-    WEIGHTED,
-    Quotas,
-    Retry,
-    TopicConfig,
-    TopicSettings,
-    with_settings,
-)
+from falconq_cluster.machine.operations import topics as bounds
+from falconq_cluster.machine.operations.topics import Mistake, config_mistakes
+from falconq_cluster.machine.settings import FACTOR_ONE, Quotas, Retention, Retry, Scheduler, TopicConfig, TopicSettings
 
 _MISTAKES_MAX = 20
-QUOTAS = "quotas"
-"""The setting that is stored apart, and needs the role `admin`."""
+_NO_LIMIT = ", or be left out for no limit"
+_NEW_TOPIC = TopicInfo(topic="", config=TopicConfig(), created_ms=0, version=0, index=0)
 
 
-class Setting(NamedTuple):
-    """How a setting is read from JSON and described."""
+@dataclasses.dataclass(frozen=True, slots=True)
+class Setting(Member):
+    """One setting of a topic."""
 
-    field: str
-    """Name in `TopicSettings`."""
-    read: Callable[[object], object]
-    """Converts the JSON value; objects arrive as `Pairs`."""
-    schema: Schema
-    """Its description; machine/operations/topics.py enforces the bounds."""
+    attribute: str = dataclasses.field(kw_only=True)
+    """Its field in `TopicConfig` or, if it came after cluster version 1, in `TopicRequest` and `TopicInfo`."""
+
+    @property
+    def is_in_config(self) -> bool:
+        return self.attribute in TopicConfig.__struct_fields__
+
+    @property
+    def schema(self) -> Schema:
+        return {**self.type.schema, "default": self.shown(_NEW_TOPIC), "description": self.text}
+
+    def shown(self, topic: TopicInfo) -> object:
+        """Returns the topic's value as JSON."""
+        return self.type.show(getattr(topic.config if self.is_in_config else topic, self.attribute))
 
 
-def _number_setting(field: str, least: int, most: int, text: str) -> Setting:
-    default = getattr(TopicConfig(), field)
-    schema = {"type": "integer", "minimum": least, "maximum": most, "default": default, "description": text}
-    return Setting(field, read_number, schema)
+def _show_scheduler(scheduler: Scheduler) -> dict[str, object]:
+    shown: dict[str, object] = {"policy": scheduler.policy}
+    if scheduler.policy == stored.WEIGHTED:
+        shown["weights"] = dict(scheduler.weights)
+    if scheduler.policy == stored.AGED:
+        shown["overdueAfterMs"] = dict(scheduler.overdue_after_ms)
+    return shown
 
 
-_RETRY_SCHEMA: Schema = {
-    "type": "object",
-    "properties": {
-        "minMs": {
-            "type": "integer",
-            "minimum": 0,
-            "maximum": RETURN_MS_MAX,
-            "description": "Delay after the first failure, in ms.",
-        },
-        "maxMs": {
-            "type": "integer",
-            "minimum": 0,
-            "maximum": RETURN_MS_MAX,
-            "description": "Maximum delay, in ms.",
-        },
-        "factor": {
-            "type": "number",
-            "minimum": 1,
-            "maximum": FACTOR_MAX,
-            "description": "Factor by which each delay exceeds the previous one; kept to three decimals.",
-        },
-    },
-    "additionalProperties": False,
-    "default": {"minMs": Retry().min_ms, "maxMs": Retry().max_ms, "factor": Retry().factor // FACTOR_ONE},
-    "description": "Delay before redelivery after a failed delivery, unless the nack sets one.",
-}
+_SCHEDULER = values.record(
+    "SchedulerAnswer",
+    "How the priority level of the next delivery is chosen.",
+    [
+        Member("policy", values.choice([stored.STRICT, stored.WEIGHTED, stored.AGED]), "Scheduling policy."),
+        Member(
+            "weights",
+            values.by_level(whole_number(1, bounds.WEIGHT_MAX)),
+            "Each level's relative share of deliveries, 1 by default. Only for the policy `weighted`.",
+            is_always_shown=False,
+        ),
+        Member(
+            "overdueAfterMs",
+            values.by_level(whole_number(1, bounds.MAX_WAIT_MS_MAX)),
+            "For each level, the wait in ms after which its messages go first. Only for the policy `aged`.",
+            is_always_shown=False,
+        ),
+    ],
+    required=["policy"],
+    example='{"policy": "weighted", "weights": {"low": 1, "high": 4}}',
+    build=lambda given: Scheduler(given["policy"], given.get("weights", ()), given.get("overdueAfterMs", ())),
+    show=_show_scheduler,
+)
 
-SETTINGS: dict[str, Setting] = {
-    "partitions": Setting(
+
+def _build_retry(given: dict[str, Any]) -> Retry:
+    """A missing delay takes its default, moved if necessary so that it does not contradict the other one."""
+    default = Retry()
+    min_ms = given.get("minMs", min(default.min_ms, given.get("maxMs", default.max_ms)))
+    factor = round(given["factor"] * FACTOR_ONE) if "factor" in given else default.factor
+    return Retry(min_ms, given.get("maxMs", max(min_ms, default.max_ms)), factor)
+
+
+def _show_retry(retry: Retry) -> dict[str, object]:
+    whole, thousandths = divmod(retry.factor, FACTOR_ONE)
+    return {"minMs": retry.min_ms, "maxMs": retry.max_ms, "factor": retry.factor / FACTOR_ONE if thousandths else whole}
+
+
+_RETRY = values.record(
+    "RetryAnswer",
+    "The back-off between a failed delivery and the next one.",
+    [
+        Member("minMs", whole_number(0, stored.RETURN_MS_MAX), "Delay after the first failure, in ms."),
+        Member("maxMs", whole_number(0, stored.RETURN_MS_MAX), "Maximum delay, in ms."),
+        Member(
+            "factor",
+            values.number(1, bounds.FACTOR_MAX),
+            "Factor by which each delay exceeds the previous one, kept to three decimals.",
+        ),
+    ],
+    example='{"minMs": 1000, "maxMs": 60000, "factor": 2}',
+    build=_build_retry,
+    show=_show_retry,
+)
+
+
+def _limit(name: str, least: int, most: int, text: str) -> Member:
+    return Member(name, whole_number(least, most, hint=_NO_LIMIT), text, is_always_shown=False)
+
+
+_RETENTION = values.record(
+    "RetentionAnswer",
+    "The retention limits of a topic. A missing limit means no limit.",
+    [
+        _limit("ms", bounds.RETENTION_MS_MIN, bounds.RETENTION_MS_MAX, "Maximum age of a message, in ms."),
+        _limit(
+            "bytes",
+            bounds.RETENTION_BYTES_MIN,
+            bounds.RETENTION_COUNT_MAX,
+            "Maximum size of all partitions together, in bytes of messages, keys and headers.",
+        ),
+        _limit("messages", 1, bounds.RETENTION_COUNT_MAX, "Maximum number of messages in all partitions together."),
+        Member(
+            "acked",
+            dataclasses.replace(values.FLAG, schema={"type": "boolean", "default": False}),
+            "Remove messages that every consumer has settled; a topic without consumers keeps all.",
+            is_always_shown=False,
+        ),
+    ],
+    example='{"ms": 86400000, "bytes": 1073741824, "messages": 100000, "acked": true}',
+    build=lambda given: Retention(**given),
+    show=lambda retention: {name: limit for name, limit in msgspec.structs.asdict(retention).items() if limit},
+)
+
+
+def _read_quotas(value: object, path: str) -> Quotas:
+    known = TopicQuotas.__struct_encode_fields__
+    if not isinstance(value, Pairs) or len(dict(value).keys() & known) != len(value):
+        raise WrongValueError(path, value, f"an object with some of {', '.join(known)}")
+    quota = whole_number(1, QUOTA_MAX, hint=_NO_LIMIT)
+    return quotas_in(msgspec.convert({name: quota.read(most, f"{path}.{name}") for name, most in value}, TopicQuotas))
+
+
+_QUOTAS = ValueType(
+    msgspec.json.schema_components([TopicQuotas])[1][TopicQuotas.__name__],
+    TopicQuotas,
+    _read_quotas,
+    lambda quotas: msgspec.to_builtins(shown_quotas(quotas, TopicQuotas)),
+)
+
+_DECLARED = (
+    Setting(
         "partitions",
-        read_number,
-        {
-            "type": "integer",
-            "minimum": 1,
-            "maximum": DEFAULT_LIMITS.partitions_per_topic_max,
-            "default": 1,
-            "description": "Number of partitions; it can grow but not shrink.",
-        },
+        whole_number(1, DEFAULT_LIMITS.partitions_per_topic_max, hint=" (partitions_per_topic_max)"),
+        "Number of partitions. It can grow but not shrink.",
+        attribute="partitions",
     ),
-    "levels": Setting(
+    Setting(
         "levels",
-        read_names,
-        {
-            "type": "array",
-            "items": NAME_SCHEMA,
-            "minItems": 1,
-            "maxItems": LEVELS_MAX,
-            "uniqueItems": True,
-            "default": ["low", "high"],
-            "description": "Priority levels, least to most urgent; levels can only be added at the end.",
-        },
+        values.names(
+            {"type": "array", "items": NAME_SCHEMA, "minItems": 1, "maxItems": bounds.LEVELS_MAX, "uniqueItems": True},
+            "a list of names, from least to most urgent",
+        ),
+        "Priority levels, from least to most urgent. Levels can only be added at the end.",
+        attribute="levels",
     ),
-    "scheduler": Setting(
+    Setting(
         "scheduler",
-        read_scheduler,
-        {
-            "type": "object",
-            "properties": {
-                "policy": {"enum": [STRICT, WEIGHTED, AGED], "description": "Scheduling policy."},
-                "weights": {
-                    "type": "object",
-                    "additionalProperties": {"type": "integer", "minimum": 1, "maximum": WEIGHT_MAX},
-                    "description": "Level -> relative share of deliveries; default 1; only with `weighted`.",
-                },
-                "overdueAfterMs": {
-                    "type": "object",
-                    "additionalProperties": {"type": "integer", "minimum": 1, "maximum": MAX_WAIT_MS_MAX},
-                    "description": "Level -> wait in ms after which its messages go first; only with `aged`.",
-                },
-            },
-            "required": ["policy"],
-            "additionalProperties": False,
-            "default": {"policy": STRICT},
-            "description": "How the next level is chosen: by urgency, by weight, or by waiting time.",
-        },
+        _SCHEDULER,
+        "How the level of the next delivery is chosen: by urgency, by weight, or by waiting time.",
+        attribute="scheduler",
     ),
-    "leaseMs": _number_setting("lease_ms", LEASE_MS_MIN, LEASE_MS_MAX, "Default lease duration, in ms."),
-    "maxInFlight": _number_setting(
-        "in_flight_max",
-        1,
-        IN_FLIGHT_MAX,
-        "Maximum of messages in flight per consumer, unless the consumer sets its own.",
+    Setting(
+        "leaseMs",
+        whole_number(stored.LEASE_MS_MIN, stored.LEASE_MS_MAX),
+        "Default lease duration, in ms.",
+        attribute="lease_ms",
     ),
-    "maxDeliveries": _number_setting(
-        "deliveries_max",
-        0,
-        DELIVERIES_MAX,
-        "Number of failed deliveries after which a message is dead-lettered; 0: never.",
+    Setting(
+        "maxInFlight",
+        whole_number(1, bounds.IN_FLIGHT_MAX),
+        "Maximum number of messages in flight per consumer, unless the consumer sets its own.",
+        attribute="in_flight_max",
     ),
-    "deadLetterTopic": Setting(
-        "dead_letter_topic",
-        read_topic_name,
-        {
-            "anyOf": [NAME_SCHEMA, {"const": ""}],
-            "default": "",
-            "description": "Topic that receives the dead letters; empty: the topic's name with `.dead`.",
-        },
+    Setting(
+        "maxDeliveries",
+        whole_number(0, bounds.DELIVERIES_MAX),
+        "Number of failed deliveries after which a message is dead-lettered; 0 means never.",
+        attribute="deliveries_max",
     ),
-    "retry": Setting("retry", read_retry, _RETRY_SCHEMA),
-    "retention": Setting(
-        "retention",
-        read_retention,
-        {
-            "type": "object",
-            "properties": {
-                "ms": {
-                    "type": "integer",
-                    "minimum": RETENTION_MS_MIN,
-                    "maximum": RETENTION_MS_MAX,
-                    "description": "Maximum age of a message, in ms.",
-                },
-                "bytes": {
-                    "type": "integer",
-                    "minimum": RETENTION_BYTES_MIN,
-                    "maximum": RETENTION_COUNT_MAX,
-                    "description": "Maximum size of all partitions together, in bytes of messages, keys and headers.",
-                },
-                "messages": {
-                    "type": "integer",
-                    "minimum": 1,
-                    "maximum": RETENTION_COUNT_MAX,
-                    "description": "Maximum number of messages in all partitions together.",
-                },
-                "acked": {
-                    "type": "boolean",
-                    "default": False,
-                    "description": "Remove messages that every consumer has settled; without consumers, keep all.",
-                },
-            },
-            "additionalProperties": False,
-            "default": {},
-            "description": "Retention limits; a missing limit means no limit.",
-        },
+    Setting(
+        "deadLetterTopic",
+        values.text({"anyOf": [NAME_SCHEMA, {"const": ""}]}, "the name of a topic, or empty for the default"),
+        "Topic that receives the dead letters. By default it has this topic's name followed by `.dead`.",
+        attribute="dead_letter_topic",
     ),
-    "dedupeWindowMs": _number_setting(
-        "dedupe_window_ms",
-        DEDUPE_WINDOW_MS_MIN,
-        DEDUPE_WINDOW_MS_MAX,
-        "How long repeats of a publish are recognized, in ms; a change applies to later publishes.",
+    Setting(
+        "retry",
+        _RETRY,
+        "Delay before redelivery after a failed delivery, unless the nack sets one.",
+        attribute="retry",
     ),
-    "autoCreateConsumers": Setting(
-        "auto_create_consumers",
-        read_flag,
-        {
-            "type": "boolean",
-            "default": True,
-            "description": "Whether a pull creates a missing consumer; otherwise it is refused.",
-        },
-    ),
-    "consumerStart": Setting(
-        "consumer_start",
-        read_consumer_start,
-        {
-            "type": "string",
-            "enum": list(CONSUMER_STARTS),
-            "default": EARLIEST,
-            "description": "Where a consumer starts that a pull creates.",
-        },
-    ),
-    "overflow": Setting(
+    Setting("retention", _RETENTION, "Retention limits. A missing limit means no limit.", attribute="retention"),
+    Setting(
         "overflow",
-        read_overflow,
-        {
-            "type": "string",
-            "enum": list(OVERFLOWS),
-            "default": DROP_OLDEST,
-            "description": "What a full topic drops: its oldest messages, the new message, or the oldest of the least "
-            "urgent level, but never one more urgent than the new message.",
-        },
+        values.choice(stored.OVERFLOWS),
+        "What a full topic drops: its oldest messages, the new message, or the oldest of the least urgent level, but "
+        "never one more urgent than the new message.",
+        attribute="overflow",
     ),
-    QUOTAS: Setting(QUOTAS, read_quotas, TOPIC_QUOTAS_SCHEMA),
-}
-"""Name in JSON -> setting."""
-
+    Setting(
+        "dedupeWindowMs",
+        whole_number(bounds.DEDUPE_WINDOW_MS_MIN, bounds.DEDUPE_WINDOW_MS_MAX),
+        "How long a retried publish is recognized as a duplicate, in ms. A change applies to later publishes.",
+        attribute="dedupe_window_ms",
+    ),
+    Setting(
+        "autoCreateConsumers",
+        values.FLAG,
+        "Whether a pull creates a missing consumer. Otherwise the pull is refused.",
+        attribute="auto_create_consumers",
+    ),
+    Setting(
+        "consumerStart",
+        values.choice(stored.CONSUMER_STARTS),
+        "Where a consumer starts if a pull creates it.",
+        attribute="consumer_start",
+    ),
+    Setting("quotas", _QUOTAS, "The topic's quotas. A missing quota means no limit.", attribute="quotas"),
+)
+SETTINGS = {setting.name: setting for setting in _DECLARED}
 SETTINGS_SCHEMA: Schema = {
     "title": "TopicSettings",
     "description": "All or some settings of a topic.",
@@ -271,75 +251,82 @@ SETTINGS_SCHEMA: Schema = {
     "properties": {name: setting.schema for name, setting in SETTINGS.items()},
     "additionalProperties": False,
 }
+NamedSettings: Any = values.response_struct(
+    "NamedSettings", "", [Member("topic", values.text({}, ""), "Topic name."), *_DECLARED]
+)
+"""The base class of `TopicAnswer`: a struct with the topic's name and one field for each setting."""
 
 
-def read_settings(data: bytes, *, depth_max: int) -> tuple[TopicSettings, Quotas | None]:
-    """The settings in a body, and the quotas if there are any. Raises: bad_request, unknown_field."""
+def shown_settings(topic: TopicInfo) -> dict[str, object]:
+    """Returns all settings as JSON values, with the full name of the dead-letter topic."""
+    config = replace(topic.config, dead_letter_topic=stored.dead_letter_topic(topic.topic, topic.config))
+    topic = replace(topic, config=config)
+    return {name: setting.shown(topic) for name, setting in SETTINGS.items()}
+
+
+def read_settings(data: bytes, *, depth_max: int) -> tuple[TopicSettings, dict[str, Any]]:
+    """Returns the settings of `TopicConfig` in a body, and the others by their field in `TopicRequest`.
+
+    Raises: bad_request, unknown_field.
+    """
     pairs = _read_object(data, depth_max) if data else []
-    unknown = [name for name, _ in pairs if name not in SETTINGS]
-    mistakes = [
-        (quoted(name)[1:-1], f"Setting {quoted(name)} is not known; known here: {', '.join(SETTINGS)}.")
-        for name in unknown
-    ]
     names = [name for name, _ in pairs]
+    mistakes = [
+        (quoted(name)[1:-1], f"Setting {quoted(name)} is not known; the settings are {', '.join(SETTINGS)}.")
+        for name in names
+        if name not in SETTINGS
+    ]
+    code = "unknown_field" if mistakes else "bad_request"
     mistakes += [
-        (name, f"Setting '{name}' is there more than once; give it one value.")
+        (name, f"Setting '{name}' appears more than once; give it one value.")
         for name in SETTINGS
         if names.count(name) > 1
     ]
-    values: dict[str, object] = {}
+    in_config: dict[str, Any] = {}
+    others: dict[str, Any] = {}
     for name, value in dict(pairs).items():
-        if name not in SETTINGS:
-            continue
-        setting = SETTINGS[name]
-        try:
-            values[setting.field] = setting.read(value)
-        except WrongKindError as error:
-            mistakes.append((name, f"'{name}' is {shown_json(value)}; {error}."))
-    quotas = values.pop(QUOTAS, None)
-    assert quotas is None or isinstance(quotas, Quotas)
-    settings = msgspec.structs.replace(TopicSettings(), **values)
-    config = with_settings(TopicConfig(), settings)
-    mistakes += config_mistakes(config, partitions_max=DEFAULT_LIMITS.partitions_per_topic_max)
+        if (setting := SETTINGS.get(name)) is not None:
+            try:
+                (in_config if setting.is_in_config else others)[setting.attribute] = setting.type.read(value, name)
+            except WrongValueError as error:
+                mistakes.append((name, str(error)))
+    mistakes += config_mistakes(TopicConfig(**in_config), partitions_max=DEFAULT_LIMITS.partitions_per_topic_max)
     if mistakes:
-        raise _refusal(mistakes, "unknown_field" if unknown else "bad_request")
-    return settings, quotas
+        raise _refusal(mistakes, code)
+    return TopicSettings(**in_config), others
 
 
 def mean_the_same(name: str, one: object, other: object) -> bool:
-    """Whether two JSON values of a setting are equal with their defaults filled in; not if one can't be read."""
+    """Returns whether two JSON values of a setting are valid, and equal once their defaults are filled in."""
     if name not in SETTINGS:
         return False
+    first, second = json.loads(msgspec.json.encode([one, other]), object_pairs_hook=Pairs)
     try:
-        first, second = map(SETTINGS[name].read, json.loads(msgspec.json.encode([one, other]), object_pairs_hook=Pairs))
-    except WrongKindError:
+        return bool(SETTINGS[name].type.read(first, name) == SETTINGS[name].type.read(second, name))
+    except WrongValueError:
         return False
-    return first == second
 
 
 def _refusal(mistakes: list[Mistake], code: str) -> FalconQError:
     reported = mistakes[:_MISTAKES_MAX]
     details: dict[str, object] = {
         "field": reported[0][0],
-        "mistakes": [{"field": field, "detail": sentence} for field, sentence in reported],
+        "mistakes": [{"field": name, "detail": sentence} for name, sentence in reported],
     }
     return FalconQError(code, " ".join(sentence for _, sentence in reported), details=details)
 
 
-def _read_object(data: bytes, depth_max: int) -> list[tuple[str, object]]:
-    """The (name, value) pairs of the outermost object, including repeated names."""
+def _read_object(data: bytes, depth_max: int) -> Pairs:
     example = 'send a JSON object such as {"partitions": 4, "levels": ["low", "high"]}'
+    text = body_text(data)
+    if depth_exceeds(text.encode(), depth_max):
+        raise too_deep(depth_max)
     try:
-        text = data.decode()
         value = json.loads(text, object_pairs_hook=Pairs)
-    except UnicodeDecodeError as error:
-        raise FalconQError("bad_request", f"the body is not UTF-8: {error.reason} at byte {error.start}") from error
     except RecursionError as error:
-        raise FalconQError("bad_request", f"the body is nested deeper than {depth_max} levels; {example}") from error
+        raise too_deep(depth_max) from error
     except ValueError as error:
         raise FalconQError("bad_request", f"the body is not valid JSON: {str(error)[:200]}; {example}") from error
-    if depth_exceeds(data, depth_max):
-        raise FalconQError("bad_request", f"the body is nested deeper than {depth_max} levels; {example}")
     if not isinstance(value, Pairs):
-        raise bad_field("body", f"the body is {shown_json(value)}; {example}")
-    return list(value)
+        raise bad_field("body", f"the body is {values.shown_json(value)}; {example}")
+    return value

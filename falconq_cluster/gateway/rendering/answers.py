@@ -25,7 +25,7 @@ from falconq_cluster.broker.api.reading import ReplayPage
 from falconq_cluster.broker.api.slices import Sliced
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.routing import NO_HEADERS, Response
-from falconq_cluster.gateway.parsing.quotas import TopicQuotas, shown_quotas
+from falconq_cluster.gateway.parsing.topic_settings import shown_settings
 from falconq_cluster.gateway.rendering.shapes import (
     COMMITTED,
     DELETED,
@@ -42,9 +42,6 @@ from falconq_cluster.gateway.rendering.shapes import (
     RangeAnswer,
     ReadyAnswer,
     ReplayAnswer,
-    RetentionAnswer,
-    RetryAnswer,
-    SchedulerAnswer,
     StoredAnswer,
     TopicAnswer,
     TopicDeletedAnswer,
@@ -54,7 +51,6 @@ from falconq_cluster.gateway.rendering.shapes import (
 )
 from falconq_cluster.gateway.rendering.slices import json_items
 from falconq_cluster.gateway.rendering.times import rfc3339
-from falconq_cluster.machine.settings import AGED, FACTOR_ONE, WEIGHTED, Retention, Retry, Scheduler, dead_letter_topic
 
 PROBLEM_JSON = "application/problem+json"
 REPLAYED = {"Idempotency-Replayed": "true"}
@@ -206,48 +202,14 @@ def encode_topic_purged(topic: str, count: int) -> bytes:
 
 
 def shown_topic(topic: TopicInfo) -> TopicAnswer:
-    created = rfc3339(topic.created_ms)
     return TopicAnswer(
-        topic.topic,
-        topic.config.partitions,
-        topic.config.levels,
-        _scheduler(topic.config.scheduler),
-        topic.config.lease_ms,
-        topic.config.in_flight_max,
-        topic.config.deliveries_max,
-        dead_letter_topic(topic.topic, topic.config),
-        _retry(topic.config.retry),
-        _retention(topic.config.retention),
-        topic.config.overflow,
-        topic.config.dedupe_window_ms,
-        topic.config.auto_create_consumers,
-        topic.config.consumer_start,
-        shown_quotas(topic.quotas, TopicQuotas),
-        created,
-        topic_version(topic),
-        StoredAnswer(topic.retained_count, topic.retained_bytes),
-        topic.dead_letter_count,
-        topic.is_dead_letters,
-    )
-
-
-def _retry(retry: Retry) -> RetryAnswer:
-    whole, thousandths = divmod(retry.factor, FACTOR_ONE)
-    return RetryAnswer(retry.min_ms, retry.max_ms, retry.factor / FACTOR_ONE if thousandths else whole)
-
-
-def _scheduler(scheduler: Scheduler) -> SchedulerAnswer:
-    weights = dict(scheduler.weights) if scheduler.policy == WEIGHTED else msgspec.UNSET
-    overdue_after_ms = dict(scheduler.overdue_after_ms) if scheduler.policy == AGED else msgspec.UNSET
-    return SchedulerAnswer(scheduler.policy, weights, overdue_after_ms)
-
-
-def _retention(retention: Retention) -> RetentionAnswer:
-    return RetentionAnswer(
-        retention.ms or msgspec.UNSET,
-        retention.bytes or msgspec.UNSET,
-        retention.messages or msgspec.UNSET,
-        retention.acked,
+        topic=topic.topic,
+        **shown_settings(topic),
+        created_at=rfc3339(topic.created_ms),
+        version=topic_version(topic),
+        stored=StoredAnswer(topic.retained_count, topic.retained_bytes),
+        dead_letter_count=topic.dead_letter_count,
+        is_dead_letters=topic.is_dead_letters,
     )
 
 

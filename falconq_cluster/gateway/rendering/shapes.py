@@ -14,7 +14,7 @@ import msgspec
 
 from falconq_cluster.broker.api.messages import EMPTY, IN_FLIGHT_FULL, PAUSED
 from falconq_cluster.gateway.declarations import describe, reference
-from falconq_cluster.gateway.parsing.quotas import TopicQuotas
+from falconq_cluster.gateway.parsing.topic_settings import NamedSettings
 from falconq_cluster.gateway.rendering.cluster_shapes import DiskAnswer, ReportAnswer
 
 REASONS = (EMPTY, PAUSED, IN_FLIGHT_FULL)
@@ -142,27 +142,6 @@ class TopicNamesAnswer(msgspec.Struct, frozen=True):
     topics: Annotated[list[str], describe("Topic names, sorted.")]
 
 
-class SchedulerAnswer(msgspec.Struct, frozen=True):
-    """How the level of the next delivery is chosen."""
-
-    policy: Annotated[str, describe("Scheduling policy.", enum=["strict", "weighted", "aged"])]
-    weights: Annotated[
-        dict[str, int] | msgspec.UnsetType, describe("Level -> relative share of deliveries; default 1.")
-    ] = msgspec.UNSET
-    overdue_after_ms: Annotated[
-        dict[str, int] | msgspec.UnsetType,
-        describe("Level -> wait in ms after which its messages go first; default: never."),
-    ] = msgspec.field(default=msgspec.UNSET, name="overdueAfterMs")
-
-
-class RetryAnswer(msgspec.Struct, frozen=True):
-    """Delay before redelivery after a failed delivery, unless the nack sets one."""
-
-    min_ms: Annotated[int, describe("Delay after the first failure, in ms.")] = msgspec.field(name="minMs")
-    max_ms: Annotated[int, describe("Maximum delay, in ms.")] = msgspec.field(name="maxMs")
-    factor: Annotated[float | int, describe("Factor by which each delay exceeds the previous one.")]
-
-
 class StoredAnswer(msgspec.Struct, frozen=True):
     """What a topic keeps now, in all partitions together."""
 
@@ -170,51 +149,9 @@ class StoredAnswer(msgspec.Struct, frozen=True):
     bytes: Annotated[int, describe("Their size, in bytes.")]
 
 
-class RetentionAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Retention limits of a topic; a missing limit means no limit."""
-
-    ms: Annotated[int | msgspec.UnsetType, describe("Maximum age of a message, in ms.")] = msgspec.UNSET
-    bytes: Annotated[int | msgspec.UnsetType, describe("Maximum size of all partitions together, in bytes.")] = (
-        msgspec.UNSET
-    )
-    messages: Annotated[int | msgspec.UnsetType, describe("Maximum number of messages in all partitions together.")] = (
-        msgspec.UNSET
-    )
-    acked: Annotated[bool, describe("Whether messages that every consumer has settled are removed.")] = False
-
-
-class TopicAnswer(msgspec.Struct, frozen=True):
+class TopicAnswer(NamedSettings, frozen=True):  # type: ignore[misc,call-arg]  # mypy can't see a generated base class.
     """A topic with its settings."""
 
-    topic: Annotated[str, describe("Topic name.")]
-    partitions: Annotated[int, describe("Number of partitions.")]
-    levels: Annotated[tuple[str, ...], describe("Priority levels, least to most urgent.")]
-    scheduler: Annotated[SchedulerAnswer, describe("How the level of the next delivery is chosen.")]
-    lease_ms: Annotated[int, describe("Default lease duration, in ms.")] = msgspec.field(name="leaseMs")
-    in_flight_max: Annotated[int, describe("Default maximum of messages in flight per consumer.")] = msgspec.field(
-        name="maxInFlight"
-    )
-    deliveries_max: Annotated[
-        int, describe("Number of failed deliveries after which a message is dead-lettered; 0: never.")
-    ] = msgspec.field(name="maxDeliveries")
-    dead_letter_topic: Annotated[str, describe("Topic that receives the dead letters.")] = msgspec.field(
-        name="deadLetterTopic"
-    )
-    retry: Annotated[RetryAnswer, describe("Delay before redelivery after a failed delivery.")]
-    retention: Annotated[RetentionAnswer, describe("Retention limits.")]
-    overflow: Annotated[
-        str, describe("What a full topic drops or refuses.", enum=["drop-oldest", "reject", "drop-lowest"])
-    ]
-    dedupe_window_ms: Annotated[int, describe("How long repeated publishes are recognized, in ms.")] = msgspec.field(
-        name="dedupeWindowMs"
-    )
-    auto_create_consumers: Annotated[bool, describe("Whether a pull creates a missing consumer.")] = msgspec.field(
-        name="autoCreateConsumers"
-    )
-    consumer_start: Annotated[
-        str, describe("Where a consumer starts that a pull creates.", enum=["earliest", "latest"])
-    ] = msgspec.field(name="consumerStart")
-    quotas: Annotated[TopicQuotas, describe("What the topic may use.")]
     created_at: Annotated[str, describe("Time of creation.", format="date-time")] = msgspec.field(name="createdAt")
     version: Annotated[str, describe("Version of the settings, new after each change; in quotes, it is the ETag.")]
     stored: Annotated[StoredAnswer, describe("What the topic keeps now, as `retention` limits it.")]

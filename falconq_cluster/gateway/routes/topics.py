@@ -195,20 +195,20 @@ class TopicRoutes:
         body = await call.body()
         if body:
             check_content_type(call.header("Content-Type"), call.header("Content-Encoding"))
-        given, quotas = read_settings(body, depth_max=self._json_depth_max)
+        given, others = read_settings(body, depth_max=self._json_depth_max)
         await wait_min_index(self._service, call)
         if given.dead_letter_topic and not await self._may_name(call, topic, given.dead_letter_topic):
             given = replace(given, dead_letter_topic=None)
-        if quotas is not None and not await self._changes(call, topic, quotas):
-            quotas = None
+        if "quotas" in others and not await self._changes(call, topic, others["quotas"]):
+            del others["quotas"]
         info = await self._service.set_topic(
             TopicRequest(
                 topic=topic,
                 is_change=is_change,
                 if_version=if_version,
                 given=given,
-                quotas=quotas,
                 deadline_ms=call.deadline_ms,
+                **others,
             )
         )
         return _shown(info)

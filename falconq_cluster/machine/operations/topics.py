@@ -87,7 +87,7 @@ def set_topic(tx: Transaction, operation: SetTopic) -> TopicSet | Refused:
     partitions_max = max(tx.limits.partitions_per_topic_max, 0 if topic is None else len(topic.partitions))
     mistakes = config_mistakes(config, partitions_max=partitions_max) + unknown_level_mistakes(config)
     if config.dead_letter_topic == operation.topic:
-        mistakes.append(("deadLetterTopic", "'deadLetterTopic' is the topic itself; dead letters go to another one."))
+        mistakes.append(("deadLetterTopic", "'deadLetterTopic' is the topic itself; dead letters need another topic."))
     if not mistakes and topic is not None:
         mistakes = change_mistakes(topic.config, config)
     if mistakes:
@@ -139,8 +139,8 @@ def _claim_dead_letter_topic(tx: Transaction, config: TopicConfig) -> Refused | 
             create_topic(tx, name, dead_letter_config(config.levels), is_dead_letters=True)
         return refusal
     if found.delayed_count or any(partition.next_offset for partition in found.partitions):
-        text = f"'deadLetterTopic' is {name!r}, a topic that has had messages of its own"
-        return Refused("bad_request", f"{text}; name one that is new, or a dead-letter topic")
+        text = f"'deadLetterTopic' is {name!r}, a topic that has held ordinary messages"
+        return Refused("bad_request", f"{text}; name a new topic or an existing dead-letter topic")
     found.is_dead_letters = True
     tx.put(keys.topic_key(name), found.row())
     tx.events.append(TopicChanged(name))
@@ -153,8 +153,8 @@ def refusal_of_reserved(tx: Transaction, name: str) -> Refused | None:
         return None
     text = f"names that end in {DEAD_SUFFIX!r} are reserved for dead letters"
     if _owner(tx, name) is None:
-        return Refused("bad_request", f"{text}, and those of no topic go to {name!r}; choose another name")
-    return Refused("bad_request", f"{text}; {name!r} is made with the first one, or by a PUT of the topic")
+        return Refused("bad_request", f"{text}, and no topic sends its dead letters to {name!r}; choose another name")
+    return Refused("bad_request", f"{text}; {name!r} is created with the first dead letter, or by a PUT request")
 
 
 def _note_addition(tx: Transaction, topic: TopicState) -> None:
@@ -214,8 +214,8 @@ def no_room(tx: Transaction) -> Refused | None:
     count, most = len(tx.state.topics) + len(tx.state.deletions), tx.limits.topics_max
     if count < most:
         return None
-    text = f"there are {count} topics, with those that are being deleted, and topics_max is {most}"
-    return Refused("overloaded", f"{text}; delete some, or raise it on the nodes")
+    text = f"there are {count} topics, including those being deleted, and topics_max is {most}"
+    return Refused("overloaded", f"{text}; delete some, or raise that setting on the nodes")
 
 
 def config_mistakes(config: TopicConfig, *, partitions_max: int) -> list[Mistake]:
@@ -235,7 +235,7 @@ def config_mistakes(config: TopicConfig, *, partitions_max: int) -> list[Mistake
             )
             mistakes.append(("levels", sentence))
         elif name in levels[:place]:
-            mistakes.append(("levels", f"Level {name!r} is there more than once; give each level its own name."))
+            mistakes.append(("levels", f"Level {name!r} appears more than once; give each level its own name."))
     return mistakes + _scheduler_mistakes(config.scheduler) + _delivery_mistakes(config) + _retention_mistakes(config)
 
 
@@ -247,7 +247,7 @@ def _delivery_mistakes(config: TopicConfig) -> list[Mistake]:
         ("dedupeWindowMs", config.dedupe_window_ms, DEDUPE_WINDOW_MS_MIN, DEDUPE_WINDOW_MS_MAX),
     ]
     mistakes = [
-        (name, f"'{name}' is {value}; it is from {least} to {most}.")
+        (name, f"'{name}' is {value}; it must be from {least} to {most}.")
         for name, value, least, most in ranges
         if not least <= value <= most
     ]
@@ -255,15 +255,16 @@ def _delivery_mistakes(config: TopicConfig) -> list[Mistake]:
     if name and not is_name(name):
         mistakes.append(("deadLetterTopic", f"{name[:_SHOWN_CHARS_MAX]!r} can't be the name of a topic."))
     if config.consumer_start not in CONSUMER_STARTS:
-        text = f"'consumerStart' is {config.consumer_start[:_SHOWN_CHARS_MAX]!r}; it is {' or '.join(CONSUMER_STARTS)}."
+        start = config.consumer_start[:_SHOWN_CHARS_MAX]
+        text = f"'consumerStart' is {start!r}; it must be {' or '.join(CONSUMER_STARTS)}."
         mistakes.append(("consumerStart", text))
     return mistakes + _retry_mistakes(config.retry)
 
 
 def _retry_mistakes(retry: Retry) -> list[Mistake]:
     if not 0 <= retry.min_ms <= retry.max_ms <= RETURN_MS_MAX:
-        text = f"'retry' waits from {retry.min_ms} to {retry.max_ms} ms; 'minMs' is from 0 to 'maxMs', and that is"
-        return [("retry", f"{text} at most {RETURN_MS_MAX}.")]
+        text = f"'retry' waits from {retry.min_ms} to {retry.max_ms} ms; 'minMs' must be from 0 to 'maxMs', and"
+        return [("retry", f"{text} 'maxMs' must be at most {RETURN_MS_MAX}.")]
     if not FACTOR_ONE <= retry.factor <= FACTOR_MAX * FACTOR_ONE:
         return [("retry", f"'retry' has a 'factor' that is not from 1 to {FACTOR_MAX}.")]
     return []
@@ -277,10 +278,10 @@ def _retention_mistakes(config: TopicConfig) -> list[Mistake]:
         ("messages", retention.messages, 1, RETENTION_COUNT_MAX),
     ):
         if value and not least <= value <= most:
-            text = f"'retention' has {value} for '{name}'; it is from {least} to {most}, or left out for no limit."
+            text = f"'retention' has {value} for '{name}'; it must be from {least} to {most}, or be left out."
             mistakes.append(("retention", text))
     if config.overflow not in OVERFLOWS:
-        text = f"'overflow' is {config.overflow[:_SHOWN_CHARS_MAX]!r}; it is one of {', '.join(OVERFLOWS)}."
+        text = f"'overflow' is {config.overflow[:_SHOWN_CHARS_MAX]!r}; it must be one of {', '.join(OVERFLOWS)}."
         mistakes.append(("overflow", text))
     return mistakes
 
@@ -289,11 +290,11 @@ def _scheduler_mistakes(scheduler: Scheduler) -> list[Mistake]:
     policy = scheduler.policy
     if policy not in (STRICT, WEIGHTED, AGED):
         known = f"{STRICT!r}, {WEIGHTED!r} or {AGED!r}"
-        return [("scheduler", f"'scheduler' has the policy {policy[:_SHOWN_CHARS_MAX]!r}; it is {known}.")]
+        return [("scheduler", f"'scheduler' has the policy {policy[:_SHOWN_CHARS_MAX]!r}; it must be {known}.")]
     if policy != WEIGHTED and scheduler.weights:
-        return [("scheduler", f"'scheduler' has weights with the policy {policy!r}; they are for {WEIGHTED!r}.")]
+        return [("scheduler", f"'scheduler' has weights, which need the policy {WEIGHTED!r}, not {policy!r}.")]
     if policy != AGED and scheduler.overdue_after_ms:
-        return [("scheduler", f"'scheduler' has overdueAfterMs with the policy {policy!r}; it is for {AGED!r}.")]
+        return [("scheduler", f"'scheduler' has overdueAfterMs, which needs the policy {AGED!r}, not {policy!r}.")]
     if policy == AGED and not scheduler.overdue_after_ms:
         text = f"'scheduler' has the policy {AGED!r} without overdueAfterMs; give a level its limit, or use {STRICT!r}."
         return [("scheduler", text)]
@@ -302,12 +303,12 @@ def _scheduler_mistakes(scheduler: Scheduler) -> list[Mistake]:
             text = f"'scheduler' has {len(values)} {what}; a topic has 1 to {LEVELS_MAX} levels."
             return [("scheduler", text)]
     mistakes = [
-        f"The weight of {name[:_SHOWN_CHARS_MAX]!r} is {weight}; it is from 1 to {WEIGHT_MAX}."
+        f"The weight of {name[:_SHOWN_CHARS_MAX]!r} is {weight}; it must be from 1 to {WEIGHT_MAX}."
         for name, weight in scheduler.weights
         if not 1 <= weight <= WEIGHT_MAX
     ]
     mistakes += [
-        f"The overdueAfterMs of {name[:_SHOWN_CHARS_MAX]!r} is {wait_ms}; it is from 1 to {MAX_WAIT_MS_MAX}."
+        f"The overdueAfterMs of {name[:_SHOWN_CHARS_MAX]!r} is {wait_ms}; it must be from 1 to {MAX_WAIT_MS_MAX}."
         for name, wait_ms in scheduler.overdue_after_ms
         if not 1 <= wait_ms <= MAX_WAIT_MS_MAX
     ]
@@ -330,12 +331,12 @@ def change_mistakes(old: TopicConfig, new: TopicConfig) -> list[Mistake]:
     """One sentence for each setting that a topic can't change from the old to the new value."""
     mistakes: list[Mistake] = []
     if new.partitions < old.partitions:
-        sentence = f"'partitions' is {new.partitions}, the topic has {old.partitions}; partitions never shrink."
+        sentence = f"'partitions' is {new.partitions}, the topic has {old.partitions}; partitions can't be removed."
         mistakes.append(("partitions", sentence))
     if new.levels[: len(old.levels)] != old.levels:
         sentence = (
-            f"'levels' is {_listed(new.levels)}, the topic has {_listed(old.levels)}; levels never change their name "
-            f"or place, new ones are added at the end."
+            f"'levels' is {_listed(new.levels)}, the topic has {_listed(old.levels)}; levels can't be renamed "
+            f"or reordered, and new ones are added at the end."
         )
         mistakes.append(("levels", sentence))
     return mistakes
@@ -388,9 +389,9 @@ def _precondition(if_version: int, topic: TopicState | None, name: str) -> Refus
     if if_version in (ANY_VERSION, EXISTING_VERSION, topic.version):
         return None
     if if_version == MISSING_VERSION:
-        return Refused("precondition_failed", f"topic {name!r} is there already")
-    return Refused("precondition_failed", f"topic {name!r} was changed meanwhile; get it again")
+        return Refused("precondition_failed", f"topic {name!r} already exists")
+    return Refused("precondition_failed", f"topic {name!r} has changed since it was read; read it again")
 
 
 def _expired(tx: Transaction, not_after_ms: int) -> Refused:
-    return Refused("expired", f"the time to change the topic ran out at {not_after_ms}, it is {tx.log_time_ms}")
+    return Refused("expired", f"the deadline {not_after_ms} had passed at {tx.log_time_ms}; the topic was not changed")

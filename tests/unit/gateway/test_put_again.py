@@ -59,8 +59,8 @@ def test_settings_of_a_topic_that_are_put_back_change_nothing(given: TopicSettin
     shown = json.loads(encode_topic(info))
     body = json.dumps({name: shown[name] for name in SETTINGS}).encode()
     for data in (body, b"{}", b""):
-        settings, quotas = read_settings(data, depth_max=9)
-        assert quotas in (None, NO_QUOTAS)
+        settings, others = read_settings(data, depth_max=9)
+        assert others in ({}, {"quotas": NO_QUOTAS})
         again = node.result(SetTopic(0, "t", 0, is_change=False, given=settings))
         assert not isinstance(again, Refused)
         assert again == msgspec.structs.replace(created, is_new=False)

@@ -162,44 +162,47 @@ async def test_every_unknown_setting_is_named(rig: Rig, method: str) -> None:
     assert (status, shown["code"]) == (400, "unknown_field")
     assert [mistake["field"] for mistake in shown["details"]["mistakes"]] == list(FUTURE)
     for name in FUTURE:
-        assert f"Setting '{name}' is not known; known here: partitions, levels, scheduler, leaseMs, " in shown["detail"]
+        assert (
+            f"Setting '{name}' is not known; the settings are partitions, levels, scheduler, leaseMs, "
+            in shown["detail"]
+        )
     assert rig.service.requests == []
 
 
 @pytest.mark.parametrize(
     ("body", "sentences"),
     [
-        ({"partitions": 0}, ["'partitions' is 0; a topic has 1 to 256 (partitions_per_topic_max)."]),
-        ({"partitions": True}, ["'partitions' is true; it is a whole number."]),
-        ({"partitions": None}, ["'partitions' is null; it is a whole number."]),
-        ({"partitions": 10**40}, ["a topic has 1 to 256 (partitions_per_topic_max)."]),
+        ({"partitions": 0}, ["'partitions' is 0; it must be a whole number from 1 to 256 (partitions_per_topic_max)."]),
+        ({"partitions": True}, ["'partitions' is true; it must be a whole number"]),
+        ({"partitions": None}, ["'partitions' is null; it must be a whole number"]),
+        ({"partitions": 10**40}, ["from 1 to 256 (partitions_per_topic_max)."]),
         (
             {"partitions": "4", "levels": "low"},
-            ["'partitions' is \"4\"; it is a whole", "'levels' is \"low\"; it is a"],
+            ["'partitions' is \"4\"; it must be a whole", "'levels' is \"low\"; it must be a"],
         ),
         (
             {"leaseMs": 99, "maxInFlight": 0, "maxDeliveries": 1001, "deadLetterTopic": "-"},
             [
-                "'leaseMs' is 99; it is from 100 to 43200000.",
-                "'maxInFlight' is 0; it is from 1 to 50000.",
-                "'maxDeliveries' is 1001; it is from 0 to 1000.",
+                "'leaseMs' is 99; it must be a whole number from 100 to 43200000.",
+                "'maxInFlight' is 0; it must be a whole number from 1 to 50000.",
+                "'maxDeliveries' is 1001; it must be a whole number from 0 to 1000.",
                 "'-' can't be the name of a topic.",
             ],
         ),
-        ({"deadLetterTopic": None}, ["'deadLetterTopic' is null; it is the name of a topic"]),
+        ({"deadLetterTopic": None}, ["'deadLetterTopic' is null; it must be the name of a topic"]),
         ({"retry": {"minMs": 5, "maxMs": 4}}, ["'retry' waits from 5 to 4 ms"]),
-        ({"retry": {"maxMs": 10**10}}, ["at most 604800000"]),
-        ({"retry": {"factor": 0.5}}, ["its 'factor' is a number from 1 to 100"]),
-        (b'{"retry": {"factor": NaN}}', ["its 'factor' is a number from 1 to 100"]),
-        ({"retry": {"minMs": 1.5}}, ['it is an object such as {"minMs": 1000']),
-        ({"retry": {"times": 1}}, ['it is an object such as {"minMs": 1000']),
-        ({"retry": []}, ["'retry' is []; it is an object such as"]),
-        ({"levels": {}}, ["'levels' is an object; it is a list of names"]),
-        ({"levels": [1]}, ["'levels' is [1]; it is a list"]),
+        ({"retry": {"maxMs": 10**10}}, ["from 0 to 604800000"]),
+        ({"retry": {"factor": 0.5}}, ["it must be a number from 1 to 100"]),
+        (b'{"retry": {"factor": NaN}}', ["it must be a number from 1 to 100"]),
+        ({"retry": {"minMs": 1.5}}, ["'retry.minMs' is 1.5; it must be a whole number"]),
+        ({"retry": {"times": 1}}, ['it must be an object such as {"minMs": 1000']),
+        ({"retry": []}, ["'retry' is []; it must be an object such as"]),
+        ({"levels": {}}, ["'levels' is an object; it must be a list of names"]),
+        ({"levels": [1]}, ["'levels' is [1]; it must be a list"]),
         ({"levels": []}, ["'levels' has 0 names"]),
-        ({"levels": ["a", "a", "-"]}, ["Level 'a' is there more than once", "Level 2 is '-'; a name has 1 to 200"]),
+        ({"levels": ["a", "a", "-"]}, ["Level 'a' appears more than once", "Level 2 is '-'; a name has 1 to 200"]),
         ({"levels": ["\ud800"]}, ["Level 0 is '\\ud800'"]),
-        (b'{"partitions": 1, "partitions": 2}', ["Setting 'partitions' is there more than once"]),
+        (b'{"partitions": 1, "partitions": 2}', ["Setting 'partitions' appears more than once"]),
         (b'{"partitions": NaN}', ["'partitions' is NaN"]),
         (b"[]", ["the body is []; send a JSON object"]),
         (b"{", ["the body is not valid JSON"]),
@@ -223,6 +226,15 @@ async def test_how_failed_deliveries_are_retried_is_given_and_shown(rig: Rig) ->
     assert (status, shown["maxDeliveries"], shown["deadLetterTopic"]) == (201, 5, "lost")
     assert shown["retry"] == {"minMs": 100, "maxMs": 300_000, "factor": 1.5}
     assert asked(rig).given.retry == Retry(100, 300_000, 1500)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+async def test_settings_may_have_a_byte_order_mark_and_whole_floats(rig: Rig, encoding: str) -> None:
+    body = '{"leaseMs": 6e4, "retention": {"ms": 600000.0}, "quotas": {"inFlight": 5.0}}'.encode(encoding)
+    assert (await ask(rig, "PUT", "/v1/topics/t", body))[0] == 201
+    request = asked(rig)
+    numbers = request.given.lease_ms, request.given.retention.ms, request.quotas.in_flight
+    assert repr(numbers) == "(60000, 600000, 5)"
 
 
 async def test_a_default_delay_gives_way_to_the_limit_that_is_set(rig: Rig) -> None:
@@ -264,23 +276,23 @@ async def test_a_scheduler_is_given_shown_and_kept_in_one_order(rig: Rig, given:
 @pytest.mark.parametrize(
     ("scheduler", "says"),
     [
-        ("weighted", "it is an object"),
-        ({"weights": {"low": 1}}, "it is an object"),
-        ({"policy": "weighted", "weight": {}}, "it is an object"),
-        ({"policy": "weighted", "weights": [1]}, "it is an object"),
-        ({"policy": "fair"}, "it is 'strict', 'weighted' or 'aged'"),
-        ({"policy": "strict", "weights": {"low": 1}}, "they are for 'weighted'"),
+        ("weighted", "it must be an object"),
+        ({"weights": {"low": 1}}, "it must be an object"),
+        ({"policy": "weighted", "weight": {}}, "it must be an object"),
+        ({"policy": "weighted", "weights": [1]}, "it must be an object"),
+        ({"policy": "fair"}, "it must be one of strict, weighted, aged"),
+        ({"policy": "strict", "weights": {"low": 1}}, "need the policy 'weighted'"),
         ({"policy": "weighted", "weights": {"low": 0}}, "from 1 to 1000"),
         ({"policy": "weighted", "weights": {"low": 1001}}, "from 1 to 1000"),
         ({"policy": "weighted", "weights": {"low": True}}, "a whole number"),
         ({"policy": "weighted", "weights": {"low": 10**30}}, "from 1 to 1000"),
-        ({"policy": "weighted", "weights": dict.fromkeys("abcdefghijklmnopq", 10**30)}, "17 weights"),
+        ({"policy": "weighted", "weights": dict.fromkeys("abcdefghijklmnopq", 1)}, "17 weights"),
         ({"policy": "aged"}, "without overdueAfterMs"),
-        ({"policy": "aged", "overdueAfterMs": 5}, "it is an object"),
+        ({"policy": "aged", "overdueAfterMs": 5}, "it must be an object"),
         ({"policy": "aged", "overdueAfterMs": {"low": 0}}, "from 1 to 604800000"),
         ({"policy": "aged", "overdueAfterMs": {"low": 1.5}}, "a whole number"),
-        ({"policy": "weighted", "overdueAfterMs": {"low": 5}}, "it is for 'aged'"),
-        ({"policy": "aged", "overdueAfterMs": {"low": 5}, "weights": {"low": 5}}, "they are for 'weighted'"),
+        ({"policy": "weighted", "overdueAfterMs": {"low": 5}}, "needs the policy 'aged'"),
+        ({"policy": "aged", "overdueAfterMs": {"low": 5}, "weights": {"low": 5}}, "need the policy 'weighted'"),
     ],
 )
 async def test_a_wrong_scheduler_is_refused_with_a_sentence(rig: Rig, scheduler: object, says: str) -> None:
@@ -302,21 +314,25 @@ async def test_retention_and_overflow_are_passed_on_and_shown_without_what_is_no
 @pytest.mark.parametrize(
     ("setting", "value", "sentence"),
     [
-        ("retention", 5, "'retention' is 5; it is an object such as"),
-        ("retention", {"hours": 1}, "'retention' is an object; it is an object such as"),
-        ("retention", {"ms": 0}, "'ms' is 0; it is a whole number, or left out for no limit."),
-        ("retention", {"ms": 999}, "'retention' has 999 for 'ms'; it is from 1000 to"),
-        ("retention", {"messages": True}, "'messages' is true; it is a whole number"),
-        ("retention", {"bytes": 1024}, "'retention' has 1024 for 'bytes'; it is from 1048576 to"),
-        ("retention", {"acked": 1}, "'acked' is 1; it is true or false."),
-        ("overflow", "drop", "'overflow' is 'drop'; it is one of drop-oldest, reject, drop-lowest."),
-        ("overflow", 1, "'overflow' is 1; it is one of"),
-        ("dedupeWindowMs", 0, "'dedupeWindowMs' is 0; it is from 1000 to 604800000."),
-        ("dedupeWindowMs", 604_800_001, "'dedupeWindowMs' is 604800001; it is from 1000 to 604800000."),
-        ("dedupeWindowMs", True, "'dedupeWindowMs' is true; it is a whole number."),
-        ("autoCreateConsumers", 0, "'autoCreateConsumers' is 0; it is true or false."),
-        ("consumerStart", "newest", "'consumerStart' is 'newest'; it is earliest or latest."),
-        ("consumerStart", 1, "'consumerStart' is 1; it is one of earliest, latest."),
+        ("retention", 5, "'retention' is 5; it must be an object such as"),
+        ("retention", {"hours": 1}, "'retention' is an object; it must be an object such as"),
+        ("retention", {"ms": 0}, "or be left out for no limit."),
+        ("retention", {"ms": 999}, "'retention.ms' is 999; it must be a whole number from 1000 to"),
+        ("retention", {"messages": True}, "'retention.messages' is true; it must be a whole number"),
+        ("retention", {"bytes": 1024}, "'retention.bytes' is 1024; it must be a whole number from 1048576 to"),
+        ("retention", {"acked": 1}, "'retention.acked' is 1; it must be true or false."),
+        ("overflow", "drop", "'overflow' is \"drop\"; it must be one of drop-oldest, reject, drop-lowest."),
+        ("overflow", 1, "'overflow' is 1; it must be one of"),
+        ("dedupeWindowMs", 0, "'dedupeWindowMs' is 0; it must be a whole number from 1000 to 604800000."),
+        (
+            "dedupeWindowMs",
+            604_800_001,
+            "'dedupeWindowMs' is 604800001; it must be a whole number from 1000 to 604800000.",
+        ),
+        ("dedupeWindowMs", True, "'dedupeWindowMs' is true; it must be a whole number"),
+        ("autoCreateConsumers", 0, "'autoCreateConsumers' is 0; it must be true or false."),
+        ("consumerStart", "newest", "'consumerStart' is \"newest\"; it must be one of earliest, latest."),
+        ("consumerStart", 1, "'consumerStart' is 1; it must be one of earliest, latest."),
     ],
 )
 async def test_what_no_topic_may_keep_is_refused_with_a_sentence(

@@ -30,7 +30,7 @@ def refused(result: Result) -> str:
 
 def test_nobody_takes_the_name_of_dead_letters_beforehand() -> None:
     node = node_with("orders")
-    assert "is made with the first one" in refused(node.result(append("x", topic="orders.dead")))
+    assert "is created with the first dead letter" in refused(node.result(append("x", topic="orders.dead")))
     assert "reserved" in refused(node.result(append("x", topic="other.dead")))
     assert "reserved" in refused(set_topic(node, "other.dead"))
     set_topic(node, "orders", dead_letter_topic="lost", levels=LEVELS)
@@ -93,7 +93,7 @@ def test_a_topic_with_messages_of_its_own_does_not_become_a_dead_letter_topic(*,
     node = node_with()
     node.publish("1", topic="busy")
     text = refused(set_topic(node, "t", is_change=is_change, dead_letter_topic="busy", levels=LEVELS))
-    assert text.startswith("'deadLetterTopic' is 'busy', a topic that has had messages of its own")
+    assert text.startswith("'deadLetterTopic' is 'busy', a topic that has held ordinary messages")
     assert not node.machine.state.topics["busy"].is_dead_letters
     assert node.machine.state.topics["t"].config.dead_letter_topic == ""
 

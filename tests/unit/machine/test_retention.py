@@ -307,10 +307,10 @@ def test_a_topic_that_is_gone_or_keeps_everything_is_trimmed_without_effect():
 @pytest.mark.parametrize(
     ("retention", "overflow", "sentence"),
     [
-        (Retention(ms=999), DROP_OLDEST, "'retention' has 999 for 'ms'; it is from 1000 to"),
-        (Retention(bytes=MIB - 1), DROP_OLDEST, "for 'bytes'; it is from 1048576 to"),
-        (Retention(messages=-1), DROP_OLDEST, "for 'messages'; it is from 1 to"),
-        (Retention(), "drop", "'overflow' is 'drop'; it is one of drop-oldest, reject, drop-lowest."),
+        (Retention(ms=999), DROP_OLDEST, "'retention' has 999 for 'ms'; it must be from 1000 to"),
+        (Retention(bytes=MIB - 1), DROP_OLDEST, "for 'bytes'; it must be from 1048576 to"),
+        (Retention(messages=-1), DROP_OLDEST, "for 'messages'; it must be from 1 to"),
+        (Retention(), "drop", "'overflow' is 'drop'; it must be one of drop-oldest, reject, drop-lowest."),
     ],
 )
 def test_settings_that_no_topic_may_have_are_refused_with_a_sentence(

@@ -100,7 +100,7 @@ def test_a_change_and_a_put_keep_what_they_do_not_give():
         (None, (), "'levels' has 0 names; a topic has 1 to 16 levels."),
         (None, tuple(f"l{n}" for n in range(17)), "'levels' has 17 names"),
         (None, ("low", "-high"), "Level 1 is '-high'; a name has 1 to 200 of"),
-        (None, ("low", "high", "low"), "Level 'low' is there more than once"),
+        (None, ("low", "high", "low"), "Level 'low' appears more than once"),
     ],
 )
 def test_settings_that_no_topic_may_have_are_refused_with_a_sentence(partitions, levels, sentence):
@@ -115,8 +115,8 @@ def test_partitions_never_shrink_and_levels_are_only_added_at_the_end():
     node = Node()
     node.result(put(partitions=3, levels=("a", "b")))
     for partitions, levels, sentence in [
-        (2, ("a", "b"), "the topic has 3; partitions never shrink."),
-        (3, ("a",), "levels never change their name or place"),
+        (2, ("a", "b"), "the topic has 3; partitions can't be removed."),
+        (3, ("a",), "levels can't be renamed or reordered"),
         (3, ("b", "a"), "levels never change"),
         (3, ("x", "a", "b"), "levels never change"),
         (3, ("a", "c"), "levels never change"),
@@ -126,7 +126,7 @@ def test_partitions_never_shrink_and_levels_are_only_added_at_the_end():
         assert sentence in result.detail  # type: ignore[union-attr]
     both = node.result(put(partitions=1, levels=("b",)))
     assert isinstance(both, Refused)
-    assert "partitions never shrink." in both.detail
+    assert "partitions can't be removed." in both.detail
     assert "levels never change" in both.detail
     assert made(node.result(put(partitions=4, levels=("a", "b", "c")))).config.levels == ("a", "b", "c")
 
