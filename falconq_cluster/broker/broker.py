@@ -68,7 +68,15 @@ from falconq_cluster.machine.commands.consumers import (
     Redriven,
 )
 from falconq_cluster.machine.commands.deliver import AckAndAppend, AckRanges, LeaseSettled
-from falconq_cluster.machine.commands.topics import DeleteTopic, Purge, Purged, SetLimitedTopic, SetTopic, TopicSet
+from falconq_cluster.machine.commands.topics import (
+    DeleteTopic,
+    Purge,
+    Purged,
+    PurgeWithDelayed,
+    SetLimitedTopic,
+    SetTopic,
+    TopicSet,
+)
 from falconq_cluster.machine.operations.quotas import IN_FLIGHT
 from falconq_cluster.machine.views.leases import LeasesView
 
@@ -229,9 +237,9 @@ class Broker(Appends):
         accepted(outcome, Done)
         return outcome.index
 
-    async def purge_topic(self, topic: str, *, deadline_ms: int) -> TopicPurge:
-        """Removes all messages of the topic, for every consumer."""
-        outcome = await self.outcome(Purge(NO_DEADLINE, topic), deadline_ms)
+    async def purge_topic(self, topic: str, *, delayed: bool, deadline_ms: int) -> TopicPurge:
+        """Removes all messages of the topic, for every consumer. Delayed messages stay unless `delayed` is set."""
+        outcome = await self.outcome((PurgeWithDelayed if delayed else Purge)(NO_DEADLINE, topic), deadline_ms)
         return TopicPurge(accepted(outcome, Purged).count, outcome.index)
 
     async def topic(self, topic: str) -> TopicInfo:

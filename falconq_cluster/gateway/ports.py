@@ -183,7 +183,7 @@ class Service(Protocol):
     async def delete_topic(self, topic: str, *, if_version: int, deadline_ms: int) -> int:
         """Deletes the topic from the returned log index on. Raises: topic_not_found, precondition_failed."""
 
-    async def purge_topic(self, topic: str, *, deadline_ms: int) -> TopicPurge:
+    async def purge_topic(self, topic: str, *, delayed: bool, deadline_ms: int) -> TopicPurge:
         """Removes all messages of the topic. Raises: topic_not_found."""
 
     async def topic(self, topic: str) -> TopicInfo:

@@ -19,7 +19,7 @@ class MachineLimits:
     topics_max: int = 100_000
     """Deleted topics and consumers count until they are erased."""
     deletions_max: int = 100_000
-    """With this many deletions still to erase, no consumer can be deleted or moved."""
+    """With this many deletions still to erase, no consumer can be deleted or moved, and no delayed messages purged."""
     partitions_per_topic_max: int = 256
     """A pull over all partitions visits each, and may move a cursor in each."""
     trim_keys_max: int = 500

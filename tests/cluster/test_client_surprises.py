@@ -88,6 +88,12 @@ def test_a_call_that_is_not_repeated_uses_no_connection_that_the_node_has_closed
     client.purge_topic("purged")
 
 
+def test_a_purge_removes_and_counts_delayed_messages_when_asked_to(client: Client) -> None:
+    client.publish("scheduled", "now")
+    client.publish("scheduled", "later", delay_ms=3_600_000)
+    assert [client.purge_topic("scheduled", delayed=delayed) for delayed in (False, False, True, True)] == [1, 0, 1, 0]
+
+
 def test_a_token_file_may_be_empty_or_missing_while_it_is_replaced(node: Node, tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text(f"{ADMIN} the-one-before\n")

@@ -41,7 +41,13 @@ from falconq_cluster.machine.commands.deliver import (
     StreamKind,
 )
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage
-from falconq_cluster.machine.commands.topics import ApplyRetention, DeleteTopic, SetLimitedTopic, SetTopic
+from falconq_cluster.machine.commands.topics import (
+    ApplyRetention,
+    DeleteTopic,
+    PurgeWithDelayed,
+    SetLimitedTopic,
+    SetTopic,
+)
 from falconq_cluster.machine.format.pairs import KINDS
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.limits import MachineLimits
@@ -137,6 +143,8 @@ def commands(disk_id: str) -> list[list[AnyOperation]]:
         [append("runs", "7" * 2000)],
         [RaiseVersion(8)],
         # Each feature of version 8 uses topics of its own.
+        [AppendMany(0, "purged", [Part(0, 0, 1, records("80"), delay_ms=10**10)], may_create=True)],
+        [PurgeWithDelayed(0, "purged")],
     ]
 
 

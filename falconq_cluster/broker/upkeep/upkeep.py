@@ -70,6 +70,7 @@ class Upkeep:
                     self._retention.applied()
                     self._count_trimmed(event)
                 case TopicPurged():
+                    self._retention.consider()
                     self._count_trimmed(event)
                     self.noticed(event)
                 case TopicDeleted():

@@ -39,9 +39,12 @@ def delete_topic(name: str) -> Call[None]:
     return Call("DELETE", path("v1", "topics", name), nothing, done_codes=frozenset({"topic_not_found"}))
 
 
-def purge_topic(name: str) -> Call[int]:
-    """Drops all messages, for everybody, and returns how many. After an unknown outcome it is not repeated."""
-    return Call("POST", path("v1", "topics", name, "purge"), _count, is_repeatable=False)
+def purge_topic(name: str, *, delayed: bool = False) -> Call[int]:
+    """Removes all messages for every consumer, and returns how many. It is not retried after an unknown outcome.
+
+    Delayed messages stay unless `delayed` is true, which raises `OperationUnknown` until all nodes are upgraded.
+    """
+    return Call("POST", path("v1", "topics", name, "purge", delayed=delayed or None), _count, is_repeatable=False)
 
 
 class _Purged(Answer, frozen=True):

@@ -22,6 +22,7 @@ from falconq_cluster.gateway.declarations import (
     PROBLEMS_OF_READS,
     PROBLEMS_OF_WRITES,
     Body,
+    Choice,
     HttpOperation,
     HttpReply,
     Name,
@@ -119,12 +120,18 @@ TOPIC: dict[str, HttpOperation] = {
         problems=("topic_not_found", "request_timeout", "body_too_large", *PROBLEMS_OF_CHANGES),
     ),
 }
+DELAYED = Choice(
+    name="delayed",
+    text="`true` also removes delayed messages and includes them in `count`; `false` keeps them.",
+    choices=("false", "true"),
+)
 PURGE = HttpOperation(
     id="purgeTopic",
     summary="Remove all messages of a topic, for all consumers",
     tag="Topics",
     role=Role.MANAGE,
     text="Messages in flight are removed too. The topic, its settings and its consumers stay.",
+    parameters=(DELAYED,),
     headers=(MIN_INDEX,),
     replies=(HttpReply(text="The topic is empty.", body=TopicPurgedAnswer),),
     problems=("topic_not_found", "request_timeout", "body_too_large", *PROBLEMS_OF_WRITES),
@@ -183,11 +190,11 @@ class TopicRoutes:
     async def purge(self, call: Request) -> Response:
         """Removes all messages; the topic and its consumers stay."""
         topic = read_name(call.topic, "topic")
-        Query(call.query, call.operation.parameters)
+        delayed = Query(call.query, call.operation.parameters).choice(DELAYED) == "true"
         if await call.body():
             raise bad_field("body", "a topic is purged without a body; send an empty one")
         await wait_min_index(self._service, call)
-        purged = await self._service.purge_topic(topic, deadline_ms=call.deadline_ms)
+        purged = await self._service.purge_topic(topic, delayed=delayed, deadline_ms=call.deadline_ms)
         return Response(answers.encode_topic_purged(topic, purged.count), index=purged.index)
 
     async def _set(self, call: Request, topic: str, *, is_change: bool) -> Response:

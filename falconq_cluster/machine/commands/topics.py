@@ -8,6 +8,7 @@ import msgspec
 
 from falconq_cluster.machine.commands.base import KeysWritten, Operation
 from falconq_cluster.machine.settings import NO_QUOTAS, Quotas, TopicConfig, TopicSettings
+from falconq_cluster.machine.versions import PURGE_DELAYED_VERSION
 
 ANY_VERSION, EXISTING_VERSION, MISSING_VERSION = 0, -1, -2
 """Instead of a version: any or none, any, none."""
@@ -125,6 +126,12 @@ class Purge(Operation, frozen=True, tag=41):
         return KeysWritten(2)
 
 
+class PurgeWithDelayed(Purge, frozen=True, tag=44):
+    """Purge a topic, including its delayed messages."""
+
+    since: ClassVar[int] = PURGE_DELAYED_VERSION
+
+
 class Purged(msgspec.Struct, frozen=True, tag=True):
     """The topic is empty."""
 
@@ -132,7 +139,7 @@ class Purged(msgspec.Struct, frozen=True, tag=True):
     """Messages removed."""
 
 
-TopicOperation = SetTopic | SetLimitedTopic | DeleteTopic | Purge
+TopicOperation = SetTopic | SetLimitedTopic | DeleteTopic | Purge | PurgeWithDelayed
 TopicResult = TopicSet | Purged
 
 

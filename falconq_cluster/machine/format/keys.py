@@ -298,6 +298,16 @@ def delayed_key(waiting: Waiting) -> bytes:
     return DELAYED + _DELAYED.pack(*waiting[1:], waiting.due_ms)
 
 
+def delayed_from(topic: int, log_index: int, number: int) -> bytes:
+    """The first possible key of the topic's scheduled messages with this id or a later one."""
+    return DELAYED + _ID.pack(topic, log_index, number)
+
+
+def is_purged(waiting: Waiting, purged_to: bytes) -> bool:
+    """Whether a purge removed these messages. `purged_to` is that of their topic."""
+    return bool(purged_to) and delayed_key(waiting) < purged_to
+
+
 def read_delayed_key(key: bytes) -> Waiting:
     *rest, due_ms = _DELAYED.unpack_from(key, 1)
     return Waiting(due_ms, *rest)

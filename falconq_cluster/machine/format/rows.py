@@ -111,7 +111,7 @@ class RedriveRow(Row, frozen=True):
 
 
 class TopicRow(Row, frozen=True):
-    later_count: ClassVar[int] = 1
+    later_count: ClassVar[int] = 2
     number: int
     created_ms: int
     config: TopicConfig
@@ -125,19 +125,24 @@ class TopicRow(Row, frozen=True):
     """Topic that receives those whose original topic is gone."""
     redrive: RedriveRow = RedriveRow()
     quotas: Quotas = NO_QUOTAS
+    purged_to: bytes = b""
+    """Delayed messages whose keys are below this one were purged, although the store may still hold them."""
 
 
 class DeletionRow(Row, frozen=True):
-    """A deleted topic or consumer, or a generation that is over, whose keys are not all erased yet."""
+    """A deleted topic or consumer, an expired generation or a purge, whose keys are not all erased yet."""
 
+    later_count: ClassVar[int] = 1
     topic: int
     next_key: bytes
     """All its keys below this one are gone."""
     consumer: int = 0
     """Number of the deleted consumer; 0 if there is none."""
     generation: int = 0
-    """Number of the generation of deduplicated appends that is over; 0 if there is none. Without both, the whole topic
-    is deleted."""
+    """Number of the generation of deduplicated appends that is over; 0 if there is none."""
+    purged_to: bytes = b""
+    """The key below which the topic's delayed messages were purged. If none of the last three fields is set, the whole
+    topic is deleted."""
 
 
 class LevelCounts(Row, frozen=True):

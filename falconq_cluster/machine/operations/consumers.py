@@ -60,7 +60,7 @@ def manage_consumer(tx: Transaction, operation: ConsumerOperation) -> ConsumerSe
         return _missing(topic, operation.consumer)
     match operation:
         case DeleteConsumer():
-            refusal = _no_room(tx)
+            refusal = refusal_of_deletion(tx)
             if refusal is not None:
                 return refusal
             delete_consumer(tx, topic, consumer)
@@ -148,7 +148,7 @@ def _seek(tx: Transaction, topic: TopicState, consumer: ConsumerState, operation
     mistakes = start_mistakes(operation.to)
     if mistakes:
         return Refused("bad_request", mistakes[0][1])
-    refusal = _no_room(tx)
+    refusal = refusal_of_deletion(tx)
     if refusal is not None:
         return refusal
     _unlink(tx, topic, consumer)
@@ -173,7 +173,7 @@ def _unlink(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> None
     tx.events.append(ConsumerUnlinked(topic.name, consumer.name))
 
 
-def _no_room(tx: Transaction) -> Refused | None:
+def refusal_of_deletion(tx: Transaction) -> Refused | None:
     count, most = len(tx.state.deletions), tx.limits.deletions_max
     return None if count < most else Refused("overloaded", f"{count} deletions must be erased first; repeat later")
 

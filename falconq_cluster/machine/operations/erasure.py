@@ -36,10 +36,16 @@ class _Taken:
 def erase_deleted(tx: Transaction) -> None:
     """Deletes the next keys, and the rows of deletions that are complete."""
     taken = _Taken(tx.limits.trim_keys_max, tx.limits.trim_bytes_max)
+    purged: set[int] = set()
     for number, deletion in list(islice(tx.state.deletions.items(), taken.keys_left)):
         taken.keys_left -= 1  # for the deletion's own row
         if taken.is_full or tx.made(number):
             break
+        # A topic's deletion covers the keys of its purges, and the store still shows those that this command erased.
+        if deletion.is_topic and deletion.topic in purged:
+            break
+        if deletion.purged_to:
+            purged.add(deletion.topic)
         _trim_deletion(tx, number, deletion, taken)
     tx.events.append(Erased(tuple(taken.ranges), taken.size_bytes, is_over=not tx.state.deletions))
 
@@ -83,6 +89,8 @@ def _ranges(deletion: Deletion) -> list[tuple[bytes, bytes]]:
     """(start, stop) of the keys that the deletion erases, in key order."""
     if deletion.generation:
         return [keys.generation_range(deletion.topic, deletion.generation)]
+    if deletion.purged_to:
+        return [(keys.topic_range(keys.DELAYED, deletion.topic)[0], deletion.purged_to)]
     if deletion.consumer:
         return [keys.consumer_range(prefix, deletion.topic, deletion.consumer) for prefix in keys.OF_CONSUMERS]
     return [keys.topic_range(prefix, deletion.topic) for prefix in keys.OF_TOPICS]

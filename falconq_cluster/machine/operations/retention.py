@@ -19,11 +19,13 @@ from msgspec.structs import replace
 from falconq_cluster.errors import CorruptionError
 from falconq_cluster.machine.commands.append import Append, Part
 from falconq_cluster.machine.commands.base import Refused
-from falconq_cluster.machine.commands.topics import ApplyRetention, Purge, Purged, RetentionScan
+from falconq_cluster.machine.commands.topics import ApplyRetention, Purge, Purged, PurgeWithDelayed, RetentionScan
 from falconq_cluster.machine.delivery.consumers import drop_if_trimmed
 from falconq_cluster.machine.events import Erased, TopicPurged
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import RecordBatch
+from falconq_cluster.machine.operations.consumers import refusal_of_deletion
+from falconq_cluster.machine.operations.delayed.scheduled import purge_delayed
 from falconq_cluster.machine.operations.quotas import refusal_of_stored
 from falconq_cluster.machine.settings import DROP_LOWEST, DROP_OLDEST, REJECT, Retention
 from falconq_cluster.machine.state.levels import LevelState, PartitionState
@@ -97,13 +99,18 @@ def _may_give_way(topic: TopicState, parts: Sequence[Append | Part]) -> bool:
 
 
 def purge(tx: Transaction, operation: Purge) -> Purged | Refused:
-    """Trims all messages of the topic, at the cost of one row for each partition."""
+    """Removes all messages of the topic at once, at the cost of one row for each partition."""
     topic = tx.state.topics.get(operation.topic)
     if tx.is_expired(operation.not_after_ms):
         return Refused("expired", f"the time to purge ran out at {operation.not_after_ms}, it is {tx.log_time_ms}")
     if topic is None:
         return Refused("topic_not_found", f"there is no topic {operation.topic[:200]!r}")
     count, size = topic.retained_count, topic.retained_bytes
+    if isinstance(operation, PurgeWithDelayed) and topic.delayed_count:
+        if refusal := refusal_of_deletion(tx):
+            return refusal
+        count, size = count + topic.delayed_count, size + topic.delayed_bytes
+        purge_delayed(tx, topic)
     for partition in topic.partitions:
         if any(level.retained_count for level in partition.levels):
             for level in partition.levels:

@@ -26,6 +26,7 @@ class References:
         self._reader = reader
         self._topics: dict[int, int] = {}
         """Number of each topic -> how many partitions it has."""
+        self._purged_to: dict[int, bytes] = {}
         self._partitions: dict[tuple[int, int], rows.PartitionRow] = {}
         self._consumers: set[tuple[int, int]] = set()
         """(topic number, consumer number)."""
@@ -44,7 +45,7 @@ class References:
                 self._over.add((row.topic, row.generation))
             elif row.consumer:
                 self._unlinked.add((row.topic, row.consumer))
-            else:
+            elif not row.purged_to:
                 self._deleted.add(row.topic)
 
     def see(self, key: bytes, row: rows.Row | BatchHeader | None) -> Iterator[str]:
@@ -52,9 +53,10 @@ class References:
         prefix = key[:1]
         if isinstance(row, rows.TopicRow):
             self._topics[row.number] = row.config.partitions
+            self._purged_to[row.number] = row.purged_to
         elif prefix == keys.DUE:
             waiting = keys.read_due_key(key)
-            if waiting.topic in self._topics and self._reader.get(keys.delayed_key(waiting)) is None:
+            if self._is_scheduled(waiting) and self._reader.get(keys.delayed_key(waiting)) is None:
                 yield "the scheduled messages are missing"
         elif prefix in keys.OF_TOPICS:
             topic = keys.read_topic_number(key)
@@ -106,7 +108,8 @@ class References:
                 for offset in run.offsets():
                     yield from self._see_position(topic, run.partition, row.lease.level, offset)
             case rows.DelayedRow():
-                if self._reader.get(keys.due_key(keys.read_delayed_key(key))) is None:
+                waiting = keys.read_delayed_key(key)
+                if self._is_scheduled(waiting) and self._reader.get(keys.due_key(waiting)) is None:
                     yield "its due time is missing"
             case rows.PlacedRow():
                 yield from self._see_position(topic, row.partition, row.level, row.base)
@@ -117,6 +120,10 @@ class References:
                 self._generations |= {(topic, number): weight for number, _, weight in row.generations}
             case _:
                 return
+
+    def _is_scheduled(self, waiting: keys.Waiting) -> bool:
+        """Whether the messages will be released: their topic exists, and they were not purged."""
+        return waiting.topic in self._topics and not keys.is_purged(waiting, self._purged_to[waiting.topic])
 
     def _see_cursors(self, key: bytes, row: rows.CursorRow) -> Iterator[str]:
         topic, _, partition = keys.read_cursor_key(key)

@@ -141,7 +141,8 @@ class TopicState:
     redrive_to: str = ""
     redrive: RedriveRow = field(default_factory=RedriveRow)
     quotas: Quotas = NO_QUOTAS
-    """These five are as in `rows.TopicRow`."""
+    purged_to: bytes = b""
+    """These six are as in `rows.TopicRow`."""
     retained_count: int = 0
     retained_bytes: int = 0
     """Both are totals over all levels and partitions."""
@@ -172,6 +173,7 @@ class TopicState:
             self.redrive_to,
             self.redrive,
             self.quotas,
+            self.purged_to,
         )
 
     def configure(self, config: TopicConfig, version: int) -> None:
@@ -193,14 +195,15 @@ class Deletion:
     next_key: bytes
     consumer: int = 0
     generation: int = 0
+    purged_to: bytes = b""
 
     @property
     def is_topic(self) -> bool:
         """Whether the whole topic is deleted."""
-        return not self.consumer and not self.generation
+        return not self.consumer and not self.generation and not self.purged_to
 
     def row(self) -> DeletionRow:
-        return DeletionRow(self.topic, self.next_key, self.consumer, self.generation)
+        return DeletionRow(self.topic, self.next_key, self.consumer, self.generation, self.purged_to)
 
 
 @dataclass(slots=True)
@@ -208,7 +211,7 @@ class Delays:
     """Totals of the scheduled messages of all topics."""
 
     count: int = 0
-    """Includes messages of deleted topics until they are erased or due."""
+    """Purged messages and those of deleted topics count until they are erased or due."""
     next_ms: int | None = None
     """Earliest due time, or an earlier time; None if nothing is scheduled."""
     front: bytes = field(default=keys.DUE, compare=False)
@@ -287,12 +290,12 @@ def read_state(reader: Reader) -> State:
         topic.version = row.version or row.number
         topic.is_dead_letters = row.is_dead_letters
         topic.redrive_left, topic.redrive_to, topic.redrive = row.redrive_left, row.redrive_to, row.redrive
-        topic.quotas = row.quotas
+        topic.quotas, topic.purged_to = row.quotas, row.purged_to
         state.topics[topic.name] = topics[topic.number] = topic
     for key, value in reader.scan(keys.DELETION, keys.prefix_end(keys.DELETION)):
         deletion = decode_row(value, DeletionRow)
         state.deletions[keys.read_deletion_key(key)] = Deletion(
-            deletion.topic, deletion.next_key, deletion.consumer, deletion.generation
+            deletion.topic, deletion.next_key, deletion.consumer, deletion.generation, deletion.purged_to
         )
     deleted = {deletion.topic for deletion in state.deletions.values() if deletion.is_topic}
     _read_partitions(reader, topics, deleted)
@@ -307,7 +310,7 @@ def read_state(reader: Reader) -> State:
     for key, value in reader.scan(keys.DUE, keys.prefix_end(keys.DUE)):
         waiting = keys.read_due_key(key)
         state.delays.added(waiting.record_count, key)
-        if waiting.topic in topics:
+        if waiting.topic in topics and not keys.is_purged(waiting, topics[waiting.topic].purged_to):
             topics[waiting.topic].delayed_count += waiting.record_count
             topics[waiting.topic].delayed_bytes += keys.read_due_value(value)[1]
     return state

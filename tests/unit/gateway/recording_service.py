@@ -292,9 +292,9 @@ class RecordingService(RecordingMessages):
             raise self.error
         return 13
 
-    async def purge_topic(self, topic: str, *, deadline_ms: int) -> TopicPurge:
+    async def purge_topic(self, topic: str, *, delayed: bool, deadline_ms: int) -> TopicPurge:
         await self.topic(topic)
-        return TopicPurge(7, 14)
+        return TopicPurge(9 if delayed else 7, 14)
 
     async def topic(self, topic: str) -> TopicInfo:
         if topic != "orders":

@@ -348,6 +348,8 @@ async def test_a_purge_says_how_many_messages_are_gone_and_from_which_index_on(r
     status, shown, headers = await ask(rig, "POST", "/v1/topics/orders/purge", FalconQ_Min_Index="5")
     assert (status, shown) == (200, {"status": "topic purged", "topic": "orders", "count": 7})
     assert (headers["FalconQ-Index"], rig.service.waited_for) == ("14", [5])
+    assert (await ask(rig, "POST", "/v1/topics/orders/purge?delayed=true"))[1]["count"] == 9
+    assert (await ask(rig, "POST", "/v1/topics/orders/purge?delayed=yes"))[0] == 400
     assert (await ask(rig, "POST", "/v1/topics/nothing/purge"))[0] == 404
     assert (await ask(rig, "POST", "/v1/topics/orders/purge", {"level": "low"}))[0] == 400
     assert (await ask(rig, "POST", "/v1/topics/orders/purge?level=low"))[0] == 400

@@ -5,14 +5,18 @@ from __future__ import annotations
 from typing import Any
 
 from falconq_cluster.machine.commands.append import Append, AppendDeduped, Appended, DedupeId
-from falconq_cluster.machine.commands.cluster import OpenOrigin
+from falconq_cluster.machine.commands.cluster import Form, OpenOrigin, RaiseVersion
 from falconq_cluster.machine.commands.codec import AnyOperation, Command, Result, encode_command, encode_entry
 from falconq_cluster.machine.commands.deliver import Pull, Pulled
 from falconq_cluster.machine.commands.topics import SetTopic, TopicSet
+from falconq_cluster.machine.format.pairs import read_pair
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.machine import DEFAULT_LIMITS, Applied, Machine
 from falconq_cluster.machine.settings import Retry, TopicConfig, TopicSettings
+from falconq_cluster.machine.state.invariants import broken
+from falconq_cluster.machine.state.references import References
+from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.machine.views.topics import Views
 from tests.memory_store import MemoryStore
@@ -104,6 +108,21 @@ def node_at_once(limits: MachineLimits = DEFAULT_LIMITS) -> Node:
     node = Node(limits)
     node.add_topic("t", TopicConfig(retry=AT_ONCE))
     return node
+
+
+def node_of_version(version: int = LATEST_VERSION, limits: MachineLimits = DEFAULT_LIMITS) -> Node:
+    """Returns a node whose cluster has risen to this version."""
+    node = Node(limits)
+    node.command(Form("c1", {"n1": "d1"}), *map(RaiseVersion, range(2, version + 1)))
+    assert node.machine.cluster.version == version
+    return node
+
+
+def problems_of(node: Node) -> list[str]:
+    """Returns what `falconq node verify` would report about the node's store and state."""
+    references = References(node.store)
+    found = [problem for key, value in node.everything() for problem in references.see(key, read_pair(key, value))]
+    return [*found, *references.end(), *broken(node.machine.state)]
 
 
 def _given(config: TopicConfig) -> TopicSettings:

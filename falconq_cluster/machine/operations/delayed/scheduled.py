@@ -4,6 +4,7 @@ Rules (P14):
 - A scheduled message gets its id when published, and its offset when it enters its level.
 - Bodies are stored below the topic's number; due times are stored in one order for all topics.
 - A deleted topic's bodies and due times are erased with it; a due time that is left goes when it is reached.
+  The same holds for purged messages.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import Waiting
 from falconq_cluster.machine.format.records import cut_records
 from falconq_cluster.machine.format.rows import DelayedRow, decode_row
-from falconq_cluster.machine.state.state import TopicState
+from falconq_cluster.machine.state.state import Deletion, TopicState
 from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import DELAY_ACCOUNTING_VERSION
 
@@ -95,7 +96,22 @@ def find_waiting(last_key: LastKey, topic: TopicState, log_index: int, number: i
     """The group of scheduled messages that contains this id."""
     key = last_key(*keys.ids_range(keys.DELAYED, topic.number, log_index, number))
     waiting = None if key is None else keys.read_delayed_key(key)
-    return waiting if waiting is not None and number < waiting.first_id + waiting.record_count else None
+    if waiting is None or keys.is_purged(waiting, topic.purged_to):
+        return None
+    return waiting if number < waiting.first_id + waiting.record_count else None
+
+
+def purge_delayed(tx: Transaction, topic: TopicState) -> None:
+    """Removes all scheduled messages of the topic at once. Their keys are erased later, in bounded steps."""
+    # Ids only rise, so one key separates the purged messages from those that are scheduled later.
+    deletion = Deletion(
+        topic.number, topic.purged_to, purged_to=keys.delayed_from(topic.number, tx.index, tx.message_count)
+    )
+    number = tx.next_number()
+    tx.state.deletions[number] = deletion
+    tx.put(keys.deletion_key(number), deletion.row())
+    topic.purged_to, topic.delayed_count, topic.delayed_bytes = deletion.purged_to, 0, 0
+    tx.put(keys.topic_key(topic.name), topic.row())
 
 
 def take_out(tx: Transaction, topic: TopicState, waiting: Waiting, number: int) -> DelayedRow:

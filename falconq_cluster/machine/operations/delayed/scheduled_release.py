@@ -40,7 +40,7 @@ def release_scheduled(tx: Transaction) -> None:
         delays.count -= waiting.record_count
         name, size = keys.read_due_value(value)
         topic = tx.state.topics.get(name)
-        if topic is not None and topic.number == waiting.topic:
+        if topic is not None and topic.number == waiting.topic and not keys.is_purged(waiting, topic.purged_to):
             topic.delayed_bytes -= size
             bytes_left -= _enter(tx, topic, waiting)
     delays.next_ms, delays.front = next_ms, front
