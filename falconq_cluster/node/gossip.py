@@ -1,7 +1,7 @@
-"""Bulletins: members tell each other their events and how they are, so that each can show the whole cluster.
+"""Members send each other bulletins with their events and their health, so that each can show the whole cluster.
 
 Rules:
-- They travel beside the log: most is to be told while there is no leader (docs/adr/bulletins.md).
+- Bulletins bypass the log, because they matter most while there is no leader (docs/adr/bulletins.md).
 - Each has a digest of the sender's events. A member with another digest is sent all events, once a second; that repairs
   lost bulletins, partitions and restarts alike.
 - Fields are only added, with a default: members of other releases read them.
@@ -9,6 +9,7 @@ Rules:
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 
 import msgspec
@@ -21,6 +22,8 @@ from falconq_cluster.raft.frames import Bulletin, Frame
 from falconq_cluster.raft.mailbox import Mailbox
 
 REPORT_MS = 1000
+LAG_REPORTS = 3
+"""Within this many reports, a healthy member applies what is committed and says so."""
 
 
 class _Content(msgspec.Struct, frozen=True):
@@ -48,6 +51,8 @@ class Bulletins:
         self._clock = clock
         self._reports: dict[str, tuple[ReportAnswer, int]] = {}
         """Member -> its last report, and when that came."""
+        self._commit_indexes: deque[int] = deque(maxlen=LAG_REPORTS + 1)
+        """This node's commit index at each of its last periodic reports."""
         self._differing: set[str] = set()
         self._is_due = False
         self._timer: Timer | None = None
@@ -59,6 +64,15 @@ class Bulletins:
         report, at_ms = self._reports[member]
         return msgspec.structs.replace(report, age_ms=self._clock.monotonic_ms() - at_ms)
 
+    def has_reconnected(self, member: str) -> bool:
+        """Whether the member's last report came over an earlier connection, and so perhaps from an earlier process."""
+        return member in self._mailbox.silent
+
+    @property
+    def earlier_commit_index(self) -> int:
+        """This node's commit index of `LAG_REPORTS` reports ago."""
+        return self._commit_indexes[0] if self._commit_indexes else 0
+
     def start(self) -> None:
         self._history.on_event = self._mailbox.on_arrival = self._exchange_soon
         self._report()
@@ -68,12 +82,14 @@ class Bulletins:
         self._history.on_event = self._mailbox.on_arrival = lambda: None
         if self._timer is not None:
             self._timer.cancel()
-        self._write(all_events_to=set())
+        self._write(self.own_report(), all_events_to=set())
 
     def _report(self) -> None:
         self._timer = self._clock.call_later(until_tick_ms(self._clock, REPORT_MS), self._report)
         differing, self._differing = self._differing, set()
-        self._write(all_events_to=differing)
+        report = self.own_report()
+        self._commit_indexes.append(report.commit_index)
+        self._write(report, all_events_to=differing)
 
     def _exchange_soon(self) -> None:
         """Called within the driver's steps, where an exception would end the process."""
@@ -86,7 +102,7 @@ class Bulletins:
         while self._mailbox.unread:
             self._read(*self._mailbox.unread.popleft())
         if self._history.unsent:
-            self._write(all_events_to=set())
+            self._write(self.own_report(), all_events_to=set())
 
     def _read(self, member: str, data: bytes) -> None:
         content = msgspec.msgpack.decode(data, type=_Content)
@@ -98,10 +114,10 @@ class Bulletins:
         else:
             self._differing.add(member)
 
-    def _write(self, *, all_events_to: set[str]) -> None:
+    def _write(self, report: ReportAnswer, *, all_events_to: set[str]) -> None:
         events, new = self._history.events, list(self._history.unsent)
         self._history.unsent.clear()
-        report, digest = self.own_report(), events.digest()
+        digest = events.digest()
         for member, takes_bulletins in self._mailbox.takers.items():
             if takes_bulletins:
                 content = _Content(report, digest, events.kept if member in all_events_to else new)

@@ -21,6 +21,7 @@ from falconq_cluster.machine.commands.cluster import AddMember, RemoveMember
 from falconq_cluster.node.gossip import Bulletins
 from falconq_cluster.node.history import History
 from falconq_cluster.node.node import Node
+from falconq_cluster.node.quorum import reasons_to_stay
 from falconq_cluster.raft.snapshots.backup import write_backup
 from falconq_cluster.raft.view import NodeView
 
@@ -161,18 +162,8 @@ class NodeReport:
         return self._raft.applied_index, parts
 
     def needed(self) -> list[str]:
-        """Reasons why this node must not stop: fewer than a majority of the members would be left."""
-        raft = self._raft
-        others = [name for name in raft.members if name != raft.node_id]
-        serving = [name for name in others if raft.state_of(name) in ("leader", "follower")]
-        wanted = (len(others) + 1) // 2 + 1
-        if len(serving) >= wanted:
-            return []
-        if not others:
-            return ["this node is the only member"]
-        missing = ", ".join(name for name in others if name not in serving) or "nobody"
-        left = f"without this node {len(serving)} of {len(others) + 1} members would serve and {wanted} are needed"
-        return [f"{left}; not serving as this node sees it: {missing}"]
+        """Explain why this node must not stop; empty if the others can acknowledge writes without it."""
+        return reasons_to_stay(self._raft, self._bulletins)
 
     def live(self) -> bool:
         """Whether the process works: consensus has not stopped."""

@@ -85,7 +85,7 @@ class ThreadDiskWorker:
 
 
 class DiskHealth:
-    """Times the journal's syncs: a disk that stalls must not hold up the cluster (P7)."""
+    """Times syncs, and the switch to a snapshot's store: a disk that stalls must not hold up the cluster (P7)."""
 
     def __init__(self, *, stall_ms: int, now_ms: Callable[[], int]) -> None:
         self._stall_ms = stall_ms
@@ -113,7 +113,7 @@ class DiskHealth:
 
     def sync_finished(self) -> int:
         """End a successful sync and return its duration; it may raise or clear the suspicion of the disk."""
-        took_ms = self._took_ms()
+        took_ms = self.waited_ms()
         self._started_ms = None
         self._steady_count += 1
         if took_ms >= self._stall_ms:
@@ -124,16 +124,16 @@ class DiskHealth:
 
     def is_stalled(self) -> bool:
         """Whether the running sync has lasted too long; from then on the disk is suspect."""
-        if self._took_ms() >= self._stall_ms:
+        if self.waited_ms() >= self._stall_ms:
             self.is_suspect = True
             return True
         return False
 
     def is_hung(self) -> bool:
         """Whether the running sync has lasted so long that no commit should wait for it."""
-        return self._took_ms() >= HUNG_STALLS * self._stall_ms
+        return self.waited_ms() >= HUNG_STALLS * self._stall_ms
 
-    def _took_ms(self) -> int:
+    def waited_ms(self) -> int:
         """Duration of the running sync so far; 0 without one."""
         started, ended = self._started_ms, self._ended_ms
         return 0 if started is None else (self._now_ms() if ended is None else ended) - started

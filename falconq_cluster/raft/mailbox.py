@@ -24,8 +24,15 @@ class Mailbox:
         """(sender, content)."""
         self.takers: dict[str, bool] = {}
         """Member -> whether its last Hello asked for bulletins. An older release would close the connection."""
+        self.silent: set[str] = set()
+        """Members that have sent no bulletin over their present connection."""
         self.on_arrival: Callable[[], None] = lambda: None
 
+    def connected(self, peer: str, *, takes_bulletins: bool) -> None:
+        self.takers[peer] = takes_bulletins
+        self.silent.add(peer)
+
     def received(self, peer: str, frame: Bulletin) -> None:
+        self.silent.discard(peer)
         self.unread.append((peer, frame.content))
         self.on_arrival()

@@ -1,7 +1,8 @@
 """Consensus as the rest of the node sees it: the broker's `RaftView`, status and readiness.
 
 Rules:
-- A ready node is formed, on record and caught up, and knows a leader; each reason against readiness says what to do.
+- A ready node is formed, on record and caught up, knows a leader, and does not wait for a stalled disk.
+- Each reason against readiness says what to do.
 - Nothing here changes state, except for a leadership transfer.
 """
 
@@ -120,6 +121,8 @@ class NodeView:
         if self._driver.is_stopped or self.is_stopping or self.is_draining:
             return ["the node is stopping"]
         reasons = explain(self._core.membership)
+        if self._core.disk_health.waited_ms() >= self._core.times.sync_stall_ms:
+            reasons.append("a write to the disk has not finished within sync_stall_ms: check the disk")
         if not reasons and self.leader is None:
             reasons.append("no leader is known: an election is under way, or too few members are connected")
         if not reasons and self._driver.installing.is_installing:

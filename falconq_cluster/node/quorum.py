@@ -1,0 +1,46 @@
+"""Decides whether a node may stop: the other members that can acknowledge a write now must be a majority.
+
+A connection proves little, because a member whose disk hangs keeps its connections. So a member counts only if its own
+recent report shows that it is ready and keeps up. In doubt it does not count: waiting is cheaper than an outage.
+"""
+
+from __future__ import annotations
+
+from falconq_cluster.node.gossip import REPORT_MS, Bulletins
+from falconq_cluster.node.probe import ONLY_MEMBER
+from falconq_cluster.raft.view import NodeView
+
+REPORT_AGE_MS_MAX = 5 * REPORT_MS // 2
+"""A member that has missed two reports may be frozen."""
+
+
+def reasons_to_stay(raft: NodeView, bulletins: Bulletins) -> list[str]:
+    """Explain why this node must not stop, and why each missing member does not count; empty if it may stop."""
+    others = [name for name in raft.members if name != raft.node_id]
+    if not others:
+        return [ONLY_MEMBER]
+    obstacles = {name: obstacle for name in others if (obstacle := _obstacle(name, raft, bulletins))}
+    serving_count, majority = len(others) - len(obstacles), len(raft.members) // 2 + 1
+    if serving_count >= majority:
+        return []
+    left = f"without this node {serving_count} of {len(raft.members)} members would serve and {majority} are needed"
+    return [
+        f"{left}; not serving as this node sees it: {', '.join(obstacles) or 'nobody'}",
+        *(f"{name} {obstacle}" for name, obstacle in obstacles.items()),
+    ]
+
+
+def _obstacle(member: str, raft: NodeView, bulletins: Bulletins) -> str:
+    """Say why the member can't acknowledge a write now; "" if it can."""
+    state, report = raft.state_of(member), bulletins.report_of(member)
+    if state not in ("leader", "follower"):
+        return f"is {'a learner' if state == 'learner' else state}"
+    if report is None or report.age_ms > REPORT_AGE_MS_MAX or bulletins.has_reconnected(member):
+        return "has not reported its state recently"
+    if report.reasons:
+        return f"is not ready: {'; '.join(report.reasons)}"
+    # A member behind a slow link does not know that it lags, and release 0.1.0 does not report a disk that hangs.
+    if report.applied_index < bulletins.earlier_commit_index:
+        return "has not applied entries that were committed several seconds ago"
+    # If the cluster already refuses messages for lack of space, a restart must stay possible: it may add the space.
+    return "is low on disk space" if raft.has_low_disk(member) and not raft.disks_low() else ""
