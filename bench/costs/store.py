@@ -58,7 +58,7 @@ def write(journal: Journal, store: LevelStore, topics: int, messages: int, *, ha
     for index in range(1, messages // len(made) + 1):
         journal.add(entry, index, 1)
         job = journal.begin_sync()
-        for step in job.steps:
+        for step in (*job.steps, *job.cleanup):
             step()
         journal.end_sync(job)
         changes = machine.apply(index, 1, entry).changes

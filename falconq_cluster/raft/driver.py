@@ -44,6 +44,7 @@ class RaftDriver:
         self.core = core
         core.request_step = self.request_step
         self._disk = disk
+        self._background = background
         self._report_fatal = fatal
         self._inbox: collections.deque[tuple[str, f.Frame]] = collections.deque()
         self._is_scheduled = False
@@ -268,6 +269,8 @@ class RaftDriver:
             core.journal.end_sync(job)
             core.sync_ended()
             self._release_promises()
+            if job.cleanup:
+                self._background.submit(job.cleanup, self._cleaned_up)
             self._is_busy = False
             self._start_exclusive()
             if not self._is_busy:
@@ -275,6 +278,10 @@ class RaftDriver:
 
         steps = core.sync_began(job)
         self._disk.submit(steps, lambda error: self.guarded(lambda: synced(error)))
+
+    def _cleaned_up(self, error: BaseException | None) -> None:
+        if error is not None:
+            self.stop_with(stop_for("old segments of the journal could not be removed", error))
 
     def _release_promises(self) -> None:
         promises, self.core.promises = self.core.promises, []
@@ -296,11 +303,14 @@ class RaftDriver:
             if error is not None:
                 self.stop_with(stop_for("the snapshot could not be installed", error))
                 return
+            self.core.disk_health.sync_finished()
             self._is_busy = False
             then()
             self.request_step()
 
-        self._disk.submit([work], lambda error: self.guarded(lambda: done(error)))
+        # This work keeps the node from acknowledging entries, as a sync does, so it is timed like one (P7).
+        steps = self.core.disk_health.sync_started([work])
+        self._disk.submit(steps, lambda error: self.guarded(lambda: done(error)))
 
     def _snapshot_installed(self) -> None:
         self.core.admission.check_self()

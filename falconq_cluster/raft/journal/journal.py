@@ -5,7 +5,7 @@ Rules:
 - At most one sync runs at a time; later changes wait for the next (P3).
 - `synced_index` never covers an entry that could be lost.
 - After a failed step the object is unusable, and the process must stop.
-- Only `SyncJob.steps` run off the loop.
+- Only `SyncJob.steps` and `SyncJob.cleanup` run off the loop.
 """
 
 from __future__ import annotations
@@ -36,6 +36,8 @@ class SyncJob:
     """Run in order, in a worker thread; after an OSError the process must stop."""
     last_index: int
     """The last index that the sync makes durable; lowered when the log is truncated meanwhile."""
+    cleanup: list[Step]
+    """Removes old segments. It runs after `steps` have succeeded, and later syncs need not wait for it."""
 
 
 class Journal(JournalInterface):
@@ -158,7 +160,7 @@ class Journal(JournalInterface):
         self._synced_index = index - 1
 
     def cut_front(self, index: int) -> None:
-        """Drop the entries before `index`; segments without entries are removed with the next sync."""
+        """Drop the entries before `index`; segments without entries are removed after the next sync."""
         assert index <= self.last_index, f"cut at {index} after the last entry {self.last_index}"
         if index > self.first_index:
             self._table.cut(index)
@@ -180,10 +182,10 @@ class Journal(JournalInterface):
                 self._table.set_place(record.number, segment, position)
         self._written = (self._term, self._vote, self.first_index)
         oldest = self._table.place(self.first_index).segment if len(self._table) else None
-        removal, removed = self._writer.remove_before(oldest)
+        recycling, cleanup, removed = self._writer.remove_before(oldest)
         for number in removed:
             self._close_reader(number)
-        self._job = SyncJob(steps + removal, self.last_index)
+        self._job = SyncJob(steps + recycling, self.last_index, cleanup)
         return self._job
 
     def end_sync(self, job: SyncJob) -> None:

@@ -322,20 +322,27 @@ class JournalWriter:
         self._next_sequence += 1
         return steps, current.number, positions
 
-    def remove_before(self, number: int | None) -> tuple[list[Step], list[int]]:
-        """The steps that remove the segments below `number` (None: all but the newest), and their numbers."""
+    def remove_before(self, number: int | None) -> tuple[list[Step], list[Step], list[int]]:
+        """Give up the segments below `number` (None: all but the newest); return (recycling, cleanup, their numbers).
+
+        Recycling makes one of them the spare, and must precede the next group. Cleanup deletes the others at any later
+        time: that takes half a second for each GiB, which no commit should wait for.
+        """
         limit = self._segments[-1].number if number is None else number
         if self._segments[0].number >= limit:
-            return [], []
+            return [], [], []
         removed = [segment for segment in self._segments if segment.number < limit]
         self._segments = [segment for segment in self._segments if segment.number >= limit]
-        spare: str | None = None
+        recycling: list[Step] = []
+        cleanup: list[Step] = []
+        sync_names = partial(self._files.sync_directory, self._directory)
         for segment in removed:
             if not self._spare_bytes and self._segment_bytes // 2 <= segment.bytes <= self._segment_bytes * 2:
-                spare = segment.path
                 self._spare_bytes = segment.bytes
-        step = partial(_remove, self._files, self._directory, [segment.path for segment in removed], spare)
-        return [step], [segment.number for segment in removed]
+                recycling = [partial(self._files.rename, segment.path, f"{self._directory}/{SPARE_NAME}"), sync_names]
+            else:
+                cleanup.append(partial(self._files.remove_file, segment.path))
+        return recycling, [*cleanup, sync_names] if cleanup else [], [segment.number for segment in removed]
 
     def close(self) -> None:
         """Release the file, without a sync."""
@@ -373,15 +380,6 @@ def _create(files: FileSystem, directory: str, path: str, header: bytes, output:
     output.write(0, header + bytes(SECTOR_BYTES))
     output.sync()
     files.rename(source, path)
-    files.sync_directory(directory)
-
-
-def _remove(files: FileSystem, directory: str, paths: Sequence[str], spare: str | None) -> None:
-    for path in paths:
-        if path == spare:
-            files.rename(path, f"{directory}/{SPARE_NAME}")
-        else:
-            files.remove_file(path)
     files.sync_directory(directory)
 
 

@@ -20,7 +20,7 @@ def open_journal(files: FileSystem, directory: str = DIRECTORY, *, cache_bytes: 
 
 def sync(journal: Journal) -> None:
     job = journal.begin_sync()
-    for step in job.steps:
+    for step in (*job.steps, *job.cleanup):
         step()
     journal.end_sync(job)
 

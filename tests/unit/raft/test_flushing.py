@@ -165,3 +165,47 @@ def test_a_node_that_starts_without_a_leader_knows_each_change_of_tokens_that_it
         bench.append([(encode_entry(command, 0, 0), index, 2)], term=2, previous=previous, commit=index)
         bench.restart(is_power_loss=True)
         assert (bench.applied_index, list(bench.node.machine.state.tokens)) == (index, names)
+
+
+def cut_many_segments(bench: Bench) -> list[str]:
+    """Cut a journal of many segments while the background worker is held; return the files from before."""
+    for first in range(3, 603, 50):
+        bench.append(entries(first, first + 49, 2), term=2, previous=(first - 1, 1 if first == 3 else 2), commit=602)
+    files = bench.files.list_directory("/data/journal")
+    bench.driver.installing.flush()
+    bench.background.run()
+    bench.background.is_held = True
+    bench.settle()
+    return files
+
+
+def test_no_sync_waits_for_the_removal_of_old_segments(make_bench: MakeBench):
+    bench = make_bench(times=RaftTimes(journal_keep_entries=0))
+    bench.connect()
+    before = cut_many_segments(bench)
+    bench.append(entries(603, 603, 2), term=2, previous=(602, 2), commit=603)
+    assert (bench.node.journal.first_index, bench.applied_index) == (602, 603)
+    assert len(bench.files.list_directory("/data/journal")) >= len(before) > 5
+    bench.background.is_held = False
+    bench.settle()
+    assert len(bench.files.list_directory("/data/journal")) <= 3
+
+
+def test_old_segments_that_a_power_loss_kept_are_removed_after_the_start(make_bench: MakeBench):
+    bench = make_bench(times=RaftTimes(journal_keep_entries=0))
+    bench.connect()
+    cut_many_segments(bench)
+    bench.restart(is_power_loss=True)
+    bench.connect()
+    bench.append(entries(603, 603, 2), term=2, previous=(602, 2), commit=603)
+    assert bench.applied_index == 603
+    assert len(bench.files.list_directory("/data/journal")) <= 3
+
+
+def test_a_segment_that_can_not_be_removed_stops_the_node(make_bench: MakeBench):
+    bench = make_bench(times=RaftTimes(journal_keep_entries=0))
+    bench.connect()
+    cut_many_segments(bench)
+    bench.background.error, bench.background.is_held = OSError(5, "Input/output error"), False
+    bench.settle()
+    assert "old segments of the journal could not be removed" in bench.stop.reason

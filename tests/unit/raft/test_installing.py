@@ -6,6 +6,7 @@ import pytest
 
 from falconq_cluster.node.history import History
 from falconq_cluster.raft import frames as f
+from falconq_cluster.raft.disk_worker import HUNG_STALLS
 from falconq_cluster.raft.frames import SnapshotOffer
 from falconq_cluster.raft.journal.journal import Journal
 from falconq_cluster.raft.snapshots.install import SECOND_OPINION_MS, SnapshotInstall
@@ -63,6 +64,23 @@ def test_the_snapshot_is_announced_after_it_is_on_disk(bench: Bench):
     bench.disk.is_held = False
     bench.settle()
     assert bench.take(f.SnapshotInstalled)
+
+
+def test_a_follower_that_hangs_while_it_switches_stores_stops_answering_its_leader(bench: Bench):
+    source = Source(bench)
+    source.offer()
+    source.serve()
+    bench.disk.is_held = True
+    source.confirm()
+    bench.receive("n2", f.Keepalive(3, 1, 0, 0))
+    bench.advance(HUNG_STALLS * bench.times.sync_stall_ms, grain_ms=100)
+    bench.receive("n2", f.Keepalive(3, 2, 0, 0))
+    assert bench.take(f.KeepaliveReply) == [f.KeepaliveReply(3, 1)]
+    bench.disk.is_held = False
+    bench.settle()
+    bench.receive("n2", f.Keepalive(3, 3, 0, 0))
+    assert bench.take(f.KeepaliveReply) == [f.KeepaliveReply(3, 3)]
+    assert bench.applied_index == SNAPSHOT[0]
 
 
 def snapshot_below_the_journals_end(bench: Bench) -> int:

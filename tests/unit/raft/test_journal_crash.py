@@ -61,7 +61,7 @@ class _Story:
             self.possible += self.pending
             self.pending = []
             job = self.journal.begin_sync()
-            for step in job.steps:
+            for step in (*job.steps, *job.cleanup):
                 step()
                 if self.rng.random() < 0.2:
                     self.change()
