@@ -191,7 +191,7 @@ class RaftLibrary(SyncObj):
     def tick(self) -> None:
         """Let the library campaign if requested, advance the commit index, apply, and as leader check its quorum."""
         self.doTick(0)
-        if self._SyncObj__raftElectionDeadline == 0:
+        if self.is_about_to_campaign:
             # A campaign was requested, but no peer is connected. The next connection must not start it: its pre-vote
             # is outdated by then.
             self._SyncObj__raftElectionDeadline = pysyncobj.syncobj.monotonicTime() + NEVER_S
@@ -271,6 +271,11 @@ class RaftLibrary(SyncObj):
     @property
     def is_candidate(self) -> bool:
         return self._SyncObj__raftState == CANDIDATE
+
+    @property
+    def is_about_to_campaign(self) -> bool:
+        """Whether `campaign` was called and the next tick has not run yet."""
+        return self._SyncObj__raftElectionDeadline == 0
 
     @property
     def leader(self) -> str | None:

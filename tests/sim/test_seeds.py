@@ -17,7 +17,7 @@ import pytest
 from falconq_cluster.raft.membership.membership import Membership
 from tests.sim.__main__ import JOBS, run_many
 from tests.sim.faults.shares import ABSENCE_FROM, BATCHES_IN, KEEPERS_IN, ORDERS_IN, UPGRADES_IN
-from tests.sim.run import LEADER_WITHIN_US, Report, run_seed
+from tests.sim.run import Report, run_seed
 
 ROOT = Path(__file__).parents[2]
 BASE = int(os.environ.get("FALCONQ_SIM_BASE", "1000"))
@@ -54,6 +54,7 @@ KEPT = {
     3003389: "a node whose addition was given up can't know that it should end: of the simulation",
     3007854: "a new node lost its only peer before it had applied its addition, and stopped for its list of members",
     3018649: "as 500641, with `aged`: most of the 100 were overdue, not more urgent",
+    3018379: "two nodes granted each other's pre-vote and split the vote five times in a row",
     71: "a new leader's log time was behind stamps in its own log: everything was refused as expired",
 }
 
@@ -102,14 +103,6 @@ def test_a_seed_that_found_something_holds(seed: int) -> None:
 @pytest.mark.parametrize("seed", KEPT_THAT_FORM_LATE)
 def test_a_seed_whose_cluster_forms_late_and_acknowledges_little_holds(seed: int) -> None:
     assert not run_seed(seed, 3).violation
-
-
-def test_votes_that_split_five_times_elect_too_late_and_lose_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An open defect (docs/proof.md): with its repair, this seed belongs in KEPT."""
-    seed = 3018379
-    assert "not converged: a commit without n3" in run_seed(seed, 3).violation
-    monkeypatch.setattr("tests.sim.run.LEADER_WITHIN_US", 2 * LEADER_WITHIN_US)
-    _check([run_seed(seed, 3)], 3)
 
 
 @pytest.mark.parametrize("seed", KEPT_OF_FIVE)

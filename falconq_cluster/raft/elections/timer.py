@@ -44,6 +44,10 @@ class Election:
         self._round = 0
         self._granted: set[str] = set()
         self._asks_term = 0
+        """The term of the open pre-vote round; 0 without one."""
+        self._may_give_way = True
+        self._has_given_way = False
+        """Whether the last round was given up for another node's."""
         self._campaigns_count = 0
         """Campaigns since the last leader."""
         self.deadline_ms = 0
@@ -59,10 +63,11 @@ class Election:
         self._set_deadline(self._now_ms() + self._times.timeout_min_ms + int(self._rng.random() * span))
 
     def leader_heard(self) -> None:
-        """The leader of the current term sent a frame."""
+        """The leader of the current term sent a frame, which ends an open pre-vote round."""
         self.silences_count += self.leader_is_silent()
         self._leader_heard_ms = self._now_ms()
         self._campaigns_count = 0
+        self._asks_term, self._has_given_way = 0, False
         self.postpone()
 
     def leader_lost(self, turn: int | None = None) -> None:
@@ -108,6 +113,7 @@ class Election:
         self._round += 1
         self._granted = set()
         self._asks_term = term
+        self._may_give_way, self._has_given_way = not self._has_given_way, False
         self.postpone()
         return self._round
 
@@ -118,9 +124,17 @@ class Election:
         self._granted.add(voter)
         return len(self._granted)
 
+    def give_way(self) -> None:
+        """Give up the open round for another node's, but never two rounds in a row.
+
+        A node behind a one-way link asks for ever without success, and must not keep this one from leading.
+        """
+        if self._asks_term and self._may_give_way:
+            self._asks_term, self._has_given_way = 0, True
+
     def round_is_over(self) -> None:
         """The campaign begins: ignore later answers to the current round."""
-        self._round += 1
+        self._asks_term = 0
         self.deadline_ms += min(self._campaigns_count * BACKOFF_MS, BACKOFF_MAX_MS)
         self._campaigns_count += 1
 

@@ -2,6 +2,7 @@
 
 Rules:
 - A node asks for votes only after enough pre-votes, or when the leader transfers leadership to it.
+- Two nodes that grant each other's pre-vote would split the vote, so the one with the greater id gives up its own.
 - No node votes while it hears a live leader, unless that leader transfers leadership.
 - Votes of members that do not count are ignored, and each voter counts once per term (S12).
 """
@@ -86,14 +87,17 @@ class Voting:
     # Granting.
 
     def pre_vote_received(self, peer: str, frame: PreVote) -> None:
-        """Answer whether this node would vote for the peer; changes nothing here."""
+        """Answer whether this node would vote for the peer; if both ask at once, the greater id gives way."""
         core = self._core
         granted = (
             frame.term > core.library.term
             and not self._hears_leader()
+            and not core.library.is_about_to_campaign
             and core.membership.may_vote_for(peer)
             and self._is_up_to_date(frame.last_index, frame.last_term)
         )
+        if granted and peer < core.node_id:
+            core.election.give_way()
         term = frame.term if granted else core.library.term
         log_time = core.log_time
         readings = log_time.now_ms(), log_time.elapsed_ms(), log_time.term
