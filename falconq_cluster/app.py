@@ -18,6 +18,7 @@ import signal
 import sys
 from collections.abc import Awaitable, Callable
 from functools import partial
+from typing import Any
 
 import structlog
 import uvloop
@@ -260,42 +261,8 @@ class _Process:
             members=tuple(sorted(settings.peers)) or (settings.node_id,),
             is_listening_alone=len(settings.peers) == 1 and settings.is_cluster,
             data_dir=str(settings.data_dir),
-            times=RaftTimes(
-                heartbeat_ms=settings.heartbeat_ms,
-                election_timeout_min_ms=settings.election_timeout_min_ms,
-                election_timeout_max_ms=settings.election_timeout_max_ms,
-                leader_fallback_ms=settings.leader_fallback_ms,
-                sync_stall_ms=settings.sync_stall_ms,
-                flush_entries=settings.flush_entries,
-                journal_bytes_max=settings.journal_bytes_max,
-                journal_keep_entries=settings.journal_keep_entries,
-                snapshot_chunk_bytes=settings.snapshot_chunk_bytes,
-            ),
-            broker=BrokerLimits(
-                command_bytes_max=settings.command_bytes_max,
-                command_operations_max=settings.command_operations_max,
-                outstanding_commands_max=settings.outstanding_commands_max,
-                outstanding_bytes_max=settings.outstanding_bytes_max,
-                waiting_operations_max=settings.waiting_operations_max,
-                waiting_bytes_max=settings.waiting_bytes_max,
-                pull_bytes_max=settings.pull_bytes_max,
-                retention_default_ms=settings.retention_default_ms,
-                election_timeout_max_ms=settings.election_timeout_max_ms,
-                merge_count_max=settings.merge_count_max,
-                merge_bytes_max=settings.merge_bytes_max,
-                polls_max=settings.polls_max,
-                polls_per_topic_max=settings.polls_per_topic_max,
-                index_waits_max=settings.index_waits_max,
-                fresh_wait_ms=settings.fresh_wait_ms,
-                expiry_allowance_ms=settings.expiry_allowance_ms,
-                resend_ms=settings.resend_ms,
-                open_retry_ms=settings.open_retry_ms,
-                trim_interval_ms=settings.trim_interval_ms,
-                stream_heartbeat_ms=settings.stream_heartbeat_ms,
-                no_leader_wait_ms=settings.no_leader_wait_ms,
-                auto_create=settings.auto_create,
-                capacity=capacity_from(settings),
-            ),
+            times=RaftTimes(**_same_names(settings, RaftTimes)),
+            broker=BrokerLimits(**_same_names(settings, BrokerLimits), capacity=capacity_from(settings)),
             journal_segment_bytes=settings.journal_segment_bytes,
             journal_cache_bytes=settings.journal_cache_bytes,
             disk_low_bytes=settings.disk_low_bytes,
@@ -348,9 +315,13 @@ class _Process:
         return make
 
     def _gateway_limits(self) -> GatewayLimits:
-        """Each limit is the setting of its name, but open files may allow fewer connections."""
-        limits = {name: getattr(self._settings, name) for name in GatewayLimits.__dataclass_fields__}
-        return GatewayLimits(**limits | {"connections_max": self._connections_max})
+        """The limit on open files may allow fewer connections than the setting does."""
+        return GatewayLimits(**_same_names(self._settings, GatewayLimits) | {"connections_max": self._connections_max})
+
+
+def _same_names(settings: Settings, limits: type) -> dict[str, Any]:
+    """Returns the settings that have the names of fields of this class."""
+    return {name: getattr(settings, name) for name in limits.__annotations__ if name in Settings.model_fields}
 
 
 async def listening(setting: str, address: Address, start: Callable[[Address], Awaitable[Address]]) -> Address:

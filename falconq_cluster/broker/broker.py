@@ -20,8 +20,6 @@ from falconq_cluster.broker.api.entry_times import EntryTimes
 from falconq_cluster.broker.api.message import ChangeRequest, ExplainedMessage, ExplainRequest, MessageId
 from falconq_cluster.broker.api.messages import (
     IN_FLIGHT_FULL,
-    ConsumedBatch,
-    ConsumeRequest,
     Deliveries,
     ForwardRequest,
     PartitionInfo,
@@ -34,7 +32,7 @@ from falconq_cluster.broker.api.messages import (
     TopicRequest,
     TopicsPullRequest,
 )
-from falconq_cluster.broker.api.reading import PeekRequest, ReplayPage, ReplayRequest
+from falconq_cluster.broker.api.reading import PeekRequest, ReplayRequest
 from falconq_cluster.broker.api.shares import Share, ShareLimits
 from falconq_cluster.broker.api.streams import StreamPart, StreamRequest
 from falconq_cluster.broker.appends import Appends
@@ -46,8 +44,8 @@ from falconq_cluster.broker.delivery.results import (
     known_config,
     known_topic,
     partition_statuses,
-    peeked_batch,
-    replayed_page,
+    peeked,
+    replayed,
     topic_info,
     topic_set,
 )
@@ -89,13 +87,14 @@ class Broker(Appends):
     def __init__(self, proposals: Proposals, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(proposals, loop)
         self._pulls = Dispatcher(proposals)
+        self.responses = self._pulls.responses
         self._messages = Messages(proposals, self, asyncio.Lock())
         self._is_ending = False
 
     @property
     def polls_count(self) -> int:
         """Pulls that wait for messages."""
-        return self._pulls.counts.total
+        return self._pulls.waiting_count
 
     def end_waits(self) -> None:
         """Answers every waiting pull empty: the node stops and its clients move to another one."""
@@ -106,26 +105,25 @@ class Broker(Appends):
         """How a recent entry moved on; None if it had no request of this node's clients."""
         return self._proposals.outbox.recent.times_of(index)
 
-    async def consume(self, request: ConsumeRequest) -> ConsumedBatch:
-        """Delivers the next messages; the cursors have moved when this returns."""
-        answer: ConsumedBatch | FalconQError = await self.answer_to(lambda done: self._pulls.consume(request, done))
-        return _unwrapped(answer)
-
     async def pull(self, request: PullRequest) -> Deliveries:
         """Leases the next messages, or settles them on delivery if the request auto-commits."""
-        if request.share is not None and request.share.in_flight is not None and not request.follows_ack:
+        if (
+            request.share is not None
+            and request.share.in_flight is not None
+            and not (request.follows_ack or request.is_consume)
+        ):
             await request.share.in_flight.refresh(request.count)
-        answer: Deliveries | FalconQError = await self.answer_to(lambda done: self._pulls.lease(request, done))
+        answer: Deliveries | FalconQError = await self.answer_to(lambda done: self._pulls.pull(request, done))
         if request.follows_ack and isinstance(answer, FalconQError) and IN_FLIGHT in answer.details:
             # The acknowledgements were applied, and an error would hide their results.
             topic, consumer, index = request.topic, request.consumer, self._proposals.raft.applied_index
-            return Deliveries(topic=topic, consumer=consumer, deliveries=[], index=index, reason=IN_FLIGHT_FULL)
+            return Deliveries(topic=topic, consumer=consumer, index=index, reason=IN_FLIGHT_FULL)
         return _unwrapped(answer)
 
     async def pull_topics(self, request: TopicsPullRequest) -> Sequence[Deliveries]:
         """Leases the next messages of several topics."""
-        if request.each.share is not None and request.each.share.in_flight is not None:
-            await request.each.share.in_flight.refresh(request.each.count)
+        if request.options.share is not None and request.options.share.in_flight is not None:
+            await request.options.share.in_flight.refresh(request.options.count)
         answer: Sequence[Deliveries] | FalconQError
         answer = await self.answer_to(lambda done: TopicsPull(self._pulls, self._proposals, request, done))
         return _unwrapped(answer)
@@ -179,18 +177,18 @@ class Broker(Appends):
             self._proposals.metrics.count_acked(request.topic, len(leases))
         return published
 
-    async def peek(self, request: PeekRequest) -> ConsumedBatch:
+    async def peek(self, request: PeekRequest) -> Deliveries:
         """Reads messages stored on this node without changing anything."""
-        return peeked_batch(
+        return peeked(
             self._proposals.views(),
             request,
             bytes_max=self._proposals.limits.pull_bytes_max,
             index=self._proposals.raft.applied_index,
         )
 
-    async def replay(self, request: ReplayRequest) -> ReplayPage:
+    async def replay(self, request: ReplayRequest) -> Deliveries:
         """Reads one page of a partition on this node."""
-        return replayed_page(
+        return replayed(
             self._proposals.views(),
             request,
             bytes_max=self._proposals.limits.pull_bytes_max,

@@ -44,6 +44,10 @@ class BrokerLimits:
     merge_bytes_max: int = 65_536
     pull_bytes_max: int = 4 * MIB
     """Message bytes in one answer; one message always fits."""
+    body_bytes_max: int = MIB
+    """The size that a pull assumes for each message when it reserves room for its response."""
+    unread_bytes_max: int = 256 * MIB
+    """Bytes of responses that clients have not read, or that proposed pulls may produce."""
     polls_max: int = 10_000
     """Pulls that wait for messages."""
     polls_per_topic_max: int = 0

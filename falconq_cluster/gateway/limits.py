@@ -22,7 +22,6 @@ class GatewayLimits:
     requests_max: int
     publishes_max: int
     heavy_requests_max: int
-    unread_bytes_max: int
     keepalive_ms: int
     slow_request_ms: int
     watchers_max: int

@@ -20,8 +20,6 @@ from falconq_cluster.broker.api.message import ChangeRequest, ExplainedMessage, 
 from falconq_cluster.broker.api.messages import (
     AppendedRange,
     AtomicRequest,
-    ConsumedBatch,
-    ConsumeRequest,
     Deliveries,
     ForwardRequest,
     PackedMessages,
@@ -36,7 +34,8 @@ from falconq_cluster.broker.api.messages import (
     TopicRequest,
     TopicsPullRequest,
 )
-from falconq_cluster.broker.api.reading import PeekRequest, ReplayPage, ReplayRequest
+from falconq_cluster.broker.api.reading import PeekRequest, ReplayRequest
+from falconq_cluster.broker.api.response_budget import ResponseBudget
 from falconq_cluster.broker.api.shares import Share, ShareLimits
 from falconq_cluster.broker.api.streams import StreamPart, StreamRequest
 from falconq_cluster.errors import FalconQError
@@ -59,6 +58,8 @@ class Begun(Protocol):
 
 class Service(Protocol):
     """The broker's operations; implemented by broker/broker.py."""
+
+    responses: ResponseBudget
 
     def entry_times(self, index: int) -> EntryTimes | None:
         """How a recent log entry moved on; None if it carried no request of this node."""
@@ -112,11 +113,8 @@ class Service(Protocol):
         On an error none is ever stored, except with unknown_outcome (504).
         """
 
-    async def consume(self, request: ConsumeRequest) -> ConsumedBatch:
-        """Returns the next messages, with the cursors already moved."""
-
     async def pull(self, request: PullRequest) -> Deliveries:
-        """Returns the next messages, already leased. Raises: topic_not_found, unknown_priority, leases_full."""
+        """Leases or consumes the next messages. Raises: topic_not_found, unknown_priority, leases_full."""
 
     async def pull_topics(self, request: TopicsPullRequest) -> Sequence[Deliveries]:
         """The same for several topics: those that delivered messages, or all of them with their reasons.
@@ -141,10 +139,10 @@ class Service(Protocol):
         Raises: as publish_atomic, and topic_not_found, lease_lost.
         """
 
-    async def peek(self, request: PeekRequest) -> ConsumedBatch:
+    async def peek(self, request: PeekRequest) -> Deliveries:
         """Reads messages stored on this node; no cursor moves."""
 
-    async def replay(self, request: ReplayRequest) -> ReplayPage:
+    async def replay(self, request: ReplayRequest) -> Deliveries:
         """Reads a partition as stored on this node. Raises: topic_not_found, unknown_partition, offset_gone."""
 
     async def explain_message(self, request: ExplainRequest) -> ExplainedMessage:

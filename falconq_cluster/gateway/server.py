@@ -19,6 +19,7 @@ from typing import cast
 
 import structlog
 from aiohttp import web
+from msgspec.structs import replace
 
 from falconq_cluster.broker.api.messages import Published
 from falconq_cluster.broker.quotas.admission import AdmissionControl
@@ -98,7 +99,7 @@ class Gateway:
         self._is_idle = asyncio.Event()
         self._is_idle.set()
         self._sender = Sender(
-            unread_bytes_max=limits.unread_bytes_max,
+            budget=service.responses,
             stall_ms=limits.request_timeout_ms,
             in_progress=self._in_progress,
         )
@@ -131,7 +132,7 @@ class Gateway:
     @property
     def unread_bytes(self) -> int:
         """Bytes of answers that clients have not read yet."""
-        return self._sender.unread_bytes
+        return self._service.responses.unread_bytes
 
     @property
     def connections_count(self) -> int:
@@ -222,7 +223,9 @@ class Gateway:
             usage = connection.usage
         self._answered.add(route, request.method, answer, started_ns, request.headers, variables, lane=GENERAL)
         if len(answer.body) >= COMPRESSED_BYTES_MIN:
-            answer = await compressed(answer, request.headers.get("Accept-Encoding"))
+            answer = replace(answer, about=None)  # The stored messages must not wait in memory beside the body.
+            with self._service.responses.holding(len(answer.body)):
+                answer = await compressed(answer, request.headers.get("Accept-Encoding"))
         head = self._head(answer) + self._origins.head(request.headers)
         if answer.stream is not None:
             held = self._in_progress(connection, usage)
@@ -275,7 +278,7 @@ class Gateway:
                 "overloaded", f"the node has {self._limits.requests_max} requests in progress; try again shortly"
             )
         if operation.has_large_answers:
-            self._sender.check_room()
+            self._service.responses.check()
 
     # The lane.
 
@@ -322,8 +325,10 @@ class Gateway:
             answer = defect(head.method, head.route, error)
         try:
             if len(answer.body) >= COMPRESSED_BYTES_MIN:
-                answer = await compressed(answer, head.headers.get("Accept-Encoding"))
+                with self._service.responses.holding(len(answer.body)):
+                    answer = await compressed(answer, head.headers.get("Accept-Encoding"))
             parts = self._lane_parts(head, answer, started_ns)
+            del answer  # The stored messages must not wait in memory beside the body.
             await self._sender.write(connection, *parts)
         except ConnectionError:
             return  # The client is gone.
@@ -394,7 +399,7 @@ class Gateway:
 
     def _update_gauges(self) -> None:
         self._metrics.http_inflight.set(self.inflight_count)
-        self._metrics.http_unread.set(self._sender.unread_bytes)
+        self._metrics.http_unread.set(self._service.responses.unread_bytes)
         self._metrics.http_open.set(self.connections_count)
 
 

@@ -35,6 +35,8 @@ DELAY_ACCOUNTING_VERSION = CHECKED_REDRIVE_VERSION = 6
 BOUNDED_MOVES_VERSION = OWN_DEAD_LETTERS_VERSION = CHECKSUM_VERSION = OWN_LINE_VERSION = 7
 PURGE_DELAYED_VERSION = 8
 """A purge can also remove a topic's delayed messages."""
+EXISTING_CONSUMER_VERSION = 8
+"""A pull that has waited for an existing consumer does not create it again after its deletion."""
 
 
 def require_readable(version: int, reads: int = LATEST_VERSION) -> None:

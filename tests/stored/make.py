@@ -31,10 +31,12 @@ from falconq_cluster.machine.commands.consumers import (
 from falconq_cluster.machine.commands.deliver import (
     AckRanges,
     LeasePull,
+    LeasePullExisting,
     LeaseRange,
     LeaseSettled,
     OpenStream,
     Pull,
+    PullExisting,
     Settle,
     SettleItem,
     SettleKind,
@@ -145,6 +147,8 @@ def commands(disk_id: str) -> list[list[AnyOperation]]:
         # Each feature of version 8 uses topics of its own.
         [AppendMany(0, "purged", [Part(0, 0, 1, records("80"), delay_ms=10**10)], may_create=True)],
         [PurgeWithDelayed(0, "purged")],
+        [append("waited", "81"), PullExisting(0, "waited", "gone", -1, 1, 1000, "")],
+        [LeasePullExisting(0, "waited", "gone", 1, 1000, 0, 0, bytes(16), 0)],
     ]
 
 

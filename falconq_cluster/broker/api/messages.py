@@ -15,6 +15,7 @@ import msgspec
 
 from falconq_cluster.broker.api.shares import Share
 from falconq_cluster.machine.settings import NO_QUOTAS, Quotas, TopicConfig, TopicSettings
+from falconq_cluster.machine.views.reading import RecordSlice
 
 AS_RETRIED = -1
 EMPTY, PAUSED, IN_FLIGHT_FULL = "empty", "paused", "in_flight_full"
@@ -120,27 +121,6 @@ class AppendedRange(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     index: int
 
 
-class ConsumeRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """The next messages for a consumer; its cursors move past them."""
-
-    topic: str
-    consumer: str
-    batch: int = 1
-    partition: int | None = None
-    """None takes from all partitions."""
-    wait_ms: int = 0
-    """Longest wait for messages before an empty answer; bounded by the deadline as well."""
-    attempt: str = ""
-    """Names the attempt: a repeat gets the same batch. Empty means at-most-once delivery."""
-    worker: str = ""
-    """The worker that makes the attempt, which is a number then; empty for an anonymous one."""
-    share: Share | None = None
-    """Of the token that asks; None if it has no such quotas."""
-    is_revoked: Callable[[], bool] | None = None
-    """Asked before messages are taken: the token may have been revoked while the request waited."""
-    deadline_ms: int
-
-
 class StreamTag(msgspec.Struct, frozen=True, gc=False):
     """Identifies an event stream."""
 
@@ -149,43 +129,51 @@ class StreamTag(msgspec.Struct, frozen=True, gc=False):
 
 
 class PullRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """The next messages for a consumer, each under a lease of its own."""
+    """A request for a consumer's next messages. By default, each message is leased."""
 
     topic: str
     consumer: str
     count: int = 1
     bytes_max: int | None = None
-    """Message bytes in the answer; one message always fits. None is the node's limit."""
+    """Limits the message bytes in the response, but one message always fits. None uses the node's limit."""
     wait_ms: int = 0
-    """As in `ConsumeRequest`."""
+    """How long to wait for a message before responding without one. The deadline also ends the wait."""
+    is_consume: bool = False
+    """A consume takes no leases and no redeliveries. It moves the consumer's cursors and reports them."""
+    partition: int | None = None
+    """Restricts a consume to one partition."""
     lease_ms: int | None = None
-    """Duration of the leases; None uses the topic's setting."""
+    """Duration of the leases. None uses the setting of the consumer or topic."""
     level_min: str | int | None = None
     """Least urgent level to deliver, by name or position."""
     auto_commit: bool = False
     """Messages are settled on delivery, without leases."""
     attempt: str = ""
+    """A retry with the same attempt id gets the same messages. Only a consume or an auto-commit can have one."""
     worker: str = ""
-    """Both as in `ConsumeRequest`; only with auto_commit."""
+    """The worker that makes the attempt. With a worker, attempt ids are increasing numbers."""
     stream: StreamTag | None = None
     """The event stream that receives the messages."""
     follows_ack: bool = False
     """Leases were settled just before, so this node can't know yet what there is to deliver."""
+    may_create: bool = True
+    """Whether the pull may create a missing consumer."""
     share: Share | None = None
+    """The quotas of the caller's token, if it has any."""
     is_revoked: Callable[[], bool] | None = None
-    """Both as in `ConsumeRequest`."""
+    """Called before messages are taken, because the token may have been revoked while the request waited."""
     deadline_ms: int
 
 
 class TopicsPullRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """The next messages for consumers of several topics."""
+    """A request for the next messages of several topics."""
 
     consumers: Sequence[tuple[str, str]]
-    """(topic, consumer), without repeats; messages of the first ones go first."""
+    """Distinct (topic, consumer) pairs. Messages of earlier pairs go first."""
     is_fair: bool = False
-    """They are asked in another order each time."""
-    each: PullRequest
-    """What each is asked for. Its numbers are for all together, and its names are none of theirs."""
+    """The pairs are shuffled for each request."""
+    options: PullRequest
+    """Pull options for all topics. `count` and `bytes_max` are totals; `topic` and `consumer` are ignored."""
 
 
 class ActionKind(IntEnum):
@@ -248,77 +236,101 @@ class Settled(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     index: int
 
 
+def lease_id(partition: int, offset: int, nonce: bytes) -> str:
+    """Returns the id that settles the message at this position while its lease lasts."""
+    return f"{partition}.{offset}.{nonce.hex()}"
+
+
 class Message(msgspec.Struct, frozen=True, gc=False):
-    """One stored message, as returned to clients."""
+    """One message of `Deliveries`, unpacked."""
 
     id: str
     message: bytes
-    """JSON text, as published."""
+    """JSON text, as published. A binary message is a string in base64."""
     priority: str
     """Name of the level."""
     offset: int
     partition: int
     timestamp_ms: int
     headers: bytes | None
-    """JSON object as published, or None."""
+    """A JSON object, as published."""
     partition_key: str | None
     delivery_count: int
-    binary_record: bytes = b""
-    """The packed record of a binary message, of which `message` and `headers` are the JSON form."""
-
-
-class Delivery(msgspec.Struct, frozen=True, gc=False):
-    """A message delivered by a pull."""
-
-    message: Message
-    lease_id: str | None
-    """Settles the message; None when it was settled on delivery."""
-    expires_ms: int
+    lease_id: str | None = None
+    expires_ms: int = 0
     """Log time at which the lease expires."""
-    number: int = 0
-    """Number of the delivery in an event stream; else 0."""
+
+
+class DeliveredSlice(msgspec.Struct, frozen=True, gc=False):
+    """Consecutive stored messages, and what their deliveries have in common."""
+
+    stored: RecordSlice
+    priority: str
+    """Name of the level."""
+    delivery_count: int = 0
+    """0 if the messages were only read."""
+    nonce: bytes = b""
+    expires_ms: int = 0
+    """Log time at which the leases expire, or 0 without leases."""
 
 
 class Deliveries(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """The answer to a pull."""
+    """The result of a pull, consume, peek or replay, or one part of an event stream.
+
+    The messages stay packed as they are stored, so that a response is built without an object for each of them.
+    """
 
     topic: str
-    consumer: str
-    deliveries: Sequence[Delivery]
+    consumer: str | None = None
+    """None for a peek or replay."""
+    slices: Sequence[DeliveredSlice] = ()
     index: int
-    """Log index of the state shown."""
-    nonce: bytes = b""
-    """Nonce of the pull, or of its event stream."""
+    """Log index of the state that the result shows."""
+    reason: str | None = None
+    """Why a consumer got no messages: `EMPTY`, `PAUSED` or `IN_FLIGHT_FULL`."""
     lease_ids: Sequence[str] = ()
-    """Each settles many of the deliveries, and all together settle all."""
+    """A few ids that together settle all leases."""
     stream: bytes = b""
-    """Names the event stream; with a delivery's number it is what a client resumes from."""
-    reason: str | None = None
-    """Why there are no deliveries: `EMPTY`, `PAUSED` or `IN_FLIGHT_FULL`; None if there are."""
-
-
-class ConsumedBatch(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """The answer to a consume or a peek."""
-
-    topic: str
-    consumer: str | None
-    """None for a peek."""
-    partition: int | None
-    """The requested partition, or the only one. None for several partitions; then both offsets and `cursor` are None
-    too."""
-    messages: Sequence[Message]
-    start_offset: int | None
-    """consume: lowest offset not delivered before this batch; peek: lowest offset that was read."""
-    next_offset: int | None
-    """consume: lowest offset not delivered yet; peek: where the next page starts."""
+    """Names the event stream. A client resumes from this name and the number of a delivery."""
+    first_number: int = 0
+    """In an event stream, the number of the first delivery. The others follow it."""
+    partition: int | None = None
+    """The single partition of a consume, peek or replay. Without one, the offsets and `cursor` are None too."""
+    start_offset: int | None = None
+    """For a consume, the lowest offset that was undelivered before it. For a peek, the offset at which it began."""
+    next_offset: int | None = None
+    """For a consume, the lowest offset that is still undelivered. For a peek or replay, where the next page starts."""
+    has_more: bool = False
+    """Whether a peek or replay has a next page."""
     cursor: dict[str, int] | None = None
-    """consume: level name -> offset after the last one delivered of that level; None for a peek."""
+    """For a consume, the offset after the last delivered message of each level."""
     pending: dict[str, int] | None = None
-    """consume: level name -> messages not delivered yet in the requested partitions; None for a peek."""
-    reason: str | None = None
-    """consume: why there are no messages, `EMPTY` or `PAUSED`; None if there are, and for a peek."""
-    index: int
-    """Log index of the state shown."""
+    """For a consume, the number of undelivered messages of each level."""
+
+    @property
+    def count(self) -> int:
+        return sum(each.stored.count for each in self.slices)
+
+    @property
+    def messages(self) -> list[Message]:
+        """Unpacks the messages, which is slow. Raises: RecordError."""
+        return [
+            Message(
+                message.id,
+                message.message,
+                each.priority,
+                message.offset,
+                message.partition,
+                message.timestamp_ms,
+                message.headers,
+                message.key,
+                each.delivery_count,
+                lease_id(message.partition, message.offset, each.nonce) if each.expires_ms else None,
+                each.expires_ms,
+            )
+            for each in self.slices
+            for message in each.stored.messages()
+        ]
 
 
 class TopicRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):

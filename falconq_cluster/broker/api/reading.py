@@ -1,10 +1,8 @@
-"""Requests and answers of reads that move no consumer: peek and replay."""
+"""Requests that read messages without moving a consumer: peek and replay."""
 
 from __future__ import annotations
 
 import msgspec
-
-from falconq_cluster.broker.api.messages import Message
 
 ORDER_OFFSET = "offset"
 ORDER_DELIVERY = "delivery"
@@ -35,17 +33,3 @@ class ReplayRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     at_ms: int | None = None
     """Start at messages published then or later. Without `offset` and `at_ms`: at the oldest retained message."""
     limit: int
-
-
-class ReplayPage(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """Messages of one partition in offset order."""
-
-    topic: str
-    partition: int
-    messages: list[Message]
-    next_offset: int
-    """Where the next page starts; on the last page, the lowest offset that the next message can get."""
-    has_more: bool
-    """Whether more messages follow this page."""
-    index: int
-    """Log index of the state shown."""

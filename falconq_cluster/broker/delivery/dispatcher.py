@@ -1,95 +1,91 @@
-"""Pulls and long polls: when a request for messages is proposed, waits and is woken (P13, P19).
+"""The dispatcher decides when a request for messages is proposed to the log, waits, or is woken (P13, P19).
 
-Rules:
-- A pull is proposed only if this node's store has something to deliver, the consumer is new or nearly idle for too
-  long, or the poll also acknowledges or repeats an attempt.
-- A poll that finds nothing refreshes this node's state, then waits, then is answered empty.
-- Of a consumer's waiting polls, only as many are proposed as there are batches: a thousand polls must not become a
-  thousand log entries.
-- Outstanding pulls may read a bounded number of messages, since each reads in the loop iteration that applies it.
+- A pull is proposed only if this node's store has something to deliver, if the consumer is new or about to expire as
+  idle, or if the request also acknowledges or retries an attempt.
+- A poll that finds nothing first confirms that this node is up to date, then waits, and then gets an empty response.
+- New messages wake only as many polls as they can serve, so that a thousand polls don't become a thousand operations.
+- A pull is held back while outstanding pulls may already read enough to fill one loop iteration, or to fill the
+  response budget. A pull that is refused has taken no message.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict
-from collections.abc import Callable, Hashable, Sequence
+from collections import Counter, OrderedDict
+from collections.abc import Hashable, Sequence
+from functools import partial
 from itertools import islice
-from typing import Any
 
 import falconq_cluster.machine.events as e
-from falconq_cluster.broker.api.messages import ConsumedBatch, ConsumeRequest, Deliveries, PullRequest
-from falconq_cluster.broker.delivery.poll_counts import PollCounts
-from falconq_cluster.broker.delivery.polls import ConsumePoll, ConsumerName, LeasePoll, Poll, Watch
+from falconq_cluster.broker.api.messages import PullRequest
+from falconq_cluster.broker.api.response_budget import ResponseBudget
+from falconq_cluster.broker.delivery.polls import ConsumePoll, ConsumerName, Done, LeasePoll, Poll, Watch, ranges_of
 from falconq_cluster.broker.proposals.pipeline import Proposals
 from falconq_cluster.broker.proposals.waiters import Deadlines, Outcome
+from falconq_cluster.broker.quotas.rate_limits import refusal
 from falconq_cluster.broker.reads.freshness import unconfirmed
 from falconq_cluster.clock import Timer
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.codec import Result
+from falconq_cluster.machine.commands.deliver import Range
 
-AnyPoll = Poll[Any]
 HEARD: frozenset[type[e.Event]] = frozenset(
     (e.ConsumerUnlinked, e.InFlightChanged, e.LevelGrew, e.StreamReplaced, e.TopicChanged, e.TopicDeleted)
 )
-"""Events for waiting polls."""
+"""The events that concern waiting polls."""
 WAKES_MAX = 200
-"""Consumers woken in one loop iteration: one publish may wake thousands of them."""
+"""Consumers that are woken in one loop iteration. One publish may wake thousands."""
 READ_COUNT_MAX = 2_000
-"""Messages that outstanding large pulls may read, all in one loop iteration: about 10 ms. A leased message counts as
-three, because its lease is written too."""
+"""Messages that outstanding large pulls may read together, which takes about 10 ms if one entry holds them all."""
 SMALL_COUNT = 16
-"""Pulls of at most this many messages are never held back."""
+"""Pulls of at most this many messages do not count toward `READ_COUNT_MAX`."""
 RETURN_MS_MIN, RETURN_MS_MAX = 10, 1_000
-"""Bounds of the wait until a redelivery is due: this node's log time may be a little ahead, or unknown."""
+"""Bounds of the wait for a due redelivery, because this node's estimate of log time may be ahead or unknown."""
+LONG_POLLS = "longPolls"
+"""The name of the quota in error responses."""
 
 
 class Dispatcher:
-    """All polls of one node.
-
-    A redelivery that becomes due by time alone wakes one poll; the log then decides what is delivered.
-    """
+    """Owns all polls of one node."""
 
     def __init__(self, proposals: Proposals) -> None:
         self._proposals = proposals
-        self._waiting: dict[ConsumerName, dict[Hashable, OrderedDict[AnyPoll, None]]] = {}
+        self.responses = ResponseBudget(proposals.limits.unread_bytes_max)
+        self.waiting_count = 0
+        self._waiting_counts: Counter[str] = Counter()
+        """The number of waiting polls of each topic."""
+        self._waiting: dict[ConsumerName, dict[Hashable, OrderedDict[Poll, None]]] = {}
         self._by_topic: dict[str, dict[ConsumerName, None]] = {}
-        self._under_way: dict[ConsumerName, list[AnyPoll]] = {}
-        self._deadlines: Deadlines[AnyPoll] = Deadlines(proposals.clock, self._answer_empty)
+        self._outstanding: dict[ConsumerName, dict[Poll, None]] = {}
+        """Polls that are proposed or held back."""
+        self._deadlines: Deadlines[Poll] = Deadlines(proposals.clock, self._finish_empty)
         self._returns: Deadlines[ConsumerName] = Deadlines(proposals.clock, self._returned)
-        self._held_back: dict[AnyPoll, None] = {}
-        """Large pulls that wait until others are answered, in order."""
-        self._held_deadlines: Deadlines[AnyPoll] = Deadlines(proposals.clock, self._held_too_long)
+        self._held_back: dict[Poll, None] = {}
+        """Pulls that wait for outstanding ones to finish, oldest first."""
+        self._held_deadlines: Deadlines[Poll] = Deadlines(proposals.clock, self._held_too_long)
         self._read_count = 0
-        """Messages that outstanding large pulls may read."""
+        """The sum of the weights of proposed pulls."""
         self._to_wake: dict[ConsumerName, None] = {}
         self._wake_timer: Timer | None = None
         self._return_ms: dict[ConsumerName, int] = {}
-        """By consumer with waiting polls: when to check for its next redelivery, in monotonic time."""
+        """For each consumer with waiting polls, the monotonic time at which to check for its next redelivery."""
         self._is_ending = False
-        self.counts = PollCounts(proposals.limits)
 
-    def consume(self, request: ConsumeRequest, done: Callable[[ConsumedBatch | FalconQError], None]) -> ConsumePoll:
-        """Starts a consume; `done` is called once with the batch, which may be empty, or an error."""
-        poll = ConsumePoll(self, self._proposals, request, done)
-        self.begin(poll)
-        return poll
-
-    def lease(self, request: PullRequest, done: Callable[[Deliveries | FalconQError], None]) -> LeasePoll:
-        """Starts a lease pull; `done` is called once with the deliveries, which may be none, or an error."""
-        poll = LeasePoll(self, self._proposals, request, done)
+    def pull(self, request: PullRequest, done: Done) -> Poll:
+        """Starts a pull or consume. `done` is called once, with the deliveries or an error."""
+        poll = (ConsumePoll if request.is_consume else LeasePoll)(self._proposals, request, done, self.cancelled)
         self.begin(poll)
         return poll
 
     def end_waits(self) -> None:
-        """Answers every waiting poll empty, and lets none wait from now on: the node stops."""
+        """Gives every waiting poll an empty response and lets none wait from now on, because the node is stopping."""
         self._is_ending = True
         for consumer in list(self._waiting):
             for poll in self._polls_of(consumer):
-                self._answer_empty(poll)
+                self._finish_empty(poll)
 
-    def cancelled(self, poll: AnyPoll) -> None:
-        """Removes the poll; a pull without a sequence is withdrawn, so that no cursor moves for an absent client."""
+    def cancelled(self, poll: Poll) -> None:
+        """Removes the poll. Its pull is withdrawn unless it is part of a command, so that it takes no messages."""
         self._leave(poll)
         if poll in self._held_back:
             self._release(poll)
@@ -100,13 +96,13 @@ class Dispatcher:
             if poll.waiter.is_over:
                 self._pull_is_over(poll)
 
-    def begin(self, poll: AnyPoll, *, is_sure: bool = True) -> None:
-        """Proposes the poll if there is something to deliver; else refreshes this node's state, then waits."""
+    def begin(self, poll: Poll, *, is_sure: bool = True) -> None:
+        """Proposes the poll if there is something to deliver; otherwise refreshes this node's state, then waits."""
         if poll.done is None:
             return
         views = self._proposals.views()
         try:
-            poll.judge(views)
+            poll.validate(views)
         except FalconQError as error:
             if not poll.is_fresh:
                 self._make_fresh(poll)
@@ -118,7 +114,10 @@ class Dispatcher:
             return
         elapsed_ms = self._proposals.raft.elapsed_ms()
         is_new = not views.consumer_exists(*poll.consumer)
-        # Waiting for messages is use: the log has to know, or the consumer would be deleted as idle.
+        if is_new and not poll.may_create:
+            self._finish_empty(poll)
+            return
+        # Waiting counts as using the consumer. The log has to know, or the consumer would expire as idle.
         must_show_use = not poll.is_fresh and views.consumers.is_to_be_used(*poll.consumer, elapsed_ms)
         if poll.is_at_once or is_new or must_show_use or poll.available_count(views, elapsed_ms):
             self._propose(poll)
@@ -127,17 +126,17 @@ class Dispatcher:
         else:
             self._make_fresh(poll)
 
-    def _make_fresh(self, poll: AnyPoll) -> None:
+    def _make_fresh(self, poll: Poll) -> None:
         poll.is_fresh = True
         self._proposals.freshness.when_fresh(lambda is_sure: self.begin(poll, is_sure=is_sure))
 
     # Waiting.
 
-    def _polls_of(self, consumer: ConsumerName) -> list[AnyPoll]:
+    def _polls_of(self, consumer: ConsumerName) -> list[Poll]:
         return [poll for queue in self._waiting.get(consumer, {}).values() for poll in queue]
 
-    def _topic_is_there(self, topic: str) -> None:
-        """Proposes one pull for each consumer that waited for the topic: it creates the consumer."""
+    def _topic_created(self, topic: str) -> None:
+        """Proposes one pull for each consumer that waited for the topic, which creates that consumer."""
         views = self._proposals.views()
         if views.topic(topic) is None:
             return
@@ -146,7 +145,7 @@ class Dispatcher:
             for poll in polls:
                 poll.awaits_topic = False
                 try:
-                    poll.judge(views)
+                    poll.validate(views)
                 except FalconQError as error:
                     self._leave(poll)
                     poll.finish(error)
@@ -155,18 +154,21 @@ class Dispatcher:
                 self._leave(first)
                 self._propose(first)
 
-    def _wait(self, poll: AnyPoll, *, is_first: bool) -> None:
+    def _wait(self, poll: Poll, *, is_first: bool) -> None:
         """Queues the poll, in front of the others if it was already proposed and got nothing."""
         is_over = poll.until_ms <= self._proposals.clock.monotonic_ms()
         if is_over or self._is_ending or not self._proposals.is_running:
-            self._answer(poll, None, self._proposals.raft.applied_index)
+            self._finish_empty(poll)
             return
-        if (refusal := self.counts.add(poll.consumer[0], poll.share)) is not None:
-            poll.finish(refusal)
+        if (error := self._refusal_to_wait(poll)) is not None:
+            poll.finish(error)
             return
+        self._count_waiting(poll, 1)
+        if self._proposals.views().consumer_exists(*poll.consumer):
+            poll.may_create = False
         if not self._by_topic:
             self._proposals.listen(self._applied, HEARD)
-        queue = self._waiting.setdefault(poll.consumer, {}).setdefault(poll.place, OrderedDict())
+        queue = self._waiting.setdefault(poll.consumer, {}).setdefault(poll.queue_key, OrderedDict())
         queue[poll] = None
         if is_first:
             queue.move_to_end(poll, last=False)
@@ -174,139 +176,173 @@ class Dispatcher:
         self._deadlines.add(poll, poll.until_ms)
         self._watch_returns(poll.consumer)
 
-    def _leave(self, poll: AnyPoll) -> None:
-        """Removes the poll from its queue; harmless when it does not wait."""
-        places = self._waiting.get(poll.consumer, {})
-        queue = places.get(poll.place)
+    def _refusal_to_wait(self, poll: Poll) -> FalconQError | None:
+        limits, topic, share = self._proposals.limits, poll.consumer[0], poll.request.share
+        if self.waiting_count >= limits.polls_max:
+            text = f"{self.waiting_count} requests already wait for messages on this node"
+            return FalconQError("overloaded", f"{text}; use another node, or omit waitMs")
+        if 0 < limits.polls_per_topic_max <= self._waiting_counts[topic]:
+            return refusal(f"topic {topic!r}", LONG_POLLS, limits.polls_per_topic_max, "use another node, omit waitMs")
+        if share is not None and 0 < share.limits.polls_max <= share.polls_count:
+            return refusal(share.limits.whose, LONG_POLLS, share.limits.polls_max, "use another node, omit waitMs")
+        return None
+
+    def _count_waiting(self, poll: Poll, change: int) -> None:
+        self.waiting_count += change
+        self._waiting_counts[poll.consumer[0]] += change
+        if poll.request.share is not None:
+            poll.request.share.polls_count += change
+
+    def _leave(self, poll: Poll) -> None:
+        """Removes the poll from its queue, if it is waiting."""
+        queues = self._waiting.get(poll.consumer, {})
+        queue = queues.get(poll.queue_key)
         if queue is None or poll not in queue:
             return
-        self.counts.remove(poll.consumer[0], poll.share)
+        self._count_waiting(poll, -1)
         self._deadlines.remove(poll, poll.until_ms)
         del queue[poll]
         if queue:
             return
-        del places[poll.place]
-        if not places:
+        del queues[poll.queue_key]
+        if not queues:
             del self._waiting[poll.consumer]
             consumers = self._by_topic[poll.consumer[0]]
             del consumers[poll.consumer]
             if not consumers:
-                del self._by_topic[poll.consumer[0]]
+                del self._by_topic[poll.consumer[0]], self._waiting_counts[poll.consumer[0]]
             if not self._by_topic:
                 self._proposals.ignore(self._applied)
             self._watch_returns(poll.consumer)
 
-    def _answer_empty(self, poll: AnyPoll) -> None:
+    def _finish_empty(self, poll: Poll) -> None:
         self._leave(poll)
-        self._answer(poll, None, self._proposals.raft.applied_index)
-
-    def _answer(self, poll: AnyPoll, result: Result | None, index: int) -> None:
-        if poll.done is None:
-            return
-        answer = poll.answer_or_error(self._proposals.views(), result, index)
-        if result is not None and not isinstance(answer, FalconQError):
-            config = self._proposals.topic_config(poll.consumer[0])
-            self._proposals.metrics.count_delivered(poll.consumer, poll.ranges(result), result, config)
-        poll.finish(answer)
+        if poll.done is not None:
+            poll.finish(poll.deliveries(self._proposals.views(), None, self._proposals.raft.applied_index))
 
     # Pulling.
 
-    def _propose(self, poll: AnyPoll) -> None:
-        """Proposes the pull, or holds it back until there is room for what it reads; a watch is over."""
+    def _propose(self, poll: Poll) -> None:
+        """Proposes the pull, or holds it back until there is room for it. A watch ends here."""
         if isinstance(poll, Watch):
             poll.found(self._proposals.raft.applied_index)
             return
-        weight, views = poll.count, self._proposals.views()
-        # What a pull at once will find depends on operations before it.
-        if weight > SMALL_COUNT and not poll.is_at_once and views.consumer_exists(*poll.consumer):
-            weight = min(weight, poll.available_count(views, self._proposals.raft.elapsed_ms()))
-        poll.weight = weight * poll.cost if weight > SMALL_COUNT else 0
-        self._under_way.setdefault(poll.consumer, []).append(poll)
-        if poll.weight and (self._held_back or not self._has_room(poll)):
+        count = poll.request.count
+        # What a pull that is proposed at once will find depends on the operations before it.
+        if (
+            count > SMALL_COUNT
+            and not poll.is_at_once
+            and (views := self._proposals.views()).consumer_exists(*poll.consumer)
+        ):
+            count = min(count, poll.available_count(views, self._proposals.raft.elapsed_ms()))
+        poll.weight = count * poll.cost if count > SMALL_COUNT else 0
+        self._outstanding.setdefault(poll.consumer, {})[poll] = None
+        if (poll.weight and self._held_back) or self._must_hold_back(poll):
             self._held_back[poll] = None
-            self._held_deadlines.add(poll, poll.deadline_ms)
+            self._held_deadlines.add(poll, poll.request.deadline_ms)
         else:
             self._submit(poll)
 
-    def _has_room(self, poll: AnyPoll) -> bool:
-        return not self._read_count or self._read_count + poll.weight <= READ_COUNT_MAX
+    def _must_hold_back(self, poll: Poll) -> bool:
+        """Returns whether the pull lacks room that a proposed pull will free when it finishes."""
+        if self.responses.reserved_bytes and not self.responses.has_room:
+            return True
+        return bool(poll.weight and self._read_count) and self._read_count + poll.weight > READ_COUNT_MAX
 
-    def _submit(self, poll: AnyPoll) -> None:
+    def _submit(self, poll: Poll) -> None:
+        proposals, request = self._proposals, poll.request
         self._read_count += poll.weight
         try:
-            poll.waiter = self._proposals.submit(
-                poll.operation(), deadline_ms=poll.deadline_ms, done=lambda outcome: self._pulled(poll, outcome)
-            )
+            self.responses.check()
+            operation = poll.operation(proposals.views().version)
+            poll.waiter = proposals.submit(operation, deadline_ms=request.deadline_ms, done=partial(self._pulled, poll))
         except FalconQError as error:
             self._forget(poll)
             poll.finish(error)
-            # Later, not here: each of the polls that are woken may be refused as well.
+            # Waking here could recurse deeply, because each woken poll may be refused as well.
             self.wake_soon({poll.consumer: None})
             return
-        self._proposals.metrics.pull_count += 1
+        largest = proposals.limits.body_bytes_max
+        poll.reserved_bytes = max(largest, min(poll.bytes_max, request.count * largest))
+        self.responses.reserved_bytes += poll.reserved_bytes
+        proposals.metrics.pull_count += 1
 
-    def _held_too_long(self, poll: AnyPoll) -> None:
+    def _held_too_long(self, poll: Poll) -> None:
         del self._held_back[poll]
         poll.weight = 0
-        poll.finish(
-            FalconQError("overloaded", "earlier large pulls took longer than the deadline; nothing was applied")
-        )
+        poll.finish(FalconQError("overloaded", "the deadline passed while earlier pulls ran; no message was taken"))
         self._pull_is_over(poll)
 
     def _submit_held_back(self) -> None:
-        while self._held_back:
-            poll = next(iter(self._held_back))
-            if not self._has_room(poll):
-                return
+        while self._held_back and not self._must_hold_back(poll := next(iter(self._held_back))):
             self._release(poll)
             self._submit(poll)
 
-    def _release(self, poll: AnyPoll) -> None:
+    def _release(self, poll: Poll) -> None:
         del self._held_back[poll]
-        self._held_deadlines.remove(poll, poll.deadline_ms)
+        self._held_deadlines.remove(poll, poll.request.deadline_ms)
 
-    def _forget(self, poll: AnyPoll) -> None:
-        """Removes a pull that is no longer outstanding."""
-        poll.release_room()
+    def _forget(self, poll: Poll) -> None:
+        """Removes a pull that is no longer outstanding, and frees what it holds."""
+        poll.release_quota()
         self._read_count -= poll.weight
-        poll.weight = 0
-        polls = self._under_way[poll.consumer]
-        polls.remove(poll)
+        self.responses.reserved_bytes -= poll.reserved_bytes
+        poll.weight = poll.reserved_bytes = 0
+        polls = self._outstanding[poll.consumer]
+        del polls[poll]
         if not polls:
-            del self._under_way[poll.consumer]
+            del self._outstanding[poll.consumer]
 
-    def _pulled(self, poll: AnyPoll, outcome: Outcome) -> None:
+    def _pulled(self, poll: Poll, outcome: Outcome) -> None:
         result = outcome.result
         if isinstance(result, FalconQError):
             poll.finish(result)
         elif isinstance(result, Refused):
             poll.finish(FalconQError(result.code, result.detail, details=dict(result.details)))
-        elif poll.ranges(result):
-            self._answer(poll, result, outcome.index)
+        elif poll.done is not None and (ranges := ranges_of(result)):
+            self._deliver(poll, result, ranges, outcome.index)
         elif poll.done is not None:
             self._proposals.metrics.pull_empty_count += 1
             poll.is_fresh = True
-            self._wait(poll, is_first=True)
+            if self._proposals.views().consumer_exists(*poll.consumer):
+                self._wait(poll, is_first=True)
+            else:
+                self._finish_empty(poll)  # The consumer was deleted, and a later pull would create it again.
         self._pull_is_over(poll)
 
-    def _pull_is_over(self, poll: AnyPoll) -> None:
+    def _deliver(self, poll: Poll, result: Result, ranges: list[Range], index: int) -> None:
+        proposals = self._proposals
+        deliveries = poll.deliveries(proposals.views(), result, index)
+        if not isinstance(deliveries, FalconQError):
+            proposals.metrics.count_delivered(poll.consumer, ranges, result, proposals.topic_config(poll.consumer[0]))
+        poll.finish(deliveries)
+        # The handler writes the response in the next loop iteration, and from then on it counts as unread.
+        proposals.clock.call_later(0, partial(self._written, poll.reserved_bytes))
+        poll.reserved_bytes = 0
+
+    def _written(self, reserved_bytes: int) -> None:
+        self.responses.reserved_bytes -= reserved_bytes
+        self._submit_held_back()
+
+    def _pull_is_over(self, poll: Poll) -> None:
         poll.waiter = None
         self._forget(poll)
         self._submit_held_back()
-        self._wake(poll.consumer)
+        if poll.consumer in self._waiting:
+            self._wake(poll.consumer)
 
     # Waking.
 
     def _applied(self, events: Sequence[e.Event]) -> None:
         changed: dict[ConsumerName, None] = {}
-        grown: dict[str, None] = {} if events else dict.fromkeys(self._by_topic)  # Without any: after a snapshot.
+        grown: dict[str, None] = {} if events else dict.fromkeys(self._by_topic)  # A snapshot has no events.
         for topic in grown:
-            self._topic_is_there(topic)
+            self._topic_created(topic)
         for event in events:
             if isinstance(event, e.TopicDeleted):
                 self._topic_deleted(event.topic)
             elif isinstance(event, e.TopicChanged):
-                self._topic_is_there(event.topic)
+                self._topic_created(event.topic)
                 grown[event.topic] = None  # Its limits may have risen.
             elif isinstance(event, e.LevelGrew):
                 grown[event.topic] = None
@@ -339,28 +375,28 @@ class Dispatcher:
             self.wake_soon({})
 
     def _topic_deleted(self, topic: str) -> None:
-        """Fails the topic's polls: a new topic of the same name is a different one."""
+        """Fails the topic's polls, because a new topic of the same name would be a different one."""
         for consumer in list(self._by_topic.get(topic, ())):
             for poll in self._polls_of(consumer):
                 self._leave(poll)
-                poll.finish(FalconQError("topic_not_found", f"topic {topic!r} was deleted meanwhile"))
+                poll.finish(FalconQError("topic_not_found", f"topic {topic!r} was deleted while the request waited"))
 
     def _unlinked(self, consumer: ConsumerName) -> None:
-        """Ends the polls of a deleted consumer: one that the next message created anew could start after it."""
+        """Ends the waiting polls of a deleted consumer, which would otherwise create it again."""
         if not self._proposals.views().consumer_exists(*consumer):
             for poll in self._polls_of(consumer):
-                self._answer_empty(poll)
+                self._finish_empty(poll)
 
     def _stream_replaced(self, consumer: ConsumerName, nonce: bytes) -> None:
         """Fails the polls of an event stream that has been replaced."""
         for poll in self._polls_of(consumer):
-            error = poll.is_replaced_by(nonce)
+            error = poll.error_if_replaced(nonce)
             if error is not None:
                 self._leave(poll)
                 poll.finish(error)
 
     def _wake(self, consumer: ConsumerName) -> None:
-        """Proposes as many waiting polls as there are batches for, beyond those already outstanding."""
+        """Proposes as many waiting polls as the available messages can serve."""
         for queue in list(self._waiting.get(consumer, {}).values()):
             free_count = self._free_count(next(iter(queue)))
             while queue and free_count > 0:
@@ -368,13 +404,13 @@ class Dispatcher:
                 self._leave(poll)
                 self._propose(poll)
                 if poll.done is not None or isinstance(poll, Watch):
-                    free_count -= poll.count
+                    free_count -= poll.request.count
 
-    def _free_count(self, poll: AnyPoll) -> int:
-        """Messages available to the poll that no outstanding pull of this node is about to take."""
+    def _free_count(self, poll: Poll) -> int:
+        """Counts the messages available to the poll that no outstanding pull of this node is about to take."""
         available = poll.available_count(self._proposals.views(), self._proposals.raft.elapsed_ms())
         return available - sum(
-            other.count for other in self._under_way.get(poll.consumer, ()) if poll.takes_from(other)
+            other.request.count for other in self._outstanding.get(poll.consumer, ()) if poll.competes_with(other)
         )
 
     def _watch_returns(self, consumer: ConsumerName) -> None:

@@ -1,11 +1,8 @@
-"""Leases as clients see them: ids, and requests that acknowledge, nack or reject what was delivered.
+"""Lease ids, and the requests that acknowledge, nack, reject, extend or release leases.
 
-Rules:
-- A lease id holds the message's position and the nonce of the pull that delivered it: 128 random bits from the
-  proposing node (P14). Only a client that received the id can settle the message.
-- The id of several leases names the first and the last of successive offsets. A lease that the same request names by
-  itself is not meant by it.
-- An invalid lease in a request fails alone; the others are settled.
+A lease id holds the message's position and the nonce of the pull that delivered it, which is 128 random bits (P14). So
+only a client that received the id can settle the message. A range id stands for the leases of consecutive offsets,
+except those that the same request also names singly. An invalid lease fails alone, and the others are settled.
 """
 
 from __future__ import annotations
@@ -24,6 +21,7 @@ from falconq_cluster.broker.api.messages import (
     ForwardRequest,
     Settled,
     SettleRequest,
+    lease_id,
 )
 from falconq_cluster.broker.proposals.partitioner import level_of
 from falconq_cluster.errors import FalconQError
@@ -47,25 +45,20 @@ Lease = tuple[int, int, bytes]
 """(partition, offset, nonce)."""
 
 
-def lease_id(partition: int, offset: int, nonce: bytes) -> str:
-    """The id that settles the message at this position while its lease lasts."""
-    return f"{partition}.{offset}.{nonce.hex()}"
-
-
 def range_id(leases: LeaseRange) -> str:
-    """The id that settles all these messages."""
+    """Returns the id that settles all these messages."""
     last = f"-{leases.offset + leases.count - 1}" if leases.count > 1 else ""
     return f"{leases.partition}.{leases.offset}{last}.{leases.nonce.hex()}"
 
 
 def joint_lease_ids(ranges: Iterable[Range], nonce: bytes) -> list[str]:
-    """Few ids for all leases of one pull."""
+    """Returns as few ids as possible for all leases of one pull."""
     ordered = sorted((each.partition, each.offset, each.count) for each in ranges)
     return [range_id(leases) for leases in _joined(LeaseRange(*each, nonce) for each in ordered)]
 
 
 def _joined(ranges: Iterable[LeaseRange]) -> list[LeaseRange]:
-    """The same leases in the same order; a range that continues the one before it becomes part of it."""
+    """Joins each range with the previous one if it continues it."""
     joined: list[LeaseRange] = []
     following: Lease | None = None
     for each in ranges:
@@ -78,7 +71,7 @@ def _joined(ranges: Iterable[LeaseRange]) -> list[LeaseRange]:
 
 
 def read_lease_id(text: str) -> list[Lease]:
-    """The leases that an id names. Raises: bad_request, if it is none."""
+    """Returns the leases that an id stands for. Raises: bad_request if the text is not a lease id."""
     leases = _read_range(text)
     return [(leases.partition, offset, leases.nonce) for offset in leases.offsets]
 
@@ -90,25 +83,25 @@ def _read_range(text: str) -> LeaseRange:
     partition, first, nonce = int(match[1]), int(match[2]), bytes.fromhex(match[4])
     last = first if match[3] is None else int(match[3])
     if not first <= last < first + COUNT_MAX:
-        raise FalconQError("bad_request", f"this id names no leases, or more than {COUNT_MAX}; a pull returns others")
+        raise FalconQError("bad_request", f"a lease id must stand for 1 to {COUNT_MAX} leases; use the ids of a pull")
     return LeaseRange(partition, first, last - first + 1, nonce)
 
 
 def leases_of(request: ForwardRequest) -> list[Lease]:
-    """The leases that the request names, in their order. Raises: bad_request."""
+    """Returns the leases that the request names, in order. Raises: bad_request."""
     _check_count(sum(_read_range(name).count for name in request.lease_ids))
     return [lease for name in request.lease_ids for lease in read_lease_id(name)]
 
 
 def _check_count(count: int) -> None:
-    """Raises: bad_request. It comes before ids become leases: a small request can name 160,000."""
+    """Raises: bad_request. Call this before expanding range ids, because a small request can name 160,000 leases."""
     if count > COUNT_MAX:
         text = f"the request names {count} leases or more; at most {COUNT_MAX} are settled at a time"
         raise FalconQError("bad_request", text)
 
 
 def key_of(leases: Sequence[Lease]) -> str:
-    """The idempotency key of what is published with these leases; the space keeps it apart from clients' keys."""
+    """Returns the idempotency key for results of these leases. Its leading space keeps it apart from clients' keys."""
     names = ",".join(sorted(lease_id(*lease) for lease in leases))
     return f" {blake2b(names.encode(), digest_size=NONCE_BYTES).hexdigest()}"
 
@@ -120,44 +113,44 @@ class Settlement:
         """Raises: bad_request, if the request names too many leases."""
         self._request = request
         self._failed: list[tuple[int, FailedAction]] = []
-        self._places: list[int] = []
-        """By item of the operation: the position of its action in the request."""
+        self._action_indexes: list[int] = []
+        """For each item of the operation, the index of its action in the request."""
         self.items: list[SettleItem] = []
         named = {action.lease_id for action in request.actions}
         named_count = 0
-        for place, action in enumerate(request.actions):
+        for position, action in enumerate(request.actions):
             try:
                 priority = -1 if action.priority is None else level_of(action.priority, levels)
                 leases = read_lease_id(action.lease_id)
             except FalconQError as error:
-                self._failed.append((place, FailedAction(action.lease_id, error.code.code, error.message)))
+                self._failed.append((position, FailedAction(action.lease_id, error.code.code, error.message)))
                 continue
             named_count += len(leases)
             if len(leases) > 1:
                 leases = [lease for lease in leases if lease_id(*lease) not in named]
             kind = SettleKind(action.kind)
             self.items += [SettleItem(kind, *lease, action.ms, priority, action.reason) for lease in leases]
-            self._places += [place] * len(leases)
-            # A lease is named twice at most: by itself, and among several.
+            self._action_indexes += [position] * len(leases)
+            # A valid request names a lease at most twice: singly, and in a range.
             _check_count(max(len(self.items), named_count - COUNT_MAX))
 
     def operation(self) -> Settle:
         return Settle(NO_DEADLINE, self._request.topic, self._request.consumer, self.items)
 
     def settled(self, result: LeaseSettled | None, index: int) -> Settled:
-        """The answer to the client; `result` is None when there was nothing to propose."""
+        """Returns the outcome for the client. `result` is None if there was nothing to propose."""
         refused = [] if result is None else result.failed
         for number, code, detail in refused:
             item = self.items[number]
             action = FailedAction(lease_id(item.partition, item.offset, item.nonce), code, detail)
-            self._failed.append((self._places[number], action))
+            self._failed.append((self._action_indexes[number], action))
         self._failed.sort(key=lambda failed: failed[0])
         failed = [action for _, action in self._failed]
         return Settled(ok_count=len(self.items) - len(refused), failed=failed, index=index)
 
 
 def as_ranges(request: SettleRequest) -> AckRanges | None:
-    """The short form of a request that only acknowledges several leases, each once; None if it needs a `Settlement`."""
+    """Returns the compact operation for a request that only acknowledges several distinct leases, or else None."""
     if len(request.actions) == 1 and "-" not in request.actions[0].lease_id:
         return None
     if any(action.kind is not ActionKind.ACK for action in request.actions):

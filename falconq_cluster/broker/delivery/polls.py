@@ -1,26 +1,19 @@
-"""Polls: pending requests for messages, of both kinds: under a lease, or committed on delivery.
+"""A poll is one pending request for messages.
 
-Rules:
-- Delivered messages are read in the loop iteration in which the pull is applied (P13).
-- A request is validated against the topic before anything is proposed.
+It knows what differs between a consume and a pull under leases: how to validate the request, how many messages are
+available to it, which operation to propose, and how to read that operation's result. The dispatcher decides when.
 """
 
 from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Hashable
-from typing import Any, Generic, Protocol, TypeVar
+from typing import ClassVar
 
 import structlog
 
-from falconq_cluster.broker.api.messages import (
-    ConsumedBatch,
-    ConsumeRequest,
-    Deliveries,
-    PullRequest,
-)
-from falconq_cluster.broker.api.shares import Share
-from falconq_cluster.broker.delivery.results import consumed_batch, find_partition, known_config, leased_deliveries
+from falconq_cluster.broker.api.messages import Deliveries, PullRequest
+from falconq_cluster.broker.delivery.results import config_with_partition, consumed, known_config, leased
 from falconq_cluster.broker.proposals.partitioner import level_of
 from falconq_cluster.broker.proposals.pipeline import Proposals
 from falconq_cluster.broker.proposals.waiters import Pending, Waiter
@@ -30,130 +23,128 @@ from falconq_cluster.machine.commands.codec import ClientOperation, Result
 from falconq_cluster.machine.commands.deliver import (
     Leased,
     LeasePull,
+    LeasePullExisting,
     Pull,
     Pulled,
+    PullExisting,
     Range,
     StreamKind,
 )
+from falconq_cluster.machine.delivery.scheduler import ALL_PARTITIONS
 from falconq_cluster.machine.format.records import RecordError
 from falconq_cluster.machine.operations.leases.lease import NONCE_BYTES
+from falconq_cluster.machine.versions import EXISTING_CONSUMER_VERSION
 from falconq_cluster.machine.views.topics import Views
 
-ALL_PARTITIONS = -1
 ConsumerName = tuple[str, str]
 """(topic, consumer)."""
-T = TypeVar("T")
+Done = Callable[[Deliveries | FalconQError], None]
 
 
-class PollOwner(Protocol):
-    """The owner of a poll."""
-
-    def cancelled(self, poll: Poll[Any]) -> None:
-        """Called when the poll's client is gone."""
-
-
-class Poll(Pending[T | FalconQError], Generic[T]):
-    """One pending request; cancel it when its client is gone."""
+class Poll(Pending[Deliveries | FalconQError]):
+    """One pending request. Cancel it when its client is gone."""
 
     __slots__ = (
-        "_owner",
+        "_on_cancel",
         "awaits_topic",
+        "bytes_max",
         "consumer",
-        "count",
-        "deadline_ms",
-        "is_at_once",
         "is_fresh",
-        "place",
-        "share",
+        "may_create",
+        "request",
+        "reserved_bytes",
         "until_ms",
         "waiter",
         "weight",
     )
+    cost: ClassVar[int] = 1
+    """The CPU time of delivering one message, relative to a consume."""
 
     def __init__(
-        self,
-        owner: PollOwner,
-        done: Callable[[T | FalconQError], None],
-        *,
-        consumer: ConsumerName,
-        place: Hashable,
-        count: int,
-        until_ms: int,
-        deadline_ms: int,
-        share: Share | None,
-        is_at_once: bool = False,
+        self, proposals: Proposals, request: PullRequest, done: Done, on_cancel: Callable[[Poll], None]
     ) -> None:
         super().__init__(done)
-        self._owner = owner
-        self.consumer = consumer
-        self.place = place
-        """Polls of one consumer with the same `place` ask for the same messages."""
-        self.count = count
-        """Most messages that it takes."""
-        self.until_ms = until_ms
-        """When an empty answer is due."""
-        self.deadline_ms = deadline_ms
-        self.share = share
-        self.is_at_once = is_at_once
-        """Whether it is proposed even when this node sees nothing to deliver."""
+        self._on_cancel = on_cancel
+        self.request = request
+        self.consumer: ConsumerName = (request.topic, request.consumer)
+        limit = proposals.limits.pull_bytes_max
+        self.bytes_max = min(request.bytes_max or limit, limit)
+        self.until_ms = min(proposals.clock.monotonic_ms() + request.wait_ms, request.deadline_ms)
+        """When an empty response is due."""
+        self.may_create = request.may_create
+        """False once the poll has waited for an existing consumer, which it must not bring back after a deletion."""
         self.awaits_topic = False
-        """Whether it waits for its topic to be created."""
+        """Whether the poll waits for its topic to be created."""
         self.is_fresh = False
-        """Whether the node's state was confirmed as fresh since the request came."""
+        """Whether the node has confirmed, since the request arrived, that its state is up to date."""
         self.waiter: Waiter | None = None
-        """The pull that was proposed."""
+        """The proposed operation."""
         self.weight = 0
-        """Messages that it is expected to read while it is outstanding or held back, times `cost`."""
+        """The messages that a large pull is expected to read, times `cost`. It is 0 for a small pull."""
+        self.reserved_bytes = 0
+        """The room that the proposed operation holds in the response budget."""
 
     @property
-    def cost(self) -> int:
-        """Cost of one message, relative to a message of a consume."""
-        return 1
+    def is_at_once(self) -> bool:
+        """Whether to propose the poll even if this node sees no message for it.
+
+        An earlier try of the same attempt, or the acknowledgement, may still be on its way. Only the log's order tells.
+        """
+        return bool(self.request.attempt) or self.request.follows_ack
 
     @property
+    @abstractmethod
+    def queue_key(self) -> Hashable:
+        """Polls of one consumer with the same key want the same messages, and wait in the same queue."""
+
+    @property
+    @abstractmethod
     def may_precede_topic(self) -> bool:
-        """Whether a missing topic counts as an empty one, where publishing creates topics."""
-        return False
+        """Whether a missing topic counts as an empty one, provided that publishing creates topics."""
 
     def _given_up(self) -> None:
-        # A pull that has a sequence is applied even without its client.
-        self._owner.cancelled(self)
+        self._on_cancel(self)
 
     @abstractmethod
-    def judge(self, views: Views) -> None:
-        """Validates the request against the topic. Raises: FalconQError."""
+    def validate(self, views: Views) -> None:
+        """Checks the request against the topic. Raises: FalconQError."""
 
     @abstractmethod
     def available_count(self, views: Views, elapsed_ms: int) -> int:
-        """About how many messages could be delivered to it now; at least 1 if there is one."""
+        """Estimates how many messages the poll could get now. The estimate is at least 1 if there is a message."""
 
-    @abstractmethod
-    def takes_from(self, other: Poll[Any]) -> bool:
-        """Whether both could receive the same message; `other` belongs to the same consumer."""
+    def competes_with(self, _other: Poll) -> bool:
+        """Returns whether this poll and another one of the same consumer could get the same message."""
+        return True
 
-    def is_replaced_by(self, _nonce: bytes) -> FalconQError | None:
-        """The error that ends the poll when an event stream with this nonce has taken the consumer, or None."""
+    def error_if_replaced(self, _nonce: bytes) -> FalconQError | None:
+        """Returns the error that ends the poll if the event stream with this nonce has replaced its own."""
         return None
 
-    @abstractmethod
-    def operation(self) -> ClientOperation:
-        """The operation to propose. Raises: quota_exceeded, unauthenticated."""
-
-    def release_room(self) -> None:
-        """Returns what `operation` reserved of a quota; harmless when there is nothing."""
-
-    @abstractmethod
-    def ranges(self, result: Result) -> list[Range]:
-        """The messages that the operation delivered."""
+    def operation(self, version: int) -> ClientOperation:
+        """Returns the operation to propose at this cluster version. Raises: quota_exceeded, unauthenticated."""
+        if self.request.is_revoked is not None and self.request.is_revoked():
+            raise FalconQError(
+                "unauthenticated", "the token was revoked while the request waited; no message was taken"
+            )
+        return self._operation(may_create=self.may_create or version < EXISTING_CONSUMER_VERSION)
 
     @abstractmethod
-    def answer(self, views: Views, result: Result | None, index: int) -> T:
-        """The answer; `result` is None for an empty one. Raises: FalconQError, CorruptionError, RecordError."""
+    def _operation(self, *, may_create: bool) -> ClientOperation: ...
 
-    def answer_or_error(self, views: Views, result: Result | None, index: int) -> T | FalconQError:
-        """The same without raising: it is read while an entry is applied."""
+    def release_quota(self) -> None:
+        """Returns what `operation` reserved of the token's quota, if anything."""
+
+    def deliveries(self, views: Views, result: Result | None, index: int) -> Deliveries | FalconQError:
+        """Reads the delivered messages; `result` is None if there are none.
+
+        This runs while the entry is applied (P13), so it returns errors instead of raising them.
+        """
+        self.release_quota()  # A pull over several topics continues at once, and must not count these messages twice.
         try:
-            return self.answer(views, result, index)
+            if self.request.is_consume:
+                return consumed(views, self.request, result if isinstance(result, Pulled) else None, index)
+            return leased(views, self.request, result if isinstance(result, Leased) else None, index)
         except FalconQError as error:
             return error
         except (CorruptionError, RecordError) as error:
@@ -161,145 +152,106 @@ class Poll(Pending[T | FalconQError], Generic[T]):
             return FalconQError("internal", f"the messages can't be read on this node: {error}")
 
 
-class ConsumePoll(Poll[ConsumedBatch]):
-    """A pull that commits on delivery: the consumer's cursors move past the messages."""
+def ranges_of(result: Result) -> list[Range]:
+    """Returns the messages that an operation delivered."""
+    if isinstance(result, Leased):
+        return [found.messages for found in result.ranges]
+    return result.ranges if isinstance(result, Pulled) else []
 
-    __slots__ = ("_bytes_max", "partition", "request")
 
-    def __init__(
-        self,
-        owner: PollOwner,
-        proposals: Proposals,
-        request: ConsumeRequest,
-        done: Callable[[ConsumedBatch | FalconQError], None],
-    ) -> None:
-        self.request = request
-        self.partition = ALL_PARTITIONS if request.partition is None else request.partition
-        self._bytes_max = proposals.limits.pull_bytes_max
-        super().__init__(
-            owner,
-            done,
-            consumer=(request.topic, request.consumer),
-            place=self.partition,
-            count=request.batch,
-            until_ms=min(proposals.clock.monotonic_ms() + request.wait_ms, request.deadline_ms),
-            deadline_ms=request.deadline_ms,
-            share=request.share,
-            # Another pull of this attempt may be outstanding elsewhere: only the log's order tells which comes first.
-            is_at_once=bool(request.attempt),
-        )
+class ConsumePoll(Poll):
+    """A consume: the consumer's cursors move past the messages, and there are no leases."""
+
+    __slots__ = ()
+
+    @property
+    def queue_key(self) -> int:
+        return ALL_PARTITIONS if self.request.partition is None else self.request.partition
 
     @property
     def may_precede_topic(self) -> bool:
         return self.request.wait_ms > 0
 
-    def judge(self, views: Views) -> None:
-        find_partition(views, self.request.topic, self.request.partition)
+    def validate(self, views: Views) -> None:
+        config_with_partition(views, self.request.topic, self.request.partition)
 
     def available_count(self, views: Views, _elapsed_ms: int) -> int:
         if views.consumers.is_paused(*self.consumer):
             return 0
-        # With messages in flight the pull is refused, and only the log can tell whether their leases are over.
-        return sum(views.pending(*self.consumer, self.partition)) or int(views.consumers.has_in_flight(*self.consumer))
+        # With messages in flight the consume is refused, and only the log can tell whether their leases are over.
+        return sum(views.pending(*self.consumer, self.queue_key)) or int(views.consumers.has_in_flight(*self.consumer))
 
-    def takes_from(self, other: Poll[Any]) -> bool:
-        if not isinstance(other, ConsumePoll):
-            return True
-        return ALL_PARTITIONS in (self.partition, other.partition) or self.partition == other.partition
+    def competes_with(self, other: Poll) -> bool:
+        own, others = self.request.partition, other.request.partition
+        return own is None or others is None or own == others
 
-    def operation(self) -> ClientOperation:
+    def _operation(self, *, may_create: bool) -> ClientOperation:
         request = self.request
-        _check_token(request)
-        return Pull(
+        return (Pull if may_create else PullExisting)(
             not_after_ms=NO_DEADLINE,
             topic=request.topic,
             consumer=request.consumer,
-            partition=self.partition,
-            count_max=request.batch,
-            bytes_max=self._bytes_max,
+            partition=self.queue_key,
+            count_max=request.count,
+            bytes_max=self.bytes_max,
             attempt=request.attempt,
             worker=request.worker,
         )
 
-    def ranges(self, result: Result) -> list[Range]:
-        return result.ranges if isinstance(result, Pulled) else []
 
-    def answer(self, views: Views, result: Result | None, index: int) -> ConsumedBatch:
-        return consumed_batch(views, self.request, result if isinstance(result, Pulled) else None, index)
+class LeasePoll(Poll):
+    """A pull that leases its messages, or settles them on delivery if it auto-commits."""
 
-
-class LeasePoll(Poll[Deliveries]):
-    """A pull that leases messages, or settles them on delivery when it auto-commits."""
-
-    __slots__ = ("_bytes_max", "_level_min", "_nonce", "_reserved_count", "_stream", "request")
+    __slots__ = ("_level_min", "_nonce", "_quota_count", "_stream")
+    cost = 3
 
     def __init__(
-        self,
-        owner: PollOwner,
-        proposals: Proposals,
-        request: PullRequest,
-        done: Callable[[Deliveries | FalconQError], None],
+        self, proposals: Proposals, request: PullRequest, done: Done, on_cancel: Callable[[Poll], None]
     ) -> None:
-        self.request = request
+        super().__init__(proposals, request, done, on_cancel)
         self._level_min = 0
-        self._reserved_count = 0
-        most = proposals.limits.pull_bytes_max
-        self._bytes_max = most if request.bytes_max is None else min(request.bytes_max, most)
-        self._nonce = proposals.random_bytes(NONCE_BYTES) if request.stream is None else request.stream.nonce
-        self._stream = StreamKind.NONE
-        if request.stream is not None:
+        self._quota_count = 0
+        if request.stream is None:
+            self._nonce = proposals.random_bytes(NONCE_BYTES)
+            self._stream = StreamKind.NONE
+        else:
+            self._nonce = request.stream.nonce
             self._stream = StreamKind.SHARED if request.stream.is_shared else StreamKind.ALONE
-        super().__init__(
-            owner,
-            done,
-            consumer=(request.topic, request.consumer),
-            place=("lease", request.level_min, request.auto_commit, request.stream),
-            count=request.count,
-            until_ms=min(proposals.clock.monotonic_ms() + request.wait_ms, request.deadline_ms),
-            deadline_ms=request.deadline_ms,
-            share=request.share,
-            # As in ConsumePoll: an outstanding pull may get the same batch, and only the log's order tells.
-            is_at_once=bool(request.attempt) or request.follows_ack,
-        )
 
     @property
-    def cost(self) -> int:
-        return 3
+    def queue_key(self) -> Hashable:
+        return self.request.level_min, self.request.auto_commit, self.request.stream
 
     @property
     def may_precede_topic(self) -> bool:
         return self._stream is StreamKind.NONE
 
-    def judge(self, views: Views) -> None:
-        levels = known_config(views, self.request.topic).levels
-        self._level_min = level_of(self.request.level_min, levels)
+    def validate(self, views: Views) -> None:
+        self._level_min = level_of(self.request.level_min, known_config(views, self.request.topic).levels)
         if self._stream is StreamKind.ALONE and views.consumers.stream_of(*self.consumer) != self._nonce:
             raise self._replaced()
 
-    def is_replaced_by(self, nonce: bytes) -> FalconQError | None:
+    def error_if_replaced(self, nonce: bytes) -> FalconQError | None:
         return self._replaced() if self._stream is StreamKind.ALONE and nonce != self._nonce else None
 
     def _replaced(self) -> FalconQError:
-        return FalconQError("lease_lost", f"another event stream took consumer {self.request.consumer!r}")
+        return FalconQError("lease_lost", f"another event stream has taken over consumer {self.request.consumer!r}")
 
     def available_count(self, views: Views, elapsed_ms: int) -> int:
         return views.leasable_count(*self.consumer, self._level_min, elapsed_ms)
 
-    def takes_from(self, _other: Poll[Any]) -> bool:
-        return True
-
-    def operation(self) -> ClientOperation:
-        request, count = self.request, self.count
-        _check_token(request)
-        if self.share is not None and self.share.in_flight is not None and not request.auto_commit:
-            count = self.share.in_flight.reserve(*self.consumer, count=count, level_min=self._level_min)
-            self._reserved_count = count
-        return LeasePull(
+    def _operation(self, *, may_create: bool) -> ClientOperation:
+        request, count = self.request, self.request.count
+        if request.share is not None and request.share.in_flight is not None and not request.auto_commit:
+            count = request.share.in_flight.reserve(*self.consumer, count=count, level_min=self._level_min)
+            self._quota_count = count
+        # A stream's pull never creates its consumer: the machine refuses it, which ends the stream.
+        return (LeasePull if may_create or self._stream else LeasePullExisting)(
             not_after_ms=NO_DEADLINE,
             topic=request.topic,
             consumer=request.consumer,
             count_max=count,
-            bytes_max=self._bytes_max,
+            bytes_max=self.bytes_max,
             lease_ms=request.lease_ms or 0,
             level_min=self._level_min,
             nonce=self._nonce,
@@ -310,34 +262,21 @@ class LeasePoll(Poll[Deliveries]):
             worker=request.worker,
         )
 
-    def release_room(self) -> None:
-        if self._reserved_count and self.share is not None and self.share.in_flight is not None:
-            self.share.in_flight.release(*self.consumer, self._reserved_count)
-            self._reserved_count = 0
-
-    def ranges(self, result: Result) -> list[Range]:
-        return [found.messages for found in result.ranges] if isinstance(result, Leased) else []
-
-    def answer(self, views: Views, result: Result | None, index: int) -> Deliveries:
-        self.release_room()  # A pull over several topics goes on at once, and must not count these twice.
-        leased = result if isinstance(result, Leased) else None
-        return leased_deliveries(views, self.request, leased, index)
+    def release_quota(self) -> None:
+        share = self.request.share
+        if self._quota_count and share is not None and share.in_flight is not None:
+            share.in_flight.release(*self.consumer, self._quota_count)
+            self._quota_count = 0
 
 
 class Watch(LeasePoll):
-    """Waits until a pull may get something, and takes nothing itself.
+    """Waits until a pull may get a message, but takes nothing itself.
 
-    The answer has no deliveries. Its reason is None if there may be messages. The caller must then pull at once, so
-    that these messages count as taken before other polls are woken.
+    Its result has no messages, and no reason if there may be some. The caller must then pull at once, so that those
+    messages count as taken before other polls are woken.
     """
 
     __slots__ = ()
 
     def found(self, index: int) -> None:
-        """Ends the wait."""
-        self.finish(Deliveries(topic=self.request.topic, consumer=self.request.consumer, deliveries=[], index=index))
-
-
-def _check_token(request: ConsumeRequest | PullRequest) -> None:
-    if request.is_revoked is not None and request.is_revoked():
-        raise FalconQError("unauthenticated", "the token was revoked while the request waited; no message was taken")
+        self.finish(Deliveries(topic=self.request.topic, consumer=self.request.consumer, index=index))

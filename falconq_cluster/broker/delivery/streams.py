@@ -40,18 +40,18 @@ from falconq_cluster.machine.operations.quotas import IN_FLIGHT
 from falconq_cluster.machine.operations.stream import LINE_BYTES
 
 PULL_COUNT = 100
-"""Most messages that one command leases for a stream."""
+"""The maximum number of messages that one pull leases for a stream."""
 EXTENSIONS_PER_LEASE = 3
-"""Extensions during one lease: two may fail before it expires."""
-TROUBLE_MS = 500
-"""Pause after a failed pull: there is no leader, or the node is overloaded."""
+"""A lease is extended this often during its duration, so that two extensions may fail before it expires."""
+RETRY_PAUSE_MS = 500
+"""The pause after a pull that failed because there is no leader or the node is overloaded."""
 DRAINING, REPLACED, RESUME = "draining", "replaced", "resume"
 ENDS = {"lease_lost": REPLACED, "topic_not_found": "deleted"}
-"""Error code that ends a stream -> reason."""
+"""The error codes that end a stream, each with the reason that the client gets."""
 MAY_HAVE_DELIVERED = frozenset({"unknown_outcome", "internal"})
-"""After such a pull the stream ends: the id of a later event would acknowledge messages that nobody has seen."""
+"""These errors end the stream, because the id of a later event would acknowledge messages that nobody has seen."""
 RESUME_COUNT = 500
-"""Deliveries after which an auto-acked stream ends: half of a topic's default `maxInFlight`."""
+"""An auto-acked stream ends after this many deliveries, which is half of a topic's default `maxInFlight`."""
 
 T = TypeVar("T")
 
@@ -68,7 +68,7 @@ class StreamOwner(Protocol):
 
 
 def _is_ahead(operation: OpenStream, outcome: Outcome) -> bool:
-    """Whether an id that a node gave out is beyond the consumer's numbers: after its deletion, or a restore."""
+    """Returns whether the client's event id is ahead of the consumer, as happens after a deletion or a restore."""
     is_refused = isinstance(outcome.result, Refused) and outcome.result.code == "bad_request"
     return is_refused and bool(operation.acked_number and operation.acked_nonce)
 
@@ -93,9 +93,9 @@ class Stream:
         )
         """The last delivery, or the one that the stream resumes from."""
         self._lease_ms = request.lease_ms or 0
-        """Known once the consumer is."""
+        """The duration of the leases, or 0 until the consumer's setting is known."""
         self._resume_ms: int | None = None
-        """When an auto-acked stream ends: a while after its first delivery."""
+        """When an auto-acked stream ends, which is one heartbeat interval after its first delivery."""
         self._is_full = False
         self._held: dict[tuple[int, int], None] = {}
         """(partition, offset) of delivered messages that may not be settled yet."""
@@ -122,7 +122,8 @@ class Stream:
             if _is_ahead(operation, outcome):
                 if not self._proposals.views().consumer_exists(request.topic, request.consumer):
                     return False
-                # Not so an exclusive one: its line would get the same numbers again, and the old id acknowledge them.
+                # Only a shared stream may restart at 0. An exclusive one would reuse delivery numbers, so an old
+                # `Last-Event-ID` could acknowledge new messages.
                 if request.is_shared:
                     operation, self._last = replace(operation, acked_number=0), replace(self._last, number=0)
                     continue
@@ -137,39 +138,39 @@ class Stream:
             if isinstance(taken, StreamEnd):
                 yield replace(taken, last=self._last) if taken.reason == REPLACED else taken
                 return
-            has_deliveries = taken is not None and bool(taken.deliveries)
+            has_deliveries = taken is not None and bool(taken.slices)
             if taken is not None and has_deliveries:
                 yield taken
             elif self._is_ending() or not self._proposals.is_running:
                 yield StreamEnd(DRAINING)
                 return
             full = self._fullness()
-            if self._is_to_resume():
+            if self._should_resume():
                 yield StreamEnd(RESUME)
                 return
             if full is not None and (full.is_new or not has_deliveries):
                 yield full
             elif not has_deliveries:
-                yield Deliveries(topic=self._request.topic, consumer=self._request.consumer, deliveries=[], index=0)
+                yield Deliveries(topic=self._request.topic, consumer=self._request.consumer, index=0)
             if self._held and self._proposals.clock.monotonic_ms() >= self._extend_ms:
                 await self._tolerate_errors(self._extend())
 
     def _fullness(self) -> StreamFull | None:
-        """What to say when unsettled leases alone keep messages back."""
+        """Returns the notice to send if only unsettled leases keep messages back."""
         request, views = self._request, self._proposals.views()
         was_full, self._is_full = self._is_full, False
         try:
             level_min = level_of(request.level_min, known_topic(views, request.topic).config.levels)
         except FalconQError:
-            return None  # The next pull says so.
+            return None  # The next pull reports the error.
         found = views.full_by(request.topic, request.consumer, level_min)
         if found is None:
             return None
         self._is_full = True
         return StreamFull(*found, is_new=not was_full)
 
-    def _is_to_resume(self) -> bool:
-        """Whether the client of an auto-acked stream should resume it now, and thereby acknowledge."""
+    def _should_resume(self) -> bool:
+        """Returns whether the client of an auto-acked stream should resume it now, and thereby acknowledge."""
         if self._resume_ms is None:
             return False
         is_time = self._proposals.clock.monotonic_ms() >= self._resume_ms
@@ -184,9 +185,9 @@ class Stream:
             if reason is not None:
                 return StreamEnd(reason)
             if IN_FLIGHT in error.details and self._resume_ms is not None:
-                return StreamEnd(RESUME)  # That acknowledges, and so makes room within the quota.
+                return StreamEnd(RESUME)  # Resuming acknowledges, which makes room within the quota.
             if not self._is_ending():
-                await self._service.rest(TROUBLE_MS)
+                await self._service.rest(RETRY_PAUSE_MS)
             return StreamEnd(RESUME) if error.code.code in MAY_HAVE_DELIVERED else None
 
     async def _pull(self) -> Deliveries:
@@ -214,13 +215,12 @@ class Stream:
         )
         if not self._held:
             self._extend_ms = self._proposals.clock.monotonic_ms() + lease_ms // EXTENSIONS_PER_LEASE
-        if taken.deliveries:
-            self._last = replace(self._last, number=taken.deliveries[-1].number)
+        if taken.slices:
+            self._last = replace(self._last, number=taken.first_number + taken.count - 1)
             if request.is_auto_acked and self._resume_ms is None:
                 self._resume_ms = self._proposals.clock.monotonic_ms() + heartbeat_ms
-        self._held.update(
-            {(delivery.message.partition, delivery.message.offset): None for delivery in taken.deliveries}
-        )
+        for stored in (each.stored for each in taken.slices):
+            self._held |= {(stored.partition, stored.offset + index): None for index in range(stored.count)}
         return replace(taken, stream=self._last.stream)
 
     async def _extend(self) -> None:
@@ -230,9 +230,9 @@ class Stream:
         self._extend_ms = self._proposals.clock.monotonic_ms() + step_ms
         held, most = list(self._held), DEFAULT_LIMITS.lease_count_max
         for start in range(0, len(held), most):
-            places = held[start : start + most]
-            items = [SettleItem(SettleKind.EXTEND, *place, self._nonce, self._lease_ms) for place in places]
+            positions = held[start : start + most]
+            items = [SettleItem(SettleKind.EXTEND, *position, self._nonce, self._lease_ms) for position in positions]
             operation = Settle(NO_DEADLINE, request.topic, request.consumer, items)
             outcome = await self._service.outcome(operation, self._extend_ms + step_ms)
             for number, _, _ in accepted(outcome, LeaseSettled).failed:
-                self._held.pop(places[number], None)
+                self._held.pop(positions[number], None)

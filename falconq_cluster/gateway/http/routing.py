@@ -19,7 +19,6 @@ import msgspec
 
 from falconq_cluster.auth.caller import Caller
 from falconq_cluster.broker.api.messages import (
-    ConsumedBatch,
     Deliveries,
     ForwardRequest,
     Published,
@@ -40,7 +39,7 @@ class PublishedBatch(msgspec.Struct, frozen=True, gc=False):
     count: int
 
 
-Subject = Published | PublishedBatch | ConsumedBatch | Deliveries | list[Deliveries] | ForwardRequest
+Subject = Published | PublishedBatch | Deliveries | list[Deliveries] | ForwardRequest
 
 
 class Response(msgspec.Struct, frozen=True, gc=False):

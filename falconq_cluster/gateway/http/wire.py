@@ -17,6 +17,7 @@ from aiohttp import HttpVersion10, HttpVersion11, web
 from aiohttp.helpers import rfc822_formatted_time
 
 from falconq_cluster.auth.caller import ANYONE, Caller
+from falconq_cluster.broker.api.response_budget import ResponseBudget
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.connections import ClientConnection
 from falconq_cluster.gateway.http.routing import Response, Route
@@ -240,21 +241,13 @@ class Sender:
     def __init__(
         self,
         *,
-        unread_bytes_max: int,
+        budget: ResponseBudget,
         stall_ms: int,
         in_progress: Callable[[ClientConnection], AbstractContextManager[None]],
     ) -> None:
-        self._unread_bytes_max = unread_bytes_max
+        self._budget = budget
         self._stall_ms = stall_ms
         self._in_progress = in_progress
-        self.unread_bytes = 0
-        """Bytes of answers that clients have not fully read, besides up to 64 KiB per connection."""
-
-    def check_room(self) -> None:
-        """Raises: overloaded when too many bytes are unread to start a large answer."""
-        if self.unread_bytes >= self._unread_bytes_max:
-            text = f"{self.unread_bytes} bytes of answers wait for clients that do not read them (unread_bytes_max)"
-            raise FalconQError("overloaded", f"{text}; repeat a little later, or use another node")
 
     async def write(self, connection: ClientConnection, *parts: bytes) -> None:
         """Returns once the client has read all but a small rest. Raises: ConnectionError when it stalls."""
@@ -271,10 +264,10 @@ class Sender:
         # The whole answer stays in memory until all of it is read.
         left = transport.get_write_buffer_size()
         size = max(size, left)
-        if self.unread_bytes + size > 2 * self._unread_bytes_max:
+        if self._budget.unread_bytes + size > 2 * self._budget.bytes_max:
             transport.abort()
             raise ConnectionResetError("too many answers wait for clients that do not read them")
-        self.unread_bytes += size
+        self._budget.unread_bytes += size
         taken = asyncio.ensure_future(connection.drained())
         try:
             while not (await asyncio.wait((taken,), timeout=self._stall_ms / 1000))[0]:
@@ -287,4 +280,4 @@ class Sender:
             raise
         finally:
             taken.cancel()
-            self.unread_bytes -= size
+            self._budget.unread_bytes -= size

@@ -20,7 +20,9 @@ from falconq_cluster.gateway.parsing.fields import read_name
 QUERY_PARAMETERS_MAX = 20
 
 _DIGITS = re.compile(r"[0-9]{1,19}", re.ASCII)
-_RFC3339 = re.compile(r"\d{4}-\d\d-\d\d[Tt]\d\d:\d\d:\d\d(\.\d{1,9})?([Zz]|[+-]\d\d:\d\d)", re.ASCII)
+_RFC3339 = re.compile(r"\d{4}-\d\d-\d\d[Tt ]\d\d:\d\d:\d\d(\.\d{1,9})?([Zz]|[+-]\d\d:?\d\d)", re.ASCII)
+"""RFC 3339, also with a space for the T as Python prints it, and without the zone's colon as `date +%z` prints it."""
+_SPACE_FOR_PLUS = re.compile(r" (?=\d\d:?\d\d$)", re.ASCII)
 
 
 class Query:
@@ -98,8 +100,12 @@ class Query:
         name, value = parameter.name, self._value(parameter)
         if value is None:
             return None
-        # An unencoded plus sign arrives as a space; no valid time contains a space.
-        return read_time_ms(value.replace(" ", "+"), name, shown_value=value)
+        return read_query_time_ms(value, name)
+
+
+def read_query_time_ms(value: str, name: str) -> int:
+    """Reads a time from a query string, where the unencoded plus sign of a zone arrives as a space."""
+    return read_time_ms(_SPACE_FOR_PLUS.sub("+", value), name, shown_value=value)
 
 
 def read_time_ms(text: str, name: str, *, shown_value: str | None = None) -> int:

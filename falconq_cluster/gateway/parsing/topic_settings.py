@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+import falconq_cluster.machine.settings as stored
 from falconq_cluster.broker.api.messages import TopicInfo
 from falconq_cluster.errors import FalconQError, bad_field, quoted
 from falconq_cluster.gateway.declarations import NAME_SCHEMA, Schema
@@ -23,7 +24,6 @@ from falconq_cluster.gateway.parsing.bodies import body_text, too_deep
 from falconq_cluster.gateway.parsing.json_bounds import depth_exceeds
 from falconq_cluster.gateway.parsing.quotas import QUOTA_MAX, TopicQuotas, quotas_in, shown_quotas
 from falconq_cluster.gateway.parsing.setting_values import Member, Pairs, ValueType, WrongValueError, whole_number
-from falconq_cluster.machine import settings as stored
 from falconq_cluster.machine.machine import DEFAULT_LIMITS
 from falconq_cluster.machine.operations import topics as bounds
 from falconq_cluster.machine.operations.topics import Mistake, config_mistakes

@@ -8,21 +8,16 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from typing import TypeVar, cast
+from collections.abc import Sequence
 
 import msgspec
 
 from falconq_cluster.broker.api.messages import (
     AppendedRange,
-    ConsumedBatch,
-    Message,
     PartitionInfo,
     Published,
     TopicInfo,
 )
-from falconq_cluster.broker.api.reading import ReplayPage
-from falconq_cluster.broker.api.slices import Sliced
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.routing import NO_HEADERS, Response
 from falconq_cluster.gateway.parsing.topic_settings import shown_settings
@@ -30,10 +25,8 @@ from falconq_cluster.gateway.rendering.shapes import (
     COMMITTED,
     DELETED,
     PURGED,
-    BatchAnswer,
     BatchResultsAnswer,
     LiveAnswer,
-    MessageAnswer,
     PartitionAnswer,
     PartitionsAnswer,
     Problem,
@@ -41,7 +34,6 @@ from falconq_cluster.gateway.rendering.shapes import (
     QuorumAnswer,
     RangeAnswer,
     ReadyAnswer,
-    ReplayAnswer,
     StoredAnswer,
     TopicAnswer,
     TopicDeletedAnswer,
@@ -49,18 +41,12 @@ from falconq_cluster.gateway.rendering.shapes import (
     TopicPageAnswer,
     TopicPurgedAnswer,
 )
-from falconq_cluster.gateway.rendering.slices import json_items
 from falconq_cluster.gateway.rendering.times import rfc3339
 
 PROBLEM_JSON = "application/problem+json"
 REPLAYED = {"Idempotency-Replayed": "true"}
 
-T = TypeVar("T")
-Shown = TypeVar("Shown", bound=MessageAnswer)
-
 _encoder = msgspec.json.Encoder()
-_NO_LINE_BREAKS = bytes.maketrans(b"\r\n", b"  ")
-_NULL = msgspec.Raw(b"null")
 
 
 def encode(answer: object) -> bytes:
@@ -112,59 +98,6 @@ def _published(published: Published) -> PublishAnswer:
         published.duplicate,
         None if published.due_ms is None else rfc3339(published.due_ms),
     )
-
-
-def encode_batch(batch: ConsumedBatch, *, following: int | None = None) -> bytes:
-    """Encodes a consume or peek as `BatchAnswer`; `following` is the first offset of a peek's next page."""
-    messages = shown_all(batch.messages, message_answer, shows_leases=False)
-    return encode(
-        BatchAnswer(
-            batch.consumer,
-            batch.topic,
-            batch.partition,
-            messages,
-            len(batch.messages),
-            batch.start_offset,
-            batch.next_offset,
-            batch.cursor,
-            batch.pending,
-            following,
-            batch.reason,
-        )
-    )
-
-
-def shown_all(items: Sequence[T], show: Callable[[T], Shown], *, shows_leases: bool) -> list[Shown]:
-    """What encodes as the array of the items' JSON forms; for encoding only."""
-    if isinstance(items, Sliced):
-        return cast("list[Shown]", json_items(items.slices, shows_leases=shows_leases))
-    return [show(item) for item in items]
-
-
-def message_answer(message: Message) -> MessageAnswer:
-    """The JSON form of a message; body and headers stay raw."""
-    return MessageAnswer(
-        message.id,
-        msgspec.Raw(message.message),
-        message.priority,
-        message.offset,
-        message.partition,
-        rfc3339(message.timestamp_ms),
-        _NULL if message.headers is None else msgspec.Raw(message.headers),
-        message.partition_key,
-        message.delivery_count,
-    )
-
-
-def encode_replay(page: ReplayPage) -> bytes:
-    messages = [message_answer(message) for message in page.messages]
-    following = f"offset:{page.next_offset}" if page.has_more else None
-    return encode(ReplayAnswer(page.topic, page.partition, messages, len(messages), page.next_offset, following))
-
-
-def encode_lines(shown: Iterable[msgspec.Struct]) -> bytes:
-    """NDJSON, one struct per line. Line breaks inside a JSON text are only between tokens, so spaces replace them."""
-    return b"".join(_encoder.encode(each).translate(_NO_LINE_BREAKS) + b"\n" for each in shown)
 
 
 def encode_topics(topics: Sequence[str]) -> bytes:

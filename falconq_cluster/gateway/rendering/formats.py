@@ -1,39 +1,39 @@
-"""Messages in other forms than JSON answers, as `Accept` asks for them.
+"""Renders `Deliveries` as a response, in the form that the request's `Accept` header prefers.
 
-Rules:
-- NDJSON has one message a line, in the same form as in the JSON answer.
-- A message that was published as a CloudEvent becomes the same event again; any other becomes an event of this topic.
-- A raw answer is one message as its publisher sent it. What a publisher wrote reaches an HTTP header only
-  percent-encoded and under a prefix, so that no message can forge a header of the connection.
+- NDJSON has one message on each line, in the same form as in the JSON response.
+- A message that was published as a CloudEvent becomes the same event again. Any other becomes an event of its topic.
+- A raw response is one message as its publisher sent it. A publisher's text reaches an HTTP header only percent-encoded
+  and under a prefix, so that no message can forge a header of the connection.
 """
 
 from __future__ import annotations
 
+import re
 import string
 from base64 import b64decode
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from enum import Enum
 from functools import lru_cache
+from typing import Any
 from urllib.parse import quote
 
 import msgspec
 
-from falconq_cluster.broker.api.messages import EMPTY, Delivery, Message
-from falconq_cluster.broker.api.slices import Sliced
+from falconq_cluster.broker.api.messages import EMPTY, Deliveries, Message
 from falconq_cluster.errors import bad_field
 from falconq_cluster.gateway.declarations import COMPACT, JSON, NDJSON, HttpReply, Text
-from falconq_cluster.gateway.http.routing import Response
+from falconq_cluster.gateway.http.routing import NO_HEADERS, Response
 from falconq_cluster.gateway.parsing.cloudevents import CLOUDEVENT_BATCH_JSON, PREFIX, SPECVERSION, is_event, is_json
 from falconq_cluster.gateway.parsing.fields import media_type
-from falconq_cluster.gateway.rendering.answers import encode, encode_lines, message_answer
-from falconq_cluster.gateway.rendering.shapes import MessageAnswer
-from falconq_cluster.gateway.rendering.slices import encode_compact, slices_of
+from falconq_cluster.gateway.rendering.answers import encode
+from falconq_cluster.gateway.rendering.deliveries import encode_compact, json_array, json_messages
+from falconq_cluster.gateway.rendering.shapes import BatchAnswer
 from falconq_cluster.gateway.rendering.times import rfc3339
 
 RAW = "application/octet-stream"
 HEADER_PREFIX = "FalconQ-Header-"
 EVENT_TYPE = "falconq.message"
-"""Type of an event whose message was published as none."""
+"""The type of an event whose message was not published as a CloudEvent."""
 
 ACCEPT = Text(
     name="Accept",
@@ -53,13 +53,15 @@ MESSAGE_HEADERS = (
     "FalconQ-Lease",
     "FalconQ-Lease-Expires-At",
 )
-"""Of a raw answer; `declarations.ANSWER_HEADERS` describes them."""
+"""The headers of a raw response. `declarations.ANSWER_HEADERS` describes them."""
 NO_RAW_MESSAGE = HttpReply(
-    text="No message, for a raw answer.", status=204, headers=("FalconQ-Reason", "Cache-Control", "Link")
+    text="There is no message for a raw response.", status=204, headers=("FalconQ-Reason", "Cache-Control", "Link")
 )
 
-_VISIBLE = string.punctuation.replace("%", "").replace('"', "") + " "
-"""Left as they are in header values (CloudEvents HTTP binding, section 3.1.3.2); spaces at the ends are encoded."""
+_VISIBLE = string.punctuation.replace("%", "").replace('"', "")
+"""Characters that need no encoding in a header value (CloudEvents HTTP binding, section 3.1.3.2)."""
+_WEIGHT = re.compile(r";\s*q\s*=\s*([0-9]\.?[0-9]{0,3}|\.[0-9]{1,3})", re.IGNORECASE)
+_NO_LINE_BREAKS = bytes.maketrans(b"\r\n", b"  ")
 _OWN = ("traceparent", "tracestate")
 """Message headers that keep their names."""
 _NOT_OF_PUBLISHERS = ("data", "falconqlease", "falconqleaseexpiresat", "falconqdeliverycount")
@@ -69,7 +71,7 @@ _headers_decoder: msgspec.json.Decoder[dict[str, str]] = msgspec.json.Decoder(di
 
 
 class Form(Enum):
-    """The forms of an answer with messages."""
+    """The forms that a response with messages can have."""
 
     JSON = JSON
     LINES = NDJSON
@@ -83,52 +85,73 @@ _FORMS = {form.value: form for form in Form}
 
 @lru_cache(maxsize=256)
 def form_of(accept: str | None) -> Form:
-    """The first form that `Accept` names; JSON if it names none."""
-    kinds = (media_type(part) for part in (accept or "").split(","))
-    return next((_FORMS[kind] for kind in kinds if kind in _FORMS), Form.JSON)
+    """Returns the form that `Accept` names with the highest weight, or else JSON (RFC 9110 section 12.5.1).
+
+    Among equal weights the first one wins. A wildcard never outranks a form that the client took care to name.
+    """
+    best, best_weight = Form.JSON, 0.0
+    for part in (accept or "").split(","):
+        form, match = _FORMS.get(media_type(part)), _WEIGHT.search(part)
+        weight = 1.0 if match is None else float(match[1])
+        if form is not None and weight > best_weight:
+            best, best_weight = form, weight
+    return best
 
 
 def check_count(form: Form, count: int) -> None:
-    """Raises: bad_request for a raw answer of several messages."""
+    """Raises: bad_request if a raw response would have to hold several messages."""
     if form is Form.RAW and count != 1:
         raise bad_field("max", f"'Accept: {RAW}' returns one message as it is, not up to {count}; set 'max' to 1")
 
 
-def answer_as(
+def render(
+    deliveries: Deliveries,
     form: Form,
-    topic: str,
-    deliveries: Sequence[Delivery],
-    shown: Callable[[Delivery], msgspec.Struct],
+    envelope: Callable[[Deliveries, list[Any]], object],
     *,
-    index: int,
-    headers: Mapping[str, str],
-    reason: str | None = None,
+    shows_leases: bool = False,
+    headers: Mapping[str, str] = NO_HEADERS,
 ) -> Response:
-    """The deliveries in a form other than JSON; `shown` makes the JSON form of one."""
-    if form is Form.COMPACT:
-        slices = deliveries.slices if isinstance(deliveries, Sliced) else slices_of([d.message for d in deliveries])
-        return Response(encode_compact(slices), content_type=COMPACT, index=index, headers=headers)
-    if form is Form.LINES:
-        return Response(encode_lines(map(shown, deliveries)), content_type=NDJSON, index=index, headers=headers)
-    if form is Form.EVENTS:
-        events = [_event(topic, delivery) for delivery in deliveries]
-        return Response(encode(events), content_type=CLOUDEVENT_BATCH_JSON, index=index, headers=headers)
-    if not deliveries:
-        return Response(b"", status=204, index=index, headers={**headers, "FalconQ-Reason": reason or EMPTY})
-    [delivery] = deliveries
-    body, content_type = _raw(delivery.message)
-    return Response(body, content_type=content_type, index=index, headers={**headers, **_http_headers(delivery)})
+    """Builds the response. `envelope` makes the body of the JSON form around the array of messages."""
+    status, content_type = 200, form.value
+    if form is Form.JSON:
+        body = encode(envelope(deliveries, json_array(json_messages(deliveries, shows_leases=shows_leases))))
+    elif form is Form.LINES:
+        # A line break in a JSON text can only stand between tokens, so a space can replace it.
+        lines = json_messages(deliveries, shows_leases=shows_leases)
+        body = b"".join(line.translate(_NO_LINE_BREAKS) + b"\n" for line in lines)
+    elif form is Form.COMPACT:
+        body = encode_compact(deliveries.slices)
+    elif form is Form.EVENTS:
+        body = encode([_event(deliveries.topic, message) for message in deliveries.messages])
+    elif deliveries.slices:
+        [message] = deliveries.messages
+        body, content_type = _raw(message)
+        headers = {**headers, **_http_headers(message)}
+    else:
+        body, status = b"", 204
+        headers = {**headers, "FalconQ-Reason": deliveries.reason or EMPTY}
+    about = None if deliveries.consumer is None else deliveries
+    return Response(
+        body, status=status, content_type=content_type, index=deliveries.index, headers=headers, about=about
+    )
 
 
-def shown_message(delivery: Delivery) -> MessageAnswer:
-    """The JSON form of a message that was not leased."""
-    return message_answer(delivery.message)
-
-
-def of_messages(messages: Sequence[Message]) -> Sequence[Delivery]:
-    """The messages as deliveries without leases."""
-    deliveries = (Delivery(message, None, 0) for message in messages)
-    return Sliced(messages.slices, lambda _: list(deliveries)) if isinstance(messages, Sliced) else list(deliveries)
+def batch_envelope(batch: Deliveries, messages: list[Any]) -> BatchAnswer:
+    """Makes the JSON body of a consume or peek."""
+    return BatchAnswer(
+        consumer=batch.consumer,
+        topic=batch.topic,
+        partition=batch.partition,
+        messages=messages,
+        count=batch.count,
+        start_offset=batch.start_offset,
+        next_offset=batch.next_offset,
+        cursor=batch.cursor,
+        pending=batch.pending,
+        following=batch.next_offset if batch.has_more else None,
+        reason=batch.reason,
+    )
 
 
 def _headers_of(message: Message) -> dict[str, str]:
@@ -136,7 +159,7 @@ def _headers_of(message: Message) -> dict[str, str]:
 
 
 def _raw(message: Message) -> tuple[bytes, str]:
-    """(body, content type) as the message was published, which `parsing.raw.raw_message` recorded."""
+    """Returns the body and content type with which the message was published."""
     headers = _headers_of(message)
     content_type = quote(headers.get("contentType", JSON), safe=string.punctuation + " ").strip()
     if (binary := _binary(message, headers)) is not None:
@@ -150,7 +173,7 @@ def _raw(message: Message) -> tuple[bytes, str]:
 
 
 def _binary(message: Message, headers: Mapping[str, str]) -> bytes | None:
-    """The bytes of a message in base64; None for others, since any publisher may set the header."""
+    """Decodes a message in base64, or returns None. Any publisher can set the header, so it may be wrong."""
     if headers.get("encoding") != "base64":
         return None
     try:
@@ -159,8 +182,7 @@ def _binary(message: Message, headers: Mapping[str, str]) -> bytes | None:
         return None
 
 
-def _http_headers(delivery: Delivery) -> dict[str, str]:
-    message = delivery.message
+def _http_headers(message: Message) -> dict[str, str]:
     headers = {
         "FalconQ-Id": message.id,
         "FalconQ-Priority": _safe(message.priority),
@@ -172,26 +194,25 @@ def _http_headers(delivery: Delivery) -> dict[str, str]:
         headers["FalconQ-Delivery-Count"] = str(message.delivery_count)
     if message.partition_key is not None:
         headers["FalconQ-Key"] = _safe(message.partition_key)
-    if delivery.lease_id is not None:
-        headers["FalconQ-Lease"] = delivery.lease_id
-        headers["FalconQ-Lease-Expires-At"] = rfc3339(delivery.expires_ms)
+    if message.lease_id is not None:
+        headers["FalconQ-Lease"] = message.lease_id
+        headers["FalconQ-Lease-Expires-At"] = rfc3339(message.expires_ms)
     for name, value in _headers_of(message).items():
-        if name not in ("contentType", "encoding"):
-            is_own = name in _OWN or name.startswith(PREFIX)
-            headers[("" if is_own else HEADER_PREFIX) + quote(name, safe="")] = _safe(value)
+        if name.startswith(PREFIX):
+            headers[quote(name, safe="")] = quote(value, safe=_VISIBLE)  # CloudEvents encodes inner spaces too.
+        elif name not in ("contentType", "encoding"):
+            headers[("" if name in _OWN else HEADER_PREFIX) + quote(name, safe="")] = _safe(value)
     return headers
 
 
 def _safe(value: str) -> str:
-    """The value with all but visible ASCII percent-encoded, so that it is one header's value."""
-    inner = quote(value, safe=_VISIBLE)
-    kept = inner.strip(" ")
-    return kept if kept == inner else inner.replace(" ", "%20")
+    """Percent-encodes everything but visible ASCII and inner spaces, so that the text is one header's value."""
+    inner = quote(value, safe=_VISIBLE + " ")
+    return inner if inner == inner.strip(" ") else inner.replace(" ", "%20")
 
 
-def _event(topic: str, delivery: Delivery) -> dict[str, object]:
-    """The message as a CloudEvent in the JSON format; `falconq…` attributes say how it was delivered."""
-    message = delivery.message
+def _event(topic: str, message: Message) -> dict[str, object]:
+    """Converts the message to a CloudEvent in JSON. The `falconq…` attributes say how it was delivered."""
     headers = _headers_of(message)
     named = ((name.removeprefix(PREFIX), value) for name, value in headers.items() if name.startswith(PREFIX))
     attributes = {name: value for name, value in named if name not in _NOT_OF_PUBLISHERS}
@@ -203,8 +224,8 @@ def _event(topic: str, delivery: Delivery) -> dict[str, object]:
             event["partitionkey"] = message.partition_key
     event |= {name: headers[name] for name in _OWN if name in headers}
     event |= {"falconqid": message.id, "falconqpriority": message.priority}
-    if delivery.lease_id is not None:
-        event |= {"falconqlease": delivery.lease_id, "falconqleaseexpiresat": rfc3339(delivery.expires_ms)}
+    if message.lease_id is not None:
+        event |= {"falconqlease": message.lease_id, "falconqleaseexpiresat": rfc3339(message.expires_ms)}
     if message.delivery_count:
         event["falconqdeliverycount"] = message.delivery_count
     if "contentType" in headers:

@@ -25,9 +25,9 @@ from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.rendering import answers
 from falconq_cluster.gateway.rendering.shapes import BatchResultsAnswer
+from falconq_cluster.gateway.routes.ack import LEASES_MAX, LeaseId
 from falconq_cluster.gateway.routes.basic import PROBLEMS_OF_PUBLISHES, publish_request
 from falconq_cluster.gateway.routes.consistency import wait_min_index
-from falconq_cluster.gateway.routes.consuming.leases import LEASES_MAX, LeaseId
 from falconq_cluster.gateway.routes.publishing.messages import refuse_two_partitions
 
 MESSAGES_MAX = 400

@@ -1,18 +1,18 @@
-"""Read consistency: `FalconQ-Min-Index`, `consistency`, and links to the next page.
+"""What a read waits for: `FalconQ-Min-Index`, `consistency`, the load gate, and room for its response.
 
-Rules:
-- `consistency=linearizable` sees everything acknowledged on any node before the request arrived, or is refused.
-- The parameter is validated before anything waits.
-- The read after the wait happens in one loop iteration.
+With `consistency=linearizable`, a read sees everything that any node acknowledged before the request arrived, or it is
+refused. Parameters are validated before anything waits, and the read itself happens in one loop iteration.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
 from urllib.parse import urlencode
 
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import MIN_INDEX, Choice
+from falconq_cluster.gateway.http.gate import LoadGate, units_of_read
 from falconq_cluster.gateway.http.routing import Request
 from falconq_cluster.gateway.parsing.query import Query, read_number
 from falconq_cluster.gateway.ports import Service
@@ -27,16 +27,27 @@ CONSISTENCY = Choice(
 
 
 async def wait_to_read(service: Service, call: Request, query: Query) -> None:
-    """Waits until the node meets the requested consistency. Raises: bad_request, index_not_reached, no_leader."""
+    """Waits until the node meets the requested consistency. Raises: bad_request, overloaded, no_leader and others."""
     choice = query.choice(CONSISTENCY)
     await wait_min_index(service, call)
     if choice == LINEARIZABLE:
         await service.confirm_read(call.deadline_ms)
         _check_token(call)
+    if call.operation.has_large_answers:
+        service.responses.check()
+
+
+@asynccontextmanager
+async def large_read(service: Service, gate: LoadGate, call: Request, query: Query, count: int) -> AsyncIterator[None]:
+    """Waits until up to `count` rows may be read. The block builds the response. Raises: as `wait_to_read`."""
+    await wait_to_read(service, call, query)
+    async with gate.passed(units_of_read(count), deadline_ms=call.deadline_ms):
+        service.responses.check()  # The reads that went before this one may have used up the budget.
+        yield
 
 
 def next_page(path: str, parameters: Mapping[str, int | str], asked: Query) -> dict[str, str]:
-    """The `Link` header for the next page, with the same consistency as this one."""
+    """Returns the `Link` header for the next page, with the same consistency as this one."""
     if asked.text(CONSISTENCY) == LINEARIZABLE:
         parameters = {**parameters, CONSISTENCY.name: LINEARIZABLE}
     return {"Link": f'<{path}?{urlencode(parameters, safe=":")}>; rel="next"'}
@@ -51,7 +62,7 @@ async def wait_min_index(service: Service, call: Request) -> None:
 
 
 async def confirm_token(service: Service, call: Request) -> None:
-    """Before an act that outlasts the token: it was not revoked, anywhere, until the whole request was here.
+    """Confirms with the leader that the token is not revoked, before an action whose effect outlasts the token.
 
     Raises: unauthenticated, no_leader.
     """
@@ -61,6 +72,6 @@ async def confirm_token(service: Service, call: Request) -> None:
 
 
 def _check_token(call: Request) -> None:
-    """A node that was behind may have learnt of a revocation during the wait."""
+    """A node that was behind may have learned of a revocation during the wait."""
     if call.caller.is_revoked is not None and call.caller.is_revoked():
         raise FalconQError("unauthenticated", "the token was revoked; nothing was done")

@@ -9,14 +9,13 @@ from falconq_cluster.gateway.http.gate import LoadGate
 from falconq_cluster.gateway.http.routing import Route
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.ports import NodeStatus, Service, TokenService
+from falconq_cluster.gateway.routes.ack import AckRoutes
 from falconq_cluster.gateway.routes.ack_and_publish import ForwardRoutes
 from falconq_cluster.gateway.routes.basic import BasicRoutes
 from falconq_cluster.gateway.routes.consuming.consumers import ConsumerRoutes
 from falconq_cluster.gateway.routes.consuming.dead_letters import DeadLetterRoutes
 from falconq_cluster.gateway.routes.consuming.events import EventRoutes
 from falconq_cluster.gateway.routes.consuming.held_leases import HeldLeaseRoutes
-from falconq_cluster.gateway.routes.consuming.leases import LeaseRoutes
-from falconq_cluster.gateway.routes.consuming.topic_pulls import TopicPullRoutes
 from falconq_cluster.gateway.routes.dashboard import DashboardRoutes
 from falconq_cluster.gateway.routes.docs import DocsRoutes
 from falconq_cluster.gateway.routes.messages import SingleMessageRoutes
@@ -26,6 +25,7 @@ from falconq_cluster.gateway.routes.operating.tokens import TokenRoutes
 from falconq_cluster.gateway.routes.operating.watching import WatchRoutes
 from falconq_cluster.gateway.routes.publishing.batches import IN_FLIGHT_MESSAGES, BatchRoutes
 from falconq_cluster.gateway.routes.publishing.messages import MessageRoutes
+from falconq_cluster.gateway.routes.pull import PullRoutes
 from falconq_cluster.gateway.routes.topics import TopicRoutes
 from falconq_cluster.telemetry import Metrics
 
@@ -43,7 +43,7 @@ def all_routes(
     """Each route with its handler, over these services."""
     routes: list[Route] = []
     gate = LoadGate(clock, units=limits.heavy_requests_max)
-    basic = BasicRoutes(service, gate, long_poll_ms_max=limits.long_poll_ms_max, json_depth_max=limits.json_depth_max)
+    basic = BasicRoutes(service, gate, json_depth_max=limits.json_depth_max)
     operations = ClusterRoutes(node, metrics, is_draining, json_depth_max=limits.json_depth_max)
     members = MembersRoutes(service, node, json_depth_max=limits.json_depth_max)
     backups = BackupRoutes(service, node, is_draining)
@@ -60,14 +60,12 @@ def all_routes(
     watching = WatchRoutes(service, node, clock, is_draining, limits.watchers_max)
     pages = (watching, DashboardRoutes(node), DocsRoutes(lambda: routes))
     events = EventRoutes(service)
-    leases = LeaseRoutes(service, long_poll_ms_max=limits.long_poll_ms_max, json_depth_max=limits.json_depth_max)
-    topic_pulls = TopicPullRoutes(
-        service, long_poll_ms_max=limits.long_poll_ms_max, json_depth_max=limits.json_depth_max
-    )
+    pulls = PullRoutes(service, long_poll_ms_max=limits.long_poll_ms_max, json_depth_max=limits.json_depth_max)
+    acks = AckRoutes(service, json_depth_max=limits.json_depth_max)
     forward = ForwardRoutes(service, json_depth_max=limits.json_depth_max)
     consumers = ConsumerRoutes(service, gate, json_depth_max=limits.json_depth_max)
     dead_letters = DeadLetterRoutes(service, gate, json_depth_max=limits.json_depth_max)
-    queues = (consumers, HeldLeaseRoutes(service), dead_letters, leases, topic_pulls, forward, events)
+    queues = (consumers, HeldLeaseRoutes(service), dead_letters, pulls, acks, forward, events)
     tokens = TokenRoutes(tokens_service, service, json_depth_max=limits.json_depth_max)
     groups = (basic, topics, messages, message, batches, *queues, backups, operations, members, tokens, *pages)
     routes += [route for group in groups for route in group.routes()]

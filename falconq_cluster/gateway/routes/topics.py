@@ -30,7 +30,7 @@ from falconq_cluster.gateway.declarations import (
     Text,
 )
 from falconq_cluster.gateway.http.access import forbidden
-from falconq_cluster.gateway.http.gate import LoadGate, units_of_read
+from falconq_cluster.gateway.http.gate import LoadGate
 from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
 from falconq_cluster.gateway.parsing.query import Query
@@ -38,7 +38,7 @@ from falconq_cluster.gateway.parsing.topic_settings import SETTINGS_SCHEMA, read
 from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.rendering import answers
 from falconq_cluster.gateway.rendering.shapes import TopicAnswer, TopicDeletedAnswer, TopicPageAnswer, TopicPurgedAnswer
-from falconq_cluster.gateway.routes.consistency import CONSISTENCY, next_page, wait_min_index, wait_to_read
+from falconq_cluster.gateway.routes.consistency import CONSISTENCY, large_read, next_page, wait_min_index, wait_to_read
 from falconq_cluster.machine.commands.topics import ANY_VERSION, EXISTING_VERSION, MISSING_VERSION
 from falconq_cluster.machine.settings import DEAD_SUFFIX, NO_QUOTAS, Quotas
 
@@ -161,8 +161,7 @@ class TopicRoutes:
         query = Query(call.query, call.operation.parameters)
         limit = query.number_or_default(MAX)
         after = query.name(AFTER)
-        await wait_to_read(self._service, call, query)
-        async with self._gate.passed(units_of_read(limit), deadline_ms=call.deadline_ms):
+        async with large_read(self._service, self._gate, call, query, limit):
             # One extra topic shows whether there is a next page.
             found = self._service.topics_after(after or "", limit + 1, call.caller.sees)
             page = found[:limit]

@@ -11,22 +11,16 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from falconq_cluster.broker.api.entry_times import EntryTimes
-from falconq_cluster.broker.api.messages import ConsumedBatch, Deliveries
+from falconq_cluster.broker.api.messages import Deliveries
 from falconq_cluster.gateway.declarations import HttpOperation
 from falconq_cluster.gateway.http.routing import Response, Route, Subject
 
-Taken = ConsumedBatch | Deliveries
 
-
-def taken_of(about: Subject | None) -> Sequence[Taken] | None:
+def taken_of(about: Subject | None) -> Sequence[Deliveries] | None:
     """What a request for messages got, by topic; None for any other request."""
-    if isinstance(about, Taken):
+    if isinstance(about, Deliveries):
         return (about,)
     return about if isinstance(about, list) else None
-
-
-def messages_in(taken: Taken) -> int:
-    return len(taken.deliveries if isinstance(taken, Deliveries) else taken.messages)
 
 
 class AnsweredRequest(msgspec.Struct, frozen=True):

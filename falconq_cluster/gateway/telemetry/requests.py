@@ -21,7 +21,7 @@ from falconq_cluster.clock import Clock
 from falconq_cluster.gateway.http.routing import NO_VARIABLES, Response, Route
 from falconq_cluster.gateway.parsing.publish import TRACEPARENT
 from falconq_cluster.gateway.rendering.problems import NO_ROUTE
-from falconq_cluster.gateway.telemetry.answered import AnsweredRequest, messages_in, taken_of
+from falconq_cluster.gateway.telemetry.answered import AnsweredRequest, taken_of
 from falconq_cluster.gateway.telemetry.slow_log import SlowLog
 from falconq_cluster.telemetry import Metrics
 from falconq_cluster.telemetry.collectors import Durations, Tally
@@ -190,7 +190,7 @@ class AnsweredRequests:
         A repeat may be answered with the entry of the first request, and a pull without messages with any entry.
         """
         taken = taken_of(answer.about)
-        is_empty = taken is not None and not any(map(messages_in, taken))
+        is_empty = taken is not None and not any(each.slices for each in taken)
         if answer.index is None or is_empty or not route.operation(method).changes:
             return None
         times = self._entry_times(answer.index)

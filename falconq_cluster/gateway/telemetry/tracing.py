@@ -44,13 +44,14 @@ from falconq_cluster.broker.api.messages import (
     LeaseAction,
     Message,
     Published,
+    lease_id,
 )
-from falconq_cluster.broker.delivery.leases import lease_id, read_lease_id
+from falconq_cluster.broker.delivery.leases import read_lease_id
 from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.routing import PublishedBatch, Response
 from falconq_cluster.gateway.parsing.publish import TRACEPARENT, read_traceparent
-from falconq_cluster.gateway.telemetry.answered import AnsweredRequest, Taken, messages_in, taken_of
+from falconq_cluster.gateway.telemetry.answered import AnsweredRequest, taken_of
 
 SYSTEM = "falconq"
 SEND_TIMEOUT_S = 5.0
@@ -201,7 +202,7 @@ class Tracing:
 
     # Messages.
 
-    def _deliver(self, request: AnsweredRequest, taken: Taken, span: SpanContext | None) -> None:
+    def _deliver(self, request: AnsweredRequest, taken: Deliveries, span: SpanContext | None) -> None:
         began_ns = request.started_ns if request.entry is None else request.entry.made_ns
         links = [] if span is None else [Link(span)]
         for message, lease, context in _traced(taken):
@@ -260,21 +261,16 @@ def _under(parent: SpanContext | None) -> Context:
     return Context() if parent is None else set_span_in_context(NonRecordingSpan(parent), Context())
 
 
-def _traced(taken: Taken) -> Iterator[tuple[Message, str | None, SpanContext]]:
+def _traced(taken: Deliveries) -> Iterator[tuple[Message, str | None, SpanContext]]:
     """(message, lease id, span that it names) of each message of a recorded trace, up to a limit."""
     count = 0
-    messages = (
-        ((delivery.message, delivery.lease_id) for delivery in taken.deliveries)
-        if isinstance(taken, Deliveries)
-        else ((message, None) for message in taken.messages)
-    )
-    for message, lease in messages:
+    for message in taken.messages:
         if message.headers is None or b'"traceparent"' not in message.headers:
             continue
         named = _headers_decoder.decode(message.headers).get(TRACEPARENT.name)
         context = context_of(None if named is None else read_traceparent((named,)))
         if context is not None and context.trace_flags.sampled:
-            yield message, lease, context
+            yield message, message.lease_id, context
             count += 1
             if count == DELIVERIES_MAX:
                 return
@@ -336,7 +332,7 @@ def _of_request(request: AnsweredRequest) -> dict[str, str | int]:
         found["messaging.operation.type"] = "receive"
         if taken[0].consumer is not None:
             found["messaging.consumer.group.name"] = taken[0].consumer
-        found["messaging.batch.message_count"] = sum(map(messages_in, taken))
+        found["messaging.batch.message_count"] = sum(each.count for each in taken)
     elif isinstance(about, ForwardRequest):
         found["messaging.operation.type"] = "settle"
     elif request.answer.settlement is not None:

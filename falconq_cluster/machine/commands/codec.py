@@ -44,9 +44,11 @@ from falconq_cluster.machine.commands.deliver import (
     AckRanges,
     Leased,
     LeasePull,
+    LeasePullExisting,
     LeaseSettled,
     Pull,
     Pulled,
+    PullExisting,
     Settle,
 )
 from falconq_cluster.machine.commands.edit import EditOperation, MessageChanged
@@ -71,7 +73,9 @@ ClientOperation = (
     | AppendMany
     | EditOperation
     | Pull
+    | PullExisting
     | LeasePull
+    | LeasePullExisting
     | Settle
     | AckRanges
     | AckAndAppend

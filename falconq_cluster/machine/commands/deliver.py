@@ -10,7 +10,7 @@ import msgspec
 from falconq_cluster.machine.commands.append import AppendMany
 from falconq_cluster.machine.commands.base import KeysWritten, Operation
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.versions import LEASE_RUNS_VERSION
+from falconq_cluster.machine.versions import EXISTING_CONSUMER_VERSION, LEASE_RUNS_VERSION
 
 ATTEMPTS_FORGOTTEN_MAX = 16
 """Remembered attempts that one pull removes once they are over: a key each."""
@@ -93,6 +93,18 @@ class LeasePull(Operation, frozen=True, tag=20):
         if self.attempt:
             return KeysWritten(own + 2, partitions + ATTEMPTS_FORGOTTEN_MAX, group)
         return KeysWritten(own, partitions, group)
+
+
+class PullExisting(Pull, frozen=True, tag=36):
+    """A `Pull` that never creates its consumer: if the consumer is gone, it takes nothing."""
+
+    since: ClassVar[int] = EXISTING_CONSUMER_VERSION
+
+
+class LeasePullExisting(LeasePull, frozen=True, tag=37):
+    """A `LeasePull` that never creates its consumer: if the consumer is gone, it takes nothing."""
+
+    since: ClassVar[int] = EXISTING_CONSUMER_VERSION
 
 
 class SettleKind(IntEnum):

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.consumers import Ordering
-from falconq_cluster.machine.commands.deliver import Pull, Pulled
+from falconq_cluster.machine.commands.deliver import Pull, Pulled, PullExisting
 from falconq_cluster.machine.delivery.consumers import create_pulled, refusal_of_pulled, used
 from falconq_cluster.machine.delivery.repeated_pulls import forget_over, recalled, refusal_of_attempt, remember
 from falconq_cluster.machine.delivery.scheduler import ALL_PARTITIONS, Demand, take_next
@@ -27,6 +27,8 @@ def pull(tx: Transaction, operation: Pull) -> Pulled | Refused:
     consumer = topic.consumers.get(operation.consumer)
     if consumer is not None:
         forget_over(tx, topic, consumer)
+    elif isinstance(operation, PullExisting):
+        return Pulled(topic.name, operation.consumer, [], is_replay=False, start_offsets={})
     refusal = _refusal(tx, operation, topic, consumer)
     if refusal is not None:
         return refusal

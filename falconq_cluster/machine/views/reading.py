@@ -11,10 +11,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from heapq import heapify, heappop, heapreplace
-from itertools import islice
-from typing import Literal
+from itertools import groupby, islice
+from typing import Any, Literal
 
 import msgspec
+from msgspec.structs import replace
 
 from falconq_cluster.errors import CorruptionError
 from falconq_cluster.machine.commands.deliver import Range
@@ -22,11 +23,12 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import RecordBatch
 from falconq_cluster.machine.format.records import (
     BATCH_HEADER_BYTES,
+    LENGTHS,
+    NO_HEADERS,
     Record,
     as_json,
     batch_records,
     iter_records,
-    pack_record,
     read_batch_header,
     skip_records,
 )
@@ -61,8 +63,6 @@ class DeliveredMessage(msgspec.Struct, frozen=True, gc=False):
     headers: bytes | None
     """A JSON object."""
     key: str | None
-    binary_record: bytes = b""
-    """The packed record of a binary message, of which `message` and `headers` are the JSON form."""
 
 
 class RecordSlice(msgspec.Struct, frozen=True, gc=False):
@@ -84,18 +84,16 @@ class RecordSlice(msgspec.Struct, frozen=True, gc=False):
 
     def shown(self, records: Iterable[Record]) -> Iterator[DeliveredMessage]:
         """These records, at the positions of the slice."""
-        for place, stored in enumerate(records):
-            record = as_json(stored)
+        for index, record in enumerate(map(as_json, records)):
             yield DeliveredMessage(
-                f"{self.log_index}.{self.first_id + place}",
+                f"{self.log_index}.{self.first_id + index}",
                 record.message,
                 self.level,
-                self.offset + place,
+                self.offset + index,
                 self.partition,
                 self.timestamp_ms,
                 record.headers,
                 record.key,
-                b"" if record is stored else pack_record(stored.message, stored.key, stored.headers),
             )
 
 
@@ -192,7 +190,11 @@ class StoredMessages:
             found[place] = reading.read(wanted)
         return found
 
-    def peek(
+    def peek(self, name: str, **options: Any) -> list[DeliveredMessage]:
+        """Returns the messages of `peek_slices`, unpacked."""
+        return [message for each in self.peek_slices(name, **options) for message in each.messages()]
+
+    def peek_slices(
         self,
         name: str,
         *,
@@ -203,7 +205,7 @@ class StoredMessages:
         bytes_max: int = PEEK_BYTES_MAX,
         at_ms: int = 0,
         after_partition: int = -1,
-    ) -> list[DeliveredMessage]:
+    ) -> list[RecordSlice]:
         """Up to `count` messages from `offset` on, published at `at_ms` or later.
 
         In offset order, ties by partition (None is all partitions); or in the order in which a new consumer would
@@ -233,16 +235,16 @@ class StoredMessages:
                 for level, state, number, start in levels
                 for message in _level_from(self._reader, state, number, level, start)
             )
-        return _bounded(found, count, bytes_max)
+        return _joined(_bounded(found, count, bytes_max))
 
     def offset_at(self, name: str, partition: int, at_ms: int, *, least: int = 0) -> int:
         """The lowest offset from `least` on that was published at `at_ms` or later. The partition must exist."""
         return offset_at(self._reader, self._machine.state.topics[name].partitions[partition], at_ms, least=least)
 
 
-def _in_offset_order(reader: Reader, levels: list[tuple[int, LevelState, int, int]]) -> Iterator[DeliveredMessage]:
+def _in_offset_order(reader: Reader, levels: list[tuple[int, LevelState, int, int]]) -> Iterator[RecordSlice]:
     """Merges levels by offset. Each is read only when its turn may have come: there may be thousands."""
-    opened: dict[tuple[int, int], tuple[DeliveredMessage, Iterator[DeliveredMessage]]] = {}
+    opened: dict[tuple[int, int], tuple[RecordSlice, Iterator[RecordSlice]]] = {}
     sources = {(number, level): (state, start) for level, state, number, start in levels}
     # (offset of the level's next message, or a lower bound until it is read, partition, level)
     heap = [(max(start, state.first_offset), *place) for place, (state, start) in sources.items()]
@@ -263,10 +265,8 @@ def _in_offset_order(reader: Reader, levels: list[tuple[int, LevelState, int, in
             heapreplace(heap, (following.offset, *place))
 
 
-def _level_from(
-    reader: Reader, state: LevelState, partition: int, level: int, offset: int
-) -> Iterator[DeliveredMessage]:
-    """The level's retained messages from the offset on."""
+def _level_from(reader: Reader, state: LevelState, partition: int, level: int, offset: int) -> Iterator[RecordSlice]:
+    """Yields one slice for each retained message of the level, from the offset on."""
     offset = max(offset, state.trimmed_to)
     start, stop = keys.batches_from(state.prefix, offset), keys.prefix_end(state.prefix)
     # The batch that contains the offset may begin before it.
@@ -277,16 +277,34 @@ def _level_from(
         break
     for key, value in reader.scan(start, stop):
         batch = keys.read_batch_key(key)
-        first = max(batch.base, offset)
-        count = batch.end - first
-        yield from read_messages(value, Range(partition, level, batch.base, first, count))
+        if batch.is_cancelled:
+            continue
+        header, first = read_batch_header(value), max(batch.base, offset)
+        end = skip_records(value, BATCH_HEADER_BYTES, first - batch.base)
+        for each in range(first, batch.end):
+            begin, end = end, skip_records(value, end, 1)
+            number = header.first_id + each - batch.base
+            yield RecordSlice(
+                partition, level, each, 1, header.log_index, number, header.timestamp_ms, value[begin:end]
+            )
 
 
-def _bounded(found: Iterator[DeliveredMessage], count: int, bytes_max: int) -> list[DeliveredMessage]:
-    messages: list[DeliveredMessage] = []
-    for message in found:
-        bytes_max -= len(message.message) + len(message.headers or b"")
-        if len(messages) >= count or (messages and bytes_max < 0):
-            break
-        messages.append(message)
-    return messages
+def _bounded(found: Iterator[RecordSlice], count: int, bytes_max: int) -> Iterator[RecordSlice]:
+    """Passes on single messages until a limit is reached. The first message always fits."""
+    for index, each in enumerate(islice(found, count)):
+        message_bytes, _, headers_bytes = LENGTHS.unpack_from(each.records)
+        bytes_max -= message_bytes + (0 if headers_bytes == NO_HEADERS else headers_bytes)
+        if index and bytes_max < 0:
+            return
+        yield each
+
+
+def _joined(singles: Iterable[RecordSlice]) -> list[RecordSlice]:
+    """Joins single messages that have consecutive offsets and ids into longer slices."""
+
+    def common(numbered: tuple[int, RecordSlice]) -> tuple[int, ...]:
+        index, each = numbered
+        return each.partition, each.level, each.timestamp_ms, each.log_index, each.first_id - index, each.offset - index
+
+    runs = ([each for _, each in run] for _, run in groupby(enumerate(singles), common))
+    return [replace(run[0], count=len(run), records=b"".join(each.records for each in run)) for run in runs]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from structlog.testing import capture_logs
 
-from falconq_cluster.broker.api.messages import ConsumeRequest
+from falconq_cluster.broker.api.messages import PullRequest
 from falconq_cluster.broker.delivery.dispatcher import Dispatcher
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.broker.upkeep import cleanup as reaping
@@ -137,8 +137,10 @@ def test_an_abandoned_consumer_goes_and_one_that_waits_for_messages_stays() -> N
     with capture_logs() as logged:
         for _ in range(31):
             now_ms = cluster.clock.now_ms
-            request = ConsumeRequest(topic="t", consumer="waiting", wait_ms=19_000, deadline_ms=now_ms + 19_500)
-            pulls.consume(request, lambda _answer: None)
+            request = PullRequest(
+                is_consume=True, topic="t", consumer="waiting", wait_ms=19_000, deadline_ms=now_ms + 19_500
+            )
+            pulls.pull(request, lambda _answer: None)
             cluster.advance(20_000, grain_ms=1_000)
     views = cluster["n3"].proposals.views()
     assert (views.consumer_exists("t", "idle"), views.consumer_exists("t", "waiting")) == (False, True)

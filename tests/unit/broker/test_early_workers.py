@@ -27,4 +27,4 @@ def test_workers_that_come_before_their_topic_get_its_first_messages(start: str)
     assert wrong.code == "unknown_partition"
     rig.publish('"c"')
     assert workers[2].got == ['"c"']
-    assert rig.pulls["n2"].counts.total == 0
+    assert rig.pulls["n2"].waiting_count == 0

@@ -8,7 +8,7 @@ from unittest.mock import patch
 import pytest
 
 from falconq_cluster.broker import batches as service_batches
-from falconq_cluster.broker.api.messages import ActionKind, Delivery, LeaseAction, Published, PullRequest, SettleRequest
+from falconq_cluster.broker.api.messages import ActionKind, LeaseAction, Message, Published, PullRequest, SettleRequest
 from falconq_cluster.broker.delivery import dispatcher as pulls
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.errors import FalconQError
@@ -213,7 +213,7 @@ class Behind:
         self.first = [rig.consume(consumer=f"c{number}", batch=20, wait_ms=60_000) for number in range(2)]
         node.apply()
         assert list(rig.pulls["n1"]._held_back) == [self.large.poll]
-        assert rig.pulls["n1"].counts.total == 1
+        assert rig.pulls["n1"].waiting_count == 1
 
 
 def test_a_large_pull_that_is_held_back_too_long_leaves_its_messages_to_the_polls_behind_it(
@@ -245,10 +245,10 @@ async def test_messages_that_come_back_in_any_order_are_read_in_one_go(monkeypat
     service = rig.services["n1"]
     await rig.run((await service.propose_all([rig.request(message) for message in MESSAGES])).results())
 
-    async def pulled() -> list[Delivery]:
+    async def pulled() -> list[Message]:
         deadline_ms = rig.cluster.clock.now_ms + 5_000
         request = PullRequest(topic="t", consumer="c", count=30, lease_ms=60_000, deadline_ms=deadline_ms)
-        return list((await rig.run(service.pull(request))).deliveries)
+        return list((await rig.run(service.pull(request))).messages)
 
     first = await pulled()
     for place in range(29, -1, -1):
@@ -264,8 +264,8 @@ async def test_messages_that_come_back_in_any_order_are_read_in_one_go(monkeypat
 
     monkeypatch.setattr(reading, "skip_records", counted)
     again = await pulled()
-    assert sorted(delivery.message.message for delivery in again) == sorted(message.encode() for message in MESSAGES)
-    assert [delivery.message.message for delivery in again] != [message.encode() for message in MESSAGES]
+    assert sorted(delivery.message for delivery in again) == sorted(message.encode() for message in MESSAGES)
+    assert [delivery.message for delivery in again] != [message.encode() for message in MESSAGES]
     assert sum(passed) == len(MESSAGES)
 
 
@@ -277,7 +277,7 @@ async def test_the_pulls_of_one_entry_share_a_scan_and_those_of_the_next_have_an
 
     async def five() -> list[str]:
         taken = await asyncio.gather(*(rig.services["n1"].pull(request) for _ in range(5)))
-        return [each.deliveries[0].message.message.decode() for each in taken]
+        return [each.messages[0].message.decode() for each in taken]
 
     with patch.object(reading, "Reading", wraps=reading.Reading) as made:
         assert await rig.run(five()) + await rig.run(five()) == MESSAGES[:10]

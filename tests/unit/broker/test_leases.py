@@ -39,7 +39,7 @@ class Worker:
     ) -> None:
         self.answers: list[Deliveries | FalconQError] = []
         now_ms = pulls._proposals.clock.monotonic_ms()
-        self.poll = pulls.lease(
+        self.poll = pulls.pull(
             PullRequest(
                 topic=topic,
                 consumer="c",
@@ -62,7 +62,7 @@ class Worker:
 
     @property
     def got(self) -> list[str]:
-        return [delivery.message.message.decode() for delivery in self.answer.deliveries]
+        return [delivery.message.decode() for delivery in self.answer.messages]
 
     @property
     def code(self) -> str:
@@ -71,7 +71,7 @@ class Worker:
         return answer.code.code
 
     def items(self, kind: SettleKind, ms: int = 0) -> list[SettleItem]:
-        found = [lease for delivery in self.answer.deliveries for lease in read_lease_id(delivery.lease_id or "")]
+        found = [lease for delivery in self.answer.messages for lease in read_lease_id(delivery.lease_id or "")]
         return [SettleItem(kind, *lease, ms) for lease in found]
 
 
@@ -109,7 +109,7 @@ def test_a_lease_pulled_through_one_node_is_settled_through_another():
     rig.publish('"a"', '"b"')
     worker = rig.pull("n2", count=2)
     assert worker.got == ['"a"', '"b"']
-    assert len({delivery.lease_id for delivery in worker.answer.deliveries}) == 2
+    assert len({delivery.lease_id for delivery in worker.answer.messages}) == 2
     assert rig.settle("n1", worker.items(SettleKind.ACK)).ok_count == 2
     rig.cluster.advance(100_000, grain_ms=1_000)
     assert rig.pull("n1").got == []
@@ -127,7 +127,7 @@ def test_a_message_whose_lease_ended_wakes_a_pull_on_any_node_at_that_time_with_
     assert rig.pull_count() == before
     rig.cluster.advance(30)
     assert waiting[0].got == ['"a"']
-    assert [delivery.message.delivery_count for delivery in waiting[0].answer.deliveries] == [2]
+    assert [delivery.delivery_count for delivery in waiting[0].answer.messages] == [2]
     assert sum(len(worker.answers) for worker in waiting) == 1
     assert rig.pull_count() == before + 1
     assert rig.cluster["n2"].proposals.metrics.lease_expired_count == 1
@@ -206,7 +206,7 @@ def test_a_pull_without_leases_gives_what_is_settled():
     rig.publish('"a"')
     worker = rig.pull("n2", auto_commit=True)
     assert worker.got == ['"a"']
-    assert worker.answer.deliveries[0].lease_id is None
+    assert worker.answer.messages[0].lease_id is None
     rig.cluster.advance(100_000, grain_ms=1_000)
     assert rig.pull("n2").got == []
 

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 import pytest
 
 from falconq_cluster.broker.api.message import ChangeRequest, ExplainedMessage, ExplainRequest, MessageId
-from falconq_cluster.broker.api.messages import ConsumeRequest, Published, TopicRequest
+from falconq_cluster.broker.api.messages import Published, PullRequest, TopicRequest
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.settings import TopicConfig, TopicSettings
@@ -59,7 +59,7 @@ class MessageRig(Rig):
         return await self.until_done(self.explaining(message, node, **given))
 
     async def consume(self, count: int = 10, consumer: str = "c") -> list[str]:
-        batch = await self.until_done(self.services["n1"].consume(consume(consumer, count)))
+        batch = await self.until_done(self.services["n1"].pull(consume(consumer, count)))
         return [message.message.decode() for message in batch.messages]
 
 
@@ -67,8 +67,8 @@ async def as_coroutine(task: asyncio.Task[T]) -> T:
     return await task
 
 
-def consume(consumer: str, count: int = 10, *, deadline_ms: int = 1 << 40) -> ConsumeRequest:
-    return ConsumeRequest(topic="t", consumer=consumer, batch=count, deadline_ms=deadline_ms)
+def consume(consumer: str, count: int = 10, *, deadline_ms: int = 1 << 40) -> PullRequest:
+    return PullRequest(is_consume=True, topic="t", consumer=consumer, count=count, deadline_ms=deadline_ms)
 
 
 async def test_a_delayed_message_is_explained_by_a_node_that_did_not_take_it():
@@ -188,7 +188,7 @@ async def test_a_search_lets_others_work_and_its_answer_is_of_one_index():
     for _ in range(5):
         await asyncio.sleep(0)
     assert not task.done()
-    assert await rig.run(rig.services["n1"].consume(consume("c"))) is not None
+    assert await rig.run(rig.services["n1"].pull(consume("c"))) is not None
     assert not task.done()
     shown = await rig.until_done(as_coroutine(task))
     assert [(each.consumer, each.state) for each in shown.consumers] == [("c", "acked")]

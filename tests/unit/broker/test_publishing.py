@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from falconq_cluster.broker.api.messages import AtomicRequest, ConsumeRequest, Producer, PublishRequest
+from falconq_cluster.broker.api.messages import AtomicRequest, Producer, PublishRequest, PullRequest
 from falconq_cluster.broker.api.reading import PeekRequest
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.machine.limits import MachineLimits
@@ -144,9 +144,9 @@ async def test_a_delayed_message_is_given_when_it_is_due_through_any_node_and_wa
     assert len(stored_in(rig, 1)) == 1
     cluster, service = rig.cluster, rig.services["n2"]
     deadline_ms = cluster.clock.now_ms + 5_000
-    await rig.run(service.consume(ConsumeRequest(topic="t", consumer="c", deadline_ms=deadline_ms)))
-    poll = ConsumeRequest(topic="t", consumer="c", wait_ms=2_000, deadline_ms=deadline_ms)
-    task = asyncio.ensure_future(service.consume(poll))
+    await rig.run(service.pull(PullRequest(is_consume=True, topic="t", consumer="c", deadline_ms=deadline_ms)))
+    poll = PullRequest(is_consume=True, topic="t", consumer="c", wait_ms=2_000, deadline_ms=deadline_ms)
+    task = asyncio.ensure_future(service.pull(poll))
     await asyncio.sleep(0)
     before = len(cluster.committed)
     cluster.advance(480)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from falconq_cluster.broker.api.messages import ConsumedBatch, ConsumeRequest
+from falconq_cluster.broker.api.messages import Deliveries, PullRequest
 from falconq_cluster.broker.delivery.dispatcher import Dispatcher
-from falconq_cluster.broker.delivery.polls import ConsumePoll
+from falconq_cluster.broker.delivery.polls import Poll
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.deliver import Pull
@@ -25,12 +25,13 @@ class Consumer:
         consumer: str = "c",
         topic: str = "t",
     ) -> None:
-        self.answers: list[ConsumedBatch | FalconQError] = []
-        self.poll: ConsumePoll = pulls.consume(
-            ConsumeRequest(
+        self.answers: list[Deliveries | FalconQError] = []
+        self.poll: Poll = pulls.pull(
+            PullRequest(
+                is_consume=True,
                 topic=topic,
                 consumer=consumer,
-                batch=batch,
+                count=batch,
                 partition=partition,
                 wait_ms=wait_ms,
                 attempt=attempt,
@@ -40,9 +41,9 @@ class Consumer:
         )
 
     @property
-    def batch(self) -> ConsumedBatch:
+    def batch(self) -> Deliveries:
         (answer,) = self.answers
-        assert isinstance(answer, ConsumedBatch), answer
+        assert isinstance(answer, Deliveries), answer
         return answer
 
     @property
@@ -211,7 +212,7 @@ def test_a_long_poll_is_woken_by_a_publish_through_any_node():
     assert not consumer.answers
     rig.publish('"b"', node="n3")
     assert consumer.got == ['"b"']
-    assert rig.pulls["n2"].counts.total == 0
+    assert rig.pulls["n2"].waiting_count == 0
 
 
 def test_a_long_poll_that_gets_nothing_answers_empty_when_its_time_is_up():
@@ -223,7 +224,7 @@ def test_a_long_poll_that_gets_nothing_answers_empty_when_its_time_is_up():
     assert not consumer.answers
     rig.cluster.advance(20)
     assert consumer.got == []
-    assert rig.pulls["n1"].counts.total == 0
+    assert rig.pulls["n1"].waiting_count == 0
 
 
 def test_a_thousand_polls_of_one_consumer_make_one_pull_for_one_message():
@@ -273,7 +274,7 @@ def test_a_poll_whose_message_another_node_took_goes_on_waiting_before_those_tha
     rig.publish('"b"')  # Both nodes propose a pull; the one of n2 comes first.
     assert other.got == ['"b"']
     assert not first.answers
-    assert rig.pulls["n1"].counts.total == 2
+    assert rig.pulls["n1"].waiting_count == 2
     rig.publish('"c"')
     assert first.got == ['"c"']
     assert not second.answers
@@ -294,7 +295,7 @@ def test_the_number_of_waiting_polls_is_bounded():
     rig.consumed()
     consumers = [rig.consumed(wait_ms=1_000) for _ in range(3)]
     assert consumers[2].code == "overloaded"
-    assert rig.pulls["n1"].counts.total == 2
+    assert rig.pulls["n1"].waiting_count == 2
 
 
 def test_a_topic_has_no_more_waiting_polls_than_its_quota():
@@ -353,7 +354,7 @@ def test_a_client_that_goes_while_it_waits_is_forgotten():
     rig.consumed()
     gone = rig.consumed(wait_ms=20_000)
     gone.poll.cancel()
-    assert rig.pulls["n1"].counts.total == 0
+    assert rig.pulls["n1"].waiting_count == 0
     before = rig.pull_count()
     rig.publish('"b"')
     assert rig.pull_count() == before

@@ -6,13 +6,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from falconq_cluster.broker.api.reading import ReplayPage, ReplayRequest
-from falconq_cluster.broker.delivery.results import replayed_page
+from falconq_cluster.broker.api.messages import Deliveries
+from falconq_cluster.broker.api.reading import PeekRequest, ReplayRequest
+from falconq_cluster.broker.delivery.results import peeked, replayed
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.topics import Purge, SetTopic
 from falconq_cluster.machine.settings import DROP_LOWEST, Retention, TopicConfig, TopicSettings
 from falconq_cluster.machine.views.retention_scan import trim_now
-from tests.unit.machine.helpers import START_MS, Node
+from tests.unit.machine.helpers import START_MS, Node, append
 
 MIB = 1 << 20
 
@@ -25,9 +26,9 @@ def page(
     limit: int = 100,
     partition: int | None = None,
     bytes_max: int = MIB,
-) -> ReplayPage:
+) -> Deliveries:
     request = ReplayRequest(topic="t", partition=partition, offset=offset, at_ms=at_ms, limit=limit)
-    return replayed_page(node.views, request, bytes_max=bytes_max, index=node.machine.applied_index)
+    return replayed(node.views, request, bytes_max=bytes_max, index=node.machine.applied_index)
 
 
 def pages(node: Node, offset: int | None = None, *, limit: int) -> list[str]:
@@ -128,3 +129,10 @@ def test_with_gaps_pages_of_any_size_give_all_that_is_kept_once_and_the_same_aga
     assert pages(node, limit=limit) == [str(number) for number in kept]
     node.reload()
     assert pages(node, kept[0], limit=limit) == [str(number) for number in kept]
+
+
+def test_a_peek_that_is_cut_short_by_bytes_has_a_next_page() -> None:
+    node = Node()
+    node.result(append("aaaa", "bbbb", "cccc"))
+    found = peeked(node.views, PeekRequest(topic="t", batch=10), bytes_max=8, index=1)
+    assert (found.count, found.next_offset, found.has_more) == (2, 2, True)

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from falconq_cluster.broker.api.messages import ConsumeRequest, Producer, TopicRequest
+from falconq_cluster.broker.api.messages import Producer, PullRequest, TopicRequest
 from falconq_cluster.broker.api.reading import PeekRequest
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.broker.proposals.partitioner import partition_of_key
@@ -159,8 +159,10 @@ async def test_an_answer_over_several_partitions_has_no_single_place():
     rig.add_topic("t", TopicConfig(partitions=2))
     for n in range(4):
         await rig.publish(f'"{n}"')
-    request = ConsumeRequest(topic="t", consumer="c", batch=3, deadline_ms=rig.cluster.clock.now_ms + 5_000)
-    batch = await rig.run(rig.services["n1"].consume(request))
+    request = PullRequest(
+        is_consume=True, topic="t", consumer="c", count=3, deadline_ms=rig.cluster.clock.now_ms + 5_000
+    )
+    batch = await rig.run(rig.services["n1"].pull(request))
     assert (batch.partition, batch.start_offset, batch.next_offset, batch.cursor) == (None, None, None, None)
     assert batch.pending == {"low": 1, "high": 0}
     assert len(batch.messages) == 3
@@ -262,8 +264,10 @@ async def test_a_cancelled_publish_and_consume_break_nothing():
     rig = Rig("n1")
     service = rig.services["n1"]
     await rig.publish('"0"')
-    consume = ConsumeRequest(topic="t", consumer="c", wait_ms=1_000, deadline_ms=rig.cluster.clock.now_ms + 5_000)
-    works = [service.publish(rig.request('"1"')), service.consume(consume), service.wait_index(10**9, 10_000)]
+    consume = PullRequest(
+        is_consume=True, topic="t", consumer="c", wait_ms=1_000, deadline_ms=rig.cluster.clock.now_ms + 5_000
+    )
+    works = [service.publish(rig.request('"1"')), service.pull(consume), service.wait_index(10**9, 10_000)]
     tasks = [asyncio.ensure_future(work) for work in works]
     await asyncio.sleep(0)
     for task in tasks:
@@ -272,18 +276,18 @@ async def test_a_cancelled_publish_and_consume_break_nothing():
     rig.cluster.settle()
     assert stored(rig.cluster["n1"]) == ['"0"']
     assert (await rig.publish('"2"')).offset == 1
-    batch = await rig.run(service.consume(consume))
+    batch = await rig.run(service.pull(consume))
     assert [message.message for message in batch.messages] == [b'"0"']
 
 
 async def test_a_node_that_stops_sends_its_long_polls_away_empty():
     rig = Rig("n1")
     await rig.publish()
-    request = ConsumeRequest(
-        topic="t", consumer="c", batch=1, wait_ms=20_000, deadline_ms=rig.cluster.clock.now_ms + 30_000
+    request = PullRequest(
+        is_consume=True, topic="t", consumer="c", count=1, wait_ms=20_000, deadline_ms=rig.cluster.clock.now_ms + 30_000
     )
-    await rig.run(rig.services["n1"].consume(request))
-    task = asyncio.ensure_future(rig.services["n1"].consume(request))
+    await rig.run(rig.services["n1"].pull(request))
+    task = asyncio.ensure_future(rig.services["n1"].pull(request))
     await asyncio.sleep(0)
     rig.cluster.settle()
     assert rig.services["n1"].polls_count == 1

@@ -13,7 +13,7 @@ def test_a_stopping_node_answers_its_waiting_polls_and_lets_none_begin_to_wait()
     rig.pulls["n1"].end_waits()
     late = rig.consumed(wait_ms=20_000)  # As one does whose pull was on its way, and got nothing.
     assert consumer.got == late.got == []
-    assert rig.pulls["n1"].counts.total == 0
+    assert rig.pulls["n1"].waiting_count == 0
 
 
 def test_a_stop_leaves_no_consume_without_an_answer():

@@ -58,9 +58,10 @@ class Reader:
             if isinstance(part, StreamFull):
                 self.fulls.append(part)
                 continue
-            self.nonce, self.stream = part.nonce or self.nonce, part.stream or self.stream
-            self.got += [delivery.message.message.decode() for delivery in part.deliveries]
-            self.numbers += [delivery.number for delivery in part.deliveries]
+            self.nonce = part.slices[0].nonce if part.slices else self.nonce
+            self.stream = part.stream or self.stream
+            self.got += [delivery.message.decode() for delivery in part.messages]
+            self.numbers += range(part.first_number, part.first_number + part.count)
 
     async def close(self) -> None:
         if self._next is not None:
@@ -267,7 +268,7 @@ async def test_a_stream_says_something_now_and_then():
     assert parts is not None
     part = await rig.run(anext(parts), advance_ms=10_100)
     assert isinstance(part, Deliveries)
-    assert not part.deliveries
+    assert not part.messages
     await parts.aclose()
 
 
@@ -293,12 +294,12 @@ async def test_a_stream_ends_after_a_pull_whose_outcome_is_unknown_so_that_no_la
 
     async def lose_an_answer(request: PullRequest) -> Deliveries:
         taken = await pull(request)
-        if [each.number for each in taken.deliveries] == [2]:
+        if (taken.first_number, taken.count) == (2, 1):
             raise FalconQError("unknown_outcome", "the disk hung")
         return taken
 
     monkeypatch.setattr(service, "pull", lose_an_answer)
-    monkeypatch.setattr("falconq_cluster.broker.delivery.streams.TROUBLE_MS", 0)
+    monkeypatch.setattr("falconq_cluster.broker.delivery.streams.RETRY_PAUSE_MS", 0)
     reader = await opened(rig, is_shared=is_shared)
     await rig.publish('"unseen"')
     await reader.read()

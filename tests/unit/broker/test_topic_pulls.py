@@ -24,7 +24,7 @@ class Worker:
         each = PullRequest(
             topic="", consumer="", count=count, wait_ms=wait_ms, deadline_ms=rig.cluster.clock.now_ms + wait_ms + 9_000
         )
-        request = TopicsPullRequest(consumers=[(topic, "c") for topic in topics], is_fair=is_fair, each=each)
+        request = TopicsPullRequest(consumers=[(topic, "c") for topic in topics], is_fair=is_fair, options=each)
         self.pull = TopicsPull(rig.pulls[node], rig.cluster[node].proposals, request, self.answers.append)
 
     @property
@@ -35,7 +35,7 @@ class Worker:
 
     @property
     def got(self) -> list[tuple[str, str]]:
-        return [(part.topic, each.message.message.decode()) for part in self.answer for each in part.deliveries]
+        return [(part.topic, each.message.decode()) for part in self.answer for each in part.messages]
 
     @property
     def reasons(self) -> dict[str, str | None]:
@@ -90,7 +90,7 @@ def test_a_waiting_pull_ends_with_the_first_message_of_any_topic():
     assert not worker.answers
     rig.put("b", '"x"')
     assert worker.got == [("b", '"x"')]
-    assert rig.pulls["n2"].counts.total == 0
+    assert rig.pulls["n2"].waiting_count == 0
 
 
 def test_messages_that_come_together_are_delivered_in_the_order_of_the_topics():
@@ -144,7 +144,7 @@ def test_a_topic_that_fails_ends_the_pull_only_if_no_other_one_has_messages():
     (error,) = rig.ask("missing", "a", wait_ms=20_000).answers
     assert isinstance(error, FalconQError)
     assert error.code.code == "topic_not_found"
-    assert rig.pulls["n2"].counts.total == 0
+    assert rig.pulls["n2"].waiting_count == 0
     rig.put("a", '"x"')
     assert rig.ask("missing", "a", wait_ms=20_000).got == [("a", '"x"')]
     rig.cluster["n1"].submit(SetTopic(0, "b", 0, is_change=True, given=TopicSettings(auto_create_consumers=False)))
@@ -173,7 +173,7 @@ def test_a_client_that_goes_leaves_nothing_behind():
     gone.pull.cancel()
     rig.put("b", '"x"')
     assert (gone.answers, stays.got) == ([], [("b", '"x"')])
-    assert rig.pulls["n2"].counts.total == 0
+    assert rig.pulls["n2"].waiting_count == 0
 
 
 def test_a_node_that_stops_answers_at_once():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from falconq_cluster.broker.api.messages import ConsumedBatch, ConsumeRequest
+from falconq_cluster.broker.api.messages import Deliveries, PullRequest
 from falconq_cluster.broker.delivery.dispatcher import Dispatcher
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.errors import FalconQError
@@ -119,19 +119,19 @@ def test_who_waits_for_messages_of_a_topic_is_told_that_it_was_deleted():
     cluster["n1"].submit(append("a"))
     cluster.settle()
     pulls = Dispatcher(cluster["n2"].proposals)
-    answers: list[ConsumedBatch | FalconQError] = []
+    answers: list[Deliveries | FalconQError] = []
     now_ms = cluster.clock.now_ms
-    request = ConsumeRequest(topic="t", consumer="c", wait_ms=9_000, deadline_ms=now_ms + 9_000)
+    request = PullRequest(is_consume=True, topic="t", consumer="c", wait_ms=9_000, deadline_ms=now_ms + 9_000)
     for _ in range(2):
-        pulls.consume(request, answers.append)
+        pulls.pull(request, answers.append)
         cluster.settle()
-    pulls.consume(replace(request, partition=0), answers.append)
+    pulls.pull(replace(request, partition=0), answers.append)
     cluster.settle()
-    assert (len(answers), pulls.counts.total) == (1, 2)
+    assert (len(answers), pulls.waiting_count) == (1, 2)
     cluster["n1"].submit(DeleteTopic(0, "t", 0))
     cluster["n1"].submit(append("of another topic"))
     cluster.settle()
-    assert pulls.counts.total == 0
+    assert pulls.waiting_count == 0
     for answer in answers[1:]:
         assert isinstance(answer, FalconQError)
         assert answer.code.code == "topic_not_found"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from unittest.mock import patch
 
 from falconq_cluster.broker.api.messages import (
-    ConsumeRequest,
+    PullRequest,
 )
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.consumers import DeleteConsumer, Seek, Start, StartKind
@@ -45,8 +45,10 @@ def test_a_waiting_consume_is_refused_when_a_snapshot_brings_its_topic_with_fewe
     cluster, answers = rig.cluster, list[object]()
     cluster["n1"].submit(SetTopic(0, "t", 0, is_change=False, given=TopicSettings(partitions=2)))
     cluster.settle()
-    request = ConsumeRequest(topic="t", consumer="c", partition=1, wait_ms=500, deadline_ms=cluster.clock.now_ms + 9000)
-    rig.pulls["n2"].consume(request, answers.append)
+    request = PullRequest(
+        is_consume=True, topic="t", consumer="c", partition=1, wait_ms=500, deadline_ms=cluster.clock.now_ms + 9000
+    )
+    rig.pulls["n2"].pull(request, answers.append)
     cluster.settle()
     with patch.object(cluster["n2"], "apply", return_value=0):
         for operation in (DeleteTopic(0, "t", 0), append("1")):

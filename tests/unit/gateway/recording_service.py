@@ -11,10 +11,8 @@ from msgspec.structs import replace
 from falconq_cluster.broker.api.entry_times import EntryTimes
 from falconq_cluster.broker.api.messages import (
     AtomicRequest,
-    ConsumedBatch,
-    ConsumeRequest,
+    DeliveredSlice,
     Deliveries,
-    Delivery,
     FailedAction,
     ForwardRequest,
     Message,
@@ -30,11 +28,14 @@ from falconq_cluster.broker.api.messages import (
     TopicRequest,
     TopicsPullRequest,
 )
-from falconq_cluster.broker.api.reading import PeekRequest, ReplayPage, ReplayRequest
+from falconq_cluster.broker.api.reading import PeekRequest, ReplayRequest
+from falconq_cluster.broker.api.response_budget import ResponseBudget
 from falconq_cluster.broker.api.shares import Share, ShareLimits
 from falconq_cluster.broker.api.streams import StreamEnd, StreamPart, StreamRequest
 from falconq_cluster.errors import FalconQError
+from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.settings import TopicConfig, with_settings
+from falconq_cluster.machine.views.reading import RecordSlice
 from tests.unit.gateway.message_service import RecordingMessages
 
 RAW_HOST = "h"
@@ -46,7 +47,6 @@ TOPIC = TopicInfo(
 )
 Request = (
     PublishRequest
-    | ConsumeRequest
     | PullRequest
     | StreamRequest
     | SettleRequest
@@ -55,6 +55,14 @@ Request = (
     | TopicRequest
     | TopicsPullRequest
 )
+
+
+def slice_of(message: Message, expires_ms: int = 0) -> DeliveredSlice:
+    """Packs one message as the store has it."""
+    log_index, number = map(int, message.id.split("."))
+    record = pack_record(message.message, message.partition_key, message.headers)
+    stored = RecordSlice(message.partition, 0, message.offset, 1, log_index, number, message.timestamp_ms, record)
+    return DeliveredSlice(stored, message.priority, message.delivery_count, b"\xab" * 16, expires_ms)
 
 
 @dataclass
@@ -73,6 +81,7 @@ class RecordingService(RecordingMessages):
     def __init__(self) -> None:
         super().__init__()
         self.requests: list[Request] = []
+        self.responses = ResponseBudget(256 << 20)
         self.entries: dict[int, EntryTimes] = {}
         self.batches: list[AtomicRequest] = []
         self.deleted: list[tuple[str, int]] = []
@@ -185,44 +194,32 @@ class RecordingService(RecordingMessages):
         self.batches.append(request)
         return [await self.publish(message) for message in request.messages]
 
-    async def consume(self, request: ConsumeRequest) -> ConsumedBatch:
-        await self._receive(request)
-        return ConsumedBatch(
-            topic=request.topic,
-            consumer=request.consumer,
-            partition=0,
-            messages=self.messages,
-            start_offset=4,
-            next_offset=5,
-            cursor={"low": 0, "high": 5},
-            pending={"low": 2, "high": 0},
-            index=11,
-        )
+    def _slices(self, expires_ms: int = 0) -> list[DeliveredSlice]:
+        return [slice_of(message, expires_ms) for message in self.messages]
 
     async def pull(self, request: PullRequest) -> Deliveries:
         await self._receive(request)
-        deliveries = [
-            Delivery(message, None if request.auto_commit else "0.4." + "ab" * 16, TIME_MS + 30_000)
-            for message in self.messages
-        ]
-        reason = None if deliveries else self.reason
-        return Deliveries(
-            topic=request.topic, consumer=request.consumer, deliveries=deliveries, index=14, reason=reason
-        )
+        taken = Deliveries(topic=request.topic, consumer=request.consumer, slices=self._slices(), index=14)
+        if request.is_consume:
+            levels = {"cursor": {"low": 0, "high": 5}, "pending": {"low": 2, "high": 0}}
+            return replace(taken, partition=0, start_offset=4, next_offset=5, index=11, **levels)
+        slices = self._slices(0 if request.auto_commit else TIME_MS + 30_000)
+        return replace(taken, slices=slices, reason=None if slices else self.reason)
 
     async def pull_topics(self, request: TopicsPullRequest) -> Sequence[Deliveries]:
         self.requests.append(request)
-        return [await self.pull(replace(request.each, topic=topic, consumer=name)) for topic, name in request.consumers]
+        return [
+            await self.pull(replace(request.options, topic=topic, consumer=name)) for topic, name in request.consumers
+        ]
 
     async def open_stream(self, request: StreamRequest) -> AsyncGenerator[StreamPart, None] | None:
         await self._receive(request)
         return None if self.is_stream_replaced else self._parts(request)
 
     async def _parts(self, request: StreamRequest) -> AsyncGenerator[StreamPart, None]:
-        delivery = Delivery(self.messages[0], "0.4." + "ab" * 16, TIME_MS, 7)
-        empty = Deliveries(topic=request.topic, consumer=request.consumer, deliveries=[], index=0)
+        empty = Deliveries(topic=request.topic, consumer=request.consumer, index=0)
         try:
-            yield replace(empty, deliveries=[delivery, replace(delivery, number=8)], stream=b"n" * 8)
+            yield replace(empty, slices=self._slices(TIME_MS)[:1] * 2, first_number=7, stream=b"n" * 8)
             yield empty
             for part in self.stream_parts:
                 yield part
@@ -242,30 +239,18 @@ class RecordingService(RecordingMessages):
         ]
         return Settled(ok_count=len(request.actions) - len(failed), failed=failed, index=15)
 
-    async def replay(self, request: ReplayRequest) -> ReplayPage:
+    async def replay(self, request: ReplayRequest) -> Deliveries:
         self.on_read()
         await self._receive(request)
-        return ReplayPage(
-            topic=request.topic,
-            partition=request.partition or 0,
-            messages=self.messages,
-            next_offset=5,
-            has_more=self.has_more,
-            index=11,
-        )
+        page = Deliveries(topic=request.topic, slices=self._slices(), next_offset=5, index=11)
+        return replace(page, partition=request.partition or 0, has_more=self.has_more)
 
-    async def peek(self, request: PeekRequest) -> ConsumedBatch:
+    async def peek(self, request: PeekRequest) -> Deliveries:
         self.on_read()
         await self._receive(request)
-        return ConsumedBatch(
-            topic=request.topic,
-            consumer=None,
-            partition=0,
-            messages=self.messages,
-            start_offset=4,
-            next_offset=5,
-            index=12,
-        )
+        page = Deliveries(topic=request.topic, slices=self._slices(), partition=0, start_offset=4, index=12)
+        has_more = len(self.messages) >= request.batch and request.order == "offset"
+        return replace(page, next_offset=5, has_more=has_more)
 
     def stored_bytes(self, patterns: Sequence[str]) -> int:
         return len(patterns) * self.stored

@@ -149,6 +149,7 @@ async def running_gateway(
 ) -> AsyncIterator[Rig]:
     """A gateway with the default limits, but for those given, and these rules for pages."""
     service, node, tokens = RecordingService(), SetStatus(), SetTokens()
+    service.responses.bytes_max = limits.pop("unread_bytes_max", service.responses.bytes_max)
     gateway = make_gateway(
         service,
         node,

@@ -11,14 +11,17 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec import Raw
 
-from falconq_cluster.broker.api.messages import ConsumedBatch, Deliveries
+from falconq_cluster.broker.api.messages import Deliveries
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import COMPACT
 from falconq_cluster.gateway.parsing.compact import read_compact
 from falconq_cluster.gateway.parsing.publish import read_publish
-from falconq_cluster.gateway.rendering.answers import encode, message_answer
-from falconq_cluster.gateway.routes.consuming.leases import delivery_answer
+from falconq_cluster.gateway.rendering.answers import encode
+from falconq_cluster.gateway.rendering.shapes import MessageAnswer
+from falconq_cluster.gateway.rendering.times import rfc3339
+from falconq_cluster.gateway.routes.pull import DeliveryAnswer, LeaseAnswer
 from falconq_cluster.machine.format.records import LENGTHS, NO_HEADERS, as_json, iter_records, pack_record
 from tests.unit.gateway.test_retries import PULL, Http, Sent
 
@@ -84,6 +87,14 @@ async def test_other_forms_show_a_binary_message_like_one_with_a_raw_body() -> N
     assert (await http.whole_answer(Sent("POST", PULL, {}, {"Accept": "application/octet-stream"}))).body == PAYLOADS[0]
 
 
+def declared(each: Any, *, shows_lease: bool) -> MessageAnswer:
+    """Builds the struct that the OpenAPI document declares for a message."""
+    fields: Any = each.id, Raw(each.message), each.priority, each.offset, each.partition, rfc3339(each.timestamp_ms)
+    fields += Raw(each.headers or b"null"), each.partition_key, each.delivery_count
+    lease = each.lease_id and LeaseAnswer(each.lease_id, rfc3339(each.expires_ms))
+    return DeliveryAnswer(*fields, lease) if shows_lease else MessageAnswer(*fields)
+
+
 @pytest.mark.parametrize(
     "sent", [Sent("POST", PULL, {"max": 9}), Sent("POST", PULL, {"max": 9, "autoCommit": True}), Sent("GET", CONSUME)]
 )
@@ -92,11 +103,9 @@ async def test_json_that_is_joined_from_stored_bytes_is_that_of_its_declared_sha
     await http.ask(Sent("POST", f"{BATCH}?priority=1", MIXED, SENDS))
     answer = await http.whole_answer(sent)
     about = answer.about
-    assert isinstance(about, Deliveries | ConsumedBatch)
-    is_pull = isinstance(about, Deliveries)
-    shown = list(
-        map(delivery_answer, about.deliveries) if isinstance(about, Deliveries) else map(message_answer, about.messages)
-    )
+    assert isinstance(about, Deliveries)
+    is_pull = sent.method == "POST"
+    shown = [declared(message, shows_lease=is_pull) for message in about.messages]
     assert len(shown) == len(json.loads(answer.body)["deliveries" if is_pull else "messages"]) >= 9
     assert encode(shown).rstrip() in answer.body
 

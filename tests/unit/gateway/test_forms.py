@@ -34,6 +34,10 @@ async def ask(rig: Rig, route: tuple[str, str, str], accept: str) -> tuple[int, 
         ("*/*", Form.JSON),
         (f"application/json, {LINES}", Form.JSON),
         (f"text/html, {LINES};q=0.9, */*", Form.LINES),
+        (f"{LINES};q=0, application/json", Form.JSON),
+        (f"{LINES}; Q=0.000", Form.JSON),
+        (f"application/json;q=0.5, {LINES};charset=utf-8;q=0.8, {RAW};q=.2", Form.LINES),
+        (f"{LINES};q=high", Form.LINES),
         (EVENTS, Form.EVENTS),
         (RAW, Form.RAW),
     ],
@@ -88,12 +92,12 @@ async def test_an_event_without_data_comes_back_raw_without_a_body(
 
 
 async def test_a_json_message_is_raw_too_and_its_headers_can_forge_nothing(rig: Rig) -> None:
-    own = {"Set-Cookie": "a=b\r\nX: y", "trace": "ä 1", "a\r\nb": "", "ce-id": "7", "contentType": "a/b\r\nZ: 1"}
+    own = {"Set-Cookie": "a=b\r\nX: y", "trace": "ä 1", "a\r\nb": "", "ce-id": "7 8", "contentType": "a/b\r\nZ: 1"}
     rig.service.messages = [replace(MESSAGE, headers=json.dumps(own).encode())]
     status, body, headers = await ask(rig, PULL, RAW)
     assert (status, body, headers["Content-Type"]) == (200, MESSAGE.message, "application/json")
     assert headers["FalconQ-Header-Set-Cookie"] == "a=b%0D%0AX: y"
-    assert (headers["FalconQ-Header-trace"], headers["ce-id"]) == ("%C3%A4 1", "7")
+    assert (headers["FalconQ-Header-trace"], headers["ce-id"]) == ("%C3%A4 1", "7%208")
     assert "FalconQ-Header-a%0D%0Ab" in headers
     assert not {"Set-Cookie", "X", "Z"} & set(headers)
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from falconq_cluster.broker.api.reading import ReplayRequest
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.routes.publishing.messages import read_from
+from falconq_cluster.gateway.routes.replay import read_from
 from tests.unit.gateway.rig import Rig
 
 PATH = "/v1/topics/orders/messages"

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from falconq_cluster import __version__
-from falconq_cluster.broker.api.messages import ConsumeRequest, Producer, PublishRequest
+from falconq_cluster.broker.api.messages import Producer, PublishRequest, PullRequest
 from falconq_cluster.broker.api.reading import PeekRequest
 from falconq_cluster.errors import FalconQError
 from tests.unit.gateway.recording_service import MESSAGE, TIME_MS
@@ -207,8 +207,8 @@ async def test_a_consume_gives_messages_with_their_envelope(rig: Rig, method: st
             "reason": None,
         }
     (request,) = rig.service.requests
-    assert isinstance(request, ConsumeRequest)
-    assert (request.topic, request.consumer, request.batch) == ("orders", "billing", 10)
+    assert isinstance(request, PullRequest)
+    assert (request.topic, request.consumer, request.count) == ("orders", "billing", 10)
     assert (request.partition, request.wait_ms, request.attempt, request.worker) == (0, 500, "17", "w-1")
 
 
@@ -216,8 +216,8 @@ async def test_a_plain_consume_takes_one_message_of_all_partitions_at_once(rig: 
     async with rig.session.get(f"{rig.url}/topic/orders/consume?consumerID=c") as response:
         assert response.status == 200
     (request,) = rig.service.requests
-    assert isinstance(request, ConsumeRequest)
-    assert (request.batch, request.partition, request.wait_ms, request.attempt) == (1, None, 0, "")
+    assert isinstance(request, PullRequest)
+    assert (request.count, request.partition, request.wait_ms, request.attempt) == (1, None, 0, "")
 
 
 async def test_a_delivered_message_is_shown_byte_for_byte(rig: Rig) -> None:

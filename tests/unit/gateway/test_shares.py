@@ -324,9 +324,9 @@ async def test_a_poll_that_waits_while_its_token_is_revoked_leaves_the_next_mess
     await tenants.fill("bank", count=1)
     await tenants.pull("bank", token="root", autoCommit=True)
     revoked = asyncio.create_task(tenants.post(path, body, token="brief"))
-    await until(lambda: tenants.brokers[0]._pulls.counts.total == 1)
+    await until(lambda: tenants.brokers[0]._pulls.waiting_count == 1)
     valid = asyncio.create_task(tenants.pull("bank", token="bank", waitMs=20_000))
-    await until(lambda: tenants.brokers[0]._pulls.counts.total == 2)
+    await until(lambda: tenants.brokers[0]._pulls.waiting_count == 2)
     await tenants.tokens.revoke_token("brief", deadline_ms=0)
     await tenants.fill("bank", count=1)
     assert (await revoked)[0] == 401

@@ -67,6 +67,16 @@ async def test_bytes_that_wait_for_clients_are_bounded_and_then_large_reads_are_
         await until(lambda: rig.gateway.unread_bytes == 0)
 
 
+async def test_reads_that_were_admitted_together_build_no_response_beyond_the_budget() -> None:
+    async with running_gateway(unread_bytes_max=8 * MIB, request_timeout_ms=60_000) as rig:
+        rig.service.messages = [LARGE]
+        barrier = asyncio.Barrier(20)
+        rig.service.confirm_read = lambda _deadline_ms: barrier.wait()
+        with silent_clients(rig, 20, PEEK.replace(b"peek", b"peek?consistency=linearizable")):
+            await all_answered(rig, 20)
+            assert len(rig.service.requests) == 2
+
+
 async def test_long_polls_that_began_before_leave_no_more_than_twice_the_bytes() -> None:
     async with running_gateway(unread_bytes_max=8 * MIB, request_timeout_ms=60_000) as rig:
         rig.service.messages = [LARGE]

@@ -11,17 +11,17 @@ from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 
 from falconq_cluster.broker.api.entry_times import EntryTimes
-from falconq_cluster.broker.api.messages import Deliveries, Delivery, Published
+from falconq_cluster.broker.api.messages import Deliveries, Published
 from falconq_cluster.gateway.http.routing import Response, Route
 from falconq_cluster.gateway.rendering.answers import published_answer
 from falconq_cluster.gateway.routes.basic import PUBLISH
-from falconq_cluster.gateway.routes.consuming.leases import PULL
+from falconq_cluster.gateway.routes.pull import PULL
 from falconq_cluster.gateway.telemetry.requests import AnsweredRequests
 from falconq_cluster.gateway.telemetry.slow_log import LINES_MAX
 from falconq_cluster.gateway.telemetry.tracing import Tracing
 from falconq_cluster.telemetry import Metrics
 from tests.unit.broker.manual_clock import ManualClock
-from tests.unit.gateway.recording_service import MESSAGE
+from tests.unit.gateway.recording_service import MESSAGE, slice_of
 
 MS = 1_000_000
 SLOW_MS = 500
@@ -97,8 +97,8 @@ def test_a_repeat_that_is_answered_with_the_entry_of_the_first_request_does_not_
 
 def test_the_wait_for_messages_is_not_slowness():
     rig = Rig()
-    empty = Deliveries(topic="t", consumer="c", deliveries=[], index=9)
-    full = Deliveries(topic="t", consumer="c", deliveries=[Delivery(MESSAGE, "l", 1)], index=9)
+    empty = Deliveries(topic="t", consumer="c", index=9)
+    full = Deliveries(topic="t", consumer="c", slices=[slice_of(MESSAGE, 1)], index=9)
     rig.entry(9, 19_000, 19_001, 19_002, 19_003, 19_004)
     assert rig.answer(PULLING, Response(b"", index=9, about=empty), took_ms=20_000) == []
     assert rig.answer(PULLING, Response(b"", index=9, about=[empty, empty]), took_ms=20_000) == []

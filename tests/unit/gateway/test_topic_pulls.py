@@ -31,8 +31,8 @@ async def test_each_message_names_its_topic_and_its_lease(rig: Rig) -> None:
     assert [(each["topic"], each["lease"]["id"]) for each in answer["deliveries"]] == [("jobs", LEASE), ("mail", LEASE)]
     request = asked(rig)
     assert (request.consumers, request.is_fair) == ([("jobs", "billing"), ("mail", "billing")], False)
-    assert (request.each.count, request.each.bytes_max, request.each.lease_ms) == (7, 99, 5000)
-    assert request.each.wait_ms == 40
+    assert (request.options.count, request.options.bytes_max, request.options.lease_ms) == (7, 99, 5000)
+    assert request.options.wait_ms == 40
 
 
 async def test_an_empty_answer_says_why_for_each_topic(rig: Rig) -> None:

@@ -117,9 +117,9 @@ def test_partitions_never_shrink_and_levels_are_only_added_at_the_end():
     for partitions, levels, sentence in [
         (2, ("a", "b"), "the topic has 3; partitions can't be removed."),
         (3, ("a",), "levels can't be renamed or reordered"),
-        (3, ("b", "a"), "levels never change"),
-        (3, ("x", "a", "b"), "levels never change"),
-        (3, ("a", "c"), "levels never change"),
+        (3, ("b", "a"), "levels can't be renamed"),
+        (3, ("x", "a", "b"), "levels can't be renamed"),
+        (3, ("a", "c"), "levels can't be renamed"),
     ]:
         result = node.result(put(partitions=partitions, levels=levels))
         assert refused(result) == "bad_request"
@@ -127,7 +127,7 @@ def test_partitions_never_shrink_and_levels_are_only_added_at_the_end():
     both = node.result(put(partitions=1, levels=("b",)))
     assert isinstance(both, Refused)
     assert "partitions can't be removed." in both.detail
-    assert "levels never change" in both.detail
+    assert "levels can't be renamed" in both.detail
     assert made(node.result(put(partitions=4, levels=("a", "b", "c")))).config.levels == ("a", "b", "c")
 
 

@@ -21,14 +21,14 @@ from falconq_cluster.gateway.declarations import (
     Name,
     Number,
 )
-from falconq_cluster.gateway.http.gate import LoadGate, units_of_read
+from falconq_cluster.gateway.http.gate import LoadGate
 from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.bodies import read_body
 from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.rendering.answers import encode
-from falconq_cluster.gateway.routes.consistency import CONSISTENCY, next_page, wait_min_index, wait_to_read
+from falconq_cluster.gateway.routes.consistency import CONSISTENCY, large_read, next_page, wait_min_index, wait_to_read
 from falconq_cluster.gateway.routes.consuming.consumer_shapes import (
     DELETED,
     ConsumerAnswer,
@@ -173,8 +173,7 @@ class ConsumerRoutes:
         topic = read_name(call.topic, "topic")
         query = Query(call.query, call.operation.parameters)
         limit, after = query.number_or_default(MAX), query.name(AFTER) or ""
-        await wait_to_read(self._service, call, query)
-        async with self._gate.passed(units_of_read(limit), deadline_ms=call.deadline_ms):
+        async with large_read(self._service, self._gate, call, query, limit):
             page, has_more = await self._service.consumers_after(topic, after, limit)
             shown = [shown_consumer(info) for info in page]
             following = shown[-1].consumer if has_more else None

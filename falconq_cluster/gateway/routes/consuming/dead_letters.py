@@ -26,7 +26,7 @@ from falconq_cluster.gateway.declarations import (
     Text,
     describe,
 )
-from falconq_cluster.gateway.http.gate import LoadGate, units_of_read
+from falconq_cluster.gateway.http.gate import LoadGate
 from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.bodies import read_body
 from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
@@ -34,7 +34,7 @@ from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.times import rfc3339
-from falconq_cluster.gateway.routes.consistency import CONSISTENCY, next_page, wait_min_index, wait_to_read
+from falconq_cluster.gateway.routes.consistency import CONSISTENCY, large_read, next_page, wait_min_index
 from falconq_cluster.machine.operations.dead_letters.redrive import RATE_MAX
 
 READ = ("GET", "HEAD")
@@ -171,8 +171,7 @@ class DeadLetterRoutes:
         request = DeadLettersRequest(
             topic=topic, after=_read_after(query.text(AFTER)), limit=query.number_or_default(MAX)
         )
-        await wait_to_read(self._service, call, query)
-        async with self._gate.passed(units_of_read(request.limit), deadline_ms=call.deadline_ms):
+        async with large_read(self._service, self._gate, call, query, request.limit):
             page = await self._service.dead_letters(request)
             shown_page = _shown_page(page)
             body = encode(shown_page)

@@ -16,7 +16,6 @@ from contextlib import aclosing
 import msgspec
 
 from falconq_cluster.auth.roles import Role
-from falconq_cluster.broker.api.messages import Delivery
 from falconq_cluster.broker.api.streams import SeenDelivery, StreamEnd, StreamFull, StreamPart, StreamRequest
 from falconq_cluster.errors import bad_field, quoted
 from falconq_cluster.gateway.declarations import (
@@ -33,8 +32,8 @@ from falconq_cluster.gateway.parsing.fields import read_name
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.parsing.raw import level_of_text
 from falconq_cluster.gateway.ports import Service
+from falconq_cluster.gateway.rendering.deliveries import json_messages
 from falconq_cluster.gateway.routes.consistency import wait_min_index
-from falconq_cluster.gateway.routes.consuming.leases import delivery_answer
 from falconq_cluster.machine.settings import LEASE_MS_MAX, LEASE_MS_MIN
 
 EVENT_STREAM = "text/event-stream"
@@ -153,8 +152,9 @@ async def _written(parts: AsyncGenerator[StreamPart, None], retry: bytes) -> Asy
                 yield RESUMING if part.reason == "resume" else _goodbye(part)
             elif isinstance(part, StreamFull):
                 yield _full(part)
-            elif part.deliveries:
-                yield b"".join(_message(delivery, part.stream) for delivery in part.deliveries)
+            elif part.slices:
+                numbered = enumerate(json_messages(part, shows_leases=True), part.first_number)
+                yield b"".join(_message(text, number, part.stream) for number, text in numbered)
             else:
                 yield HEARTBEAT
 
@@ -171,11 +171,10 @@ def _full(full: StreamFull) -> bytes:
     return f": {text}\n".encode() + (b"event: full\ndata: " + data + b"\n\n" if full.is_new else b"")
 
 
-def _message(delivery: Delivery, stream: bytes) -> bytes:
+def _message(text: bytes, number: int, stream: bytes) -> bytes:
     # Line breaks inside JSON are white space, so the event can be split there into `data` lines.
-    lines = _encoder.encode(delivery_answer(delivery)).splitlines()
-    data = b"".join(b"data: " + line + b"\n" for line in lines)
-    return f"id: {_id(delivery.number, stream)}\nevent: message\n".encode() + data + b"\n"
+    data = b"".join(b"data: " + line + b"\n" for line in text.splitlines())
+    return f"id: {_id(number, stream)}\nevent: message\n".encode() + data + b"\n"
 
 
 def _id(number: int, stream: bytes) -> str:

@@ -1,4 +1,4 @@
-"""Publish and replay routes: /v1/topics/{topic}/messages.
+"""Publish routes: /v1/topics/{topic}/messages.
 
 Rules:
 - An application/json body is the publish body of the basic API; a CloudEvent becomes a message with its attributes as
@@ -16,23 +16,18 @@ from msgspec.structs import replace
 
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.messages import PublishRequest
-from falconq_cluster.broker.api.reading import ReplayPage, ReplayRequest
 from falconq_cluster.broker.quotas.token_quotas import keys_of
 from falconq_cluster.errors import FalconQError, bad_field, quoted
 from falconq_cluster.gateway.declarations import (
     IDEMPOTENCY_KEY,
     JSON,
     MIN_INDEX,
-    NDJSON,
-    PARTITION_MAX,
-    PROBLEMS_OF_READS,
     Body,
     HttpOperation,
     HttpReply,
-    Number,
     Text,
 )
-from falconq_cluster.gateway.http.gate import LoadGate, units_of_read
+from falconq_cluster.gateway.http.gate import LoadGate
 from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.cloudevents import (
     CLOUDEVENT,
@@ -56,7 +51,7 @@ from falconq_cluster.gateway.parsing.publish import (
     read_idempotency_key,
     read_traceparent,
 )
-from falconq_cluster.gateway.parsing.query import Query, read_number, read_time_ms
+from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.parsing.raw import (
     DELAY,
     DUE,
@@ -69,20 +64,10 @@ from falconq_cluster.gateway.parsing.raw import (
 )
 from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.rendering import answers
-from falconq_cluster.gateway.rendering.formats import (
-    ACCEPT,
-    MESSAGE_HEADERS,
-    NO_RAW_MESSAGE,
-    Form,
-    answer_as,
-    check_count,
-    form_of,
-    of_messages,
-    shown_message,
-)
-from falconq_cluster.gateway.rendering.shapes import PublishAnswer, ReplayAnswer
+from falconq_cluster.gateway.rendering.shapes import PublishAnswer
 from falconq_cluster.gateway.routes.basic import PROBLEMS_OF_PUBLISHES, PUBLISH_EXAMPLE, read_json_publish
-from falconq_cluster.gateway.routes.consistency import CONSISTENCY, next_page, wait_min_index, wait_to_read
+from falconq_cluster.gateway.routes.consistency import wait_min_index
+from falconq_cluster.gateway.routes.replay import REPLAY, replay
 
 PRIORITY = "FalconQ-Priority"
 KEY = "FalconQ-Key"
@@ -262,89 +247,3 @@ async def _read_raw_publish(call: Request, topic: str) -> PublishRequest:
         traceparent=read_traceparent(call.headers(TRACEPARENT.name)),
         deadline_ms=call.deadline_ms,
     )
-
-
-COUNT_DEFAULT = 100
-COUNT_MAX = 1000
-FROM_OFFSET, FROM_TIME = "offset:", "time:"
-
-FROM = Text(
-    name="from",
-    text="Start of the page: `offset:N`, or `time:T` for the first message published at the RFC 3339 time T or "
-    "later; default: the oldest retained message.",
-    pattern="^(offset:[0-9]{1,19}|time:.+)$",
-    example="offset:0",
-)
-MAX = Number(
-    name="max", text="Maximum number of messages in the answer.", least=1, most=COUNT_MAX, default=COUNT_DEFAULT
-)
-PARTITION = Number(
-    name="partitionID",
-    text="Partition number; required if the topic has several partitions.",
-    most=PARTITION_MAX,
-)
-REPLAY = HttpOperation(
-    id="replayMessages",
-    summary="Messages of a partition, page by page",
-    tag="Messages",
-    role=Role.CONSUME,
-    has_large_answers=True,
-    text="Messages are in order of offset; no consumer moves. An offset that is no longer retained is answered 410, "
-    "with the oldest retained offset as `firstOffset` in `details`.",
-    parameters=(FROM, MAX, PARTITION, CONSISTENCY),
-    headers=(ACCEPT, MIN_INDEX),
-    replies=(
-        HttpReply(text="One page.", body=ReplayAnswer, headers=("Link", *MESSAGE_HEADERS)),
-        HttpReply(text="The same page as NDJSON.", body={"type": "string"}, content_type=NDJSON, headers=("Link",)),
-        NO_RAW_MESSAGE,
-    ),
-    problems=("topic_not_found", "unknown_partition", "offset_gone", *PROBLEMS_OF_READS),
-)
-
-_OFFSET = Number(name="from", text="Offset in `from`.")
-
-
-async def replay(service: Service, gate: LoadGate, call: Request) -> Response:
-    """Answers one page of a partition's messages."""
-    topic = read_name(call.topic, "topic")
-    query = Query(call.query, call.operation.parameters)
-    offset, at_ms = read_from(query.text(FROM))
-    request = ReplayRequest(
-        topic=topic,
-        partition=query.number(PARTITION),
-        offset=offset,
-        at_ms=at_ms,
-        limit=query.number_or_default(MAX),
-    )
-    form = form_of(call.header(ACCEPT.name))
-    check_count(form, request.limit)
-    await wait_to_read(service, call, query)
-    async with gate.passed(units_of_read(request.limit), deadline_ms=call.deadline_ms):
-        page = await service.replay(request)
-        headers = _next_page(request, page, query)
-        if form is Form.JSON:
-            return Response(answers.encode_replay(page), index=page.index, headers=headers)
-        deliveries = of_messages(page.messages)
-        return answer_as(form, topic, deliveries, shown_message, index=page.index, headers=headers)
-
-
-def read_from(value: str | None) -> tuple[int | None, int | None]:
-    """(offset, time in ms) from `from`; at most one is set. Raises: bad_request."""
-    if value is None:
-        return None, None
-    if value.startswith(FROM_OFFSET):
-        return read_number(value.removeprefix(FROM_OFFSET), _OFFSET), None
-    if value.startswith(FROM_TIME):
-        # An unencoded plus sign arrives as a space.
-        text = value.removeprefix(FROM_TIME).replace(" ", "+")
-        return None, read_time_ms(text, "from", shown_value=value)
-    raise bad_field("from", f"parameter 'from' is {quoted(value)}; write offset:0 or time:2026-01-31T12:00:00Z")
-
-
-def _next_page(request: ReplayRequest, page: ReplayPage, asked: Query) -> dict[str, str]:
-    if not page.has_more:
-        return {}
-    query: dict[str, int | str] = {FROM.name: f"{FROM_OFFSET}{page.next_offset}", MAX.name: request.limit}
-    if request.partition is not None:
-        query[PARTITION.name] = request.partition
-    return next_page(f"/v1/topics/{request.topic}/messages", query, asked)

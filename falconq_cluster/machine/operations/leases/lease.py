@@ -20,6 +20,7 @@ from falconq_cluster.machine.commands.deliver import (
     Leased,
     LeasedRange,
     LeasePull,
+    LeasePullExisting,
     LeaseSettled,
     Range,
     Settle,
@@ -65,6 +66,8 @@ def lease_pull(tx: Transaction, operation: LeasePull) -> Leased | Refused:
     if topic is None or tx.is_expired(operation.not_after_ms):
         return refused_early(tx, operation.not_after_ms, operation.topic)
     consumer = topic.consumers.get(operation.consumer)
+    if consumer is None and isinstance(operation, LeasePullExisting):
+        return Leased(topic.name, operation.consumer, [], operation.nonce, 0)
     if consumer is not None and operation.attempt:
         forget_over(tx, topic, consumer)
     refusal = _refusal(tx, operation, topic, consumer)

@@ -1,0 +1,43 @@
+"""The memory that one node allows for responses that its clients have not read yet (`unread_bytes_max`)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+from falconq_cluster.errors import FalconQError
+
+
+@dataclass(slots=True)
+class ResponseBudget:
+    """Counts the bytes of responses that are built, and of those that proposed pulls may still produce.
+
+    A read checks the budget right before it builds its response. A pull learns its size only when its messages are
+    already taken, so it reserves its largest possible size before it is proposed.
+    """
+
+    bytes_max: int
+    unread_bytes: int = 0
+    """Responses that are built and wait to be sent or read."""
+    reserved_bytes: int = 0
+    """Room that is held for proposed pulls, each for about one commit."""
+
+    @property
+    def has_room(self) -> bool:
+        return self.unread_bytes + self.reserved_bytes < self.bytes_max
+
+    def check(self) -> None:
+        """Raises: overloaded if unread responses use up the budget."""
+        if self.unread_bytes >= self.bytes_max:
+            text = f"clients have not read {self.unread_bytes} bytes of responses from this node (unread_bytes_max)"
+            raise FalconQError("overloaded", f"{text}; retry shortly, or use another node")
+
+    @contextmanager
+    def holding(self, size: int) -> Iterator[None]:
+        """Counts a response as unread during the block."""
+        self.unread_bytes += size
+        try:
+            yield
+        finally:
+            self.unread_bytes -= size

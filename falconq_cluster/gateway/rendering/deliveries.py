@@ -1,0 +1,87 @@
+"""Encodes delivered messages from their stored bytes, as JSON or in the compact form (docs/compact.md).
+
+This is the only JSON encoder of consume, pull, event streams, peek and replay. It fills a template for each slice, so
+a message costs no objects. `MessageAnswer` and its subclasses describe the output, and a test keeps the two equal.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable
+from itertools import count
+from typing import Any
+
+import msgspec
+
+from falconq_cluster.broker.api.messages import DeliveredSlice, Deliveries
+from falconq_cluster.gateway.rendering.times import rfc3339
+from falconq_cluster.machine.format.records import LENGTHS, NO_HEADERS, NO_KEY, as_json, iter_records
+
+_MESSAGE = (
+    b'{"id":"%d.%%d","message":%%b,"priority":%b,"offset":%%d,"partitionID":%d,"timestamp":"%b",'
+    b'"headers":%%b,"deliveryCount":%d%b}'
+)
+"""The template is filled twice: with what a slice has in common, and then for each message."""
+_LEASE = b',"lease":{"id":"%d.%%d.%b","expiresAt":"%b"}'
+_KEY = b',"partitionKey":'
+_BARE = b"null" + _KEY + b"null"
+_GROUP = struct.Struct("<IIIQQIQIQ16sB")
+
+_encoder = msgspec.json.Encoder()
+
+
+def json_messages(deliveries: Deliveries, *, shows_leases: bool, shows_consumer: bool = False) -> list[bytes]:
+    """Returns one JSON object for each message. Raises: RecordError."""
+    names = b""
+    if shows_consumer:
+        names = b"," + _encoder.encode({"topic": deliveries.topic, "consumer": deliveries.consumer})[1:-1]
+    return [text for each in deliveries.slices for text in _json_objects(each, names, shows_leases=shows_leases)]
+
+
+def json_array(messages: list[bytes]) -> list[Any]:
+    """Returns a value that msgspec encodes as the array of these JSON texts, without looking at each of them."""
+    return [msgspec.Raw(b",".join(messages))] if messages else []
+
+
+def _json_objects(delivered: DeliveredSlice, names: bytes, *, shows_leases: bool) -> list[bytes]:
+    stored = delivered.stored
+    lease = b',"lease":null' if shows_leases else b""
+    if delivered.expires_ms:
+        lease = _LEASE % (stored.partition, delivered.nonce.hex().encode(), rfc3339(delivered.expires_ms).encode())
+    last = lease + names.replace(b"%", b"%%")
+    priority, time = _encoder.encode(delivered.priority).replace(b"%", b"%%"), rfc3339(stored.timestamp_ms).encode()
+    template = _MESSAGE % (stored.log_index, priority, stored.partition, time, delivered.delivery_count, last)
+    messages, metadata = _json_parts(stored.records)
+    offsets = range(stored.offset, stored.offset + stored.count)
+    columns = [count(stored.first_id), messages, offsets, metadata, *([offsets] if delivered.expires_ms else [])]
+    return [template % values for values in zip(*columns, strict=False)]
+
+
+def _json_parts(records: bytes) -> tuple[list[bytes], list[bytes]]:
+    """Returns two columns: the body of each record, and its headers followed by its key."""
+    messages: list[bytes] = []
+    unpack, size, position, end = LENGTHS.unpack_from, LENGTHS.size, 0, len(records)
+    while position < end:  # Fast path: JSON messages without a key or headers take a third of the time.
+        length, key_length, headers_length = unpack(records, position)
+        start = position + size
+        if key_length != NO_KEY or headers_length != NO_HEADERS or not records[start]:
+            break
+        position = start + length
+        messages.append(records[start:position])
+    metadata = [_BARE] * len(messages)
+    for record in map(as_json, iter_records(records[position:])):
+        messages.append(record.message)
+        metadata.append((record.headers or b"null") + _KEY + _encoder.encode(record.key))
+    return messages, metadata
+
+
+def encode_compact(slices: Iterable[DeliveredSlice]) -> bytes:
+    """Returns one group for each slice: a header, the name of the level, and the records as they are stored."""
+    parts: list[bytes] = []
+    for each in slices:
+        stored, priority = each.stored, each.priority.encode()
+        position = stored.partition, stored.offset, stored.log_index, stored.first_id, stored.timestamp_ms
+        lease = each.expires_ms, each.nonce if each.expires_ms else b""
+        header = _GROUP.pack(len(stored.records), stored.count, *position, each.delivery_count, *lease, len(priority))
+        parts += (header, priority, stored.records)
+    return b"".join(parts)

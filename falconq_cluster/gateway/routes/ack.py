@@ -1,0 +1,218 @@
+"""Acknowledge: POST /v1/topics/{topic}/consumers/{consumer}/ack settles or extends leases.
+
+Each lease succeeds or fails alone. Those that fail are listed and stay unchanged. If all fail, so does the request.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+from falconq_cluster.auth.roles import Role
+from falconq_cluster.broker.api.messages import (
+    AS_RETRIED,
+    ActionKind,
+    LeaseAction,
+    Settled,
+    SettleRequest,
+)
+from falconq_cluster.errors import FalconQError, bad_field
+from falconq_cluster.gateway.declarations import (
+    JSON,
+    MIN_INDEX,
+    PARTITION_MAX,
+    PROBLEMS_OF_WRITES,
+    Body,
+    HttpOperation,
+    HttpReply,
+    describe,
+)
+from falconq_cluster.gateway.http.routing import Request, Response, Route
+from falconq_cluster.gateway.parsing.bodies import read_body
+from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
+from falconq_cluster.gateway.parsing.query import Query
+from falconq_cluster.gateway.ports import Service
+from falconq_cluster.gateway.rendering.answers import encode
+from falconq_cluster.gateway.routes.consistency import wait_min_index
+from falconq_cluster.machine.machine import DEFAULT_LIMITS
+from falconq_cluster.machine.operations.dead_letters.dead_letters import REASON_CHARS_MAX
+from falconq_cluster.machine.settings import LEASE_MS_MAX, LEASE_MS_MIN, RETURN_MS_MAX
+
+LEASES_MAX = DEFAULT_LIMITS.lease_count_max
+LEASE_ID_CHARS_MAX = 84
+
+Level = str | Annotated[int, msgspec.Meta(ge=0, le=PARTITION_MAX)]
+LeaseId = Annotated[
+    str,
+    describe("A lease id from a pull. It may stand for one message or for several."),
+    msgspec.Meta(max_length=LEASE_ID_CHARS_MAX),
+]
+LeaseMs = Annotated[int, msgspec.Meta(ge=LEASE_MS_MIN, le=LEASE_MS_MAX)]
+
+
+class NackBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """A message to redeliver."""
+
+    id: LeaseId
+    delay_ms: Annotated[
+        Annotated[int, msgspec.Meta(ge=0, le=RETURN_MS_MAX)] | None,
+        describe("Delay before redelivery, in ms; default: by the topic's `retry`."),
+    ] = msgspec.field(name="delayMs", default=None)
+    priority: Annotated[Level | None, describe("Level for the redelivery, by name or number; default: unchanged.")] = (
+        None
+    )
+
+
+class RejectBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """A message to dead-letter."""
+
+    id: LeaseId
+    reason: Annotated[
+        Annotated[str, msgspec.Meta(max_length=REASON_CHARS_MAX)] | None,
+        describe("Reason, stored with the dead letter."),
+    ] = None
+
+
+class ExtendBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """A lease to extend."""
+
+    id: LeaseId
+    lease_ms: Annotated[LeaseMs, describe("New lease duration from now, in ms.")] = msgspec.field(name="leaseMs")
+
+
+class AckBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """Leases to settle or extend, at most 400 in all; processed in the order of these fields."""
+
+    ack: Annotated[
+        Annotated[list[LeaseId], msgspec.Meta(max_length=LEASES_MAX)],
+        describe("Leases of processed messages, which are never redelivered to the consumer."),
+    ] = []
+    nack: Annotated[
+        Annotated[list[NackBody], msgspec.Meta(max_length=LEASES_MAX)],
+        describe("Messages to redeliver, at once or later."),
+    ] = []
+    reject: Annotated[
+        Annotated[list[RejectBody], msgspec.Meta(max_length=LEASES_MAX)],
+        describe("Messages to dead-letter."),
+    ] = []
+    extend: Annotated[
+        Annotated[list[ExtendBody], msgspec.Meta(max_length=LEASES_MAX)], describe("Leases to extend.")
+    ] = []
+    release: Annotated[
+        Annotated[list[LeaseId], msgspec.Meta(max_length=LEASES_MAX)],
+        describe("Leases of messages that were not tried: redelivered at once, without counting as a failed delivery."),
+    ] = []
+
+
+class FailedAnswer(msgspec.Struct, frozen=True):
+    """A lease that could not be settled or extended, and is unchanged."""
+
+    id: Annotated[str, describe("Lease id as sent.")]
+    code: Annotated[
+        str,
+        describe(
+            "The error code: `lease_lost`, `bad_request` or `unknown_priority`. In a pull, it may also be the code "
+            "with which the whole acknowledgement failed."
+        ),
+    ]
+    detail: Annotated[str, describe("Explanation for people.")]
+
+
+class SettledAnswer(msgspec.Struct, frozen=True):
+    """The outcome of an ack request."""
+
+    ok: Annotated[int, describe("Number of leases settled or extended.")]
+    failed: Annotated[list[FailedAnswer], describe("Failed leases, in the order of the request.")]
+
+
+ACK_EXAMPLE = {
+    "ack": ["0.5.3f2a9c4e8b7d61500f1e2d3c4b5a6978"],
+    "nack": [{"id": "0.6.3f2a9c4e8b7d61500f1e2d3c4b5a6978", "delayMs": 5000}],
+}
+_ACK_EXAMPLE = '{"ack": [id], "nack": [{"id": …}], "reject": [{"id": …}], "release": [id]}'
+
+ACK = HttpOperation(
+    id="ack",
+    is_hot=True,
+    summary="Acknowledge",
+    tag="Queues",
+    role=Role.CONSUME,
+    text="Acknowledges, nacks, rejects, extends or releases leases. Each succeeds or fails separately: an expired "
+    "lease fails with `lease_lost` and changes nothing. If all fail, the status is 409 and `details` has `failed`.",
+    headers=(MIN_INDEX,),
+    body=Body(content={JSON: AckBody}, examples={JSON: ACK_EXAMPLE}),
+    replies=(HttpReply(text="The outcome of each lease.", body=SettledAnswer),),
+    problems=("topic_not_found", "lease_lost", *PROBLEMS_OF_WRITES),
+)
+
+
+class AckRoutes:
+    """Handles acknowledgements."""
+
+    def __init__(self, service: Service, *, json_depth_max: int) -> None:
+        self._service = service
+        self._json_depth_max = json_depth_max
+
+    def routes(self) -> list[Route]:
+        return [Route(("POST",), "/v1/topics/{topic}/consumers/{consumer}/ack", self.ack, ACK)]
+
+    async def ack(self, call: Request) -> Response:
+        topic, consumer = read_consumer_path(call)
+        body = read_body(await json_body(call), AckBody, depth_max=self._json_depth_max, example=_ACK_EXAMPLE)
+        actions = _actions(body)
+        if len(actions) > LEASES_MAX:
+            raise bad_field("body", f"the body names {len(actions)} leases; at most {LEASES_MAX} are settled at a time")
+        await wait_min_index(self._service, call)
+        request = SettleRequest(topic=topic, consumer=consumer, actions=actions, deadline_ms=call.deadline_ms)
+        settled = await self._service.settle(request)
+        if settled.failed and not settled.ok_count:
+            raise _nothing_settled(settled)
+        shown = SettledAnswer(settled.ok_count, failed_leases(settled))
+        return Response(encode(shown), index=settled.index, settlement=(request, settled))
+
+
+def read_consumer_path(call: Request) -> tuple[str, str]:
+    """Returns the (topic, consumer) of a route without query parameters. Raises: bad_request, unknown_field."""
+    names = read_name(call.topic, "topic"), read_name(call.variable("consumer"), "consumer")
+    Query(call.query, call.operation.parameters)
+    return names
+
+
+async def json_body(call: Request) -> bytes:
+    """Returns the request's body, which may be empty. Raises: unsupported_media_type if it is not JSON."""
+    if body := await call.body():
+        check_content_type(call.header("Content-Type"), call.header("Content-Encoding"))
+    return body
+
+
+def _actions(body: AckBody) -> list[LeaseAction]:
+    return [
+        *(LeaseAction(kind=ActionKind.ACK, lease_id=name) for name in body.ack),
+        *(
+            LeaseAction(
+                kind=ActionKind.NACK,
+                lease_id=nack.id,
+                ms=AS_RETRIED if nack.delay_ms is None else nack.delay_ms,
+                priority=nack.priority,
+            )
+            for nack in body.nack
+        ),
+        *(
+            LeaseAction(kind=ActionKind.REJECT, lease_id=reject.id, reason=reject.reason or "")
+            for reject in body.reject
+        ),
+        *(LeaseAction(kind=ActionKind.EXTEND, lease_id=extend.id, ms=extend.lease_ms) for extend in body.extend),
+        *(LeaseAction(kind=ActionKind.RELEASE, lease_id=name) for name in body.release),
+    ]
+
+
+def failed_leases(settled: Settled) -> list[FailedAnswer]:
+    return [FailedAnswer(action.lease_id, action.code, action.detail) for action in settled.failed]
+
+
+def _nothing_settled(settled: Settled) -> FalconQError:
+    """Makes the error for a request whose leases all failed, so that clients that check only the status notice."""
+    first, count = settled.failed[0].detail, len(settled.failed)
+    text = f"nothing was settled or extended: {first}" + (f" ({count} leases, see 'failed')" if count > 1 else "")
+    return FalconQError("lease_lost", text, details={"ok": 0, "failed": failed_leases(settled)})

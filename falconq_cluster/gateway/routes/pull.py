@@ -1,0 +1,434 @@
+"""The routes that take messages for a consumer: pull, pull over several topics (/v1/pull), and the basic API's consume.
+
+Each route validates what it can without the topic, makes a `PullRequest`, and renders the `Deliveries` that it gets.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Sequence
+from typing import Annotated, Any, Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from falconq_cluster.auth.caller import Caller
+from falconq_cluster.auth.roles import Role
+from falconq_cluster.broker.api.messages import (
+    EMPTY,
+    ActionKind,
+    Deliveries,
+    FailedAction,
+    LeaseAction,
+    PullRequest,
+    Settled,
+    SettleRequest,
+    TopicsPullRequest,
+)
+from falconq_cluster.errors import FalconQError, bad_field
+from falconq_cluster.gateway.declarations import (
+    CONSUMER_ID,
+    JSON,
+    MIN_INDEX,
+    PARTITION,
+    PROBLEMS_OF_WRITES,
+    Body,
+    HttpOperation,
+    HttpReply,
+    Name,
+    Number,
+    describe,
+)
+from falconq_cluster.gateway.http.access import forbidden
+from falconq_cluster.gateway.http.routing import Request, Response, Route, Settlement
+from falconq_cluster.gateway.parsing.bodies import read_body
+from falconq_cluster.gateway.parsing.fields import read_attempt, read_name
+from falconq_cluster.gateway.parsing.query import Query
+from falconq_cluster.gateway.ports import Service
+from falconq_cluster.gateway.rendering.answers import encode
+from falconq_cluster.gateway.rendering.deliveries import json_array, json_messages
+from falconq_cluster.gateway.rendering.formats import (
+    ACCEPT,
+    MESSAGE_HEADERS,
+    NO_RAW_MESSAGE,
+    Form,
+    batch_envelope,
+    check_count,
+    form_of,
+    render,
+)
+from falconq_cluster.gateway.rendering.shapes import BatchAnswer, MessageAnswer
+from falconq_cluster.gateway.routes.ack import (
+    LEASES_MAX,
+    FailedAnswer,
+    LeaseId,
+    LeaseMs,
+    Level,
+    failed_leases,
+    json_body,
+    read_consumer_path,
+)
+from falconq_cluster.gateway.routes.basic import BATCH, MAX, read_count
+from falconq_cluster.gateway.routes.consistency import wait_min_index
+
+BYTES_MAX = 2**31 - 1
+TOPICS_MAX = 100
+"""Each topic has its own wait, so a pull from 100 topics costs as much as 100 pulls."""
+NO_STORE = {"Cache-Control": "no-store"}
+
+BytesMax = Annotated[
+    Annotated[int, msgspec.Meta(ge=1, le=BYTES_MAX)] | None,
+    describe("Maximum size of all messages, in bytes; one message always fits; default: the node's limit."),
+]
+
+
+class PullBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """Options of a pull."""
+
+    ack: Annotated[
+        Annotated[list[LeaseId], msgspec.Meta(max_length=LEASES_MAX)],
+        describe("Leases to acknowledge before this pull, such as those of the previous pull."),
+    ] = []
+    count: Annotated[
+        Annotated[int, msgspec.Meta(ge=1, le=LEASES_MAX)], describe("Maximum number of messages; default 1.")
+    ] = msgspec.field(name="max", default=1)
+    bytes_max: BytesMax = msgspec.field(name="maxBytes", default=None)
+    wait_ms: Annotated[
+        Annotated[int, msgspec.Meta(ge=0)],
+        describe("How long to wait for a message, in ms; default 0, at most `long_poll_ms_max`."),
+    ] = msgspec.field(name="waitMs", default=0)
+    lease_ms: Annotated[
+        LeaseMs | None, describe("Lease duration, in ms; default: the consumer's or topic's `leaseMs`.")
+    ] = msgspec.field(name="leaseMs", default=None)
+    level_min: Annotated[
+        Level | None, describe("Least urgent level to deliver, by name or number; default: all levels.")
+    ] = msgspec.field(name="minLevel", default=None)
+    auto_commit: Annotated[bool, describe("Settle messages on delivery, without leases; default `false`.")] = (
+        msgspec.field(name="autoCommit", default=False)
+    )
+    attempt: Annotated[
+        str | None,
+        describe(
+            "Retry id, only with `autoCommit`: for five minutes, a retry with the same id returns the same "
+            "messages. With `worker`, a whole number that grows with each new attempt."
+        ),
+    ] = None
+    worker: Annotated[
+        str | None, describe("Worker that makes the `attempt`; only the last attempt of each worker is remembered.")
+    ] = None
+
+
+class LeaseAnswer(msgspec.Struct, frozen=True):
+    """The right to settle one delivery."""
+
+    id: Annotated[str, describe("Lease id, used to settle or extend the lease.")]
+    expires_at: Annotated[
+        str,
+        describe("When the message is redelivered unless settled, by the cluster's clock.", format="date-time"),
+    ] = msgspec.field(name="expiresAt")
+
+
+class DeliveryAnswer(MessageAnswer, frozen=True):
+    """A message delivered to the consumer."""
+
+    lease: Annotated[LeaseAnswer | None, describe("Lease of the message; null with `autoCommit`.")]
+
+
+class DeliveriesAnswer(msgspec.Struct, frozen=True):
+    """The deliveries of one pull."""
+
+    deliveries: Annotated[list[DeliveryAnswer], describe("Deliveries in the order chosen by the topic's scheduler.")]
+    leases: Annotated[
+        Sequence[str],
+        describe("A few ids that together settle all leases of `deliveries`. It is empty if there are no leases."),
+    ]
+    failed: Annotated[
+        list[FailedAnswer] | msgspec.UnsetType, describe("The leases in `ack` that failed, if there are any.")
+    ] = msgspec.UNSET
+
+
+class TopicsPullBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """Topics and options of a pull."""
+
+    topics: Annotated[
+        Annotated[list[str], msgspec.Meta(min_length=1, max_length=TOPICS_MAX)],
+        describe(
+            "Topic names. A prefix followed by `*` matches the existing topics except dead-letter topics. "
+            "`orders/audit` is the topic `orders` with the consumer `audit`."
+        ),
+    ]
+    consumer: Annotated[str, describe("The consumer's name in each topic for which `topics` names no consumer.")]
+    order: Annotated[
+        Literal["listed", "fair"],
+        describe("`listed`: messages of the first topics go first. `fair`: the topics take turns. Default `listed`."),
+    ] = "listed"
+    count: Annotated[
+        Annotated[int, msgspec.Meta(ge=1, le=LEASES_MAX)],
+        describe("Maximum number of messages, of all topics together; default 1."),
+    ] = msgspec.field(name="max", default=1)
+    bytes_max: BytesMax = msgspec.field(name="maxBytes", default=None)
+    wait_ms: Annotated[
+        Annotated[int, msgspec.Meta(ge=0)],
+        describe("How long to wait for a message of any topic, in ms; default 0, at most `long_poll_ms_max`."),
+    ] = msgspec.field(name="waitMs", default=0)
+    lease_ms: Annotated[
+        LeaseMs | None, describe("Lease duration, in ms; default: the consumer's or topic's `leaseMs`.")
+    ] = msgspec.field(name="leaseMs", default=None)
+
+
+class TopicDeliveryAnswer(DeliveryAnswer, frozen=True):
+    """A delivered message, with the topic and consumer under which its lease is settled."""
+
+    topic: Annotated[str, describe("The message's topic.")]
+    consumer: Annotated[str, describe("The consumer's name.")]
+
+
+class TopicsDeliveriesAnswer(msgspec.Struct, frozen=True):
+    """The deliveries of one pull over several topics."""
+
+    deliveries: Annotated[
+        list[TopicDeliveryAnswer], describe("Deliveries grouped by topic, each group in its scheduler's order.")
+    ]
+    reasons: Annotated[
+        dict[str, str],
+        describe(
+            "If there are no deliveries, the reason for each entry of `topics`: `empty`, `paused` or "
+            "`in_flight_full`. Otherwise it is empty."
+        ),
+    ]
+
+
+PULL_EXAMPLE = {"ack": ["0.4.3f2a9c4e8b7d61500f1e2d3c4b5a6978"], "max": 10, "waitMs": 1000, "leaseMs": 30000}
+TOPICS_EXAMPLE = {"topics": ["urgent", "orders"], "consumer": "billing", "max": 10, "waitMs": 1000}
+_TOPICS_EXAMPLE = json.dumps(TOPICS_EXAMPLE)
+_PULL_EXAMPLE = '{"max": 10, "waitMs": 1000, "leaseMs": 30000, "ack": [id]}'
+
+ATTEMPT = Name(
+    name="attempt",
+    text="Retry id, such as a UUID: for five minutes, a retry with the same id returns the same batch. "
+    "With `worker`, a whole number that grows with each new attempt.",
+    example="1769860800000",
+)
+WORKER = Name(
+    name="worker",
+    text="Worker that makes the `attempt`; only the last attempt of each worker is remembered.",
+    example="host-4.1",
+)
+
+PULL = HttpOperation(
+    id="pull",
+    is_hot=True,
+    summary="Pull",
+    tag="Queues",
+    role=Role.CONSUME,
+    has_large_answers=True,
+    text="Leases the consumer's next messages. A leased message is not delivered to the consumer's other clients "
+    "until it is nacked or its lease expires. A missing consumer is created, as the topic's `consumerStart` says.",
+    headers=(ACCEPT, MIN_INDEX),
+    body=Body(content={JSON: PullBody}, is_required=False, examples={JSON: PULL_EXAMPLE}),
+    replies=(
+        HttpReply(text="The next messages.", body=DeliveriesAnswer, headers=MESSAGE_HEADERS),
+        HttpReply(text="There is no message. `FalconQ-Reason` says why.", status=204, headers=("FalconQ-Reason",)),
+    ),
+    problems=(
+        "topic_not_found",
+        "consumer_not_found",
+        "unknown_priority",
+        "leases_full",
+        "attempt_over",
+        "attempts_full",
+        *PROBLEMS_OF_WRITES,
+    ),
+)
+PULL_TOPICS = HttpOperation(
+    id="pullTopics",
+    is_hot=True,
+    summary="Pull from several topics",
+    tag="Queues",
+    role=Role.CONSUME,
+    has_large_answers=True,
+    text="Works like a pull from each topic, with one `max` and one wait that ends as soon as any topic has a message. "
+    "If a topic fails and no other topic has a message, the response is that error. A token needs the role `consume` "
+    "for each named topic, and a pattern matches only topics that it may consume.",
+    headers=(MIN_INDEX,),
+    body=Body(content={JSON: TopicsPullBody}, examples={JSON: TOPICS_EXAMPLE}),
+    replies=(HttpReply(text="The next messages, or why there are none.", body=TopicsDeliveriesAnswer),),
+    problems=("topic_not_found", "consumer_not_found", "leases_full", *PROBLEMS_OF_WRITES),
+)
+
+
+def consume_operation(wait: Number) -> HttpOperation:
+    """Declares the consume operation. The maximum of `wait` depends on the node's settings."""
+    return HttpOperation(
+        id="consume",
+        is_hot=True,
+        summary="Consume the next messages",
+        tag="Messages",
+        role=Role.CONSUME,
+        has_large_answers=True,
+        text="The consumer's position moves before the response is sent, so a lost response loses its messages, "
+        "unless there is an `attempt`. With one, retry until a response has messages, then use a new id.",
+        parameters=(CONSUMER_ID, BATCH, MAX, PARTITION, wait, ATTEMPT, WORKER),
+        headers=(ACCEPT, MIN_INDEX),
+        replies=(
+            HttpReply(text="The next messages, if any.", body=BatchAnswer, headers=("Cache-Control", *MESSAGE_HEADERS)),
+            NO_RAW_MESSAGE,
+        ),
+        problems=(
+            "topic_not_found",
+            "consumer_not_found",
+            "unknown_partition",
+            "messages_in_flight",
+            "attempt_over",
+            "attempts_full",
+            "request_timeout",
+            "body_too_large",
+            *PROBLEMS_OF_WRITES,
+        ),
+    )
+
+
+class PullRoutes:
+    """Handles the three routes that take messages for a consumer."""
+
+    def __init__(self, service: Service, *, long_poll_ms_max: int, json_depth_max: int) -> None:
+        self._service = service
+        self._wait = Number(
+            name="waitMs",
+            text="How long to wait for a message, in ms; default 0.",
+            most=long_poll_ms_max,
+            default=0,
+            example=1000,
+        )
+        self._json_depth_max = json_depth_max
+
+    def routes(self) -> list[Route]:
+        return [
+            Route(("POST",), "/v1/topics/{topic}/consumers/{consumer}/pull", self.pull, PULL),
+            Route(("POST",), "/v1/pull", self.pull_topics, PULL_TOPICS),
+            Route(("GET", "POST"), "/topic/{topic}/consume", self.consume, consume_operation(self._wait)),
+        ]
+
+    async def consume(self, call: Request) -> Response:
+        """Returns the next messages, with the consumer's position already moved past them."""
+        topic = read_name(call.topic, "topic")
+        query = Query(call.query, call.operation.parameters)
+        consumer = query.required_name(CONSUMER_ID)
+        count = read_count(query)
+        form = form_of(call.header(ACCEPT.name))
+        check_count(form, count)
+        partition = query.number(PARTITION)
+        request = self._request(call, topic, consumer, count, query.number_or_default(self._wait))
+        attempt, worker = read_attempt(query.text(ATTEMPT), query.text(WORKER))
+        if call.method == "POST" and await call.body():
+            raise bad_field("body", "consume takes its parameters from the query; send an empty body")
+        await wait_min_index(self._service, call)
+        request = replace(request, is_consume=True, partition=partition, attempt=attempt, worker=worker)
+        return render(await self._service.pull(request), form, batch_envelope, headers=NO_STORE)
+
+    async def pull(self, call: Request) -> Response:
+        """Acknowledges the leases in `ack`, and returns the next messages, or 204 if none arrives within `waitMs`."""
+        topic, consumer = read_consumer_path(call)
+        data = await json_body(call)
+        body = read_body(data, PullBody, depth_max=self._json_depth_max, example=_PULL_EXAMPLE) if data else PullBody()
+        request = self._request(call, topic, consumer, body.count, body.wait_ms)
+        form = form_of(call.header(ACCEPT.name))
+        check_count(form, body.count)
+        attempt, worker = read_attempt(body.attempt, body.worker)
+        if attempt and not body.auto_commit:
+            raise bad_field("attempt", "'attempt' needs 'autoCommit'; leased messages are redelivered automatically")
+        await wait_min_index(self._service, call)
+        settling = asyncio.ensure_future(self._settle_before(call, topic, consumer, body.ack)) if body.ack else None
+        if settling is not None:  # The ack goes first, in the same log entry unless a quota must see its result.
+            await (settling if call.caller.has_in_flight_quota else asyncio.sleep(0))
+        request = replace(
+            request,
+            bytes_max=body.bytes_max,
+            lease_ms=body.lease_ms,
+            level_min=body.level_min,
+            auto_commit=body.auto_commit,
+            attempt=attempt,
+            worker=worker,
+            follows_ack=bool(body.ack),
+        )
+        try:
+            taken = await self._service.pull(request)
+        finally:
+            settlement = None if settling is None else await settling
+        failed = [] if settlement is None else failed_leases(settlement[1])
+        if not taken.slices and (not failed or form is not Form.JSON):
+            form = Form.RAW  # An empty pull gets the 204 of that form, whichever form it accepts.
+
+        def envelope(_: Deliveries, messages: list[Any]) -> DeliveriesAnswer:
+            return DeliveriesAnswer(messages, taken.lease_ids, failed or msgspec.UNSET)
+
+        return replace(render(taken, form, envelope, shows_leases=True), settlement=settlement)
+
+    async def _settle_before(self, call: Request, topic: str, consumer: str, lease_ids: Sequence[str]) -> Settlement:
+        """Acknowledges these leases. An error of the whole request is reported for each lease."""
+        actions = [LeaseAction(kind=ActionKind.ACK, lease_id=lease_id) for lease_id in lease_ids]
+        request = SettleRequest(topic=topic, consumer=consumer, actions=actions, deadline_ms=call.deadline_ms)
+        try:
+            return request, await self._service.settle(request)
+        except FalconQError as error:
+            failed = [FailedAction(lease_id, error.code.code, error.message) for lease_id in lease_ids]
+            return request, Settled(ok_count=0, failed=failed, index=0)
+
+    async def pull_topics(self, call: Request) -> Response:
+        """Returns the next messages of several topics or, after `waitMs`, the reasons why there are none."""
+        Query(call.query, call.operation.parameters)
+        body = read_body(await json_body(call), TopicsPullBody, depth_max=self._json_depth_max, example=_TOPICS_EXAMPLE)
+        consumer = read_name(body.consumer, "consumer")
+        options = self._request(call, "", "", body.count, body.wait_ms)
+        options = replace(options, bytes_max=body.bytes_max, lease_ms=body.lease_ms)
+        await wait_min_index(self._service, call)
+        asked = self._consumers(body.topics, consumer, call.caller)
+        request = TopicsPullRequest(consumers=list(asked), is_fair=body.order == "fair", options=options)
+        taken = await self._service.pull_topics(request)
+        messages = [text for part in taken for text in json_messages(part, shows_leases=True, shows_consumer=True)]
+        reasons = {} if messages else {asked[part.topic, part.consumer or ""]: part.reason or EMPTY for part in taken}
+        shown = TopicsDeliveriesAnswer(json_array(messages), reasons)
+        return Response(encode(shown), index=max(part.index for part in taken), about=list(taken))
+
+    def _request(self, call: Request, topic: str, consumer: str, count: int, wait_ms: int) -> PullRequest:
+        """Makes a request with the fields that all three routes have. Raises: bad_request."""
+        if wait_ms > self._wait.most:
+            raise bad_field("waitMs", f"field 'waitMs' is {wait_ms}; it must be at most {self._wait.most}")
+        return PullRequest(
+            topic=topic,
+            consumer=consumer,
+            count=count,
+            wait_ms=wait_ms,
+            share=call.caller.share,
+            is_revoked=call.caller.is_revoked,
+            deadline_ms=call.deadline_ms + wait_ms,
+        )
+
+    def _consumers(self, words: Sequence[str], consumer: str, caller: Caller) -> dict[tuple[str, str], str]:
+        """Maps each requested (topic, consumer) to its name in the response. Raises: forbidden, topic_not_found."""
+        asked: dict[tuple[str, str], str] = {}
+        for word in words:
+            if word.endswith("*"):
+                for name in self._matching(word[:-1], caller):
+                    asked.setdefault((name, consumer), name)
+                continue
+            topic, slash, other = word.partition("/")
+            read_name(topic, "topics")
+            if not caller.may(Role.CONSUME, topic):
+                raise forbidden(caller, Role.CONSUME, topic)
+            asked.setdefault((topic, read_name(other, "topics") if slash else consumer), word)
+        if not asked:
+            text = f"no topic matches {', '.join(words)}; also name one that may be created while the pull waits"
+            raise FalconQError("topic_not_found", text)
+        if len(asked) > TOPICS_MAX:
+            raise bad_field("topics", f"more than {TOPICS_MAX} topics match 'topics'; pull from fewer at a time")
+        return asked
+
+    def _matching(self, start: str, caller: Caller) -> Sequence[str]:
+        def sees(name: str) -> bool:
+            return name.startswith(start) and caller.may(Role.CONSUME, name)
+
+        # A topic has at most one dead-letter topic.
+        found = self._service.topics_after("", 2 * TOPICS_MAX + 2, sees)
+        return [topic.topic for topic in found if not topic.is_dead_letters]

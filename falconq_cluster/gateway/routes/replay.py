@@ -1,0 +1,120 @@
+"""Replay: GET /v1/topics/{topic}/messages reads a partition page by page, without moving any consumer."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from falconq_cluster.auth.roles import Role
+from falconq_cluster.broker.api.messages import Deliveries
+from falconq_cluster.broker.api.reading import ReplayRequest
+from falconq_cluster.errors import bad_field, quoted
+from falconq_cluster.gateway.declarations import (
+    MIN_INDEX,
+    NDJSON,
+    PARTITION_MAX,
+    PROBLEMS_OF_READS,
+    HttpOperation,
+    HttpReply,
+    Number,
+    Text,
+)
+from falconq_cluster.gateway.http.gate import LoadGate
+from falconq_cluster.gateway.http.routing import Request, Response
+from falconq_cluster.gateway.parsing.fields import read_name
+from falconq_cluster.gateway.parsing.query import Query, read_number, read_query_time_ms
+from falconq_cluster.gateway.ports import Service
+from falconq_cluster.gateway.rendering.formats import (
+    ACCEPT,
+    MESSAGE_HEADERS,
+    NO_RAW_MESSAGE,
+    check_count,
+    form_of,
+    render,
+)
+from falconq_cluster.gateway.rendering.shapes import ReplayAnswer
+from falconq_cluster.gateway.routes.consistency import CONSISTENCY, large_read, next_page
+
+COUNT_DEFAULT = 100
+COUNT_MAX = 1000
+FROM_OFFSET, FROM_TIME = "offset:", "time:"
+
+FROM = Text(
+    name="from",
+    text="Start of the page: `offset:N`, or `time:T` for the first message published at the RFC 3339 time T or "
+    "later; default: the oldest retained message.",
+    pattern="^(offset:[0-9]{1,19}|time:.+)$",
+    example="offset:0",
+)
+MAX = Number(
+    name="max", text="Maximum number of messages in the response.", least=1, most=COUNT_MAX, default=COUNT_DEFAULT
+)
+PARTITION = Number(
+    name="partitionID",
+    text="Partition number; required if the topic has several partitions.",
+    most=PARTITION_MAX,
+)
+REPLAY = HttpOperation(
+    id="replayMessages",
+    summary="Replay a partition",
+    tag="Messages",
+    role=Role.CONSUME,
+    has_large_answers=True,
+    text="Returns messages in offset order, and moves no consumer. An offset that is no longer retained gets 410, "
+    "with the oldest retained offset as `firstOffset` in `details`.",
+    parameters=(FROM, MAX, PARTITION, CONSISTENCY),
+    headers=(ACCEPT, MIN_INDEX),
+    replies=(
+        HttpReply(text="One page.", body=ReplayAnswer, headers=("Link", *MESSAGE_HEADERS)),
+        HttpReply(text="The same page as NDJSON.", body={"type": "string"}, content_type=NDJSON, headers=("Link",)),
+        NO_RAW_MESSAGE,
+    ),
+    problems=("topic_not_found", "unknown_partition", "offset_gone", *PROBLEMS_OF_READS),
+)
+
+_OFFSET = Number(name="from", text="Offset in `from`.")
+
+
+async def replay(service: Service, gate: LoadGate, call: Request) -> Response:
+    """Returns one page of a partition's messages."""
+    topic = read_name(call.topic, "topic")
+    query = Query(call.query, call.operation.parameters)
+    offset, at_ms = read_from(query.text(FROM))
+    request = ReplayRequest(
+        topic=topic,
+        partition=query.number(PARTITION),
+        offset=offset,
+        at_ms=at_ms,
+        limit=query.number_or_default(MAX),
+    )
+    form = form_of(call.header(ACCEPT.name))
+    check_count(form, request.limit)
+    async with large_read(service, gate, call, query, request.limit):
+        page = await service.replay(request)
+        return render(page, form, _envelope, headers=_next_page(request, page, query))
+
+
+def _envelope(page: Deliveries, messages: list[Any]) -> ReplayAnswer:
+    assert page.partition is not None
+    assert page.next_offset is not None
+    following = f"{FROM_OFFSET}{page.next_offset}" if page.has_more else None
+    return ReplayAnswer(page.topic, page.partition, messages, page.count, page.next_offset, following)
+
+
+def read_from(value: str | None) -> tuple[int | None, int | None]:
+    """Parses `from` into (offset, time in ms), of which at most one is set. Raises: bad_request."""
+    if value is None:
+        return None, None
+    if value.startswith(FROM_OFFSET):
+        return read_number(value.removeprefix(FROM_OFFSET), _OFFSET), None
+    if value.startswith(FROM_TIME):
+        return None, read_query_time_ms(value.removeprefix(FROM_TIME), "from")
+    raise bad_field("from", f"parameter 'from' is {quoted(value)}; write offset:0 or time:2026-01-31T12:00:00Z")
+
+
+def _next_page(request: ReplayRequest, page: Deliveries, asked: Query) -> dict[str, str]:
+    if not page.has_more:
+        return {}
+    query: dict[str, int | str] = {FROM.name: f"{FROM_OFFSET}{page.next_offset}", MAX.name: request.limit}
+    if request.partition is not None:
+        query[PARTITION.name] = request.partition
+    return next_page(f"/v1/topics/{request.topic}/messages", query, asked)

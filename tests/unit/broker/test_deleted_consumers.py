@@ -1,0 +1,57 @@
+"""A poll that has waited never brings back its deleted consumer."""
+
+from __future__ import annotations
+
+import pytest
+
+from falconq_cluster.machine.commands.consumers import DeleteConsumer
+from falconq_cluster.machine.versions import EXISTING_CONSUMER_VERSION
+from tests.unit.broker.loopback import append
+from tests.unit.broker.test_pulls import Consumer
+from tests.unit.broker.test_topic_pulls import Rig
+
+POLLS = {
+    "pull": lambda rig: rig.pull("n2", wait_ms=5_000),
+    "consume": lambda rig: Consumer(rig.pulls["n2"], wait_ms=5_000),
+    "topics": lambda rig: rig.ask("t", "u", wait_ms=5_000),
+}
+
+
+def race(kind, version):
+    """Wakes a poll at the follower, and deletes its consumer at the leader before the poll's pull gets there."""
+    rig = Rig()
+    for number in range(2, version + 1):
+        rig.cluster.raise_version(number)
+    for topic in ("t", "u"):
+        rig.put(topic, '"old"')
+    Consumer(rig.pulls["n1"])
+    Consumer(rig.pulls["n1"], topic="u")
+    rig.cluster.settle()
+    poll = POLLS[kind](rig)
+    rig.cluster.settle()
+    assert not poll.answers
+    leader = rig.cluster["n1"]
+    leader.submit(append('"new"'))
+    rig.cluster.turn()
+    leader.submit(DeleteConsumer(0, "t", "c"))
+    leader.step()
+    rig.cluster.settle()
+    return rig, poll
+
+
+@pytest.mark.parametrize("kind", POLLS)
+def test_a_woken_poll_gets_nothing_if_its_consumer_is_deleted_first(kind):
+    rig, poll = race(kind, EXISTING_CONSUMER_VERSION)
+    assert not rig.cluster["n1"].proposals.views().consumer_exists("t", "c")
+    rig.cluster.advance(5_100)
+    assert poll.got == []
+    assert not rig.cluster["n1"].proposals.views().consumer_exists("t", "c")
+    POLLS[kind](rig)  # A new request may create the consumer.
+    rig.cluster.settle()
+    assert rig.cluster["n1"].proposals.views().consumer_exists("t", "c")
+
+
+@pytest.mark.parametrize("kind", POLLS)
+def test_until_all_members_are_upgraded_the_poll_proposes_the_pull_that_they_know(kind):
+    _, poll = race(kind, EXISTING_CONSUMER_VERSION - 1)
+    assert len(poll.got) == 1
