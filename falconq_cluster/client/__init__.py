@@ -1,11 +1,12 @@
-"""The Python client: `AsyncClient` and `Client` have the same methods; docs/client.md shows how they are used."""
+"""The Python client. `Client` and `AsyncClient` have the same methods; docs/client.md shows how to use them."""
 
 from falconq_cluster.client.answers import Consumer, DeadLetter, Lease, Message, Page, Published, Settled, Topic
 from falconq_cluster.client.async_client import AsyncClient
 from falconq_cluster.client.calls.messages import NewMessage
 from falconq_cluster.client.calls.queues import Extend, Nack, Reject
 from falconq_cluster.client.client import Client
-from falconq_cluster.client.errors import ProblemError, UnknownOutcome, Unreachable
+from falconq_cluster.client.errors import ProblemError, ProxyError, UnknownOutcome, Unreachable
+from falconq_cluster.client.leased import AsyncLeasedMessage, LeasedMessage
 from falconq_cluster.client.producers.async_producer import AsyncProducer
 from falconq_cluster.client.producers.producer import Producer
 from falconq_cluster.client.workers.async_worker import AsyncWorker
@@ -14,6 +15,7 @@ from falconq_cluster.client.workers.worker import Worker
 
 __all__ = (
     "AsyncClient",
+    "AsyncLeasedMessage",
     "AsyncProducer",
     "AsyncWorker",
     "Client",
@@ -21,12 +23,14 @@ __all__ = (
     "DeadLetter",
     "Extend",
     "Lease",
+    "LeasedMessage",
     "Message",
     "Nack",
     "NewMessage",
     "Page",
     "ProblemError",
     "Producer",
+    "ProxyError",
     "Published",
     "Reject",
     "RejectMessage",

@@ -1,20 +1,41 @@
-"""What the client returns: one frozen struct for each kind of answer.
+"""The results that the client returns, with one frozen struct for each kind of response.
 
 Rules:
-- Ids, log indexes and the tokens of leases are opaque strings.
-- A field that this version does not know is ignored, so newer nodes can be asked.
+- Ids, log indexes and lease ids are opaque strings.
+- Unknown fields are ignored, so the client works with newer nodes.
 """
 
 from __future__ import annotations
 
 from base64 import b64decode
+from functools import cached_property
 from typing import Any
 
 import msgspec
 
 
 class Answer(msgspec.Struct, frozen=True, rename="camel"):
-    """The base: fields are in camelCase in JSON."""
+    """The base of all results. Their fields are in camelCase in JSON."""
+
+
+class _WithBody(Answer, frozen=True, dict=True):
+    """The base of results that have the fields `id`, `message` and `headers`."""
+
+    id: str
+    message: Any
+    """The JSON value that was published."""
+
+    @cached_property
+    def raw(self) -> bytes:
+        """The JSON text of `message` as it is stored. Publish `msgspec.Raw(raw)` to pass it on unchanged."""
+        return msgspec.json.encode(self.message)
+
+    @property
+    def data(self) -> bytes:
+        """The bytes of a binary message. Raises: TypeError for any other message."""
+        if not isinstance(self.message, str) or (getattr(self, "headers", None) or {}).get("encoding") != "base64":
+            raise TypeError(f"message {self.id} was not published as bytes; read its value from `message`")
+        return b64decode(self.message)
 
 
 class Published(Answer, frozen=True):
@@ -24,13 +45,13 @@ class Published(Answer, frozen=True):
     id: str | None = None
     partition: int | None = msgspec.field(name="partitionID", default=None)
     offset: int | None = None
-    """None while the message is delayed."""
+    """The offset is None while the message is delayed."""
     priority: str | None = None
     duplicate: bool = False
     """Whether an earlier publish with the same key appended it."""
     due_at: str | None = None
     index: str = msgspec.field(name="FalconQ-Index", default="")
-    """For `min_index` of a read that has to show the message; from the answer's header."""
+    """Pass this as `min_index` to a read that must show the message."""
 
 
 class Lease(Answer, frozen=True):
@@ -40,12 +61,9 @@ class Lease(Answer, frozen=True):
     expires_at: str
 
 
-class Message(Answer, frozen=True):
-    """A stored message, and under a lease if it was pulled."""
+class Message(_WithBody, frozen=True):
+    """A stored message. It has a lease if it was pulled."""
 
-    id: str
-    message: Any
-    """The JSON value that was published."""
     priority: str
     offset: int
     partition: int = msgspec.field(name="partitionID")
@@ -53,38 +71,31 @@ class Message(Answer, frozen=True):
     headers: dict[str, str] | None = None
     partition_key: str | None = None
     delivery_count: int = 0
-    """This delivery and the failed ones before it; 0 if it was only looked at."""
+    """The number of deliveries, including this one. It is 0 for a peek or a replay."""
     lease: Lease | None = None
     topic: str | None = None
     consumer: str | None = None
-    """Both of a pull over several topics alone."""
-
-    @property
-    def data(self) -> bytes:
-        """The bytes of a binary message. Raises: TypeError for any other."""
-        if not isinstance(self.message, str) or (self.headers or {}).get("encoding") != "base64":
-            raise TypeError(f"message {self.id} was not published as bytes; read its value from `message`")
-        return b64decode(self.message)
+    """`topic` and `consumer` are set on the results of `pull` and `pull_topics`."""
 
 
 class Page(Answer, frozen=True):
-    """Messages of a replay or a peek."""
+    """A page of messages from a replay or a peek."""
 
     messages: list[Message]
     following: str | int | None = msgspec.field(name="next", default=None)
-    """What asks for the next page; None on the last one."""
+    """The start of the next page, or None on the last page."""
 
 
 class Consumed(Answer, frozen=True):
-    """Messages that are settled already."""
+    """The result of `consume`. Its messages are already acknowledged."""
 
     messages: list[Message]
     reason: str | None = None
-    """Why there are none."""
+    """The reason why there are no messages."""
 
 
 class FailedLease(Answer, frozen=True):
-    """A lease for which nothing was changed."""
+    """A lease that could not be settled or extended."""
 
     id: str
     code: str
@@ -92,24 +103,24 @@ class FailedLease(Answer, frozen=True):
 
 
 class Batch(Answer, frozen=True):
-    """The answer to a worker's pull."""
+    """The response to a worker's pull."""
 
     deliveries: list[Message] = []
     leases: list[str] = []
     """Ids that together stand for all of these deliveries."""
     failed: list[FailedLease] = []
-    """Of the leases that the pull acknowledged."""
+    """The leases that the pull was to acknowledge and could not."""
 
 
 class Settled(Answer, frozen=True):
-    """What became of leases. After a broken connection, those that its request settled are among `failed`."""
+    """The result of `settle`. After a retry, `failed` also lists the leases that the first request settled."""
 
     ok: int
     failed: list[FailedLease] = []
 
 
 class Topic(Answer, frozen=True):
-    """A topic; `settings` can be put back."""
+    """A topic. Its `settings` can be passed to `put_topic`."""
 
     name: str
     settings: dict[str, Any]
@@ -117,7 +128,7 @@ class Topic(Answer, frozen=True):
     created_at: str
     dead_letter_count: int = 0
     stored_count: int = 0
-    """Messages that it keeps, read or unread."""
+    """The number of stored messages, delivered or not."""
     stored_bytes: int = 0
 
 
@@ -134,26 +145,26 @@ class Consumer(Answer, frozen=True):
     paused: bool
     created_at: str
     lag: dict[str, int]
-    """Level -> number of messages that were not delivered yet."""
+    """The number of undelivered messages of each priority level."""
     oldest_age_ms: dict[str, int | None] = {}
-    """Level -> age of the oldest message that was not delivered yet; None if there is none."""
+    """The age of the oldest undelivered message of each level, or None if the level has none."""
     in_flight: int = 0
     returned: int = 0
     lost: dict[str, int] = {}
 
     @property
     def lag_count(self) -> int:
-        """Messages of all levels that were not delivered yet."""
+        """The number of undelivered messages of all levels."""
         return sum(self.lag.values())
 
     @property
     def oldest_ms(self) -> int | None:
-        """Age of the oldest message of all levels that was not delivered yet."""
+        """The age of the oldest undelivered message of all levels."""
         return max((age for age in self.oldest_age_ms.values() if age is not None), default=None)
 
 
 class Member(Answer, frozen=True):
-    """A node as another one sees it."""
+    """A member of the cluster, as the responding node sees it."""
 
     id: str
     state: str | None = None
@@ -162,9 +173,9 @@ class Member(Answer, frozen=True):
     match_index: int | None = None
     lag_ms: int | None = None
     version: str | None = None
-    """Its release; None while it is not connected."""
+    """The member's release, or None while it is not connected."""
     leaving: bool = False
-    """Whether it is to be removed."""
+    """Whether the member is being removed."""
 
 
 class Disk(Answer, frozen=True):
@@ -175,7 +186,7 @@ class Disk(Answer, frozen=True):
 
 
 class Cluster(Answer, frozen=True):
-    """The cluster as the node sees it that answered."""
+    """The cluster as the responding node sees it."""
 
     node: str
     state: str
@@ -186,15 +197,15 @@ class Cluster(Answer, frozen=True):
     nodes: list[Member]
     cluster_id: str | None = msgspec.field(name="clusterID", default=None)
     disk: Disk | None = None
-    """Of the node that answered."""
+    """The disk of the responding node."""
     cluster_version: int | None = None
-    """What all members can read; it rises when all have been upgraded."""
+    """The data format that all members can read. It rises when all have been upgraded."""
     awaited_upgrades: list[str] = []
-    """Members that keep it from rising."""
+    """The members that must be upgraded before the cluster version rises."""
 
 
 class Origin(Answer, frozen=True):
-    """Where a dead letter was before."""
+    """The original position of a dead letter."""
 
     topic: str
     id: str | None = None
@@ -202,11 +213,9 @@ class Origin(Answer, frozen=True):
     offset: int | None = None
 
 
-class DeadLetter(Answer, frozen=True):
-    """A message that could not be processed, and why."""
+class DeadLetter(_WithBody, frozen=True):
+    """A message that could not be processed, with the reason."""
 
-    id: str
-    message: Any
     priority: str
     reason: str | None
     consumer: str | None
@@ -218,7 +227,7 @@ class DeadLetter(Answer, frozen=True):
 
 
 class Redriven(Answer, frozen=True):
-    """Dead letters that move back."""
+    """The dead letters that a redrive moves back to their topic."""
 
     topic: str
     dead_letter_topic: str

@@ -1,8 +1,8 @@
 """The client for asyncio.
 
 Rules:
-- Its methods are those of `Client`, and what they ask is built in one place, `calls/`.
-- Every call has a deadline; `within` sets another one.
+- It has the same methods as `Client`. Both build their requests in `calls/`.
+- Every call has a timeout, which `within` changes.
 """
 
 from __future__ import annotations
@@ -32,8 +32,10 @@ from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.connections.nodes import Nodes
 from falconq_cluster.client.errors import BadRequest, TopicNotFound
 from falconq_cluster.client.event_stream import PAUSE_S, Following
+from falconq_cluster.client.leased import AsyncLeasedMessage, leased
 from falconq_cluster.client.producers.accumulator import OnDelivery
 from falconq_cluster.client.producers.async_producer import AsyncProducer
+from falconq_cluster.client.values import Duration, milliseconds, seconds
 from falconq_cluster.client.workers.async_worker import (
     CONCURRENCY,
     LEASE_MS,
@@ -47,15 +49,15 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 LOCAL = "http://localhost:8080"
-"""Where `falconq serve` listens."""
+"""The default address of `falconq serve`."""
 TIMEOUT_S = 30.0
 DELIVERY_S = 120.0
-"""How long a producer tries to deliver a batch: longer than a cluster restarts."""
+"""How long a producer retries a batch. A whole cluster restarts in less time."""
 MEMORY_BYTES_MAX = 32 * 1024 * 1024
 
 
 def _asks(build: Callable[P, Call[T]]) -> Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]]:
-    """The method that makes this call."""
+    """Returns a client method that builds this call and sends it."""
 
     @wraps(build)
     async def ask(self: AsyncClient, /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -64,8 +66,20 @@ def _asks(build: Callable[P, Call[T]]) -> Callable[Concatenate[AsyncClient, P], 
     return ask
 
 
+def _pulls(
+    build: Callable[P, Call[list[Message]]],
+) -> Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, list[AsyncLeasedMessage]]]:
+    """Like `_asks`, for a call whose messages can then settle themselves."""
+
+    @wraps(build)
+    async def pull(self: AsyncClient, /, *args: P.args, **kwargs: P.kwargs) -> list[AsyncLeasedMessage]:
+        return leased(AsyncLeasedMessage, await self.ask(build(*args, **kwargs)), self.ask)
+
+    return pull
+
+
 class AsyncClient:
-    """All that a cluster can be asked, through any of its nodes; `async with` closes its connections."""
+    """A client for a whole cluster, through any of its nodes. `async with` closes its connections at the end."""
 
     def __init__(
         self,
@@ -73,17 +87,17 @@ class AsyncClient:
         *,
         token: str | Path | None = None,
         ca_file: str | None = None,
-        timeout_s: float = TIMEOUT_S,
+        timeout_s: Duration = TIMEOUT_S,
     ) -> None:
-        """`urls`: some or all nodes, as a list or with commas. `timeout_s`: for each call with all its retries.
+        """`urls` names some or all nodes, as a list or separated by commas. `timeout_s` bounds a call with its retries.
 
-        `token`: an access token, if the cluster wants one, or the path of a file with it, which is read for each
-        request. `ca_file`: certificates that sign those of the nodes.
+        `token` is an access token, or the `Path` of a file that is read for each request. `ca_file` holds the
+        certificate authority of https addresses.
         """
         self._transport = AsyncTransport(
             Nodes(urls, now=time.monotonic, chance=random.random), Credentials(token, ca_file)
         )
-        self._timeout_s = timeout_s
+        self._timeout_s = seconds(timeout_s)
         self._attempts = OpenAttempts()
 
     async def __aenter__(self) -> Self:
@@ -98,14 +112,14 @@ class AsyncClient:
         """Closes all connections."""
         await self._transport.close()
 
-    def within(self, timeout_s: float) -> Self:
-        """The same client with another deadline for its calls."""
+    def within(self, timeout_s: Duration) -> Self:
+        """Returns a view of this client that has another timeout and shares its connections."""
         other = copy.copy(self)
-        other._timeout_s = timeout_s  # noqa: SLF001 (of its own class)
+        other._timeout_s = seconds(timeout_s)  # noqa: SLF001 (an instance of this class)
         return other
 
     async def ask(self, call: Call[T]) -> T:
-        """The result of any call. Raises: ProblemError."""
+        """Sends any call and returns its result. Raises: ProblemError."""
         return await self._transport.ask(call, self._timeout_s)
 
     publish = _asks(of_messages.publish)
@@ -117,8 +131,8 @@ class AsyncClient:
     change_message = _asks(of_messages.change_message)
     cancel_message = _asks(of_messages.cancel_message)
 
-    pull = _asks(of_queues.pull)
-    pull_topics = _asks(of_queues.pull_topics)
+    pull = _pulls(of_queues.pull)
+    pull_topics = _pulls(of_queues.pull_topics)
     settle = _asks(of_queues.settle)
     forward = _asks(of_messages.forward)
 
@@ -148,9 +162,9 @@ class AsyncClient:
     revoke_token = _asks(of_cluster.revoke_token)
 
     async def consume(
-        self, topic: str, consumer: str, *, count: int = 1, wait_ms: int = 0, attempt: str | None = None
+        self, topic: str, consumer: str, *, count: int = 1, wait_ms: Duration = 0, attempt: str | None = None
     ) -> Consumed:
-        """Takes the next messages for good: what the caller does not finish is not delivered again."""
+        """Returns the next messages and acknowledges them at once, so they are never delivered again."""
         with self._attempts.next(topic, consumer, attempt) as used:
             call = of_messages.consume(topic, consumer, count=count, wait_ms=wait_ms, attempt=used.id)
             return used.answered(await self.ask(call))
@@ -159,21 +173,21 @@ class AsyncClient:
         self,
         topic: str,
         *,
-        linger_ms: int = 5,
+        linger_ms: Duration = 5,
         memory_bytes_max: int = MEMORY_BYTES_MAX,
         on_delivery: OnDelivery | None = None,
         exactly_once: bool = True,
-        delivery_s: float = DELIVERY_S,
+        delivery_s: Duration = DELIVERY_S,
     ) -> AsyncProducer:
-        """Publishes many messages in few requests, and tries each for at least `delivery_s`; see docs/client.md."""
+        """Returns a producer, which publishes messages in batches and retries each batch for at least `delivery_s`."""
 
         async def ask(call: Call[T]) -> T:
-            return await self._transport.ask(call, max(self._timeout_s, delivery_s))
+            return await self._transport.ask(call, max(self._timeout_s, seconds(delivery_s)))
 
         return AsyncProducer(
             ask,
             topic,
-            linger_ms=linger_ms,
+            linger_ms=milliseconds(linger_ms),
             memory_bytes_max=memory_bytes_max,
             on_delivery=on_delivery,
             exactly_once=exactly_once,
@@ -185,29 +199,33 @@ class AsyncClient:
         consumer: str,
         *,
         concurrency: int = CONCURRENCY,
-        lease_ms: int = LEASE_MS,
-        wait_ms: int = WAIT_MS,
-        stop_s: float = STOP_S,
+        lease_ms: Duration = LEASE_MS,
+        wait_ms: Duration = WAIT_MS,
+        stop_s: Duration = STOP_S,
         pull_max: int = LEASES_MAX,
     ) -> AsyncWorker:
-        """Runs a function for each message of a consumer, `concurrency` at a time.
+        """Returns a worker, which runs a handler for each message of a consumer, `concurrency` at a time.
 
-        Others get a message `lease_ms` after this process died. A node holds a pull for `wait_ms` when there is
-        nothing. After a stop, handlers may go on for `stop_s`. One pull asks for at most `pull_max` messages; with a
-        higher `concurrency`, several are under way at a time.
+        If this process dies, other workers get its messages after `lease_ms`. A pull waits up to `wait_ms` for
+        messages. After a stop, handlers may run for another `stop_s`. One pull requests at most `pull_max` messages,
+        so a higher `concurrency` uses several pulls at a time.
         """
         options = WorkerOptions(
-            concurrency=concurrency, lease_ms=lease_ms, wait_ms=wait_ms, stop_s=stop_s, pull_max=pull_max
+            concurrency=concurrency,
+            lease_ms=milliseconds(lease_ms),
+            wait_ms=milliseconds(wait_ms),
+            stop_s=seconds(stop_s),
+            pull_max=pull_max,
         )
         return AsyncWorker(self._transport.ask, topic, consumer, options, timeout_s=self._timeout_s)
 
     async def events(
-        self, topic: str, consumer: str, *, lease_ms: int | None = None, shared: bool = False
+        self, topic: str, consumer: str, *, lease_ms: Duration | None = None, shared: bool = False
     ) -> AsyncGenerator[Message, None]:
-        """Yields a consumer's messages as they come, over any failures of nodes.
+        """Yields a consumer's messages as they arrive, and continues at another node when one fails.
 
-        A message is acknowledged when the next one is asked for, soon after. It ends when another stream takes its
-        place, or the topic is deleted.
+        A message is acknowledged soon after the caller requests the next one. The stream ends when another stream
+        replaces it or the topic is deleted.
         """
         following = Following(topic, consumer, lease_ms=lease_ms, shared=shared)
         try:
@@ -229,7 +247,7 @@ class AsyncClient:
                 await self.settle(topic, consumer, ack=done)
 
     async def backup(self) -> AsyncGenerator[bytes, None]:
-        """Yields all that a node shows, for `falconq backup check` and `falconq node restore`."""
+        """Yields the bytes of a backup. Verify the saved file with `falconq backup check`."""
         async with self._transport.open(of_cluster.backup(), self._timeout_s) as stream:
             async for part in stream.parts():
                 yield part

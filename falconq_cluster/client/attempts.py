@@ -1,12 +1,13 @@
-"""Attempts of consumes that have had no messages yet.
+"""The attempt ids of `consume` calls that have not received messages yet.
 
 Rules:
-- An id is used again until an answer has messages: a request that was given up may still take some under it.
-- No two calls have one id at the same time, also in threads.
+- An id is reused until a response has messages, because an abandoned request may still take messages under it.
+- No two calls use the same id at the same time, whether in threads or in forked processes.
 """
 
 from __future__ import annotations
 
+import os
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -29,15 +30,15 @@ class OpenAttempt:
 
 
 class OpenAttempts:
-    """Those of one client: for each consumer, at most as many as it ever had calls at a time."""
+    """The open attempts of one client. A consumer has at most as many as it ever had concurrent calls."""
 
     def __init__(self) -> None:
-        self._ids: dict[tuple[str, str], deque[str]] = {}
+        self._ids: dict[tuple[int, str, str], deque[str]] = {}
 
     @contextmanager
     def next(self, topic: str, consumer: str, own: str | None) -> Iterator[OpenAttempt]:
-        """The oldest open attempt, or a new one. A caller with an id of its `own` repeats that itself."""
-        ids = deque([own]) if own else self._ids.setdefault((topic, consumer), deque())
+        """Yields the oldest open attempt or a new one. A caller that passes its `own` id handles retries itself."""
+        ids = deque([own]) if own else self._ids.setdefault((os.getpid(), topic, consumer), deque())
         try:
             attempt = OpenAttempt(ids.popleft())
         except IndexError:

@@ -1,8 +1,8 @@
-"""The client for programs without asyncio.
+"""The blocking client.
 
 Rules:
-- Its methods are those of `AsyncClient`, and what they ask is built in one place, `calls/`.
-- It starts no thread; several threads may share it.
+- It has the same methods as `AsyncClient`. Both build their requests in `calls/`.
+- It starts no thread. Threads may share it, and it keeps working after a fork.
 """
 
 from __future__ import annotations
@@ -32,8 +32,10 @@ from falconq_cluster.client.connections.nodes import Nodes
 from falconq_cluster.client.connections.transport import Transport
 from falconq_cluster.client.errors import BadRequest, TopicNotFound
 from falconq_cluster.client.event_stream import PAUSE_S, Following
+from falconq_cluster.client.leased import LeasedMessage, leased
 from falconq_cluster.client.producers.accumulator import OnDelivery
 from falconq_cluster.client.producers.producer import Producer
+from falconq_cluster.client.values import Duration, milliseconds, seconds
 from falconq_cluster.client.workers.async_worker import CONCURRENCY, LEASE_MS, STOP_S, WAIT_MS, WorkerOptions
 from falconq_cluster.client.workers.worker import Worker
 
@@ -42,7 +44,7 @@ T = TypeVar("T")
 
 
 def _asks(build: Callable[P, Call[T]]) -> Callable[Concatenate[Client, P], T]:
-    """The method that makes this call."""
+    """Returns a client method that builds this call and sends it."""
 
     @wraps(build)
     def ask(self: Client, /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -51,8 +53,18 @@ def _asks(build: Callable[P, Call[T]]) -> Callable[Concatenate[Client, P], T]:
     return ask
 
 
+def _pulls(build: Callable[P, Call[list[Message]]]) -> Callable[Concatenate[Client, P], list[LeasedMessage]]:
+    """Like `_asks`, for a call whose messages can then settle themselves."""
+
+    @wraps(build)
+    def pull(self: Client, /, *args: P.args, **kwargs: P.kwargs) -> list[LeasedMessage]:
+        return leased(LeasedMessage, self.ask(build(*args, **kwargs)), self.ask)
+
+    return pull
+
+
 class Client:
-    """All that a cluster can be asked, through any of its nodes; `with` closes its connections."""
+    """A client for a whole cluster, through any of its nodes. `with` closes its connections at the end."""
 
     def __init__(
         self,
@@ -60,16 +72,16 @@ class Client:
         *,
         token: str | Path | None = None,
         ca_file: str | None = None,
-        timeout_s: float = TIMEOUT_S,
+        timeout_s: Duration = TIMEOUT_S,
     ) -> None:
-        """`urls`: some or all nodes, as a list or with commas. `timeout_s`: for each call with all its retries.
+        """`urls` names some or all nodes, as a list or separated by commas. `timeout_s` bounds a call with its retries.
 
-        `token`: an access token, if the cluster wants one, or the path of a file with it, which is read for each
-        request. `ca_file`: certificates that sign those of the nodes.
+        `token` is an access token, or the `Path` of a file that is read for each request. `ca_file` holds the
+        certificate authority of https addresses.
         """
         nodes = Nodes(urls, now=time.monotonic, chance=random.random)
         self._transport = Transport(nodes, Credentials(token, ca_file))
-        self._timeout_s = timeout_s
+        self._timeout_s = seconds(timeout_s)
         self._attempts = OpenAttempts()
 
     def __enter__(self) -> Self:
@@ -84,14 +96,14 @@ class Client:
         """Closes all connections that are not in use."""
         self._transport.close()
 
-    def within(self, timeout_s: float) -> Self:
-        """The same client with another deadline for its calls."""
+    def within(self, timeout_s: Duration) -> Self:
+        """Returns a view of this client that has another timeout and shares its connections."""
         other = copy.copy(self)
-        other._timeout_s = timeout_s  # noqa: SLF001 (of its own class)
+        other._timeout_s = seconds(timeout_s)  # noqa: SLF001 (an instance of this class)
         return other
 
     def ask(self, call: Call[T]) -> T:
-        """The result of any call. Raises: ProblemError."""
+        """Sends any call and returns its result. Raises: ProblemError."""
         return self._transport.ask(call, self._timeout_s)
 
     publish = _asks(of_messages.publish)
@@ -103,8 +115,8 @@ class Client:
     change_message = _asks(of_messages.change_message)
     cancel_message = _asks(of_messages.cancel_message)
 
-    pull = _asks(of_queues.pull)
-    pull_topics = _asks(of_queues.pull_topics)
+    pull = _pulls(of_queues.pull)
+    pull_topics = _pulls(of_queues.pull_topics)
     settle = _asks(of_queues.settle)
     forward = _asks(of_messages.forward)
 
@@ -134,9 +146,9 @@ class Client:
     revoke_token = _asks(of_cluster.revoke_token)
 
     def consume(
-        self, topic: str, consumer: str, *, count: int = 1, wait_ms: int = 0, attempt: str | None = None
+        self, topic: str, consumer: str, *, count: int = 1, wait_ms: Duration = 0, attempt: str | None = None
     ) -> Consumed:
-        """Takes the next messages for good: what the caller does not finish is not delivered again."""
+        """Returns the next messages and acknowledges them at once, so they are never delivered again."""
         with self._attempts.next(topic, consumer, attempt) as used:
             call = of_messages.consume(topic, consumer, count=count, wait_ms=wait_ms, attempt=used.id)
             return used.answered(self.ask(call))
@@ -145,17 +157,19 @@ class Client:
         self,
         topic: str,
         *,
-        linger_ms: int = 5,
+        linger_ms: Duration = 5,
         on_delivery: OnDelivery | None = None,
         exactly_once: bool = True,
-        delivery_s: float = DELIVERY_S,
+        delivery_s: Duration = DELIVERY_S,
     ) -> Producer:
-        """Publishes many messages in few requests, and tries each for at least `delivery_s`; see docs/client.md."""
+        """Returns a producer, which publishes messages in batches and retries each batch for at least `delivery_s`."""
 
         def ask(call: Call[T]) -> T:
-            return self._transport.ask(call, max(self._timeout_s, delivery_s))
+            return self._transport.ask(call, max(self._timeout_s, seconds(delivery_s)))
 
-        return Producer(ask, topic, linger_ms=linger_ms, on_delivery=on_delivery, exactly_once=exactly_once)
+        return Producer(
+            ask, topic, linger_ms=milliseconds(linger_ms), on_delivery=on_delivery, exactly_once=exactly_once
+        )
 
     def worker(
         self,
@@ -163,31 +177,35 @@ class Client:
         consumer: str,
         *,
         concurrency: int = CONCURRENCY,
-        lease_ms: int = LEASE_MS,
-        wait_ms: int = WAIT_MS,
-        stop_s: float = STOP_S,
+        lease_ms: Duration = LEASE_MS,
+        wait_ms: Duration = WAIT_MS,
+        stop_s: Duration = STOP_S,
         pull_max: int = LEASES_MAX,
     ) -> Worker:
-        """Runs a function for each message of a consumer, `concurrency` at a time.
+        """Returns a worker, which runs a handler for each message of a consumer, `concurrency` at a time.
 
-        Others get a message `lease_ms` after this process died. A node holds a pull for `wait_ms` when there is
-        nothing. After a stop, handlers may go on for `stop_s`. One pull asks for at most `pull_max` messages; with a
-        higher `concurrency`, several are under way at a time.
+        If this process dies, other workers get its messages after `lease_ms`. A pull waits up to `wait_ms` for
+        messages. After a stop, handlers may run for another `stop_s`. One pull requests at most `pull_max` messages,
+        so a higher `concurrency` uses several pulls at a time.
         """
         options = WorkerOptions(
-            concurrency=concurrency, lease_ms=lease_ms, wait_ms=wait_ms, stop_s=stop_s, pull_max=pull_max
+            concurrency=concurrency,
+            lease_ms=milliseconds(lease_ms),
+            wait_ms=milliseconds(wait_ms),
+            stop_s=seconds(stop_s),
+            pull_max=pull_max,
         )
         return Worker(
             [node.url for node in self._transport.nodes.all], topic, consumer, options, self._transport.credentials
         )
 
     def events(
-        self, topic: str, consumer: str, *, lease_ms: int | None = None, shared: bool = False
+        self, topic: str, consumer: str, *, lease_ms: Duration | None = None, shared: bool = False
     ) -> Generator[Message, None, None]:
-        """Yields a consumer's messages as they come, over any failures of nodes.
+        """Yields a consumer's messages as they arrive, and continues at another node when one fails.
 
-        A message is acknowledged when the next one is asked for, soon after. It ends when another stream takes its
-        place, or the topic is deleted.
+        A message is acknowledged soon after the caller requests the next one. The stream ends when another stream
+        replaces it or the topic is deleted.
         """
         following = Following(topic, consumer, lease_ms=lease_ms, shared=shared)
         try:
@@ -208,6 +226,6 @@ class Client:
                 self.settle(topic, consumer, ack=done)
 
     def backup(self) -> Generator[bytes, None, None]:
-        """Yields all that a node shows, for `falconq backup check` and `falconq node restore`."""
+        """Yields the bytes of a backup. Verify the saved file with `falconq backup check`."""
         with self._transport.open(of_cluster.backup(), self._timeout_s) as stream:
             yield from stream.parts()

@@ -1,9 +1,9 @@
-"""Errors of the client: one class for each code of a problem.
+"""The client's errors, with one class for each error code.
 
 Rules:
-- Every error is a `FalconQError`; `code` says whether it is worth a repeat, `message` what to do.
-- `UnknownOutcome` is the only one after which the request may have been carried out.
-- A code that this version does not know becomes a `ProblemError`.
+- Every error is a `FalconQError`. Its `code` says whether a retry may help, and its `message` says what to do.
+- `UnknownOutcome` is the only error after which the request may have taken effect.
+- A code that this version does not know becomes a plain `ProblemError`.
 """
 
 from __future__ import annotations
@@ -13,12 +13,14 @@ from typing import Any, ClassVar
 
 from falconq_cluster.errors import ERROR_CODES, ErrorCode, FalconQError
 
-UNREACHABLE = ErrorCode("unreachable", 0, "No node answers", is_retryable=True)
-"""Of the client alone: no node ever says it."""
+UNREACHABLE = ErrorCode("unreachable", 0, "No node responds", is_retryable=True)
+PROXY_ERROR = ErrorCode("proxy_error", 0, "The response does not come from a node")
+CODES = ERROR_CODES | {each.code: each for each in (UNREACHABLE, PROXY_ERROR)}
+"""The codes of nodes, and those that only the client uses."""
 
 
 class ProblemError(FalconQError):
-    """A request that failed, as a node or the client itself explains it."""
+    """A request failed. The message comes from a node or from the client itself."""
 
     kind: ClassVar[str] = "internal"
 
@@ -26,13 +28,19 @@ class ProblemError(FalconQError):
         self, message: str, *, code: ErrorCode | None = None, details: Mapping[str, Any] | None = None
     ) -> None:
         super().__init__("internal", message, details=dict(details or {}))
-        self.code = code or ERROR_CODES.get(self.kind, UNREACHABLE)
+        self.code = code or CODES.get(self.kind, UNREACHABLE)
 
 
 class Unreachable(ProblemError):
-    """No node could be asked until the deadline; nothing was done."""
+    """No node could be reached before the deadline. The request had no effect."""
 
     kind = UNREACHABLE.code
+
+
+class ProxyError(ProblemError):
+    """A proxy or another service responded in place of a node, with the status in `details`. Nothing was done."""
+
+    kind = PROXY_ERROR.code
 
 
 class BadRequest(ProblemError):
@@ -212,7 +220,7 @@ class IndexNotReached(ProblemError):
 
 
 class UnknownOutcome(ProblemError):
-    """The request may have been carried out, or be carried out yet."""
+    """The request may have taken effect, or may still take effect."""
 
     kind = "unknown_outcome"
 
@@ -222,12 +230,12 @@ class InternalError(ProblemError):
 
 
 CLASSES: Mapping[str, type[ProblemError]] = {each.kind: each for each in ProblemError.__subclasses__()}
-"""Code -> its class."""
+"""The class of each error code."""
 
 
 def problem_of(problem: Mapping[str, Any], *, status: int) -> ProblemError:
-    """The error that a problem document describes."""
+    """Returns the error that a problem document describes."""
     name = str(problem.get("code", "internal"))
     code = ErrorCode(name, status, str(problem.get("title", "")), is_retryable=bool(problem.get("retryable")))
-    text = str(problem.get("detail") or f"a node answered {status}")
+    text = str(problem.get("detail") or f"a node responded with status {status}")
     return CLASSES.get(name, ProblemError)(text, code=code, details=problem.get("details"))

@@ -1,7 +1,7 @@
-"""An event stream that goes on where it broke, without I/O (Server-Sent Events: WHATWG HTML, section 9.2).
+"""Parses an event stream and resumes it after a break, without I/O (WHATWG HTML, section 9.2).
 
 Rules:
-- A message counts as seen when the next one is asked for; resuming acknowledges what was seen, and no more.
+- A message counts as seen when the reader requests the next one. Resuming acknowledges only what was seen.
 """
 
 from __future__ import annotations
@@ -15,41 +15,42 @@ from falconq_cluster.client.answers import Message
 from falconq_cluster.client.calls.queues import LEASES_MAX, events
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import BadRequest, TopicNotFound
-from falconq_cluster.client.reading import reader
+from falconq_cluster.client.reading import messages_reader
+from falconq_cluster.client.values import Duration
 
 STOPPED = 204
-"""Another stream took the place of this one."""
+"""This status means that another stream has replaced this one."""
 OVER = frozenset({"replaced", "deleted"})
 PAUSE_S = 0.1
 
-_read_message = reader(Message)
+_read_message = messages_reader(Message, None)
 
 
 class Following:
     """The state of one consumer's stream, over all of its connections."""
 
-    def __init__(self, topic: str, consumer: str, *, lease_ms: int | None, shared: bool) -> None:
+    def __init__(self, topic: str, consumer: str, *, lease_ms: Duration | None, shared: bool) -> None:
         self._call = events(topic, consumer, lease_ms=lease_ms, shared=shared)
         self._last_id = ""
         self._rest = b""
         self._fields: dict[str, list[str]] = {}
         self._unsettled: list[str] = []
-        """Leases of messages that were seen and that no resuming has acknowledged."""
+        """The leases of messages that were seen since the stream was last resumed."""
         self._has_connected = False
         self.is_over = False
 
     def connect(self) -> Call[None]:
-        """The call that opens the stream, or goes on with it."""
+        """Returns the call that opens or resumes the stream."""
         self._rest, self._fields = b"", {}
         return replace(self._call, headers={**self._call.headers, "Last-Event-ID": self._last_id})
 
     def connected(self, status: int) -> None:
-        """What was seen before is acknowledged now."""
+        """Records that the stream is open, which has acknowledged all messages seen before."""
         self._unsettled.clear()
         self._has_connected, self.is_over = True, status == STOPPED
 
     def refused(self, error: BadRequest | TopicNotFound) -> None:
-        """Takes a refusal to resume: the topic was deleted, or older data were restored. Raises: any other."""
+        """Handles a refusal to resume after the topic was deleted or a backup was restored. Raises any other."""
         number, _, name = self._last_id.partition("-")
         if self._has_connected and isinstance(error, TopicNotFound):
             self.is_over = True
@@ -70,7 +71,7 @@ class Following:
                 yield from self._event(fields)
 
     def take_unsettled(self) -> Iterator[list[str]]:
-        """Yields the leases to acknowledge when the reader leaves, as many as one request may settle."""
+        """Yields the leases to acknowledge when the reader stops, in groups that fit into one request."""
         while self._unsettled and not self.is_over:
             part, self._unsettled = self._unsettled[:LEASES_MAX], self._unsettled[LEASES_MAX:]
             yield part

@@ -1,8 +1,8 @@
-"""Answers of nodes as data, whatever numbers are in them.
+"""Decodes the responses of nodes, whatever numbers they contain.
 
 Rules:
-- A publisher chooses the numbers of its message. One that can't be read would keep every other message of the same
-  answer from its reader, again and again, until all of them are dead letters.
+- A publisher chooses the numbers in its message. If one of them could not be decoded, it would block every other
+  message of the same response, again and again, until all of them were dead letters.
 """
 
 from __future__ import annotations
@@ -17,21 +17,45 @@ import msgspec
 T = TypeVar("T")
 
 
+class _Stored(msgspec.Struct, gc=False):
+    message: msgspec.Raw
+
+
 def reader(kind: type[T]) -> Callable[[bytes | str], T]:
-    """Reads JSON of this type. Raises: msgspec.MsgspecError."""
+    """Returns a function that decodes JSON of this type. That function raises ValueError."""
     decoder = msgspec.json.Decoder(kind)
 
     def read(data: bytes | str) -> T:
         try:
             return decoder.decode(data)
         except msgspec.ValidationError:
-            return msgspec.convert(json.loads(data, parse_int=_whole), kind)  # Slower; 1e400 is infinite here.
+            # The standard library is slower, but it reads 1e400 as infinity.
+            return msgspec.convert(json.loads(data, parse_int=_integer), kind)
 
     return read
 
 
-def _whole(digits: str) -> int | Decimal:
+def messages_reader(kind: type[T], field: str | None) -> Callable[[bytes | str], T]:
+    """Like `reader`, and gives each message its `raw` bytes.
+
+    `field` is the attribute of `kind` that lists the messages. It is None if `kind` is itself a message.
+    """
+    read_values = reader(kind)
+    shape = _Stored if field is None else msgspec.defstruct("Listed", [(field, list[_Stored], [])], rename="camel")
+    read_stored = msgspec.json.Decoder(shape).decode
+
+    def read(data: bytes | str) -> T:
+        values, stored = read_values(data), read_stored(data)
+        pairs = zip(*([each] if field is None else getattr(each, field) for each in (values, stored)), strict=True)
+        for message, raw in pairs:
+            vars(message)["raw"] = bytes(raw.message)  # This fills the cache of the `raw` property.
+        return values
+
+    return read
+
+
+def _integer(digits: str) -> int | Decimal:
     try:
         return int(digits)
-    except ValueError:  # Python converts no more than 4300 digits.
+    except ValueError:  # Python converts at most 4300 digits.
         return Decimal(digits)

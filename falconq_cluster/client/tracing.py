@@ -1,7 +1,7 @@
-"""Traces of programs that use OpenTelemetry: passed on to nodes, and from messages to what handles them.
+"""Propagates OpenTelemetry traces from a program to the nodes, and from messages to their handlers.
 
 Rules:
-- Without the library, or outside of a span, nothing is added.
+- Nothing is added if OpenTelemetry is not installed or there is no current span.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from falconq_cluster.client.answers import Message
 try:
     from opentelemetry import trace
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
-except ImportError:  # It is optional.
+except ImportError:  # OpenTelemetry is optional.
     HAS_TRACES = False
 else:
     HAS_TRACES = True
@@ -25,7 +25,7 @@ Handle = Callable[[Message], Any]
 
 
 def trace_headers() -> Mapping[str, str]:
-    """What names the span that the caller is in; empty if there is none."""
+    """Returns the headers that identify the current span, or none if there is no span."""
     found: dict[str, str] = {}
     if HAS_TRACES and trace.get_current_span().get_span_context().is_valid:
         TraceContextTextMapPropagator().inject(found)
@@ -33,7 +33,7 @@ def trace_headers() -> Mapping[str, str]:
 
 
 def in_trace_of_message(handle: Handle, topic: str, consumer: str, *, is_async: bool) -> Handle:
-    """The handler, in a span that continues the trace of its message if that has one."""
+    """Wraps the handler in a span that continues the message's trace, if the message has one."""
     if not HAS_TRACES:
         return handle
 
@@ -58,7 +58,7 @@ def _has_trace(message: Message) -> bool:
 
 
 def _processing(message: Message, topic: str, consumer: str) -> AbstractContextManager[object]:
-    """A span as the semantic conventions for messaging want it."""
+    """Starts a span that follows the semantic conventions for messaging."""
     attributes = {
         "messaging.system": "falconq",
         "messaging.operation.name": "process",

@@ -75,7 +75,7 @@ class TaskiqBroker(AsyncBroker):
                 else:
                     yield AckableMessage(data=task, ack=done)
 
-    async def _pull(self) -> list[Message]:
+    async def _pull(self) -> Sequence[Message]:
         try:
             return await self._client.pull(*self._place, wait_ms=WAIT_MS, lease_ms=self._leases.lease_ms)
         except ProblemError as error:

@@ -170,7 +170,7 @@ async def test_a_producer_waits_when_its_memory_is_full_and_tells_what_became_of
 
 
 async def test_an_unreported_failure_is_raised_at_the_end(client: AsyncClient) -> None:
-    with pytest.raises(UnknownPriority, match="1 messages were not delivered"):
+    with pytest.raises(UnknownPriority, match="1 message was not delivered"):
         async with client.producer("unreported") as producer:
             await producer.publish("refused", priority="no such level")
 
@@ -273,7 +273,7 @@ def test_commands_end_with_a_sentence_and_the_documented_code(url: str, tmp_path
         (["topic", "show", "nowhere"], 65, "there is no topic 'nowhere'"),
         (["publish", "words", "x", "--priority", "none"], 65, "priority 'none' is not a level"),
         (["topic", "list", "--timeout", "0.1", "--url", "localhost:1"], 69, "--url or FALCONQ_URL name the nodes"),
-        (["topic", "list", "--url", "ftp://x"], 2, "is no address of a node"),
+        (["topic", "list", "--url", "ftp://x"], 2, "is not the address of a node"),
         (["topic", "set", "words", "partitions"], 2, "write name=value"),
         (["publish", "words", "--file", str(lines)], 2, f"{lines}:2 is no JSON"),
         (["publish", "words", "--file", str(lines), "--text"], 0, ""),

@@ -58,7 +58,8 @@ LAYERS = (
 )
 ONLY_IN: dict[str, tuple[str, ...]] = {
     # Library -> the parts that may import it.
-    "aiohttp": ("gateway", "client/connections/async_transport"),
+    "aiohttp": ("gateway",),
+    "httptools": ("client/connections/wire",),
     "plyvel": ("storage/library",),
     "plyvel_next": ("storage/library",),
     "pysyncobj": ("raft",),

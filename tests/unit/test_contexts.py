@@ -131,7 +131,7 @@ def test_what_is_named_more_clearly_is_asked(
 def test_mistakes_are_named(falconq: Falconq, file: Path) -> None:
     for words, says in (
         (("context", "add", "a/b", "--url", "a:1"), "'a/b' is no name"),
-        (("context", "add", "a", "--url", "ftp://a"), "'ftp://a' is no address of a node"),
+        (("context", "add", "a", "--url", "ftp://a"), "'ftp://a' is not the address of a node"),
         (("context", "use", "a"), "there is no context 'a'; there is none yet"),
         (("--context", "a", "topic", "list", "--url", "a:1"), "give --url or --context"),
     ):

@@ -1,1 +1,1 @@
-"""What can be asked of a node, by subject: each function builds one `Call`."""
+"""The requests that the client can make, by subject. Each function builds one `Call`."""

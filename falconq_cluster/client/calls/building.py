@@ -1,20 +1,22 @@
-"""Parts of calls: paths, queries, bodies, and how answers are read.
+"""The parts of calls: paths, queries, bodies, and functions that read responses.
 
 Rules:
-- What was left out (None) is left out of the request, so that nodes decide.
+- An argument that is None is left out of the request, so that the node's default applies.
 """
 
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from collections.abc import Callable, Iterable, Mapping
+from typing import TypeVar
 from urllib.parse import quote, urlencode
 
 import msgspec
 
 from falconq_cluster.client.connections.exchange import Reply
-from falconq_cluster.client.reading import reader
+from falconq_cluster.client.errors import BadRequest
+from falconq_cluster.client.reading import messages_reader, reader
+from falconq_cluster.errors import quoted
 
 T = TypeVar("T")
 
@@ -22,7 +24,10 @@ JSON = {"Content-Type": "application/json"}
 
 
 def path(*parts: str, **query: object) -> str:
-    """`/a/b?c=d` of the parts that were given."""
+    """Returns `/a/b?c=d`. Raises: BadRequest for a name that a proxy would turn into another route."""
+    for part in parts:
+        if part in ("", ".", "..") or "/" in part:
+            raise BadRequest(f"{quoted(part)} is not a valid name; use letters, digits, '.', '_' and '-'")
     given = {name: _word(value) for name, value in query.items() if value is not None}
     target = "/" + "/".join(quote(part, safe=":") for part in parts)
     return f"{target}?{urlencode(given)}" if given else target
@@ -33,28 +38,37 @@ def _word(value: object) -> str:
 
 
 def body(**fields: object) -> bytes:
-    """A JSON object of the fields that were given."""
+    """Returns a JSON object of the fields that are not None."""
     return msgspec.json.encode({name: value for name, value in fields.items() if value is not None})
 
 
 def reads(kind: type[T]) -> Callable[[Reply], T]:
-    """Reads a JSON answer of this type."""
+    """Returns a function that reads a JSON response of this type."""
     read = reader(kind)
     return lambda reply: read(reply.body)
 
 
+def reads_messages(kind: type[T], field: str) -> Callable[[Reply], T]:
+    """Like `reads`, for a response that lists messages in `field`."""
+    read = messages_reader(kind, field)
+    return lambda reply: read(reply.body)
+
+
+def listed(values: Iterable[T], name: str) -> list[T]:
+    """Raises: TypeError for a single value that Python would split into characters, bytes or keys."""
+    if isinstance(values, str | bytes | bytearray | memoryview | dict):
+        raise TypeError(f"{name} must be a list, not one {type(values).__name__}; put it in square brackets")
+    return list(values)
+
+
 def nothing(_: Reply) -> None:
-    """Reads an answer that says no more than its status."""
+    """Ignores the body of a response."""
 
 
 def new_key() -> str:
-    """A key that nobody else uses."""
+    """Returns a random idempotency key."""
     return secrets.token_hex(16)
 
 
 def index_header(min_index: str | None) -> Mapping[str, str]:
     return {} if min_index is None else {"FalconQ-Min-Index": min_index}
-
-
-def settings_of(answer: dict[str, Any], *others: str) -> dict[str, Any]:
-    return {name: value for name, value in answer.items() if name not in others}

@@ -1,12 +1,9 @@
-"""Calls about consumers.
-
-Rules:
-- Settings have the names of docs/consumers.md; those that are left out stay as they are.
-"""
+"""Calls about consumers. Their settings have the same names as in the HTTP API."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from datetime import datetime
 from typing import Any
 
 import msgspec
@@ -14,6 +11,7 @@ import msgspec
 from falconq_cluster.client.answers import Answer, Consumer
 from falconq_cluster.client.calls.building import JSON, body, nothing, path, reads
 from falconq_cluster.client.connections.exchange import Call, Reply
+from falconq_cluster.client.values import setting
 
 
 class _Consumers(Answer, frozen=True):
@@ -24,7 +22,7 @@ _read_consumers = reads(_Consumers)
 
 
 def consumers(topic: str, *, after: str | None = None, count: int = 1000, fresh: bool = False) -> Call[list[Consumer]]:
-    """Lists a topic's consumers by name; `after` is the last name of the page before."""
+    """Lists a topic's consumers by name. `after` is the last name of the previous page."""
     target = path(
         "v1", "topics", topic, "consumers", after=after, max=count, consistency="linearizable" if fresh else None
     )  # fmt: skip
@@ -32,7 +30,7 @@ def consumers(topic: str, *, after: str | None = None, count: int = 1000, fresh:
 
 
 def consumer(topic: str, name: str, *, fresh: bool = True) -> Call[Consumer]:
-    """One consumer with its lag."""
+    """Returns one consumer with its lag."""
     target = path("v1", "topics", topic, "consumers", name, consistency="linearizable" if fresh else None)
     return Call("GET", target, reads(Consumer))
 
@@ -40,28 +38,30 @@ def consumer(topic: str, name: str, *, fresh: bool = True) -> Call[Consumer]:
 def put_consumer(topic: str, name: str, settings: Mapping[str, Any] | None = None) -> Call[Consumer]:
     """Creates the consumer, or changes the settings that are named."""
     target = path("v1", "topics", topic, "consumers", name)
-    return Call("PUT", target, reads(Consumer), msgspec.json.encode(settings or {}), JSON)
+    return Call("PUT", target, reads(Consumer), msgspec.json.encode(setting(settings or {})), JSON)
 
 
 def delete_consumer(topic: str, name: str) -> Call[None]:
-    """Deletes the consumer with its place."""
+    """Deletes the consumer and its position."""
     target = path("v1", "topics", topic, "consumers", name)
     return Call("DELETE", target, nothing, done_codes=frozenset({"consumer_not_found"}))
 
 
-def seek(topic: str, name: str, to: str | Mapping[str, Any]) -> Call[Consumer]:
-    """Moves the consumer to `earliest`, `latest`, `{"offset": 5}` or `{"time": "…"}`; its leases end."""
+def seek(topic: str, name: str, to: str | datetime | Mapping[str, Any]) -> Call[Consumer]:
+    """Moves the consumer to `earliest`, `latest`, `{"offset": 5}` or a `datetime`, and ends its leases."""
     target = path("v1", "topics", topic, "consumers", name, "seek")
-    return Call("POST", target, reads(Consumer), body(to=to), JSON)
+    return Call(
+        "POST", target, reads(Consumer), body(to=setting({"time": to} if isinstance(to, datetime) else to)), JSON
+    )
 
 
 def pause(topic: str, name: str) -> Call[Consumer]:
-    """Delivers nothing to the consumer until it is resumed."""
+    """Stops deliveries to the consumer until it is resumed."""
     return Call("POST", path("v1", "topics", topic, "consumers", name, "pause"), reads(Consumer))
 
 
 def resume(topic: str, name: str) -> Call[Consumer]:
-    """Delivers to the consumer again."""
+    """Resumes deliveries to the consumer."""
     return Call("POST", path("v1", "topics", topic, "consumers", name, "resume"), reads(Consumer))
 
 

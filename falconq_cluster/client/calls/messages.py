@@ -1,54 +1,99 @@
-"""Calls about messages: publish, consume, look at them.
+"""Calls that publish, consume and inspect messages.
 
 Rules:
-- Every publish has an idempotency key and every consume an attempt, so both can be repeated.
+- Every publish has an idempotency key and every consume has an attempt id, so both can be retried safely.
 """
 
 from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterable, Sequence
+from datetime import datetime
 from functools import partial
 from typing import Any, TypedDict
 
 import msgspec
+from msgspec.structs import replace
 
 from falconq_cluster.client.answers import Consumed, Page, Published
-from falconq_cluster.client.calls.building import JSON, body, index_header, new_key, nothing, path, reads
+from falconq_cluster.client.calls.building import (
+    JSON,
+    body,
+    index_header,
+    listed,
+    new_key,
+    nothing,
+    path,
+    reads,
+    reads_messages,
+)
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.errors import ProblemError, problem_of
+from falconq_cluster.client.values import BINARY, Duration, Moment, check_json, milliseconds, rfc3339
 
 MINIMAL = {"Prefer": "return=minimal"}
 LINES = {"Content-Type": "application/x-ndjson"}
 COMPACT = {"Content-Type": "application/vnd.falconq.records"}
 _BINARY_RECORD = struct.Struct("<IHIx")
-"""Lengths of message, key and headers, and the zero byte that begins a binary message (docs/compact.md)."""
+"""The lengths of a record's message, key and headers, and the zero byte that begins a binary message."""
 _NO_KEY, _NO_HEADERS = 0xFFFF, 0xFFFFFFFF
 
 
 class NewMessage(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
-    """A message to publish, with what may stand beside it."""
+    """A message to publish, with its options."""
 
     message: Any
+    """A JSON value, bytes, or a `msgspec.Raw` with JSON text that is stored unchanged."""
     priority: str | int | None = None
-    """A level's name or number; None is the least urgent."""
+    """The name or number of a level. None is the least urgent level."""
     partition_key: str | None = None
     headers: dict[str, str] | None = None
-    delay_ms: int | None = None
-    ttl_ms: int | None = None
+    delay_ms: Duration | None = None
+    ttl_ms: Duration | None = None
     partition: int | None = msgspec.field(name="partitionID", default=None)
     expected_last_offset: int | None = None
+    due_at: Moment | None = None
+    expires_at: Moment | None = None
 
 
 class Beside(TypedDict, total=False):
-    """What may stand beside a message, for `**`."""
+    """The options of a message, as keyword arguments."""
 
     priority: str | int | None
     partition_key: str | None
     headers: dict[str, str] | None
-    delay_ms: int | None
-    ttl_ms: int | None
+    delay_ms: Duration | None
+    ttl_ms: Duration | None
     partition: int | None
+    due_at: Moment | None
+    expires_at: Moment | None
+
+
+def new_message(message: Any, **options: Any) -> NewMessage:
+    """Returns a value or a `NewMessage` with these options. An option that is None changes nothing."""
+    if not isinstance(message, NewMessage):
+        return NewMessage(message, **options)
+    return replace(message, **{name: value for name, value in options.items() if value is not None})
+
+
+def encode_message(new: NewMessage) -> bytes:
+    """Returns the JSON that publishes the message. Raises: TypeError or ValueError if JSON cannot carry it."""
+    if isinstance(new.message, BINARY):
+        # A node shows a binary message in the same way: in base64, which is how msgspec encodes bytes.
+        headers = {"contentType": "application/octet-stream", **(new.headers or {}), "encoding": "base64"}
+        new = replace(new, headers=headers)
+    else:
+        check_json(new.message)
+    if (new.delay_ms, new.ttl_ms, new.due_at, new.expires_at) != (None, None, None, None):
+        delay_ms, ttl_ms = milliseconds(new.delay_ms), milliseconds(new.ttl_ms)
+        new = replace(
+            new, delay_ms=delay_ms, ttl_ms=ttl_ms, due_at=rfc3339(new.due_at), expires_at=rfc3339(new.expires_at)
+        )
+    return msgspec.json.encode(new)
+
+
+def _encode_messages(messages: Sequence[Any]) -> bytes:
+    return b"[%b]" % b",".join(encode_message(new_message(each)) for each in listed(messages, "messages"))
 
 
 def publish(
@@ -58,21 +103,32 @@ def publish(
     priority: str | int | None = None,
     partition_key: str | None = None,
     headers: dict[str, str] | None = None,
-    delay_ms: int | None = None,
-    ttl_ms: int | None = None,
+    delay_ms: Duration | None = None,
+    ttl_ms: Duration | None = None,
+    due_at: Moment | None = None,
+    expires_at: Moment | None = None,
     partition: int | None = None,
     expected_last_offset: int | None = None,
     idempotency_key: str | None = None,
 ) -> Call[Published]:
-    """Appends one message, once; it is on the disks of a majority when this returns."""
-    new = NewMessage(
-        message, priority, partition_key, headers, delay_ms, ttl_ms, partition, expected_last_offset
-    )  # fmt: skip
+    """Publishes a JSON value or bytes, exactly once. The message is on the disks of a majority when this returns."""
+    new = new_message(
+        message,
+        priority=priority,
+        partition_key=partition_key,
+        headers=headers,
+        delay_ms=delay_ms,
+        ttl_ms=ttl_ms,
+        due_at=due_at,
+        expires_at=expires_at,
+        partition=partition,
+        expected_last_offset=expected_last_offset,
+    )
     return Call(
         "POST",
         path("v1", "topics", topic, "messages"),
         _published,
-        msgspec.json.encode(new),
+        encode_message(new),
         {**JSON, "Idempotency-Key": idempotency_key or new_key()},
     )
 
@@ -80,16 +136,15 @@ def publish(
 def publish_batch(
     topic: str, messages: Sequence[Any], *, atomic: bool = False, idempotency_key: str | None = None
 ) -> Call[list[Published | ProblemError]]:
-    """Appends JSON values or `NewMessage`s, each once; the results are in their order.
+    """Publishes values or `NewMessage`s, each exactly once, and returns their results in the same order.
 
-    Up to 10,000, each with a result of its own; with `atomic` up to 1,000, all or none.
+    A batch has up to 10,000 messages. An `atomic` batch has up to 1,000, and stores all of them or none.
     """
-    new = [each if isinstance(each, NewMessage) else NewMessage(each) for each in messages]
     return Call(
         "POST",
         path("v1", "topics", topic, "messages:batch", atomic=atomic or None),
         _results,
-        msgspec.json.encode(new),
+        _encode_messages(messages),
         {**JSON, "Idempotency-Key": idempotency_key or new_key()},
     )
 
@@ -102,7 +157,9 @@ def publish_bytes(
     atomic: bool = False,
     idempotency_key: str | None = None,
 ) -> Call[list[Published | ProblemError]]:
-    """Like `publish_batch`, for bytes: they are sent and stored without base64. `Message.data` returns them."""
+    """Like `publish_batch`, but the bytes are sent and stored without base64. `Message.data` returns them."""
+    # The length of an array or a memoryview counts items, which need not be bytes.
+    payloads = [each if isinstance(each, bytes) else bytes(memoryview(each)) for each in listed(payloads, "payloads")]
     return Call(
         "POST",
         path("v1", "topics", topic, "messages:batch", priority=priority, atomic=atomic or None),
@@ -115,25 +172,24 @@ def publish_bytes(
 def forward(
     topic: str, consumer: str, leases: Iterable[str], to: str, messages: Sequence[Any]
 ) -> Call[list[Published | ProblemError]]:
-    """Acknowledges messages and appends what came of them to the topic `to`: both, once, or nothing.
+    """Acknowledges messages and publishes their results to the topic `to`, atomically and exactly once.
 
-    `leases` are their lease ids, and `messages` JSON values or `NewMessage`s, up to 400 of each. Raises: LeaseLost.
+    `leases` holds up to 400 lease ids, and `messages` up to 400 values or `NewMessage`s. Raises: LeaseLost.
     """
-    new = [each if isinstance(each, NewMessage) else NewMessage(each) for each in messages]
     return Call(
         "POST",
         path("v1", "topics", topic, "consumers", consumer, "forward"),
         _results,
-        msgspec.json.encode({"ack": list(leases), "topic": to, "messages": new}),
+        body(ack=listed(leases, "leases"), topic=to, messages=msgspec.Raw(_encode_messages(messages))),
         JSON,
     )
 
 
 def publish_lines(topic: str, lines: bytes, *, key: str | None) -> Call[dict[int, ProblemError]]:
-    """Appends one message a line and returns what failed, by place.
+    """Publishes one message per line, and returns the errors by the index of their message.
 
-    With a key all or none are appended, which is remembered as one; without it, each for itself, and a repeat after an
-    unknown outcome appends twice.
+    With a key, the batch is atomic and is stored once. Without one, each message succeeds or fails alone, and a retry
+    after an unknown outcome may store it twice.
     """
     return Call(
         "POST",
@@ -141,14 +197,15 @@ def publish_lines(topic: str, lines: bytes, *, key: str | None) -> Call[dict[int
         _nothing_failed if key else _failures,
         lines,
         {**LINES, **MINIMAL, **({"Idempotency-Key": key} if key else {})},
-        is_traced=False,  # It carries messages of many spans.
+        is_traced=False,  # The request carries messages of many spans.
     )
 
 
 def consume(
-    topic: str, consumer: str, *, count: int = 1, wait_ms: int = 0, attempt: str | None = None
+    topic: str, consumer: str, *, count: int = 1, wait_ms: Duration = 0, attempt: str | None = None
 ) -> Call[Consumed]:
-    """Takes the next messages for good: what the caller does not finish is not delivered again."""
+    """Returns the next messages and acknowledges them at once, so they are never delivered again."""
+    wait_ms = milliseconds(wait_ms)
     target = path(
         "topic",
         topic,
@@ -158,7 +215,7 @@ def consume(
         waitMs=wait_ms or None,
         attempt=attempt or new_key(),
     )
-    return Call("POST", target, reads(Consumed), wait_s=wait_ms / 1000)
+    return Call("POST", target, _read_consumed, wait_s=wait_ms / 1000)
 
 
 def peek(
@@ -170,53 +227,63 @@ def peek(
     order: str | None = None,
     min_index: str | None = None,
 ) -> Call[Page]:
-    """Looks at messages; no consumer notices. `order`: `offset` or `delivery`."""
+    """Returns messages without affecting any consumer. `order` is `offset` or `delivery`."""
     target = path("topic", topic, "peek", max=count, offset=offset, partitionID=partition, order=order)
-    return Call("GET", target, reads(Page), headers=index_header(min_index))
+    return Call("GET", target, _read_page, headers=index_header(min_index))
 
 
 def replay(
     topic: str,
     *,
-    start: str | None = None,
+    start: str | datetime | None = None,
     count: int = 100,
     partition: int | None = None,
     min_index: str | None = None,
 ) -> Call[Page]:
     """Reads a page of one partition, by offset.
 
-    `start`: `offset:17`, `time:2026-01-31T12:00:00Z`, or `following` of the page before.
+    `start` is a string such as `offset:17`, a `datetime`, or the `following` of the previous page.
     """
+    if isinstance(start, datetime):
+        start = f"time:{rfc3339(start)}"
     target = path("v1", "topics", topic, "messages", **{"from": start}, max=count, partitionID=partition)
-    return Call("GET", target, reads(Page), headers=index_header(min_index))
+    return Call("GET", target, _read_page, headers=index_header(min_index))
 
 
 def message(topic: str, message_id: str, *, min_index: str | None = None) -> Call[dict[str, Any]]:
-    """Shows one message and where each consumer stands with it."""
+    """Returns one message and its state for each consumer."""
     target = path("v1", "topics", topic, "messages", message_id)
     return Call("GET", target, reads(dict[str, Any]), headers=index_header(min_index))
 
 
 def change_message(
-    topic: str, message_id: str, *, priority: str | int | None = None, delay_ms: int | None = None
+    topic: str,
+    message_id: str,
+    *,
+    priority: str | int | None = None,
+    delay_ms: Duration | None = None,
+    due_at: Moment | None = None,
 ) -> Call[dict[str, Any]]:
-    """Changes when a message is delivered, as long as no consumer was given it."""
+    """Changes the priority or the due time of a message that has not been delivered yet."""
+    change = body(priority=priority, delayMs=milliseconds(delay_ms), dueAt=rfc3339(due_at))
     target = path("v1", "topics", topic, "messages", message_id)
-    return Call("PATCH", target, reads(dict[str, Any]), body(priority=priority, delayMs=delay_ms), JSON)
+    return Call("PATCH", target, reads(dict[str, Any]), change, JSON)
 
 
 def cancel_message(topic: str, message_id: str) -> Call[None]:
-    """Makes sure that nobody is ever given the message."""
+    """Cancels a message, so that it is never delivered."""
     target = path("v1", "topics", topic, "messages", message_id)
     return Call("DELETE", target, nothing, done_codes=frozenset({"message_not_found"}))
 
 
+_read_consumed = reads_messages(Consumed, "messages")
+_read_page = reads_messages(Page, "messages")
 _decode_published: Callable[[Any], Published] = partial(msgspec.convert, type=Published)
 
 
 def _published(reply: Reply) -> Published:
     published = msgspec.json.decode(reply.body, type=Published)
-    return msgspec.structs.replace(published, index=reply.headers.get("falconq-index", ""))
+    return replace(published, index=reply.headers.get("falconq-index", ""))
 
 
 def _results(reply: Reply) -> list[Published | ProblemError]:
@@ -229,10 +296,10 @@ def _results(reply: Reply) -> list[Published | ProblemError]:
 
 
 def _failures(reply: Reply) -> dict[int, ProblemError]:
-    """Nothing to read if the node answered with positions only."""
+    """A node applies `return=minimal` only when all messages were stored."""
     if "preference-applied" in reply.headers:
         return {}
-    return {place: each for place, each in enumerate(_results(reply)) if isinstance(each, ProblemError)}
+    return {index: each for index, each in enumerate(_results(reply)) if isinstance(each, ProblemError)}
 
 
 def _nothing_failed(_: Reply) -> dict[int, ProblemError]:

@@ -1,27 +1,34 @@
-"""Calls of workers: lease messages, settle them, follow a consumer."""
+"""Calls that workers make: they lease messages, settle them, and follow a consumer's events."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
+from msgspec.structs import force_setattr
 
 from falconq_cluster.client.answers import Answer, Batch, Message, Settled
-from falconq_cluster.client.calls.building import JSON, body, path, reads
+from falconq_cluster.client.calls.building import JSON, body, listed, path, reads, reads_messages
 from falconq_cluster.client.connections.exchange import Call, Reply
+from falconq_cluster.client.errors import CLASSES, ProblemError
+from falconq_cluster.client.values import Duration, milliseconds
 
 OK = 200
+LEASE_LOST = frozenset({"lease_lost"})
 LEASES_MAX = 400
-"""Leases in one pull or ack."""
+"""The number of leases that one request can take or settle."""
 
 
 class Nack(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
     """A message that failed and is to be delivered again."""
 
     id: str
-    delay_ms: int | None = None
-    """None: as the topic's `retry` says."""
+    delay_ms: Duration | None = None
+    """If this is None, the topic's `retry` setting decides."""
     priority: str | int | None = None
+
+    def __post_init__(self) -> None:
+        force_setattr(self, "delay_ms", milliseconds(self.delay_ms))
 
 
 class Reject(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
@@ -32,10 +39,13 @@ class Reject(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
 
 
 class Extend(msgspec.Struct, frozen=True, rename="camel"):
-    """A lease that shall last `lease_ms` from now on."""
+    """A lease that is to end `lease_ms` from now."""
 
     id: str
-    lease_ms: int
+    lease_ms: Duration
+
+    def __post_init__(self) -> None:
+        force_setattr(self, "lease_ms", milliseconds(self.lease_ms))
 
 
 class _Deliveries(Answer, frozen=True):
@@ -47,28 +57,37 @@ def pull(
     consumer: str,
     *,
     count: int = 1,
-    wait_ms: int = 0,
-    lease_ms: int | None = None,
+    wait_ms: Duration = 0,
+    lease_ms: Duration | None = None,
     min_level: str | int | None = None,
 ) -> Call[list[Message]]:
-    """Leases up to 400 messages; each has to be settled before its lease ends, else it is delivered again."""
+    """Leases up to 400 messages. A message is delivered again unless it is settled before its lease ends."""
+    wait_ms, lease_ms = milliseconds(wait_ms), milliseconds(lease_ms)
+
+    def read(reply: Reply) -> list[Message]:
+        messages = _pulled(reply)
+        for message in messages:  # The node names the topic and the consumer only when a pull has several topics.
+            force_setattr(message, "topic", topic)
+            force_setattr(message, "consumer", consumer)
+        return messages
+
     return Call(
         "POST",
         path("v1", "topics", topic, "consumers", consumer, "pull"),
-        _pulled,
+        read,
         body(max=count, waitMs=wait_ms or None, leaseMs=lease_ms, minLevel=min_level),
         JSON,
         wait_s=wait_ms / 1000,
     )
 
 
-_read_batch = reads(Batch)
+_read_batch = reads_messages(Batch, "deliveries")
 
 
 def next_batch(
     topic: str, consumer: str, *, ack: Sequence[str], count: int, wait_ms: int, lease_ms: int
 ) -> Call[Batch]:
-    """Acknowledges these leases, and pulls: one request and one log entry for both."""
+    """Acknowledges these leases and pulls more messages, with one request and one log entry."""
     return Call(
         "POST",
         path("v1", "topics", topic, "consumers", consumer, "pull"),
@@ -84,15 +103,16 @@ def pull_topics(
     consumer: str,
     *,
     count: int = 1,
-    wait_ms: int = 0,
-    lease_ms: int | None = None,
+    wait_ms: Duration = 0,
+    lease_ms: Duration | None = None,
     fair: bool = False,
 ) -> Call[list[Message]]:
-    """Leases up to 400 messages of up to 100 topics, the first ones first, or with `fair` in turns.
+    """Leases up to 400 messages of up to 100 topics. Earlier topics come first, unless the pull is `fair`.
 
-    Each message names its topic and consumer, by which it has to be settled. `jobs.*` stands for all topics that begin
-    so, `jobs/audit` for a topic with another consumer.
+    Each message names its topic and consumer. `jobs.*` stands for all topics with that prefix, and `jobs/audit` for
+    the consumer `audit` of the topic `jobs`.
     """
+    topics, wait_ms, lease_ms = listed(topics, "topics"), milliseconds(wait_ms), milliseconds(lease_ms)
     order = "fair" if fair else None
     return Call(
         "POST",
@@ -114,16 +134,16 @@ def settle(
     extend: Iterable[Extend] = (),
     release: Iterable[str] = (),
 ) -> Call[Settled]:
-    """Says what became of up to 400 leases: done, failed, hopeless, not done yet, or not begun.
+    """Settles or extends up to 400 leases.
 
-    Each is judged alone; those for which nothing was changed are in `failed`.
+    Each lease succeeds or fails alone. Those that failed are unchanged, and are listed in the result's `failed`.
     """
-    groups: Mapping[str, list[object]] = {
-        "ack": list(ack),
-        "nack": list(nack),
-        "reject": list(reject),
-        "extend": list(extend),
-        "release": list(release),
+    groups: Mapping[str, Sequence[object]] = {
+        "ack": listed(ack, "ack"),
+        "nack": listed(nack, "nack"),
+        "reject": listed(reject, "reject"),
+        "extend": listed(extend, "extend"),
+        "release": listed(release, "release"),
     }
     return Call(
         "POST",
@@ -131,12 +151,29 @@ def settle(
         _settled,
         msgspec.json.encode({name: group for name, group in groups.items() if group}),
         JSON,
-        result_codes=frozenset({"lease_lost"}),
+        result_codes=LEASE_LOST,
     )
 
 
-def events(topic: str, consumer: str, *, lease_ms: int | None = None, shared: bool = False) -> Call[None]:
-    """The consumer's messages as events; what was seen is acknowledged by resuming."""
+def settle_one(topic: str, consumer: str, action: str, entry: object) -> Call[None]:
+    """Applies one of the actions of `settle` to one lease, and raises if that fails."""
+    target = path("v1", "topics", topic, "consumers", consumer, "ack")
+    # A retry finds the lease gone if the first request has settled it. An extension leaves the lease in place.
+    ambiguous = frozenset() if action == "extend" else LEASE_LOST
+    return Call(
+        "POST",
+        target,
+        _raise_failed,
+        body(**{action: [entry]}),
+        JSON,
+        result_codes=LEASE_LOST,
+        ambiguous_codes=ambiguous,
+    )
+
+
+def events(topic: str, consumer: str, *, lease_ms: Duration | None = None, shared: bool = False) -> Call[None]:
+    """Streams the consumer's messages. Resuming the stream acknowledges those that were seen."""
+    lease_ms = milliseconds(lease_ms)
     target = path(
         "v1", "topics", topic, "consumers", consumer, "events", ack="auto", leaseMs=lease_ms, shared=shared or None
     )  # fmt: skip
@@ -144,11 +181,11 @@ def events(topic: str, consumer: str, *, lease_ms: int | None = None, shared: bo
 
 
 def _pulled(reply: Reply) -> list[Message]:
-    """204 has no body: there was nothing to deliver."""
+    """A pull without messages gets status 204, which has no body."""
     return _read_deliveries(reply).deliveries if reply.body else []
 
 
-_read_deliveries = reads(_Deliveries)
+_read_deliveries = reads_messages(_Deliveries, "deliveries")
 
 
 class _NothingSettled(Answer, frozen=True):
@@ -159,6 +196,11 @@ _read_settled = reads(Settled)
 _read_nothing_settled = reads(_NothingSettled)
 
 
+def _raise_failed(reply: Reply) -> None:
+    for failed in _settled(reply).failed:
+        raise CLASSES.get(failed.code, ProblemError)(failed.detail)
+
+
 def _settled(reply: Reply) -> Settled:
-    """If nothing was settled the answer is a problem with the same details."""
+    """If no lease was settled, the response is a problem document whose details have the same fields."""
     return _read_settled(reply) if reply.status == OK else _read_nothing_settled(reply).details

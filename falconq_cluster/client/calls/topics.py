@@ -1,8 +1,4 @@
-"""Calls about topics.
-
-Rules:
-- Settings have the names of docs/http.md; those that are left out stay as they are.
-"""
+"""Calls about topics. Their settings have the same names as in the HTTP API."""
 
 from __future__ import annotations
 
@@ -14,28 +10,29 @@ import msgspec
 from falconq_cluster.client.answers import Answer, Topic
 from falconq_cluster.client.calls.building import JSON, nothing, path, reads
 from falconq_cluster.client.connections.exchange import Call, Reply
+from falconq_cluster.client.values import setting
 
 NOT_SETTINGS = frozenset({"topic", "version", "createdAt", "stored", "deadLetters", "holdsDeadLetters"})
 
 
 def topics(*, after: str | None = None, count: int = 1000, fresh: bool = False) -> Call[list[Topic]]:
-    """Lists topics by name; `after` is the last name of the page before. `fresh`: also what was made a moment ago."""
+    """Lists topics by name. `after` is the last name of the previous page, and `fresh` makes the read linearizable."""
     target = path("v1", "topics", after=after, max=count, consistency="linearizable" if fresh else None)
     return Call("GET", target, lambda reply: [_topic(each) for each in msgspec.json.decode(reply.body)["topics"]])
 
 
 def topic(name: str, *, fresh: bool = True) -> Call[Topic]:
-    """One topic with its settings."""
+    """Returns one topic with its settings."""
     return Call("GET", path("v1", "topics", name, consistency="linearizable" if fresh else None), _read)
 
 
 def put_topic(name: str, settings: Mapping[str, Any] | None = None) -> Call[Topic]:
     """Creates the topic, or changes the settings that are named."""
-    return Call("PUT", path("v1", "topics", name), _read, msgspec.json.encode(settings or {}), JSON)
+    return Call("PUT", path("v1", "topics", name), _read, msgspec.json.encode(setting(settings or {})), JSON)
 
 
 def delete_topic(name: str) -> Call[None]:
-    """Deletes the topic with all that it holds."""
+    """Deletes the topic with its messages and consumers."""
     return Call("DELETE", path("v1", "topics", name), nothing, done_codes=frozenset({"topic_not_found"}))
 
 
@@ -62,15 +59,15 @@ def _read(reply: Reply) -> Topic:
     return _topic(msgspec.json.decode(reply.body))
 
 
-def _topic(answer: dict[str, Any]) -> Topic:
-    settings = {name: value for name, value in answer.items() if name not in NOT_SETTINGS}
-    stored = answer.get("stored", {})
+def _topic(shown: dict[str, Any]) -> Topic:
+    settings = {name: value for name, value in shown.items() if name not in NOT_SETTINGS}
+    stored = shown.get("stored", {})
     return Topic(
-        name=answer["topic"],
+        name=shown["topic"],
         settings=settings,
-        version=answer["version"],
-        created_at=answer["createdAt"],
-        dead_letter_count=answer.get("deadLetters", 0),
+        version=shown["version"],
+        created_at=shown["createdAt"],
+        dead_letter_count=shown.get("deadLetters", 0),
         stored_count=stored.get("messages", 0),
         stored_bytes=stored.get("bytes", 0),
     )

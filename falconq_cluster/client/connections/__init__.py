@@ -1,1 +1,1 @@
-"""How a call reaches a node: which one is asked, over what, and when again."""
+"""How a call reaches the cluster: node selection, retries, and the blocking and asynchronous transports."""

@@ -1,137 +1,199 @@
-"""Requests over aiohttp.
+"""The asynchronous transport, which sends requests over asyncio streams.
 
 Rules:
-- The session is opened by the first request, in the loop that makes it, and closed by `close`.
+- Each event loop has its own connections, so one client works across calls of `asyncio.run`, threads and forks.
+- A connection is reused only after a complete response. A cancelled request closes its connection.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+import socket
+import time
+from collections import defaultdict
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
 from typing import TypeVar
 
-import aiohttp
-from yarl import URL
-
 from falconq_cluster.client.connections.credentials import Credentials
-from falconq_cluster.client.connections.exchange import Broken, Call, Pause, Reply, Send, exchange
+from falconq_cluster.client.connections.exchange import Broken, Call, Pause, Reply, Send, Steps, exchange
 from falconq_cluster.client.connections.nodes import Node, Nodes
+from falconq_cluster.client.connections.wire import (
+    CONNECT_S,
+    IDLE_S,
+    PART_BYTES,
+    SILENT_S,
+    ResponseParser,
+    encode_request,
+)
 
 T = TypeVar("T")
 
-CONNECT_S = 2.0
-SILENT_S = 30.0
-"""An event stream says something every 10 s."""
-FAILED = 400
+READ_BYTES = 16 * PART_BYTES
 
 
-@dataclass(slots=True)
-class OpenStream:
-    """An answer whose body is read as it comes."""
+class AsyncConnection:
+    """An open connection to a node."""
 
-    node: Node
-    response: aiohttp.ClientResponse
+    def __init__(self, node: Node, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._reader, self._writer = reader, writer
+        self._used_at = 0.0
+        self.node = node
+        self.response = ResponseParser()
+
+    def is_usable(self) -> bool:
+        """Whether it may carry another request. On a closed connection, a request's outcome would be unknown."""
+        return time.monotonic() - self._used_at < IDLE_S and not (self._reader.at_eof() or self._writer.is_closing())
+
+    async def request(self, data: bytes, *, is_stream: bool) -> Reply:
+        """Returns the response, or only the head of a stream that has opened. Raises: OSError."""
+        response = self.response
+        response.begin()
+        if self._writer.is_closing():
+            raise ConnectionResetError("the connection was closed")
+        self._writer.write(data)
+        while True:
+            response.feed(await self._reader.read(READ_BYTES))
+            if is_stream and (head := response.head()).is_success:
+                return head
+            if response.is_complete:
+                self._used_at = time.monotonic()
+                return response.reply()
 
     async def parts(self) -> AsyncIterator[bytes]:
-        """Raises: ConnectionError when the connection breaks."""
-        try:
-            async for part in self.response.content.iter_any():
+        """Yields the body of a stream as it arrives. Raises: ConnectionError if the connection breaks."""
+        while True:
+            if part := self.response.take_body():
                 yield part
-        except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            raise ConnectionError(f"the connection to {self.node.url} broke: {error!r}") from error
+            if self.response.is_complete:
+                return
+            try:
+                async with asyncio.timeout(SILENT_S):
+                    self.response.feed(await self._reader.read(READ_BYTES))
+            except OSError as error:
+                cause = str(error) or "timed out"
+                raise ConnectionError(f"the connection to {self.node.name} broke: {cause}") from error
+
+    def close(self) -> None:
+        self._writer.transport.abort()
+
+
+class _Pool:
+    """The connections of one event loop."""
+
+    def __init__(self) -> None:
+        self.idle: defaultdict[Node, list[AsyncConnection]] = defaultdict(list)
+        self.is_closed = False
+        self.lifetime = self._lifetime()
+        """Closing this generator closes the pool. `asyncio.run` closes all generators before it closes its loop."""
+
+    async def _lifetime(self) -> AsyncGenerator[None, None]:
+        try:
+            yield
+        finally:
+            self.is_closed = True
+            for idle in self.idle.values():
+                while idle:
+                    idle.pop().close()
+            await asyncio.sleep(0)  # Transports close their sockets in the next loop iteration.
 
 
 class AsyncTransport:
-    """Connections to all nodes."""
+    """A pool of connections to all nodes."""
 
     def __init__(self, nodes: Nodes, credentials: Credentials) -> None:
         self.nodes = nodes
         self.credentials = credentials
-        self._session: aiohttp.ClientSession | None = None
+        self._pools: dict[asyncio.AbstractEventLoop, _Pool] = {}
 
     async def ask(self, call: Call[T], timeout_s: float) -> T:
-        """The call's result, by whichever node answers. Raises: ProblemError."""
-        steps = exchange(call, self.nodes, timeout_s=timeout_s)
-        step = next(steps)
-        while True:
-            result = None
-            if isinstance(step, Pause):
-                await asyncio.sleep(step.seconds)
-            else:
-                result = await self._fetch(step)
-            try:
-                step = steps.send(result)
-            except StopIteration as end:
-                return end.value  # type: ignore[no-any-return]  # The generator's result is a T.
+        """Returns the call's result, from whichever node responds. Raises: ProblemError."""
+        return await _run(exchange(call, self.nodes, timeout_s=timeout_s), self._send)
 
     @asynccontextmanager
-    async def open(self, call: Call[None], timeout_s: float) -> AsyncIterator[OpenStream]:
-        """Opens a stream at whichever node answers. Raises: ProblemError."""
-        steps = exchange(call, self.nodes, timeout_s=timeout_s)
-        step = next(steps)
-        opened: OpenStream | None = None
+    async def open(self, call: Call[None], timeout_s: float) -> AsyncIterator[AsyncConnection]:
+        """Opens a stream at whichever node responds, and yields its connection. Raises: ProblemError."""
+        streams: list[AsyncConnection] = []
         try:
-            while True:
-                reply: Reply | Broken | None = None
-                if isinstance(step, Pause):
-                    await asyncio.sleep(step.seconds)
-                else:
-                    reply, response = await self._begin(step)
-                    opened = None if response is None else OpenStream(step.node, response)
-                try:
-                    step = steps.send(reply)
-                except StopIteration:
-                    break
-            assert opened is not None
-            yield opened
+            steps = exchange(call, self.nodes, timeout_s=timeout_s, seeks_leader=False)
+            await _run(steps, lambda send: self._send(send, streams))
+            yield streams[-1]
         finally:
-            if opened is not None:
-                opened.response.close()
+            for connection in streams:
+                connection.close()
 
     async def close(self) -> None:
-        if self._session is not None:
-            await self._session.close()
-            self._session = None
+        """Closes the connections of the running loop. Those in use are closed when their requests end."""
+        pool = self._pools.pop(asyncio.get_running_loop(), None)
+        if pool is not None:
+            await pool.lifetime.aclose()
 
-    def _request(self, send: Send, timeout: aiohttp.ClientTimeout) -> aiohttp.client._RequestContextManager:
-        if self._session is None:
-            # No limit of its own: callers bound what they do at a time. Packing costs nodes more than a near network.
-            is_secure = any(node.url.startswith("https") for node in self.nodes.all)
-            connector = aiohttp.TCPConnector(limit=0, ssl=self.credentials.tls if is_secure else True)
-            headers = {"Accept-Encoding": "identity"}
-            self._session = aiohttp.ClientSession(connector=connector, headers=headers)
-        url = URL(send.node.url + send.call.target, encoded=True)
-        return self._session.request(
-            send.call.method,
-            url,
-            data=send.call.body or None,
-            headers={**self.credentials.headers, **send.call.headers},
-            timeout=timeout,
-        )
+    async def _pool(self) -> _Pool:
+        loop = asyncio.get_running_loop()
+        pool = self._pools.get(loop)
+        if pool is None or pool.is_closed:
+            for other in list(self._pools):
+                if other.is_closed():
+                    self._pools.pop(other, None)
+            pool = self._pools[loop] = _Pool()
+            await anext(pool.lifetime)
+        return pool
 
-    async def _fetch(self, send: Send) -> Reply | Broken:
-        timeout = aiohttp.ClientTimeout(total=send.timeout_s, sock_connect=CONNECT_S)
-        try:
-            async with self._request(send, timeout) as response:
-                return Reply(response.status, response.headers, await response.read())
-        except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            return _broken(send, error)
+    async def _connect(self, node: Node, pool: _Pool) -> AsyncConnection:
+        """Returns an idle connection or a new one. Raises: OSError."""
+        idle = pool.idle[node]
+        while idle:
+            connection = idle.pop()
+            if connection.is_usable():
+                return connection
+            connection.close()
+        tls, name = (self.credentials.tls, node.host) if node.is_secure else (None, None)
+        failure = OSError("the name has no address")
+        # The name is resolved first, so that each of its addresses gets its own connect timeout.
+        for *_, address in await asyncio.get_running_loop().getaddrinfo(node.host, node.port, type=socket.SOCK_STREAM):
+            try:
+                async with asyncio.timeout(CONNECT_S):
+                    ends = await asyncio.open_connection(
+                        str(address[0]), node.port, ssl=tls, server_hostname=name, limit=READ_BYTES
+                    )
+                return AsyncConnection(node, *ends)
+            except OSError as error:
+                failure = error
+        raise failure
 
-    async def _begin(self, send: Send) -> tuple[Reply | Broken, aiohttp.ClientResponse | None]:
-        """The head of an answer, with its body only if it is an error."""
-        timeout = aiohttp.ClientTimeout(sock_connect=CONNECT_S, sock_read=SILENT_S)
+    async def _send(self, send: Send, streams: list[AsyncConnection] | None = None) -> Reply | Broken:
+        """Sends one request. With `streams`, a successful response stays open and is added to that list."""
+        data = encode_request(send, self.credentials)
+        pool = await self._pool()
+        connection = None
         try:
             async with asyncio.timeout(send.timeout_s):
-                response = await self._request(send, timeout)
-                if response.status < FAILED:
-                    return Reply(response.status, response.headers, b""), response
-                return Reply(response.status, response.headers, await response.read()), None
-        except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            return _broken(send, error), None
+                connection = await self._connect(send.node, pool)
+                reply = await connection.request(data, is_stream=streams is not None)
+        except BaseException as error:
+            if connection is not None:
+                connection.close()
+            if isinstance(error, OSError):
+                return send.broken(error, was_sent=connection is not None)
+            raise
+        if streams is not None and reply.is_success:
+            streams.append(connection)
+        elif connection.response.keeps_alive and not pool.is_closed:
+            pool.idle[send.node].append(connection)
+        else:
+            connection.close()
+        return reply
 
 
-def _broken(send: Send, error: Exception) -> Broken:
-    was_sent = not isinstance(error, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError)
-    return Broken(f"{send.node.url} gave no answer to {send.call.method} {send.call.target}: {error!r}", was_sent)
+async def _run(steps: Steps[T], send: Callable[[Send], Awaitable[Reply | Broken]]) -> T:
+    step = next(steps)
+    while True:
+        outcome = None
+        if isinstance(step, Pause):
+            await asyncio.sleep(step.seconds)
+        else:
+            outcome = await send(step)
+        try:
+            step = steps.send(outcome)
+        except StopIteration as end:
+            return end.value  # type: ignore[no-any-return]  # The generator returns a T.

@@ -1,4 +1,4 @@
-"""What a client shows to nodes, and how it knows them."""
+"""The client's access token, and the certificates that it trusts."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from falconq_cluster.text import check_pem_files, read_text
 
 @dataclass(frozen=True)
 class Credentials:
-    """An access token, and whose certificates are trusted."""
+    """An access token and a certificate authority."""
 
     token: str | Path | None = field(default=None, repr=False)
-    """A path is read for each request: what it holds may be renewed, as by Kubernetes. Its first word counts, since
-    a node's file has two admin tokens while they are changed. While it is empty or missing, the last token is used."""
+    """A file is read for each request, because Kubernetes renews tokens. Only its first word is used, because a node's
+    file has two admin tokens during a rotation. While the file is empty or missing, the last token is used."""
     ca_file: str | None = None
-    """Certificates in PEM form; None trusts those of the system."""
+    """A file of PEM certificates. None trusts the system's authorities."""
     _last_read: dict[str, str] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     @property
     def headers(self) -> Mapping[str, str]:
-        """For a request. Raises: ValueError for a token that no header can carry, or that can't be read."""
+        """The headers for a request. Raises: ValueError if the token is invalid or cannot be read."""
         if not isinstance(self.token, Path):
             return self._fixed
         try:
@@ -43,7 +43,7 @@ class Credentials:
 
     @cached_property
     def tls(self) -> ssl.SSLContext:
-        """For nodes with https addresses. Raises: OSError if `ca_file` can't be read."""
+        """The context for https addresses. Raises: OSError if `ca_file` can't be read."""
         check_pem_files(self.ca_file)
         return ssl.create_default_context(cafile=self.ca_file)
 

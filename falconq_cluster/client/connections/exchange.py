@@ -1,44 +1,73 @@
 """One call from its first request to its result: retries, failover and deadlines, without I/O.
 
 Rules:
-- What was surely not done is repeated; what may have been done is repeated only if a repeat does it once.
-- 503 and broken connections lead to the next node at once; 429 waits as long as the node says.
-- No call outlives its deadline. A call that may have been carried out then ends as `UnknownOutcome`, never as failed.
+- Only a 2xx response with the header `FalconQ-Node` is a success. Redirects and sign-in pages come from a proxy.
+- A request that certainly had no effect is retried. One that may have had an effect is retried only if that is safe.
+- After a 503 or a broken connection the next node is tried at once. After a 429 the call waits for `Retry-After`.
+- No call outlives its deadline. A call that may have taken effect ends as `UnknownOutcome`, never as a failure.
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Generic, TypeVar
+from email.utils import mktime_tz, parsedate_tz
+from http import HTTPStatus
+from typing import Any, Generic, TypeVar
 
 import msgspec
 
 from falconq_cluster.client.connections.nodes import Node, Nodes
-from falconq_cluster.client.errors import ProblemError, UnknownOutcome, Unreachable, problem_of
+from falconq_cluster.client.errors import (
+    BodyTooLarge,
+    Forbidden,
+    InternalError,
+    Overloaded,
+    ProblemError,
+    ProxyError,
+    RequestTimeout,
+    Unauthenticated,
+    UnknownHost,
+    UnknownOutcome,
+    Unreachable,
+    problem_of,
+)
 from falconq_cluster.client.tracing import trace_headers
+from falconq_cluster.errors import ERROR_CODES, quoted
 
 T = TypeVar("T")
 
 TRY_S = 7.0
-"""Longest wait for one node's answer, where another may be asked: a node waits up to 5 s for a leader."""
+"""The longest wait for one node when another can be tried. A node waits up to 5 s for a leader."""
+PROBE_S = 0.5
 PAUSE_S = 0.05
 PAUSE_S_MAX = 1.0
-SLOW_DOWN = 429
+NODE, LEADER = "falconq-node", "falconq-leader"
+SUCCESSES, REDIRECTS = range(200, 300), range(300, 400)
+PROXY_REFUSALS: Mapping[int, type[ProblemError]] = {408: RequestTimeout, 413: BodyTooLarge, 429: Overloaded}
+"""The statuses that mean the same from a proxy as from a node."""
+NEVER_LOOKED_AT = (ProxyError, Unauthenticated, Forbidden, UnknownHost, InternalError)
+"""These errors of a retry say nothing about what an earlier request did."""
 
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """A node's answer; names of headers are in lower case."""
+    """An HTTP response. Its header names are in lower case."""
 
     status: int
     headers: Mapping[str, str]
     body: bytes
 
+    @property
+    def is_success(self) -> bool:
+        """Whether a node reports that it carried out the request."""
+        return self.status in SUCCESSES and NODE in self.headers
+
 
 @dataclass(frozen=True, slots=True)
 class Broken:
-    """No answer: the node was not reached, or the connection broke or was silent after the request was sent."""
+    """A request without a complete response: connecting failed, or the connection broke or timed out."""
 
     reason: str
     was_sent: bool
@@ -46,117 +75,183 @@ class Broken:
 
 @dataclass(frozen=True, slots=True)
 class Call(Generic[T]):
-    """A request to any node, and how its answer is read."""
+    """A request to any node, and the function that reads its response."""
 
     method: str
     target: str
-    """Path and query."""
+    """The path and the query."""
     read: Callable[[Reply], T]
     body: bytes = b""
     headers: Mapping[str, str] = field(default_factory=dict)
     wait_s: float = 0.0
-    """How long the node may wait for messages; added to the deadline."""
+    """How long the node may wait for messages. This time is added to the deadline."""
     is_repeatable: bool = True
-    """Whether a repeat is harmless after an unknown outcome."""
+    """Whether a retry is harmless after an unknown outcome."""
     done_codes: frozenset[str] = frozenset()
-    """Codes that answer a repeat when the first request worked."""
+    """Error codes that mean success when they are the response to a retry after an unknown outcome."""
     result_codes: frozenset[str] = frozenset()
-    """Codes of problems that `read` turns into a result."""
+    """Error codes whose responses `read` turns into a result or into a more exact error."""
     is_traced: bool = True
-    """Whether it belongs to the span in which it is made."""
+    """Whether the request belongs to the caller's current span."""
+    ambiguous_codes: frozenset[str] = frozenset()
+    """Error codes that a retry gets both when the first request worked and when it could not have worked."""
 
 
 @dataclass(frozen=True, slots=True)
 class Send:
-    """To do: send the call to the node, and wait at most so long."""
+    """Tells the transport to send the call to the node, and to wait at most `timeout_s` for the response."""
 
     node: Node
-    call: Call[object]
+    call: Call[Any]
     timeout_s: float
+
+    def broken(self, error: OSError, *, was_sent: bool) -> Broken:
+        """Describes an error that the transport met."""
+        cause = "timed out" if isinstance(error, TimeoutError) else error.strerror or str(error)
+        if not was_sent:
+            return Broken(f"cannot connect to {self.node.name}: {cause}", was_sent)
+        return Broken(f"{self.node.name} did not respond to {_named(self.call)}: {cause}", was_sent)
 
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """To do: wait."""
+    """Tells the transport to wait."""
 
     seconds: float
 
 
 Steps = Generator[Send | Pause, Reply | Broken | None, T]
+PROBE: Call[None] = Call("GET", "/readyz", lambda _: None)
 
 
-def exchange(call: Call[T], nodes: Nodes, *, timeout_s: float) -> Steps[T]:
-    """Yields what is to be done, takes what came of it, and returns the result. Raises: ProblemError."""
+def exchange(call: Call[T], nodes: Nodes, *, timeout_s: float, seeks_leader: bool = True) -> Steps[T]:
+    """Yields steps for the transport, receives their outcomes, and returns the result. Raises: ProblemError."""
     if call.is_traced and (trace := trace_headers()):
         call = replace(call, headers={**trace, **call.headers})
     deadline = nodes.now() + timeout_s + call.wait_s
-    asked: set[Node] = set()
-    is_open = False
+    if seeks_leader and timeout_s > 2 * PROBE_S and (candidate := nodes.next_to_probe()) is not None:
+        reply = yield Send(candidate, PROBE, PROBE_S)
+        if isinstance(reply, Reply) and reply.is_success:
+            nodes.probed(candidate, reply.headers[NODE])
+    tried: set[Node] = set()
+    may_be_done = False
     refusal: ProblemError | None = None
     pause_s = PAUSE_S
     while True:
         left_s = max(deadline - nodes.now(), 0.001)
-        node = nodes.choose(asked)
-        try_s = min(left_s, TRY_S + call.wait_s) if call.is_repeatable else left_s
-        reply = yield Send(node, call, try_s)  # type: ignore[arg-type]  # T is only read.
+        node = nodes.choose(tried)
+        reply = yield Send(node, call, min(left_s, TRY_S + call.wait_s) if call.is_repeatable else left_s)
         assert reply is not None
-        error = error_of(reply, call)
-        results = call.result_codes | (call.done_codes if is_open else frozenset())
-        if error is None or error.code.code in results:
+        error = error_of(reply, call, node)
+        if error is None or error.code.code in call.result_codes | (call.done_codes if may_be_done else set()):
             assert isinstance(reply, Reply)
-            nodes.worked(node)
-            return call.read(reply)
-        refusal = error if isinstance(reply, Reply) else refusal
+            nodes.worked(node, reply.headers.get(NODE), reply.headers.get(LEADER))
+            try:
+                return call.read(reply)
+            except ProblemError as refused:
+                error = refused
+            except (ValueError, KeyError, TypeError, RecursionError) as cause:
+                text = f"the response of {node.name} to {_named(call)} cannot be read: {cause}"
+                error = _no_response(call, text, was_sent=True)
+                # Without a declared length, a response that was cut looks complete.
+                if "content-length" in reply.headers or "transfer-encoding" in reply.headers:
+                    raise (ProxyError(text) if call.method == "GET" else error) from cause
+        elif isinstance(reply, Reply):
+            refusal = error
         is_unknown = isinstance(error, UnknownOutcome)
-        is_open = is_open or is_unknown
-        if not (error.code.is_retryable or (is_unknown and call.is_repeatable)):
+        is_foreign_success = isinstance(reply, Reply) and reply.status in SUCCESSES and not reply.is_success
+        if is_foreign_success or not (error.code.is_retryable or (is_unknown and call.is_repeatable)):
+            if may_be_done and (isinstance(error, NEVER_LOOKED_AT) or error.code.code in call.ambiguous_codes):
+                text = f"{_named(call)} got no response and may have taken effect; its retry failed: {error.message}"
+                raise UnknownOutcome(text) from error
             raise error
+        may_be_done = may_be_done or is_unknown
         wait_s = 0.0
-        if error.code.status == SLOW_DOWN:
+        if error.code.status == HTTPStatus.TOO_MANY_REQUESTS:
             wait_s = _retry_after_s(reply)
         else:
             nodes.failed(node)
-            asked.add(node)
-            if len(asked) == len(nodes.all):
-                asked.clear()
+            tried.add(node)
+            if len(tried) == len(nodes.all):
+                tried.clear()
                 wait_s, pause_s = pause_s * (1 + nodes.chance()) / 2, min(pause_s * 2, PAUSE_S_MAX)
         if nodes.now() + wait_s >= deadline:
-            raise _last(error, refusal, is_open=is_open, timeout_s=timeout_s)
+            raise _given_up(error, refusal, may_be_done=may_be_done, timeout_s=timeout_s)
         if wait_s:
             yield Pause(wait_s)
 
 
-def error_of(reply: Reply | Broken, call: Call[T]) -> ProblemError | None:
-    """What went wrong, or None."""
+def error_of(reply: Reply | Broken, call: Call[T], node: Node) -> ProblemError | None:
+    """Returns the error that the outcome of a request stands for, or None if the request succeeded."""
     if isinstance(reply, Broken):
-        # A read that got lost did nothing.
-        is_unknown = reply.was_sent and call.method != "GET"
-        return (UnknownOutcome if is_unknown else Unreachable)(reply.reason)
-    if reply.status < 400:  # noqa: PLR2004 (HTTP)
+        return _no_response(call, reply.reason, was_sent=reply.was_sent)
+    if reply.is_success:
         return None
     try:
         problem = msgspec.json.decode(reply.body, type=dict[str, object])
-    except msgspec.MsgspecError:
+    except ValueError:
         problem = {}
-    if "code" not in problem:
-        # Something between the client and the node answers.
-        text = f"{call.method} {call.target} was answered {reply.status} without a problem document"
-        is_server = reply.status >= 500  # noqa: PLR2004 (HTTP)
-        return error_of(Broken(text, was_sent=True), call) if is_server else problem_of({}, status=reply.status)
-    return problem_of(problem, status=reply.status)
+    # API gateways have error documents with a `code` too, and a newer node may have codes that are unknown here.
+    if "code" in problem and (NODE in reply.headers or str(problem["code"]) in ERROR_CODES):
+        return problem_of(problem, status=reply.status)
+    return _proxy_error(reply, call, node)
+
+
+def _proxy_error(reply: Reply, call: Call[T], node: Node) -> ProblemError:
+    """Returns the error for a response that is neither a node's success nor a node's problem document."""
+    status, request = reply.status, _named(call)
+    details: dict[str, object] = {"status": status}
+    if status in REDIRECTS:
+        details["location"] = location = reply.headers.get("location", "")
+        text = (
+            f"a proxy at {node.name} redirected {request} to {quoted(location)} with status {status}; the client "
+            "follows no redirects, so give it the address at which the nodes respond"
+        )
+        return ProxyError(text, details=details)
+    if status in SUCCESSES:
+        text = f"{node.name} responded to {request} with status {status}, but without the header FalconQ-Node"
+        if call.method == "GET" or "html" in reply.headers.get("content-type", ""):
+            return ProxyError(f"{text}; it may be a sign-in page or another service", details=details)
+        return UnknownOutcome(f"{text}; it is not a node, or a proxy removes that header", details=details)
+    if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+        # A proxy also sends 502, 503 and 504 after it has passed the request on.
+        return _no_response(call, f"a proxy at {node.name} responded to {request} with status {status}", was_sent=True)
+    text = f"a proxy at {node.name} refused {request} with status {status}"
+    if status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+        text += f"; the body has {len(call.body)} bytes, so raise the proxy's limit (client_max_body_size in nginx)"
+    elif status == HTTPStatus.NOT_FOUND:
+        text += "; check the address and its path"
+    return PROXY_REFUSALS.get(status, ProxyError)(text, details=details)
+
+
+def _no_response(call: Call[T], text: str, *, was_sent: bool) -> ProblemError:
+    """A GET changes nothing, so its outcome is never unknown."""
+    return (UnknownOutcome if was_sent and call.method != "GET" else Unreachable)(text)
+
+
+def _named(call: Call[T]) -> str:
+    return f"{call.method} {call.target.partition('?')[0]}"
 
 
 def _retry_after_s(reply: Reply | Broken) -> float:
-    """What the node asks for, at least the shortest pause."""
-    value = reply.headers.get("retry-after", "") if isinstance(reply, Reply) else ""
-    return max(float(value), PAUSE_S) if value.isdigit() else PAUSE_S_MAX
+    """Reads `Retry-After`, which is a number of seconds or a date (RFC 9110, section 10.2.3)."""
+    value = reply.headers.get("retry-after", "").strip() if isinstance(reply, Reply) else ""
+    if value.isdecimal():
+        return max(float(value), PAUSE_S)
+    try:
+        date = parsedate_tz(value)
+        return PAUSE_S_MAX if date is None else max(mktime_tz(date) - time.time(), PAUSE_S)
+    except (ValueError, OverflowError):
+        return PAUSE_S_MAX
 
 
-def _last(error: ProblemError, refusal: ProblemError | None, *, is_open: bool, timeout_s: float) -> ProblemError:
-    """The error that ends a call whose time is over; the deadline may have cut off a repeat of the last `refusal`."""
-    text = f"{error.message} (given up; the deadline was {timeout_s:g} s)"
+def _given_up(
+    error: ProblemError, refusal: ProblemError | None, *, may_be_done: bool, timeout_s: float
+) -> ProblemError:
+    """Returns the error of a call that reached its deadline, which may have cut off the retry of a `refusal`."""
+    text = f"{error.message} (gave up; the timeout is {timeout_s:g} s)"
     if refusal is not None and refusal is not error:
-        text += f"; the last answer before: {refusal.message}"
-    if is_open:
+        text += f"; the last response was: {refusal.message}"
+    if may_be_done:
         return UnknownOutcome(text)
     return type(error)(text, code=error.code, details=error.details)

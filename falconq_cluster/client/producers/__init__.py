@@ -1,1 +1,1 @@
-"""Producers: many messages in few requests."""
+"""Producers, which publish many messages in few requests."""

@@ -1,29 +1,31 @@
-"""Batches of a producer: what is collected, when it is full, and what becomes of it, without I/O.
+"""Collects a producer's messages into batches and reports their results, without I/O.
 
 Rules:
-- Each message is reported once: as delivered, or with the error that it met.
-- A batch is appended whole, under one key, so that it can be repeated; a message that is refused is taken out of it.
-- Batches are sent in the order of their messages, one at a time.
+- Each message is reported exactly once, either as delivered or with its error.
+- A batch is atomic and has one key, so it can be retried. A refused message is removed, and the rest is sent again.
+- Batches are sent one at a time, in the order of their messages.
 """
 
 from __future__ import annotations
 
+import inspect
 import logging
 from asyncio import CancelledError
 from collections.abc import Callable, Generator, Sequence
+from itertools import chain
 
 import msgspec
 
 from falconq_cluster.client.calls.building import new_key
-from falconq_cluster.client.calls.messages import NewMessage, publish_lines
+from falconq_cluster.client.calls.messages import NewMessage, encode_message, publish_lines
 from falconq_cluster.client.connections.exchange import Call
-from falconq_cluster.client.errors import BodyTooLarge, ProblemError
+from falconq_cluster.client.errors import BadRequest, BodyTooLarge, ProblemError, UnknownOutcome
 from falconq_cluster.client.tracing import trace_headers
 
 log = logging.getLogger("falconq.client")
 
 COUNT_MAX = 1_000
-"""Messages that a node appends whole."""
+"""The number of messages that an atomic batch may have."""
 BYTES_MAX = 1024 * 1024
 
 OnDelivery = Callable[[NewMessage, ProblemError | None], None]
@@ -31,14 +33,14 @@ Failures = dict[int, ProblemError]
 
 
 class Waiting(msgspec.Struct, frozen=True):
-    """A message on its way."""
+    """A message that has not been reported yet, with its encoded line."""
 
     new: NewMessage
     line: bytes
 
 
 class Collected:
-    """Messages that were published and not sent yet."""
+    """The messages that have not been sent yet."""
 
     def __init__(self) -> None:
         self._waiting: list[Waiting] = []
@@ -52,15 +54,16 @@ class Collected:
         return len(self._waiting) >= COUNT_MAX or self.byte_count >= BYTES_MAX
 
     def add(self, new: NewMessage) -> None:
-        """Raises: TypeError if the message is no JSON."""
+        """Raises: TypeError or ValueError if JSON cannot carry the message."""
         if trace := trace_headers():
             new = msgspec.structs.replace(new, headers={**trace, **(new.headers or {})})
-        line = msgspec.json.encode(new)
+        # A `msgspec.Raw` may have line breaks between its tokens, and they would end the line.
+        line = encode_message(new).replace(b"\n", b" ")
         self._waiting.append(Waiting(new, line))
         self.byte_count += len(line)
 
     def take(self) -> list[Waiting]:
-        """The next batch; one message always fits."""
+        """Removes and returns the next batch, which has at least one message."""
         count = taken_bytes = 0
         for each in self._waiting[:COUNT_MAX]:
             if count and taken_bytes + len(each.line) > BYTES_MAX:
@@ -74,16 +77,27 @@ class Collected:
 def deliver(
     topic: str, batch: Sequence[Waiting], report: OnDelivery, *, exactly_once: bool
 ) -> Generator[Call[Failures], Failures | ProblemError, None]:
-    """Yields calls and takes their results, until each message was reported."""
+    """Yields calls and receives their results, until every message has been reported.
+
+    If the generator is closed early, as after Ctrl-C, it reports the remaining messages as `UnknownOutcome`.
+    """
     todo = [list(batch)]
     while todo:
         part = todo.pop(0)
         lines = b"\n".join(each.line for each in part)
-        result = yield publish_lines(topic, lines, key=new_key() if exactly_once else None)
+        result: Failures | ProblemError
+        try:
+            result = yield publish_lines(topic, lines, key=new_key() if exactly_once else None)
+        except BadRequest as error:
+            result = error
+        except GeneratorExit:
+            for each in chain(part, *todo):
+                report(each.new, UnknownOutcome("the producer was interrupted while it sent the message"))
+            raise
         if isinstance(result, ProblemError):
-            place = result.details.get("place")
-            if isinstance(place, int) and place < len(part):
-                report(part.pop(place).new, result)
+            refused = result.details.get("place")
+            if isinstance(refused, int) and refused < len(part):
+                report(part.pop(refused).new, result)
                 todo[:0] = [part] if part else []
                 continue
             if isinstance(result, BodyTooLarge) and len(part) > 1:
@@ -91,14 +105,16 @@ def deliver(
                 todo[:0] = [part[:half], part[half:]]
                 continue
             result = dict.fromkeys(range(len(part)), result)
-        for number, each in enumerate(part):
-            report(each.new, result.get(number))
+        for index, each in enumerate(part):
+            report(each.new, result.get(index))
 
 
 class Reports:
-    """Passes on what became of messages; errors that nobody is told are kept until `check`."""
+    """Passes results to `on_delivery`. Without that callback, errors are kept until `check` raises them."""
 
     def __init__(self, on_delivery: OnDelivery | None) -> None:
+        if inspect.iscoroutinefunction(on_delivery):
+            raise TypeError("on_delivery is called and not awaited, so it must not be an async function")
         self._on_delivery = on_delivery
         self._failed_count = 0
         self._first: ProblemError | None = None
@@ -108,7 +124,7 @@ class Reports:
             try:
                 self._on_delivery(new, error)
             except (Exception, CancelledError):
-                # The other messages have to go on. Nothing is awaited here, so a cancellation is not this task's.
+                # The other messages must still be reported. Nothing is awaited here, so this task was not cancelled.
                 log.exception("a delivery callback failed")
         elif error is not None:
             self._failed_count += 1
@@ -119,5 +135,6 @@ class Reports:
         error, count = self._first, self._failed_count
         self._first, self._failed_count = None, 0
         if error is not None:
-            text = f"{count} messages were not delivered; the first one: {error.message}"
+            counted = "1 message was" if count == 1 else f"{count} messages were"
+            text = f"{counted} not delivered; first error: {error.message}"
             raise type(error)(text, code=error.code, details=error.details)

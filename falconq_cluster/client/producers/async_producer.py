@@ -1,18 +1,19 @@
-"""A producer for asyncio: many messages in few requests.
+"""The producer for asyncio.
 
 Rules:
-- `publish` waits while the messages on their way fill the memory that they may have.
-- One task sends; it begins with the first message and ends when the producer is closed, after the last one.
+- `publish` waits while the unreported messages fill `memory_bytes_max`.
+- One task sends the batches. It runs only while there are messages to send.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import closing, suppress
 from types import TracebackType
 from typing import Any, Self, Unpack
 
-from falconq_cluster.client.calls.messages import Beside, NewMessage
+from falconq_cluster.client.calls.messages import Beside, new_message
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import ProblemError
 from falconq_cluster.client.producers.accumulator import Collected, Failures, OnDelivery, Reports, Waiting, deliver
@@ -21,7 +22,7 @@ Ask = Callable[[Call[Failures]], Awaitable[Failures]]
 
 
 class AsyncProducer:
-    """Publishes to one topic; `async with` waits for the last message at its end."""
+    """Publishes to one topic. `async with` waits for the remaining messages at the end."""
 
     def __init__(
         self,
@@ -46,9 +47,9 @@ class AsyncProducer:
         self._sending: asyncio.Task[None] | None = None
         self._defect: Exception | None = None
         self._is_urgent = asyncio.Event()
-        """No more waiting for company."""
+        """This is set when the next batch must be sent without lingering."""
         self._has_moved = asyncio.Event()
-        """A batch was done."""
+        """This is set when a batch has been reported."""
 
     async def __aenter__(self) -> Self:
         return self
@@ -61,10 +62,10 @@ class AsyncProducer:
             self._reports.check()
 
     async def publish(self, message: Any, **beside: Unpack[Beside]) -> None:
-        """Takes a message, with priority, key and headers as for `Client.publish`; its delivery is reported later."""
+        """Collects a message, with the same options as `Client.publish`. Its result is reported later."""
         while self._collected.byte_count + self._sent_bytes >= self._bytes_max:
             await self._next_batch()
-        self._collected.add(message if isinstance(message, NewMessage) else NewMessage(message, **beside))
+        self._collected.add(new_message(message, **beside))
         self._published_count += 1
         if self._collected.fills_a_batch:
             self._is_urgent.set()
@@ -72,7 +73,7 @@ class AsyncProducer:
             self._sending = asyncio.create_task(self._send())
 
     async def flush(self) -> None:
-        """Waits until all messages so far are delivered. Raises: ProblemError of one that failed unreported."""
+        """Waits for all collected messages. Raises: ProblemError if one failed and there is no `on_delivery`."""
         await self._finish()
         self._reports.check()
 
@@ -82,7 +83,7 @@ class AsyncProducer:
             await self._next_batch()
 
     async def _next_batch(self) -> None:
-        """Waits until a batch is done, however small."""
+        """Has the next batch sent at once, and waits until it has been reported."""
         if self._defect is not None:
             raise self._defect
         self._is_urgent.set()
@@ -120,14 +121,12 @@ class AsyncProducer:
 
     async def _deliver(self, batch: list[Waiting]) -> None:
         steps = deliver(self._topic, batch, self._reports, exactly_once=self._exactly_once)
-        call = next(steps)
-        while True:
-            result: Failures | ProblemError
-            try:
-                result = await self._ask(call)
-            except ProblemError as error:
-                result = error
-            try:
+        with closing(steps), suppress(StopIteration):
+            call = next(steps)
+            while True:
+                result: Failures | ProblemError
+                try:
+                    result = await self._ask(call)
+                except ProblemError as error:
+                    result = error
                 call = steps.send(result)
-            except StopIteration:
-                return

@@ -1,17 +1,20 @@
-"""A producer without asyncio: many messages in few requests, sent in the caller's turn.
+"""The blocking producer, which sends its batches in the caller's thread.
 
 Rules:
-- `publish` returns at once, or sends what was collected when that fills a batch or has waited long enough.
+- `publish` returns at once, unless the collected messages fill a batch or have waited long enough to be sent.
+- After a fork, only the parent sends the messages that were collected before it.
 """
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable
+from contextlib import closing, suppress
 from types import TracebackType
 from typing import Any, Self, Unpack
 
-from falconq_cluster.client.calls.messages import Beside, NewMessage
+from falconq_cluster.client.calls.messages import Beside, new_message
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import ProblemError
 from falconq_cluster.client.producers.accumulator import Collected, Failures, OnDelivery, Reports, deliver
@@ -20,7 +23,7 @@ Ask = Callable[[Call[Failures]], Failures]
 
 
 class Producer:
-    """Publishes to one topic, from one thread; `with` delivers the last messages at its end."""
+    """Publishes to one topic from one thread. `with` sends the remaining messages at the end."""
 
     def __init__(
         self, ask: Ask, topic: str, *, linger_ms: int, on_delivery: OnDelivery | None, exactly_once: bool
@@ -32,6 +35,7 @@ class Producer:
         self._reports = Reports(on_delivery)
         self._collected = Collected()
         self._since = 0.0
+        self._process_id = os.getpid()
 
     def __enter__(self) -> Self:
         return self
@@ -44,29 +48,34 @@ class Producer:
             self._reports.check()
 
     def publish(self, message: Any, **beside: Unpack[Beside]) -> None:
-        """Takes a message, with priority, key and headers as for `Client.publish`; its delivery is reported later."""
+        """Collects a message, with the same options as `Client.publish`. Its result is reported later."""
+        self._drop_inherited()
         if not self._collected:
             self._since = time.monotonic()
-        self._collected.add(message if isinstance(message, NewMessage) else NewMessage(message, **beside))
+        self._collected.add(new_message(message, **beside))
         if self._collected.fills_a_batch or time.monotonic() - self._since >= self._linger_s:
             self._send()
 
     def flush(self) -> None:
-        """Delivers all messages so far. Raises: ProblemError of one that failed unreported."""
+        """Sends all collected messages. Raises: ProblemError if one failed and there is no `on_delivery`."""
         self._send()
         self._reports.check()
 
     def _send(self) -> None:
+        self._drop_inherited()
         while self._collected:
-            steps = deliver(self._topic, self._collected.take(), self._reports, exactly_once=self._exactly_once)
-            call = next(steps)
-            while True:
-                result: Failures | ProblemError
-                try:
-                    result = self._ask(call)
-                except ProblemError as error:
-                    result = error
-                try:
+            batch = self._collected.take()
+            steps = deliver(self._topic, batch, self._reports, exactly_once=self._exactly_once)
+            with closing(steps), suppress(StopIteration):
+                call = next(steps)
+                while True:
+                    result: Failures | ProblemError
+                    try:
+                        result = self._ask(call)
+                    except ProblemError as error:
+                        result = error
                     call = steps.send(result)
-                except StopIteration:
-                    break
+
+    def _drop_inherited(self) -> None:
+        if self._process_id != os.getpid():
+            self._process_id, self._collected = os.getpid(), Collected()

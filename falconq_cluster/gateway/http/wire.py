@@ -216,7 +216,7 @@ class WireStream(WireAnswer):
         assert answer.stream is not None
         head = (
             f"HTTP/1.1 {answer.status} {PHRASES[answer.status]}\r\nContent-Type: {answer.content_type}\r\n"
-            f"{self._wire_head}Connection: close\r\nDate: {rfc822_formatted_time()}\r\n\r\n"
+            f"{self._wire_head}X-Accel-Buffering: no\r\nConnection: close\r\nDate: {rfc822_formatted_time()}\r\n\r\n"
         ).encode("latin-1")
         with self._held:
             async with aclosing(answer.stream) as parts:

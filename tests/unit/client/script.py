@@ -17,7 +17,9 @@ REFUSED: Reply | Broken = Broken("nobody listens", was_sent=False)
 
 
 def reply(body: object = None, *, status: int = 200, headers: Mapping[str, str] | None = None) -> Reply:
-    return Reply(status, headers or {}, b"" if body is None else json.dumps(body).encode())
+    """A response of a node."""
+    data = b"" if body is None else json.dumps(body).encode()
+    return Reply(status, {"falconq-node": "n1", "content-length": str(len(data)), **(headers or {})}, data)
 
 
 def problem(code: str, *, details: dict[str, Any] | None = None, headers: Mapping[str, str] | None = None) -> Reply:

@@ -93,7 +93,7 @@ def test_a_failure_that_nobody_is_told_is_raised_once() -> None:
     reports = Reports(None)
     reports(NewMessage(1), NoLeader("none"))
     reports(NewMessage(2), None)
-    with pytest.raises(NoLeader, match="1 messages were not delivered"):
+    with pytest.raises(NoLeader, match="1 message was not delivered"):
         reports.check()
     reports.check()
 

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import time
+from email.utils import formatdate
+
 import pytest
 
 from falconq_cluster.client import errors
 from falconq_cluster.client.calls import cluster, messages, queues, topics
+from falconq_cluster.client.connections.exchange import Reply
 from falconq_cluster.client.connections.nodes import Nodes
 from falconq_cluster.errors import ERROR_CODES
 from tests.unit.client.script import LOST, REFUSED, Script, problem, reply
@@ -66,7 +70,7 @@ def test_an_outcome_that_stays_open_until_the_deadline_is_never_called_a_failure
 
 
 def test_a_call_that_ends_without_an_answer_tells_of_the_last_refusal() -> None:
-    with pytest.raises(errors.UnknownOutcome, match="the last answer before: leader_not_moved"):
+    with pytest.raises(errors.UnknownOutcome, match="the last response was: leader_not_moved"):
         Script().play(cluster.move_leader("n3"), [problem("leader_not_moved"), *[LOST] * 100], timeout_s=10)
 
 
@@ -93,7 +97,7 @@ def test_leases_that_are_lost_are_a_result_and_not_an_error() -> None:
 
 def test_an_answer_of_something_between_is_a_broken_connection_and_a_strange_one_is_raised() -> None:
     assert Script().play(messages.publish("t", 1), [reply("<html>", status=502), PUBLISHED]).id == "5.0"
-    with pytest.raises(errors.ProblemError, match="a node answered 418"):
+    with pytest.raises(errors.ProblemError, match=r"a proxy at http://a refused .* with status 418"):
         Script().play(messages.publish("t", 1), [reply("<html>", status=418)])
     new = reply({"code": "of_next_year", "detail": "what is new", "retryable": False}, status=400)
     with pytest.raises(errors.ProblemError, match="what is new"):
@@ -101,7 +105,7 @@ def test_an_answer_of_something_between_is_a_broken_connection_and_a_strange_one
 
 
 def test_each_code_of_a_node_has_a_class() -> None:
-    wanted = ERROR_CODES.keys() | {"unreachable"}
+    wanted = ERROR_CODES.keys() | {"unreachable", "proxy_error"}
     assert errors.CLASSES.keys() == wanted, "give each code a class in falconq_cluster/client/errors.py"
 
 
@@ -120,7 +124,63 @@ def test_a_node_that_failed_rests_longer_each_time_and_is_asked_when_there_is_no
     assert nodes.choose() is first
 
 
-@pytest.mark.parametrize("urls", ["", " , ", "ftp://a", "http://"])
+@pytest.mark.parametrize("urls", ["", " , ", "ftp://a", "http://", "a:port", "http://a?b=c", "http://a b"])
 def test_an_address_that_cannot_be_is_refused_at_once(urls: str) -> None:
     with pytest.raises(ValueError, match="http://localhost:8081"):
         Nodes(urls, now=lambda: 0.0, chance=lambda: 0.0)
+
+
+def test_retry_after_may_be_a_date() -> None:
+    script = Script()
+    limited = Reply(429, {"retry-after": formatdate(time.time() + 600, usegmt=True)}, b"")
+    script.play(messages.publish("t", 1), [limited, PUBLISHED], timeout_s=3600)
+    assert script.pauses == [pytest.approx(600, abs=120)]
+
+
+@pytest.mark.parametrize("refusal", [problem("unauthenticated"), Reply(302, {}, b""), Reply(403, {}, b"")])
+def test_a_refusal_of_the_retry_leaves_the_first_outcome_unknown(refusal: Reply) -> None:
+    with pytest.raises(errors.UnknownOutcome):
+        Script().play(messages.publish("t", 1), [LOST, refusal])
+
+
+def test_an_ack_whose_retry_finds_no_lease_may_have_worked() -> None:
+    ack = queues.settle_one("t", "c", "ack", "1")
+    lost = problem("lease_lost", details={"ok": 0, "failed": [{"id": "1", "code": "lease_lost"}]})
+    with pytest.raises(errors.UnknownOutcome):
+        Script().play(ack, [LOST, lost])
+    with pytest.raises(errors.LeaseLost):
+        Script().play(ack, [REFUSED, lost])
+
+
+def test_a_complete_response_that_cannot_be_read_is_not_retried() -> None:
+    with pytest.raises(errors.UnknownOutcome, match="cannot be read"):
+        Script().play(queues.pull("t", "c"), [reply({"other": 1})])
+    with pytest.raises(errors.ProxyError, match="cannot be read"):
+        Script().play(topics.topics(), [reply([])])
+
+
+def test_the_error_document_of_a_gateway_is_not_taken_for_that_of_a_node() -> None:
+    with pytest.raises(errors.ProxyError, match="status 401"):
+        Script().play(messages.publish("t", 1), [Reply(401, {}, b'{"code": 16, "retryable": true}')])
+
+
+def of(node: str, leader: str) -> Reply:
+    return reply({"topic": "t"}, headers={"falconq-node": node, "falconq-leader": leader})
+
+
+def test_the_client_finds_the_leader_with_probes_and_follows_it() -> None:
+    script = Script()
+    for responses in (["n1"], ["n2", "n1"], ["n3", "n3"], ["n3"]):
+        script.play(messages.publish("t", 1), [of(node, "n3") for node in responses])
+    sent = [f"{send.call.method} {name}" for name, send in zip(script.asked, script.sent, strict=True)]
+    assert sent == ["POST a", "GET b", "POST a", "GET c", "POST c", "POST c"]
+    script.play(messages.publish("t", 1), [of("n3", "n2")])
+    script.play(messages.publish("t", 1), [of("n2", "n2"), of("n2", "n2")])
+    assert script.asked[-2:] == ["b", "b"]
+
+
+def test_a_leader_that_cannot_be_reached_costs_each_address_one_probe_a_minute() -> None:
+    script, follower = Script(), of("n1", "n3")
+    for responses in ([follower], [LOST, follower], [REFUSED, follower], [follower], [follower]):
+        script.play(messages.publish("t", 1), responses)
+    assert script.asked == ["a", "b", "a", "c", "a", "a", "a"]

@@ -34,7 +34,7 @@ class Server:
                 if self.is_silent:
                     continue
                 body = json.dumps({"topic": "t", "count": 1}).encode()
-                writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % len(body) + body)
+                writer.write(b"HTTP/1.1 200 OK\r\nFalconQ-Node: n1\r\nContent-Length: %d\r\n\r\n" % len(body) + body)
         except asyncio.IncompleteReadError:
             pass
         finally:

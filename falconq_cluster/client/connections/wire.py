@@ -1,0 +1,105 @@
+"""HTTP/1.1 for both transports, without I/O: it encodes requests, and parses responses with httptools.
+
+Rules:
+- A response is complete only when its declared length or its last chunk has arrived (RFC 9112, section 8).
+- Redirects are not followed, nothing is compressed, and `HTTPS_PROXY` is not read.
+"""
+
+from __future__ import annotations
+
+import httptools
+
+from falconq_cluster import __version__
+from falconq_cluster.client.connections.credentials import Credentials
+from falconq_cluster.client.connections.exchange import Reply, Send
+
+CONNECT_S = 2.0
+IDLE_S = 30.0
+"""An idle connection is reused for this long, which is less than half of what nodes and nginx allow."""
+SILENT_S = 30.0
+"""A stream counts as broken after this long without a byte. An event stream sends a heartbeat every 10 s."""
+PART_BYTES = 65_536
+FINAL_STATUS_MIN = 200
+COMMON_HEADERS = f"User-Agent: falconq-python/{__version__}\r\nAccept-Encoding: identity\r\n"
+
+
+def encode_request(send: Send, credentials: Credentials) -> bytes:
+    """Raises: ValueError for a header value that HTTP cannot carry."""
+    node, call = send.node, send.call
+    head = f"{call.method} {node.prefix}{call.target} HTTP/1.1\r\nHost: {node.authority}\r\n{COMMON_HEADERS}"
+    for name, value in {**node.headers, **credentials.headers, **call.headers}.items():
+        if not str(value).isprintable():
+            raise ValueError(f"the header {name} cannot carry {value!r}, which has a control character")
+        head += f"{name}: {value}\r\n"
+    if call.method != "GET":
+        head += f"Content-Length: {len(call.body)}\r\n"
+    return f"{head}\r\n".encode() + call.body
+
+
+class ResponseParser:
+    """Parses the responses of one connection. The methods that begin with `on_` are called by httptools."""
+
+    def __init__(self) -> None:
+        self._parser = httptools.HttpResponseParser(self)
+        self._headers: dict[str, str] = {}
+        self._parts: list[bytes] = []
+        self.status = 0
+        """The status of the response, or 0 until its whole head has arrived."""
+        self.is_complete = False
+        self.keeps_alive = False
+        """Whether the connection may carry another request."""
+
+    def begin(self) -> None:
+        """Prepares for the response to the next request."""
+        self._headers, self._parts, self.status = {}, [], 0
+        self.is_complete = self.keeps_alive = False
+
+    def feed(self, data: bytes) -> None:
+        """Parses received bytes. Empty bytes mean that the connection was closed. Raises: ConnectionError."""
+        if not data:
+            self.keeps_alive = False
+            has_length = "content-length" in self._headers or "transfer-encoding" in self._headers
+            if not self.is_complete and (has_length or not self.status):
+                raise ConnectionError("the connection was closed before the response was complete")
+            self.is_complete = True
+            return
+        try:
+            self._parser.feed_data(data)
+        except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
+            self.keeps_alive = False
+            if not self.is_complete:
+                raise ConnectionError(f"the response is not valid HTTP ({error})") from error
+
+    def take_body(self) -> bytes:
+        """Returns the part of the body that has arrived since the last call."""
+        parts, self._parts = self._parts, []
+        return b"".join(parts)
+
+    def head(self) -> Reply:
+        """Returns the response without its body."""
+        return Reply(self.status, self._headers, b"")
+
+    def reply(self) -> Reply:
+        """Returns the complete response."""
+        return Reply(self.status, self._headers, self.take_body())
+
+    def on_message_begin(self) -> None:
+        if self.is_complete:
+            raise ConnectionError("a response arrived without a request")
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        self._headers[name.decode("latin-1").lower()] = value.decode("latin-1")
+
+    def on_headers_complete(self) -> None:
+        status = self._parser.get_status_code()
+        if status >= FINAL_STATUS_MIN:
+            self.status = status
+        else:
+            self._headers = {}
+
+    def on_body(self, part: bytes) -> None:
+        self._parts.append(part)
+
+    def on_message_complete(self) -> None:
+        if self.status:
+            self.is_complete, self.keeps_alive = True, self._parser.should_keep_alive()

@@ -1,0 +1,106 @@
+"""Pulled messages, which settle their own leases through the client that pulled them.
+
+Rules:
+- Each method sends one request. `Client.settle` settles up to 400 leases in one.
+- A method that returns has taken effect. It raises `LeaseLost` if the lease has ended or was settled before.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from datetime import datetime
+from typing import Any, TypeVar
+
+from msgspec.structs import astuple
+
+from falconq_cluster.client.answers import Lease, Message
+from falconq_cluster.client.calls.queues import Extend, Nack, Reject, settle_one
+from falconq_cluster.client.connections.exchange import Call
+from falconq_cluster.client.values import Duration
+
+EXTENSION_S_MIN = 30.0
+
+
+class _Leased(Message, frozen=True):
+    """The part that both kinds share. Its `__dict__` holds the client's `ask` and the time of the pull."""
+
+    def _settle(self, action: str, entry: Callable[[str], object]) -> Any:
+        ask: Callable[[Call[None]], Any] | None = vars(self).get("ask")
+        if ask is None:
+            raise TypeError(f"message {self.id} is a copy, which has no client; pass its lease id to Client.settle")
+        assert self.topic is not None
+        assert self.consumer is not None
+        return ask(settle_one(self.topic, self.consumer, action, entry(self._lease().id)))
+
+    def _lease(self) -> Lease:
+        assert self.lease is not None
+        return self.lease
+
+    def _extension(self, lease_id: str, lease_ms: Duration | None) -> Extend:
+        if lease_ms is None:
+            first_s = datetime.fromisoformat(self._lease().expires_at).timestamp() - vars(self)["pulled_at"]
+            lease_ms = int(max(first_s, EXTENSION_S_MIN)) * 1000
+        return Extend(lease_id, lease_ms)
+
+
+class LeasedMessage(_Leased, frozen=True):
+    """A message that `Client.pull` or `Client.pull_topics` returned."""
+
+    def ack(self) -> None:
+        """Marks the message as processed. This consumer never gets it again."""
+        self._settle("ack", str)
+
+    def nack(self, delay_ms: Duration | None = None, *, priority: str | int | None = None) -> None:
+        """Marks the delivery as failed. The message returns after `delay_ms`, or as the topic's `retry` says."""
+        self._settle("nack", lambda lease_id: Nack(lease_id, delay_ms, priority))
+
+    def reject(self, reason: str | None = None) -> None:
+        """Moves the message to the dead letters."""
+        self._settle("reject", lambda lease_id: Reject(lease_id, reason))
+
+    def release(self) -> None:
+        """Returns the message at once, without counting a failed delivery."""
+        self._settle("release", str)
+
+    def extend(self, lease_ms: Duration | None = None) -> None:
+        """Lets the lease end `lease_ms` from now. The default is its first duration, and at least 30 seconds."""
+        self._settle("extend", lambda lease_id: self._extension(lease_id, lease_ms))
+
+
+class AsyncLeasedMessage(_Leased, frozen=True):
+    """A message that `AsyncClient.pull` or `AsyncClient.pull_topics` returned."""
+
+    async def ack(self) -> None:
+        """Marks the message as processed. This consumer never gets it again."""
+        await self._settle("ack", str)
+
+    async def nack(self, delay_ms: Duration | None = None, *, priority: str | int | None = None) -> None:
+        """Marks the delivery as failed. The message returns after `delay_ms`, or as the topic's `retry` says."""
+        await self._settle("nack", lambda lease_id: Nack(lease_id, delay_ms, priority))
+
+    async def reject(self, reason: str | None = None) -> None:
+        """Moves the message to the dead letters."""
+        await self._settle("reject", lambda lease_id: Reject(lease_id, reason))
+
+    async def release(self) -> None:
+        """Returns the message at once, without counting a failed delivery."""
+        await self._settle("release", str)
+
+    async def extend(self, lease_ms: Duration | None = None) -> None:
+        """Lets the lease end `lease_ms` from now. The default is its first duration, and at least 30 seconds."""
+        await self._settle("extend", lambda lease_id: self._extension(lease_id, lease_ms))
+
+
+Leased = TypeVar("Leased", bound=_Leased)
+
+
+def leased(kind: type[Leased], messages: list[Message], ask: Callable[[Call[None]], Any]) -> list[Leased]:
+    """Returns the messages as `kind`, which settles through `ask`."""
+    pulled_at = time.time()
+    found = []
+    for message in messages:
+        bound = kind(*astuple(message))
+        vars(bound).update(vars(message), ask=ask, pulled_at=pulled_at)
+        found.append(bound)
+    return found
