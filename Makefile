@@ -7,9 +7,10 @@ ARGS ?=
 # Processes that run tests: one more than there are cores, since some tests mostly wait, and at most 8; with JOBS=0 one
 # runs them all, and --pdb works
 JOBS ?= $(shell expr $$(nproc) + 1)
+QUICK := tests/unit/machine tests/unit/broker tests/unit/test_architecture.py tests/sim/test_stories.py
 
 .DEFAULT_GOAL := help
-.PHONY: help run test prove fuzz chaos power-loss soak stress overload bench bench-compare growth costs lint format site audit clean
+.PHONY: help run test quick prove fuzz chaos power-loss soak stress overload bench bench-compare growth costs lint format site audit clean
 .PHONY: interpreters celery-suites celery-kills bench-client
 
 help: ## What can be made
@@ -45,6 +46,11 @@ test: $(VENV)/.installed ## Lint, types and all tests
 	$(BIN)/mypy
 	$(BIN)/python -m pytest -n $(JOBS) --maxprocesses 8 $(ARGS)
 
+quick: $(VENV)/.installed ## Style, types and the fast tests, in under a minute
+	$(BIN)/ruff check .
+	$(BIN)/mypy
+	$(BIN)/python -m pytest -q -n $(shell nproc) --maxprocesses 8 $(QUICK) $(ARGS)
+
 interpreters: $(VENV)/.installed ## Tests of the source distribution on each other Python; ARGS="tests/unit tests/cluster" for more
 	$(BIN)/python -m tests.interpreters $(ARGS)
 
@@ -61,24 +67,24 @@ prove: $(VENV)/.installed ## The simulation for SECONDS (default an hour), from 
 	$(BIN)/python -m tests.sim --seeds $(or $(FROM),1)-$$(( $(or $(FROM),1) + 1000000 )) --jobs 2 --seconds $(or $(SECONDS),3600)
 
 fuzz: $(VENV)/.installed ## CASES of damaged bytes (default a million) for each reader, then requests for SECONDS (600), by SEED
-	$(BIN)/python -m tests.fuzz.bytes --cases $(or $(CASES),1000000) --seed $(or $(SEED),1) --write
-	$(BIN)/python -m tests.fuzz --seconds $(or $(SECONDS),600) --seed $(or $(SEED),1) --write
+	$(BIN)/python -m tests.fuzz.bytes --cases $(or $(CASES),1000000) --seed $(or $(SEED),1)
+	$(BIN)/python -m tests.fuzz --seconds $(or $(SECONDS),600) --seed $(or $(SEED),1)
 
 chaos: $(VENV)/.installed ## Every experiment for SECONDS (default 120) on a local cluster; needs root
 	for group in mesh/i mesh/n mesh/p mesh/s mesh/t disk/; do \
 	  $(BIN)/python -m chaos run chaos/$$group*.yaml --seconds $(or $(SECONDS),120) \
-	    --target "chaos-run/$$(echo $$group | tr -d /)" $(ARGS) || exit 1; done
+	    --target "build/chaos/$$(echo $$group | tr -d /)" $(ARGS) || exit 1; done
 
 power-loss: $(VENV)/.installed ## All nodes lose power at once TIMES times (default 100), unsynced data is dropped; needs root
-	$(BIN)/python -m chaos run chaos/disk/power-loss.yaml --times $(or $(TIMES),100) --target chaos-run/power-loss $(ARGS)
+	$(BIN)/python -m chaos run chaos/disk/power-loss.yaml --times $(or $(TIMES),100) --target build/chaos/power-loss $(ARGS)
 
-soak: $(VENV)/.installed ## A mixed load of all features for SECONDS (default 600) on nodes that are killed, into docs/soak.md
-	$(BIN)/python -m tests.soak --seconds $(or $(SECONDS),600) --write $(ARGS)
+soak: $(VENV)/.installed ## A mixed load of all features for SECONDS (default 600) on nodes that are killed
+	$(BIN)/python -m tests.soak --seconds $(or $(SECONDS),600) $(ARGS)
 
 stress: $(VENV)/.installed ## 80 % of the highest rate for SECONDS (default an hour) while leaders are killed, into docs/stress.md
-	$(BIN)/python -m tests.stress --seconds $(or $(SECONDS),3600) --write $(ARGS)
+	$(BIN)/python -m tests.stress --seconds $(or $(SECONDS),3600) $(ARGS)
 
-overload: $(VENV)/.installed ## Four times the saturating load beside 3,000 slow clients, for docs/overload.md; four minutes
+overload: $(VENV)/.installed ## Four times the saturating load beside 3,000 slow clients, for docs/quotas.md; four minutes
 	$(BIN)/python -m bench.overload batches --limits 0 16 16 16 --write $(ARGS)
 	$(BIN)/python -m bench.overload singles --write $(ARGS)
 

@@ -30,7 +30,7 @@ def run(
     times: Annotated[int | None, typer.Option(help="Perform each so many times, and not for so long.")] = None,
     patience: Annotated[float, typer.Option(help="Seconds in which the cluster must be whole after faults.")] = 120.0,
     seed: Annotated[int | None, typer.Option(help="Who is hit, what is sent; drawn when it is not given.")] = None,
-    target: Annotated[Path, typer.Option(help="Where the history and the report go.")] = Path("chaos-run/last"),
+    target: Annotated[Path, typer.Option(help="Where the history and the report go.")] = Path("build/chaos/last"),
 ) -> None:
     """Perform experiments on a local cluster, and judge what its clients saw."""
     from chaos.run import run as run_files  # noqa: PLC0415 (needs what an image of load and judge alone has not)
@@ -49,7 +49,7 @@ def watch(
     faults_min: Annotated[int, typer.Option(help="Void unless a node was seen not to be ready so often.")] = 0,
     patience: Annotated[float, typer.Option(help="Seconds in which the cluster must be whole in the end.")] = 300.0,
     seed: Annotated[int | None, typer.Option(help="What is sent; drawn when it is not given.")] = None,
-    out: Annotated[Path, typer.Option(help="The run gets a directory of its own in it.")] = Path("chaos-run"),
+    out: Annotated[Path, typer.Option(help="The run gets a directory of its own in it.")] = Path("build/chaos"),
 ) -> None:
     """Ask nodes that run elsewhere while somebody else breaks them, and judge what was answered."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))

@@ -1,4 +1,4 @@
-"""What several runs showed together, as the text that docs/proof.md keeps.
+"""What several runs showed together, as Markdown.
 
 What lives here: one table with a line a run, and one with a line a class of faults.
 Rules: all figures come from the histories and the verdicts that the runs left.

@@ -1,4 +1,4 @@
-# Alerts on a FalconQ cluster, whose scrape job is named falconq. docs/operating.md has a section for each.
+# Alerts on a FalconQ cluster, whose scrape job is named falconq. docs/alerts.md has a section for each.
 # k8s/components/monitoring/prometheusrule.yaml has the same groups: python deploy/prometheus/copy_alerts.py
 groups:
   - name: falconq
@@ -11,7 +11,7 @@ groups:
         annotations:
           summary: No node of the cluster can be scraped.
           description: Either all nodes are down, or Prometheus does not reach them; nothing else would be noticed now.
-          runbook: Ask a node's /readyz by hand. If it answers, mend the scrape job or the network policy; if none does, look at why the processes ended (their logs' last lines, exit codes 70, 74, 78).
+          runbook: Request a node's /readyz. If it responds, fix the scrape job or the network policy; if none does, look at why the processes ended (their logs' last lines, exit codes 70, 74, 78).
       - alert: FalconQNoLeader
         expr: max by (namespace, job) (falconq_raft_is_leader) < 1
         for: 30s
@@ -19,8 +19,8 @@ groups:
           severity: critical
         annotations:
           summary: No node leads; nothing can be published or consumed.
-          description: No leader for 30 s, where an election takes about one. Writes are refused with 503 no_leader and lose nothing.
-          runbook: Ask /readyz of each node; it names who is missing. Bring back members until a majority runs and is connected. Never delete volumes to get there.
+          description: There has been no leader for 30 s, although an election takes under a second. Writes are refused with 503 no_leader and lose nothing.
+          runbook: Check /readyz on each node; it names who is missing. Bring back members until a majority runs and is connected. Never delete volumes to get there.
       - alert: FalconQQuorumCritical
         expr: (falconq_raft_is_leader == 1) and (falconq_raft_configured_members > 1) and (falconq_raft_connected_peers + 1 <= floor(falconq_raft_configured_members / 2) + 1)
         for: 1m
@@ -55,7 +55,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} is {{ $value }} entries behind."
-          description: A node that applies slower than the cluster commits. It shows old data, and its clients wait for their answers.
+          description: The node applies more slowly than the cluster commits. It shows old data, and its clients wait for their responses.
           runbook: Compare its sync time and CPU with the others'. A member that falls behind the journal gets a snapshot by itself.
       - alert: FalconQLeaderChanges
         expr: max by (namespace, job) (max_over_time(falconq_raft_current_term[15m]) - min_over_time(falconq_raft_current_term[15m])) > 4
@@ -92,7 +92,7 @@ groups:
         annotations:
           summary: At this pace the disk of {{ $labels.instance }} is full within four hours.
           description: Free space is below 40 % and shrinks by the hour.
-          runbook: As for FalconQDiskLow, and now; slow down publishers if you can.
+          runbook: Act now as for FalconQDiskLow, and slow down publishers if you can.
       - alert: FalconQLogTimeDiffers
         expr: abs(falconq_raft_log_time_skew_seconds) > 5
         for: 2m
@@ -112,7 +112,7 @@ groups:
         annotations:
           summary: "{{ $labels.consumer }} falls behind on {{ $labels.topic }}, priority {{ $labels.priority }}: {{ $value }} messages wait."
           description: More is published than this consumer takes, for ten minutes, and the oldest message has waited for five.
-          runbook: Look whether its workers run, and whether they fail. If they are too slow, start more with the same consumer name. If nobody wants the messages any more, delete the consumer.
+          runbook: Check whether its workers run, and whether they fail. If they are too slow, start more with the same consumer name. If nobody wants the messages any more, delete the consumer.
       - alert: FalconQLagNotShown
         expr: max by (namespace, job) (falconq_consumer_unshown_consumers) > 0
         for: 5m
@@ -121,14 +121,14 @@ groups:
         annotations:
           summary: The metrics leave out the lag of {{ $value }} consumers.
           description: A scrape reads 20,000 levels of partitions, and at most 500 for one consumer. FalconQLagGrows can't see what is beyond.
-          runbook: Ask GET /v1/topics/{topic}/consumers for the lag of those that matter. Delete consumers that nobody uses, or use fewer partitions in new topics.
+          runbook: Use GET /v1/topics/{topic}/consumers for the lag of those that matter. Delete consumers that nobody uses, or use fewer partitions in new topics.
       - alert: FalconQUnknownOutcomes
         expr: sum by (namespace, job) (increase(falconq_broker_unknown_outcomes_total[5m])) > 0
         labels:
           severity: warning
         annotations:
           summary: Clients were told that an outcome is unknown (504).
-          description: Their deadline passed while the operation was under way. It may or may not have been applied; with an Idempotency-Key a repeat is safe.
+          description: Requests timed out while their operations were under way. It may or may not have been applied; with an Idempotency-Key a retry is safe.
           runbook: Look at what else fires now. If nothing does, clients' deadlines are too short for this load.
       - alert: FalconQTwoProcesses
         expr: sum by (namespace, job, instance) (increase(falconq_raft_refused_processes_total[5m])) > 0
@@ -155,5 +155,5 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value | humanizePercentage }} of all requests fail."
-          description: Answers with status 500 and above, probes not counted. 503 surely had no effect; 504 is unknown; 500 is a bug.
-          runbook: The answers' code says which (docs/errors.md). With 503, see FalconQNoLeader and FalconQNodeNotReady; a 500 has a line in the node's log.
+          description: More than 1% of responses are server errors. After 503 nothing was done, after 504 the outcome is unknown, and 500 is a bug.
+          runbook: The error code says which (docs/errors.md). With 503, see FalconQNoLeader and FalconQNodeNotReady; a 500 has a line in the node's log.

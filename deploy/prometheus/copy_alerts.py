@@ -8,7 +8,7 @@ import yaml
 ROOT = Path(__file__).parents[2]
 RULES = [ROOT / "deploy/prometheus/alerts.yaml", ROOT / "deploy/prometheus/slo.yaml"]
 RULE = ROOT / "k8s/components/monitoring/prometheusrule.yaml"
-GUIDE = ROOT / "docs/operating.md"
+GUIDE = ROOT / "docs/alerts.md"
 BEGIN, END = "<!-- alerts: from deploy/prometheus -->\n", "<!-- end of alerts -->\n"
 RULE_HEAD = """\
 # Made by deploy/prometheus/copy_alerts.py from alerts.yaml and slo.yaml: kustomize can't embed a file.
@@ -45,7 +45,11 @@ def guide(text: str, rules: str) -> str:
     """The guide with these alerts in the place of those it had."""
     found = [rule for group in yaml.safe_load(rules)["groups"] for rule in group["rules"] if "alert" in rule]
     before, _, rest = text.partition(BEGIN)
-    sections = "".join(f"### {rule['alert']}\n\n{text_of(rule)}\n" for rule in found)
+    sections = "".join(
+        f"## {rule['alert']}\n\n**{rule['labels']['severity'].capitalize()}.** {rule['annotations']['description']} "
+        f"{rule['annotations']['runbook']}\n\n"
+        for rule in found
+    )
     return f"{before}{BEGIN}\n{sections}{END}{rest.partition(END)[2]}"
 
 

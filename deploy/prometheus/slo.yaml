@@ -43,8 +43,8 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $value | humanizePercentage }} of all publishes fail."
-          description: At this pace the failures that the objective allows for 30 days (0.1 %) are used up within two to five days. The last minutes are no better.
-          runbook: Look at what else fires, FalconQNoLeader and FalconQNodeNotReady first. Otherwise the answers' code says why (docs/errors.md); FalconQUnknownOutcomes is about 504, and a 500 has a line in the node's log.
+          description: At this pace the failures that the objective allows for 30 days (0.1 %) are used up within two to five days.
+          runbook: Look at what else fires, FalconQNoLeader and FalconQNodeNotReady first. Otherwise the error code says why (docs/errors.md); FalconQUnknownOutcomes is about 504, and a 500 has a line in the node's log.
       - alert: FalconQFailedPublishesAddUp
         expr: namespace_job:falconq_failed_publishes:ratio_rate3d > 0.001 and namespace_job:falconq_failed_publishes:ratio_rate6h > 0.001
         for: 1h
@@ -52,8 +52,8 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value | humanizePercentage }} of all publishes failed within three days."
-          description: More than the objective allows (0.1 %), a few at a time and still today, so nobody was woken.
-          runbook: Find what they have in common in the board Requests. Each change of leader fails some, see FalconQLeaderChanges; so does a load balancer that still sends requests to a node that stops.
+          description: Failures have slowly exceeded the objective of 0.1%, and continue.
+          runbook: Find what they have in common in the Requests dashboard. Each change of leader fails some, see FalconQLeaderChanges; so does a load balancer that still sends requests to a node that stops.
       - alert: FalconQPublishesSlow
         expr: >-
           (namespace_job:falconq_slow_publishes:ratio_rate1h > 14.4 * 0.01 and namespace_job:falconq_slow_publishes:ratio_rate5m > 14.4 * 0.01)
@@ -72,5 +72,5 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value | humanizePercentage }} of all publishes took longer than 0.25 s within three days."
-          description: More than the objective allows (1 %), a few at a time and still today.
-          runbook: As for FalconQPublishesSlow, with time. If you publish batches of thousands of messages, they take this long; then raise the limit in slo.yaml.
+          description: Slow publishes have gradually exceeded the objective of 1%, and continue.
+          runbook: Proceed as for FalconQPublishesSlow. If you publish batches of thousands of messages, they take this long; then raise the limit in slo.yaml.

@@ -143,5 +143,5 @@ tests:
           - exp_labels: {severity: critical, job: falconq, namespace: shop}
             exp_annotations:
               summary: 50% of all publishes fail.
-              description: At this pace the failures that the objective allows for 30 days (0.1 %) are used up within two to five days. The last minutes are no better.
-              runbook: Look at what else fires, FalconQNoLeader and FalconQNodeNotReady first. Otherwise the answers' code says why (docs/errors.md); FalconQUnknownOutcomes is about 504, and a 500 has a line in the node's log.
+              description: At this pace the failures that the objective allows for 30 days (0.1 %) are used up within two to five days.
+              runbook: Look at what else fires, FalconQNoLeader and FalconQNodeNotReady first. Otherwise the error code says why (docs/errors.md); FalconQUnknownOutcomes is about 504, and a 500 has a line in the node's log.

@@ -1,7 +1,7 @@
 """The site from docs/: its navigation and its links.
 
 What lives here: hooks that mkdocs calls while it builds.
-Rules: docs/README.md is the index, and its tables are the navigation. A link that leaves docs/ leads to a page with
+Rules: docs/README.md is the index, and its lists are the navigation. A link that leaves docs/ leads to a page with
 that file, so that the same links work on a code host and on the site.
 """
 
@@ -22,9 +22,8 @@ ROOT = Path(__file__).parents[2]
 DOCS, INDEX = "docs/", "README.md"
 OTHERS = "repository/"
 """Where the site has the pages that are made of files outside docs/."""
-PROGRAM = "---\nsearch: {{exclude: true}}\n---\n\n# {name}\n\n`{path}`\n\n~~~py\n{text}~~~\n"
+PROGRAM = "---\nsearch: {{exclude: true}}\n---\n\n# {name}\n\n`{path}`\n\n~~~{kind}\n{text}~~~\n"
 SECTION = re.compile(r"^## (.+)$", re.MULTILINE)
-ROW = re.compile(r"^\| (\[.+?) \|", re.MULTILINE)
 LINK = re.compile(r"\[([^\]]+)\]\((?!https?:|#)([^)#]+)(#[^)]*)?\)")
 
 
@@ -34,18 +33,12 @@ def on_config(config: MkDocsConfig) -> None:
     config.nav = [INDEX, *({title: entries_of(table)} for title, table in tables.items())]
 
 
-def entries_of(table: str) -> list[dict[str, str | list[str]]]:
-    """The pages and folders of a table's first column; a link to a part of a page is no page of its own."""
-    links = [link for cell in ROW.findall(table) for link in LINK.findall(cell)]
-    paths = {title: path_of(target, DOCS + INDEX) for title, target, anchor in links if not anchor}
+def entries_of(section: str) -> list[dict[str, str]]:
+    """Returns the pages that a section of the index links to."""
     return [
-        {title[0].upper() + title[1:]: pages_in(path) if (ROOT / path).is_dir() else place_of(path)}
-        for title, path in paths.items()
+        {title[0].upper() + title[1:]: place_of(path_of(target, DOCS + INDEX))}
+        for title, target, _ in LINK.findall(section)
     ]
-
-
-def pages_in(folder: str) -> list[str]:
-    return [place_of(f"{folder}/{page.name}") for page in sorted((ROOT / folder).glob("*.md"))]
 
 
 def on_files(files: Files, config: MkDocsConfig) -> None:
@@ -56,7 +49,11 @@ def on_files(files: Files, config: MkDocsConfig) -> None:
         text = (ROOT / waiting[-1]).read_text()
         source = waiting.pop()
         if not source.startswith(DOCS):
-            page = text if source.endswith(".md") else PROGRAM.format(name=Path(source).name, path=source, text=text)
+            page = (
+                text
+                if source.endswith(".md")
+                else PROGRAM.format(name=Path(source).name, path=source, kind=Path(source).suffix[1:], text=text)
+            )
             files.append(File.generated(config, place_of(source), content=page, inclusion=InclusionLevel.NOT_IN_NAV))
         if source.endswith(".md"):
             linked = {path_of(target, source) for _, target, _ in LINK.findall(text)} - seen
@@ -76,11 +73,8 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
         title, target, anchor = link.groups("")
         path = path_of(target, source)
         if (ROOT / path).is_dir():
-            if not path.startswith(DOCS):
-                return title  # The site has no page for a folder of programs.
-            wanted = pages_in(path)[0]  # Its neighbours are beside it in the navigation.
-        else:
-            wanted = place_of(path)
+            return title  # The site has no page for a folder.
+        wanted = place_of(path)
         return f"[{title}]({posixpath.relpath(wanted, posixpath.dirname(place) or '.')}{anchor})"
 
     return LINK.sub(moved, markdown)

@@ -1,4 +1,4 @@
-// The scenario's part of a client by @hey-api/openapi-ts, with the programs of docs/languages.md around it.
+// The scenario's part of a client by @hey-api/openapi-ts, with the programs of examples/typescript around it.
 import { createMessage } from "./client";
 import { Hopeless, work } from "./worker";
 

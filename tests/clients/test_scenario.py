@@ -24,7 +24,7 @@ from tests.clients.tools import HERE, compile_typescript, compiler, run, tool
 from tests.clients.ways import LEASE_MS, Async, Command, Curl, Plain, TypeScript, running
 from tests.cluster.clients import Http
 from tests.cluster.harness import Cluster
-from tests.cluster.pages import fenced
+from tests.cluster.pages import example
 from tests.cluster.processes import Node
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -50,11 +50,11 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clu
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def programs(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Those of docs/languages.md and hey.ts, compiled with a client that is generated as the page says."""
+    """Those of examples/typescript and hey.ts, compiled with a client that is generated as the page says."""
     folder = tmp_path_factory.mktemp("typescript")
     (folder / "openapi.json").write_text(json.dumps((await cluster.http.get(cluster["n1"], "/v1/openapi.json")).body))
-    texts = [text for language, text in fenced("languages.md", cluster) if language == "typescript"]
-    for name, text in zip(("nodes", "publish", "worker", "build"), texts, strict=True):
+    for name in ("nodes", "publish", "worker", "build"):
+        text = example(f"typescript/{name}.ts", cluster)
         (folder / f"{name}.ts").write_text(text.replace("LEASE_MS = 30_000", f"LEASE_MS = {LEASE_MS}"))
     (folder / "hey.ts").write_bytes((HERE / "hey.ts").read_bytes())
     generate = (tool("openapi-ts"), "-i", "openapi.json", "-o", "client", "-c", "@hey-api/client-fetch")
@@ -149,8 +149,7 @@ async def test_the_programs_in_typescript_do_what_their_page_says(cluster: Clust
 async def test_the_program_in_go_does_what_its_page_says_though_a_node_is_gone(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    [text] = [text for language, text in fenced("languages.md", cluster) if language == "go"]
-    (tmp_path / "jobs.go").write_text(text)
+    (tmp_path / "jobs.go").write_text(example("jobs.go", cluster))
     await asyncio.to_thread(run, tmp_path, compiler("go", package="golang-go"), "build", "jobs.go")
     await cluster.wait_ready()
     async with dies(cluster, cluster["n1"]), running(tmp_path / "jobs") as jobs:

@@ -22,10 +22,18 @@ FENCED = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 def fenced(page: str, cluster: Cluster) -> list[tuple[str, str]]:
     """(language, text) of each fenced part of a page, in their order."""
-    text = (DOCS / page).read_text()
+    return FENCED.findall(with_ports((DOCS / page).read_text(), cluster))
+
+
+def example(path: str, cluster: Cluster) -> str:
+    """A program of examples/."""
+    return with_ports((DOCS.parent / "examples" / path).read_text(), cluster)
+
+
+def with_ports(text: str, cluster: Cluster) -> str:
     for number, node in enumerate(cluster.nodes.values()):
         text = text.replace(f"localhost:808{number + 1}", node.url.removeprefix("http://"))
-    return FENCED.findall(text)
+    return text
 
 
 def put_program(path: Path, text: str) -> None:

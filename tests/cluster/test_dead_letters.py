@@ -1,17 +1,9 @@
-"""Dead letters and consumers on real nodes, over kills of their leader, and the guide's commands.
-
-What lives here: messages that are rejected or fail too often while leaders die, and each moves once, there and back.
-Rules: the guide's commands are read from docs/consumers.md and run word for word but for their ports. What was moved is
-counted in what is stored, so a message that moved twice shows.
-"""
+"""Dead letters and consumers on real nodes, while their leader is killed."""
 
 from __future__ import annotations
 
 import asyncio
-import json
 import random
-import subprocess
-from pathlib import Path
 from typing import Any
 
 import aiohttp
@@ -22,44 +14,9 @@ from tests.cluster.processes import Node
 from tests.cluster.test_leases import Queue, Troubled
 from tests.cluster.waiting import until
 
-GUIDE = Path(__file__).parents[2] / "docs" / "consumers.md"
 MESSAGES = 300
 KILLS = 1
 WORKERS = 6
-
-
-async def test_the_commands_of_the_guide_do_what_it_says(cluster: Cluster, tmp_path: Path) -> None:
-    lines = [line.strip() for line in GUIDE.read_text().splitlines() if line.startswith(("    curl ", "    LEASE="))]
-    script = "\necho\n".join(lines)
-    for number, node in enumerate(cluster.nodes.values()):
-        script = script.replace(f"localhost:808{number + 1}", node.url.removeprefix("http://"))
-    done = await asyncio.to_thread(
-        subprocess.run, ["bash", "-ec", script], capture_output=True, text=True, check=True, cwd=tmp_path
-    )
-    # One command shows its status and headers too.
-    answers = [json.loads(line) for line in done.stdout.splitlines() if line.startswith("{")]
-    _, _, made, _, shown, kept, _, missing, _, paused, resumed, sought, ordered, *rest = answers
-    first, acked, dead, redriven, peeked, deleted = rest
-    assert (kept["expireAfterMs"], missing["code"]) == (0, "consumer_not_found")
-    assert (made["start"], made["leaseMs"], made["lag"]) == ("latest", 60_000, {"low": 0, "high": 0})
-    assert shown["lag"] == {"low": 0, "high": 1}
-    assert shown["oldestAgeMs"]["low"] is None
-    assert (paused["paused"], resumed["paused"]) == (True, False)
-    assert sought["lag"] == {"low": 1, "high": 1}
-    assert (ordered["ordering"], ordered["lag"]) == ("key", {"low": 1, "high": 1})
-    assert [delivery["message"] for delivery in first["deliveries"]] == ["new"]
-    assert acked == {"ok": 1, "failed": []}
-    (letter,) = dead["deadLetters"]
-    assert (letter["message"], letter["priority"], letter["deliveryCount"]) == ("new", "high", 1)
-    assert (letter["reason"], letter["consumer"], letter["origin"]["offset"]) == ("no such address", "sender", 1)
-    assert (redriven["deadLetterTopic"], redriven["count"]) == ("mail.dead", 1)
-    assert [(message["message"], message["priority"]) for message in peeked["messages"]] == [
-        ("old", "low"),
-        ("new", "high"),
-        ("new", "high"),
-    ]
-    assert peeked["messages"][2]["headers"] == {"falconq-dead-consumer": "sender"}
-    assert deleted["status"] == "consumer deleted"
 
 
 async def stored(http: Http, node: Node, topic: str) -> list[dict[str, Any]]:

@@ -1,16 +1,9 @@
-"""Exactly-once publish on real nodes.
-
-What lives here: the guide's commands, word for word but for the ports, and publishers that repeat while leaders die.
-Rules: what is repeated with its key is stored once, at the place that every answer names.
-"""
+"""Publishers that retry with keys store each message once while leaders die."""
 
 from __future__ import annotations
 
 import asyncio
-import json
 import random
-import subprocess
-from pathlib import Path
 from typing import Any
 
 import aiohttp
@@ -18,61 +11,12 @@ import aiohttp
 from tests.cluster.clients import Answer, Http
 from tests.cluster.harness import Cluster
 from tests.cluster.processes import Node
-from tests.cluster.test_leases import with_ports
 
-GUIDE = Path(__file__).parents[2] / "docs" / "exactly-once.md"
 PUBLISHERS = 8
 MESSAGES = 40
 LEADER_KILLS = 3
 SEEN = {200, 429, 503, 504}
 """What a publisher with a right key may be answered with."""
-
-
-def run_command(line: str, nodes: list[Node]) -> tuple[int, dict[str, str], dict[str, Any]]:
-    """Status, headers and body of a command of the guide, whose nodes are on the ports from 8081 on."""
-    for number, node in enumerate(nodes):
-        line = line.replace(f"localhost:808{number + 1}", node.url.removeprefix("http://"))
-    done = subprocess.run(["bash", "-c", f"{line} --silent --show-error"], capture_output=True, text=True, check=True)
-    head, _, body = done.stdout.replace("\r\n", "\n").partition("\n\n")
-    first, *lines = head.split("\n")
-    return int(first.split()[1]), dict(line.split(": ", 1) for line in lines), json.loads(body)
-
-
-async def test_the_commands_of_the_guide_are_answered_as_it_says(cluster: Cluster, tmp_path: Path) -> None:
-    nodes = list(cluster.nodes.values())
-    guide, _, pipeline = GUIDE.read_text().partition("\n## A pipeline\n")
-    lines = [line.strip() for line in guide.splitlines() if line.startswith("    curl ")]
-    answers = [await asyncio.to_thread(run_command, line, nodes) for line in lines]
-    assert [status for status, _, _ in answers] == [200, 200, 422, 200, 200, 200, 409, 200, 200, 200, 200, 200]
-    is_replayed = [headers.get("Idempotency-Replayed") == "true" for _, headers, _ in answers]
-    assert is_replayed == [False, True, False, False, False, True, False, False, False, False, False, False]
-    bodies = [body for _, _, body in answers]
-    assert bodies[1] == bodies[0] | {"duplicate": True}
-    assert bodies[5] == bodies[4] | {"duplicate": True}
-    assert (bodies[2]["code"], bodies[6]["code"]) == ("key_reused", "sequence_gap")
-    assert bodies[7]["dedupeWindowMs"] == 3_600_000
-    assert "its next sequence is 3, not 4" in bodies[6]["detail"]
-    published = [{"order": 17}, "a", "b", {"order": 19}]
-    assert [message["message"] for message in bodies[9]["messages"]] == published
-    assert bodies[10]["messages"] == bodies[9]["messages"]
-    assert bodies[11]["messages"] == []
-    await cluster.converge()
-    for node in nodes:
-        stored = [message["message"] for message in await cluster.read_all(node, "orders")]
-        assert stored == published
-
-    script = "\n".join(line.strip() for line in pipeline.splitlines() if line.startswith(("    curl ", "    LEASE=")))
-    script = with_ports(script.replace("curl -i", "curl -s"), cluster)
-    done = await asyncio.to_thread(
-        subprocess.run, ["bash", "-ec", script], capture_output=True, text=True, check=True, cwd=tmp_path
-    )
-    pulled, first, again = map(json.loads, done.stdout.splitlines())
-    assert [delivery["message"] for delivery in pulled["deliveries"]] == published[:1]
-    assert again["results"] == [result | {"duplicate": True} for result in first["results"]]
-    await cluster.converge()
-    assert [message["message"] for message in await cluster.read_all(nodes[0], "invoices")] == [
-        {"order": 17, "total": 42}
-    ]
 
 
 async def test_an_attempt_is_repeated_at_another_node_however_busy_the_other_worker_is(

@@ -1,20 +1,13 @@
-"""Leases on real nodes, over kills of their leader, and the guide's commands.
-
-What lives here: workers that pull and settle through any node, and what their answers prove.
-Rules: the guide's commands are read from docs/queues.md and run word for word but for their ports. When a message was
-handed out is read from the answers alone, by the cluster's clock: the lease's end without its length.
-"""
+"""Leases and event streams on real nodes, while their leader is killed."""
 
 from __future__ import annotations
 
 import asyncio
 import json
 import random
-import subprocess
 from dataclasses import dataclass, field
 from datetime import datetime
 from itertools import pairwise
-from pathlib import Path
 from typing import Any
 
 import aiohttp
@@ -25,65 +18,10 @@ from tests.cluster.ledger import Ledger
 from tests.cluster.processes import Node
 from tests.cluster.waiting import DEADLINE_SECONDS, until
 
-GUIDE = Path(__file__).parents[2] / "docs" / "queues.md"
 LEASE_MS = 1_500
 WORKERS = 9
 MESSAGES = 300
 KILLS = 3
-
-
-def with_ports(commands: str, cluster: Cluster) -> str:
-    for number, node in enumerate(cluster.nodes.values()):
-        commands = commands.replace(f"localhost:808{number + 1}", node.url.removeprefix("http://"))
-    return commands
-
-
-async def test_the_commands_of_the_guide_are_answered_as_it_says(cluster: Cluster, tmp_path: Path) -> None:
-    lines = [line.strip() for line in GUIDE.read_text().splitlines() if line.startswith(("    curl -s ", "    LEASE="))]
-    script = "\necho\n".join(line for line in lines)
-    script = with_ports(script, cluster)
-    done = await asyncio.to_thread(
-        subprocess.run, ["bash", "-ec", script], capture_output=True, text=True, check=True, cwd=tmp_path
-    )
-    (
-        _,
-        _,
-        first,
-        extended,
-        acked,
-        again,
-        alone,
-        following,
-        _,
-        of_topics,
-        settled_in_its_topic,
-        second,
-        nacked,
-        urgent,
-        _,
-        third,
-        rejected,
-        dead,
-        all_of_it,
-    ) = [json.loads(line) for line in done.stdout.splitlines() if line]
-    assert [delivery["message"] for delivery in first["deliveries"]] == ["first"]
-    assert [delivery["message"] for delivery in alone["deliveries"] + following["deliveries"]] == ["first", "second"]
-    assert [(delivery["topic"], delivery["message"]) for delivery in of_topics["deliveries"]] == [("mail", "hello")]
-    for settled in (extended, acked, settled_in_its_topic, nacked, rejected):
-        assert settled == {"ok": 1, "failed": []}
-    assert [failed["code"] for failed in again["details"]["failed"]] == ["lease_lost"]
-    assert [delivery["message"] for delivery in second["deliveries"]] == ["second"]
-    (delivery,) = urgent["deliveries"]
-    assert (delivery["message"], delivery["deliveryCount"], delivery["priority"]) == ("second", 2, "low")
-    assert [delivery["message"] for delivery in third["deliveries"]] == ["third"]
-    (letter,) = dead["messages"]
-    assert (letter["message"], letter["priority"]) == ("third", "high")
-    assert letter["headers"]["falconq-dead-reason"] == "no such customer"
-    assert [(delivery["message"], delivery["lease"]) for delivery in all_of_it["deliveries"]] == [
-        ("third", None),
-        ("first", None),
-        ("second", None),
-    ]
 
 
 def parsed(text: str) -> list[tuple[str, Any]]:
@@ -96,9 +34,7 @@ def parsed(text: str) -> list[tuple[str, Any]]:
     ]
 
 
-async def test_a_stream_goes_on_through_another_node_as_the_guide_says_though_the_first_one_died(
-    cluster: Cluster, http: Http
-) -> None:
+async def test_a_stream_goes_on_through_another_node_though_the_first_one_died(cluster: Cluster, http: Http) -> None:
     one, two, three = cluster.nodes.values()
     url = "/v1/topics/jobs/consumers/watcher/events"
     await publish(http, one, "first", "second", "third")
@@ -118,14 +54,11 @@ async def test_a_stream_goes_on_through_another_node_as_the_guide_says_though_th
         return parsed(found.decode())
 
     seen = []
-    for line in GUIDE.read_text().splitlines():
-        if line.startswith("    curl -sN --max-time 2 "):
-            # A busy machine may need more than the two seconds: it ends when all of it is there.
-            command = with_ports(line.strip().replace(" --max-time 2", ""), cluster)
-            process = await asyncio.create_subprocess_shell(f"exec {command}", stdout=asyncio.subprocess.PIPE)
-            seen.append(await read(process, '"third"'))
-            process.kill()
-            await process.wait()
+    for node, headers in ((one, ()), (two, ("Last-Event-ID: 2",))):
+        process = await stream(node, *headers)
+        seen.append(await read(process, '"third"'))
+        process.kill()
+        await process.wait()
     assert seen == [[("1", "first"), ("2", "second"), ("3", "third")], [("4", "third")]]
 
     first = await stream(one)

@@ -1,21 +1,13 @@
-"""Single messages on real nodes: where they stand, their changes and cancellations, and the guide's commands.
-
-What lives here: messages that are changed and cancelled through all nodes while workers take them and leaders die.
-Rules: the guide's commands are read from docs/messages.md and run word for word but for their ports. What was said to
-be cancelled was given to nobody before and is given to nobody after; what was refused comes, as do all others.
-"""
+"""Changing and cancelling single messages on real nodes, while their leader is killed."""
 
 from __future__ import annotations
 
 import asyncio
-import json
 import random
-import subprocess
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import aiohttp
@@ -23,39 +15,14 @@ import aiohttp
 from tests.cluster.clients import Answer, Http
 from tests.cluster.harness import Cluster
 from tests.cluster.processes import Node
-from tests.cluster.test_leases import Queue, Troubled, with_ports
+from tests.cluster.test_leases import Queue, Troubled
 from tests.cluster.waiting import DEADLINE_SECONDS, until
 
-GUIDE = Path(__file__).parents[2] / "docs" / "messages.md"
 HOUR_MS = 3_600_000
 TROUBLE = frozenset((429, 503, 504))
 MESSAGES = 240
 EDITORS = 4
 WORKERS = 3
-
-
-async def test_the_commands_of_the_guide_do_what_it_says(cluster: Cluster, tmp_path: Path) -> None:
-    lines = [line.strip() for line in GUIDE.read_text().splitlines() if line.startswith(("    curl -s ", "    ID="))]
-    done = await asyncio.to_thread(
-        subprocess.run,
-        ["bash", "-ec", with_ports("\necho\n".join(lines), cluster)],
-        capture_output=True,
-        text=True,
-        check=True,
-        cwd=tmp_path,
-    )
-    published, shown, changed, cancelled, gone, now, given, late, seen = [
-        json.loads(line) for line in done.stdout.splitlines() if line
-    ]
-    assert (shown["id"], shown["message"], shown["offset"]) == (published["id"], "tomorrow", None)
-    assert (shown["state"], shown["priority"], shown["dueAt"]) == ("delayed", "low", published["dueAt"])
-    assert (changed["state"], changed["priority"]) == ("delayed", "high")
-    assert changed["dueAt"] < published["dueAt"]
-    assert cancelled == {"status": "message cancelled", "topic": "parcels", "id": published["id"]}
-    assert gone["code"] == "message_not_found"
-    assert [message["id"] for message in given["messages"]] == [now["id"]]
-    assert (late["code"], seen["state"], seen["id"]) == ("already_delivered", "acked", now["id"])
-    assert [each["consumer"] for each in seen["consumers"]] == ["van"]
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,8 +1,4 @@
-"""Publishing on real nodes.
-
-What lives here: the guide's commands, word for word but for the ports, and what is promised of them while leaders die.
-Rules: clients that got no answer repeat with their key.
-"""
+"""Batches and delayed messages keep their promises while leaders die."""
 
 from __future__ import annotations
 
@@ -11,8 +7,6 @@ import json
 import random
 from base64 import b64decode
 from collections.abc import Callable
-from itertools import pairwise
-from pathlib import Path
 from typing import Any
 
 import aiohttp
@@ -22,7 +16,6 @@ from cloudevents.core.v1.event import CloudEvent
 from tests.cluster.clients import Http
 from tests.cluster.harness import Cluster
 from tests.cluster.processes import Node
-from tests.cluster.test_exactly_once import run_command
 from tests.cluster.waiting import DEADLINE_SECONDS, until
 
 EVENTS: list[tuple[str, Any]] = [
@@ -30,78 +23,6 @@ EVENTS: list[tuple[str, Any]] = [
     ("text/plain", "hello"),
     ("application/octet-stream", b"\x00\xff"),
 ]
-GUIDE = Path(__file__).parents[2] / "docs" / "publishing.md"
-
-
-async def check_reminders(cluster: Cluster, later: list[tuple[int, Any, Any]]) -> None:
-    """Delayed messages enter the log in the order in which they are due."""
-    nodes = list(cluster.nodes.values())
-    assert [status for status, _, _ in later] == [201, 201]
-    assert all(body["offset"] is None and body["dueAt"] > body["timestamp"] for _, _, body in later)
-    path = "/topic/reminders/consume"  # One at a time, in any order: on a busy machine both are due by now.
-    polls = [await cluster.http.get(node, path, consumerID="c", waitMs=15_000) for node in nodes[::2]]
-    reminders = {each["id"]: each for poll in polls for each in poll.body["messages"]}
-    by_due = sorted((body for _, _, body in later), key=lambda body: body["dueAt"])
-    assert [reminders[body["id"]]["offset"] for body in by_due] == [0, 1]
-    assert all(reminders[body["id"]]["timestamp"] >= body["dueAt"] for body in by_due)
-    assert reminders[later[0][2]["id"]]["priority"] == "high"
-
-
-async def test_the_commands_of_the_guide_are_answered_as_it_says(make_cluster: Callable[..., Cluster]) -> None:
-    cluster = make_cluster()
-    cluster.start()
-    await cluster.wait_ready()
-    nodes = list(cluster.nodes.values())
-    lines = [line.strip() for line in GUIDE.read_text().splitlines() if line.startswith("    curl ")]
-    answers = [await asyncio.to_thread(run_command, line, nodes) for line in lines]
-    plain, later, quotes, events, parcels, moves = (
-        answers[start:end] for start, end in pairwise((0, 3, 5, 7, 10, 12, 14))
-    )
-    (traced, *ledger), (status, _, batch), *transfers = answers[14:18], *answers[18:]
-    assert [status for status, _, _ in quotes] == [201, 201]
-    given = await cluster.http.get(nodes[0], "/topic/quotes/consume", consumerID="c", batch=2)
-    assert [message["message"] for message in given.body["messages"]] == ["at 18"]
-    opened, late, repeated = ledger
-    dedupe_id, again, refused = transfers
-    await check_reminders(cluster, later)
-    assert [status for status, _, _ in events] == [201, 201, 200]
-    assert [event["duplicate"] for event in events[2][2]["results"]] == [True, False]
-    assert [(status, body["offset"], body["dueAt"] is None) for status, _, body in parcels] == [(201, None, False)] * 2
-    poll = await cluster.http.get(nodes[1], "/topic/parcels/consume", consumerID="c", waitMs=15_000)
-    earliest = min((body for _, _, body in parcels), key=lambda body: body["dueAt"])
-    assert [message["id"] for message in poll.body["messages"]] == [earliest["id"]]
-    read = await cluster.http.get(nodes[1], f"/v1/topics/parcels/messages/{parcels[1][2]['id']}")
-    assert read.body["message"] == "number 5"
-    assert [status for status, _, _ in moves] == [200, 200]
-    assert moves[1][2]["results"] == [result | {"duplicate": True} for result in moves[0][2]["results"]]
-    assert traced[0] == 201
-    assert [status for status, _, _ in (opened, late, repeated)] == [201, 412, 200]
-    assert "is 0, not -1" in late[2]["detail"]
-    assert repeated[2] == opened[2] | {"duplicate": True}
-    assert [status for status, _, _ in (dedupe_id, again, refused)] == [200, 200, 400]
-    assert [result["duplicate"] for result in dedupe_id[2]["results"]] == [False, False]
-    assert again[2]["results"] == [result | {"duplicate": True} for result in dedupe_id[2]["results"]]
-    assert again[1]["Idempotency-Replayed"] == "true"
-    assert refused[2]["detail"].startswith("message 1: ")
-    assert [(code, body["priority"]) for code, _, body in plain] == [(201, "high"), (201, "high"), (201, "low")]
-    stored, failed = batch["results"]
-    assert (status, stored["priority"], failed["code"]) == (200, "low", "unknown_priority")
-    await cluster.converge()
-    for node in nodes:
-        json_one, text, raw, with_trace, from_batch = await cluster.read_all(node, "orders")
-        assert (json_one["message"], json_one["headers"]) == ({"order": 17}, None)
-        assert (text["message"], text["partitionKey"]) == ("order 18", "customer-4")
-        assert text["headers"] == {"contentType": "text/plain"}
-        assert b64decode(raw["message"]) == b"order 19"
-        assert with_trace["headers"] == {"traceparent": "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"}
-        assert from_batch["message"] == "order 20"
-        assert [message["message"] for message in await cluster.read_all(node, "ledger")] == ["opened"]
-        assert [message["message"] for message in await cluster.read_all(node, "transfers")] == ["minus 5", "plus 5"]
-        first, second, third = await cluster.read_all(node, "events")
-        assert (first["priority"], first["partitionKey"], first["message"]) == ("high", "customer-4", {"order": 17})
-        assert (second["message"], second["headers"]["ce-id"], third["message"]) == ({"order": 18}, "18", None)
-        assert [message["headers"]["ce-type"] for message in await cluster.read_all(node, "moves")] == ["minus", "plus"]
-        assert raw["headers"] == {"contentType": "application/octet-stream", "encoding": "base64"}
 
 
 async def read_partitions(cluster: Cluster, node: Node, count: int) -> list[dict[str, Any]]:

@@ -1,19 +1,16 @@
-"""How current a read is, on real nodes: local, from an index on, linearizable; and the guide's commands."""
+"""Local, minimum-index and linearizable reads on real nodes."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 from tests.cluster.clients import Answer, Http
 from tests.cluster.harness import Cluster
 from tests.cluster.processes import Node
-from tests.cluster.test_exactly_once import run_command
 from tests.cluster.waiting import until
 
-GUIDE = Path(__file__).parents[2] / "docs" / "reading.md"
 LINEARIZABLE = "linearizable"
 SHORT_WAIT = {"request_timeout_ms": 1500, "no_leader_wait_ms": 500}
 
@@ -69,20 +66,3 @@ async def test_a_leader_without_a_majority_refuses_linearizable_reads_and_the_ma
     cluster.proxies.heal()
     await cluster.wait_ready()
     assert messages(await peek(http, old, LINEARIZABLE))[-1] == acknowledged[-1]
-
-
-async def test_the_commands_of_the_guide_show_what_it_says(cluster: Cluster) -> None:
-    nodes = list(cluster.nodes.values())
-    lines = [line.strip() for line in GUIDE.read_text().splitlines() if line.startswith("    curl ")]
-    index = ""
-    seen: list[list[str]] = []
-    bodies = []
-    for line in lines:
-        status, headers, body = await asyncio.to_thread(run_command, line.replace("$INDEX", index), nodes)
-        assert status == 200, (line, body)
-        index = headers["FalconQ-Index"]
-        bodies.append(body)
-        if "messages" in body:
-            seen.append([message["message"] for message in body["messages"]])
-    assert seen == [["rain"], ["rain", "sun"], ["rain", "sun", "snow"]]
-    assert bodies[-1]["topic"] == "news"

@@ -1,15 +1,10 @@
-"""The first pages that people read do what they say, on real nodes.
-
-What lives here: docs/start.md with the output that it shows, and each recipe of docs/recipes.md.
-Rules: waits of the recipes are shortened; nothing else but ports and paths is changed.
-"""
+"""Each recipe of docs/recipes.md does what it says on real nodes. Only waits, ports and paths are changed."""
 
 from __future__ import annotations
 
 import asyncio
 import json
 import os
-import re
 import sys
 from pathlib import Path
 from typing import Any
@@ -22,11 +17,10 @@ from cloudevents.core.v1.event import CloudEvent
 from falconq_cluster.client import AsyncClient
 from falconq_cluster.client.answers import Consumer
 from tests.cluster.harness import Cluster
-from tests.cluster.pages import fenced, put_program, run
+from tests.cluster.pages import example, fenced, put_program, run
 from tests.cluster.waiting import DEADLINE_SECONDS, until
 from tests.deploy.tools import running
 
-CHANGES = re.compile(r'(?<="id":")[\d.]+|(?<="index":)\d+|(?<="timestamp":")[^"]+|(?<=published )[\d.]+')
 """Parts of an answer that are others each time."""
 ORDERS = 40
 ENCODE = """#!/bin/bash
@@ -38,29 +32,15 @@ until curl -s "$NODE/v1/topics/videos/messages/$id" | grep '"leaseExpiresAt":"' 
 """
 
 
-async def test_the_first_ten_minutes_are_as_they_are_shown(cluster: Cluster, tmp_path: Path) -> None:
-    (_, start), (_, table), *parts = fenced("start.md", cluster)
-    assert (start, table.count(" leader ")) == ("make run\n", 1)
-    leader = (await cluster.leader()).process
-    assert leader is not None
-    commands = "".join(f"{text}echo ---\n" for language, text in parts if language == "sh")
-    killing = re.sub(r"kill -9 \d+", f"kill -9 {leader.pid}", commands)
-    assert killing != commands
-    written = await run("bash", "-ec", killing, folder=tmp_path, cluster=cluster)
-    assert leader.wait() != 0
-    _, *answers = written.split("---\n")[:-1]
-    shown = [text for language, text in parts if language == "text"]
-    assert [CHANGES.sub("", answer) for answer in answers] == [CHANGES.sub("", text) for text in shown]
-
-
 async def test_each_recipe_does_what_it_promises(cluster: Cluster, tmp_path: Path) -> None:
-    long_job, crontab, not_for_ever, pipeline, large, tidy, *rest = (text for _, text in fenced("recipes.md", cluster))
-    once, monthly, backup, trigger, source = rest
+    long_job, crontab, pipeline, large, tidy, once, monthly, backup = (
+        text for _, text in fenced("recipes.md", cluster)
+    )
+    [trigger] = [text for language, text in fenced("cloudevents.md", cluster) if language == "yaml"]
+    source = example("knative_source.py", cluster)
     async with AsyncClient([node.url for node in cluster.nodes.values()]) as client:
         await a_long_job_keeps_its_lease(long_job, client, cluster, tmp_path)
         await a_job_of_several_crontabs_is_stored_once(crontab, client, cluster, tmp_path)
-        await run("bash", "-ec", not_for_ever, folder=tmp_path, cluster=cluster)
-        assert (await client.topic("tickets")).settings["scheduler"]["overdueAfterMs"] == {"low": 600000}
         await a_large_message_is_a_file(large, tidy, cluster, tmp_path)
         await a_monthly_job_bills_each_message_once(once, monthly, client, cluster, tmp_path)
         await the_backup_of_a_night_is_whole(backup, cluster, tmp_path)

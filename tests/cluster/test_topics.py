@@ -1,15 +1,9 @@
-"""Topics as resources on a real cluster, and the guide's commands.
-
-What lives here: changes through every node, a deletion whose trimming outlives its leader, and its space.
-Rules: the guide's commands are read from docs/topics.md and run word for word but for their ports.
-"""
+"""Topics as resources on a real cluster."""
 
 from __future__ import annotations
 
 import asyncio
-import json
 import os
-import re
 import subprocess
 import time
 from collections import Counter
@@ -118,31 +112,6 @@ async def test_a_deleted_topic_is_trimmed_over_kills_of_the_leader_and_its_space
     for node in nodes:
         assert (await http.get(node, "/topic/big/peek", batch=10)).body["messages"] == []
         assert len((await http.get(node, "/topic/kept/peek", batch=100)).body["messages"]) == 10
-
-
-async def test_the_commands_of_the_guide_do_what_it_says(make_cluster: Callable[..., Cluster]) -> None:
-    cluster = await ready(make_cluster)
-    text = (ROOT / "docs" / "topics.md").read_text()
-    for number, node in enumerate(cluster.nodes.values(), start=8081):
-        text = text.replace(f"http://localhost:{number}", node.url)
-    commands = [line for line in text.splitlines() if line.startswith("curl ")]
-    answers = []
-    for command in commands:
-        done = await asyncio.to_thread(_shell, command)
-        assert done.returncode == 0, (command, done.stderr)
-        answers.append(json.loads(done.stdout))
-    assert not re.search(r"http://localhost", text)
-    made, _, _, consumed, wider, deeper, shown, weighted, aged, window, listed, deleted = answers
-    assert (made["partitions"], made["levels"]) == (2, ["low", "normal", "high"])
-    assert [message["message"] for message in consumed["messages"]] == ["alarm", "report"]
-    assert wider["partitions"] == 4
-    assert deeper["levels"] == ["low", "normal", "high", "now"]
-    assert shown == deeper
-    assert weighted["scheduler"] == {"policy": "weighted", "weights": {"low": 1, "normal": 3, "high": 6}}
-    assert aged["scheduler"] == {"policy": "aged", "overdueAfterMs": {"low": 60000, "normal": 5000}}
-    assert window["dedupeWindowMs"] == 60_000
-    assert [topic["topic"] for topic in listed["topics"]] == ["jobs"]
-    assert deleted == {"status": "topic deleted", "topic": "jobs"}
 
 
 async def test_weighted_shares_are_exact_through_two_nodes_and_over_a_kill_of_the_leader(

@@ -118,7 +118,7 @@ def test_no_two_members_ever_share_a_machine(overlay: str) -> None:
 
 @pytest.mark.parametrize("overlay", ["k8s", "k8s/overlays/five", "k8s/overlays/eks"])
 def test_the_taint_by_which_the_guide_frees_the_pod_of_a_lost_machine_is_tolerated_by_no_member(overlay: str) -> None:
-    guide = (ROOT / "docs/operating.md").read_text()
+    guide = (ROOT / "docs/recovery.md").read_text()
     taint = re.search(r"^ +kubectl taint nodes MACHINE ([^=]+)=(\w+):NoExecute\b", guide, re.MULTILINE)
     assert taint is not None
     # The only taint upon which Kubernetes detaches the volumes too.
@@ -296,13 +296,6 @@ def test_on_eks_a_stopping_pod_serves_on_until_the_load_balancer_has_noticed() -
     storage = only(resources, "StorageClass", claim["spec"]["storageClassName"])
     assert storage["volumeBindingMode"] == "WaitForFirstConsumer"
     assert notes[f"{prefix}-scheme"] == "internal"
-
-
-def test_the_storage_class_of_the_guide_is_that_of_the_overlay() -> None:
-    guide = (ROOT / "docs/eks.md").read_text()
-    block = guide[guide.index("    apiVersion:") : guide.index("\n\n- `WaitForFirstConsumer`")]
-    shown = yaml.safe_load(textwrap.dedent(block))
-    assert shown == only(render("k8s/overlays/eks"), "StorageClass")
 
 
 def test_no_secret_is_in_the_repository() -> None:

@@ -22,7 +22,7 @@ from tests.cluster.waiting import DEADLINE_SECONDS, until
 from tests.e2e.browser import visiting
 
 OK = 200
-GUIDE = Path(__file__).parents[2] / "docs" / "queues.md"
+GUIDE = Path(__file__).parents[2] / "docs" / "event-streams.md"
 REBOUND = "evil.example"
 """A name that the browser takes for the node's address."""
 REFUSED = re.compile(r'^falconq_http_requests_total\{.*status="403".*\} (\d+)', re.MULTILINE)

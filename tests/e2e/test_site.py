@@ -34,7 +34,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
 async def test_a_reader_without_a_network_finds_a_word_and_opens_its_page(site: Path) -> None:
     async with browsing(f"{site.as_uri()}/") as (page, complaints):
         await page.goto(f"{site.as_uri()}/index.html")
-        await page.get_by_role("textbox", name="Search").press_sequentially("visibility timeout")
+        await page.get_by_role("textbox", name="Search").press_sequentially("lease visibility timeout")
         await page.get_by_role("dialog").get_by_role("heading", name="Queues").click()
         await expect(page.get_by_role("heading", level=1)).to_contain_text("Queues")
         assert (complaints.elsewhere, complaints.console) == ([], [])

@@ -1,6 +1,6 @@
 """`make fuzz`: the fuzzer for a given time, and a page that tells of it.
 
-What lives here: the command line, and a section of docs/fuzz.md.
+What lives here: the command line, and its report.
 Rules: ends with 1 when something is wrong. The text is of one run and says what was run.
 """
 
@@ -13,8 +13,8 @@ import time
 from collections import defaultdict
 
 from tests.fuzz.fuzzer import Findings
-from tests.fuzz.page import commit, put
 from tests.fuzz.passes import run_pass
+from tests.fuzz.report import write_report
 
 VALID, INVALID = 10, 4
 TEXT = """[schemathesis](https://schemathesis.readthedocs.io) creates requests from `/v1/openapi.json`, valid and
@@ -30,7 +30,7 @@ killed again and again (`kill -9`) and comes back, so that every route meets a c
 - an operation of which no request succeeded, because then nothing was tested
 - stores that are not equal byte for byte in the end
 
-The last one: commit {commit}, seed {seed}, {seconds:.0f} s. {answered:,} answers, {unanswered:,} requests to a node
+The last one: seed {seed}, {seconds:.0f} s. {answered:,} answers, {unanswered:,} requests to a node
 that was down, {compared:,} reads compared with another node's answer, {kills} kills of the leader:
 **{mistakes} mistakes**.
 
@@ -45,7 +45,6 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.fuzz", description="Fuzz a cluster of three nodes.")
     parser.add_argument("--seconds", type=float, default=600, help="no new round after so long")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--write", action="store_true", help="write docs/fuzz.md")
     arguments = parser.parse_args()
     began = time.monotonic()
     findings, kills = asyncio.run(
@@ -57,13 +56,12 @@ def main() -> int:
         print(f"WRONG: {what}\n    {request}", file=sys.stderr)
     for operation in findings.never_succeeded():
         print(f"WRONG: no request of {operation} succeeded", file=sys.stderr)
-    if arguments.write:
-        put("The HTTP contract", text)
+    write_report("http", text)
     return 1 if findings.mistakes or findings.never_succeeded() else 0
 
 
 def page(findings: Findings, kills: int, *, seed: int, seconds: float) -> str:
-    """The section of docs/fuzz.md."""
+    """The report."""
     rows: defaultdict[str, dict[int, int]] = defaultdict(dict)
     for (operation, status), count in findings.statuses.items():
         rows[operation][status] = count
@@ -72,7 +70,6 @@ def page(findings: Findings, kills: int, *, seed: int, seconds: float) -> str:
         for operation, row in sorted(rows.items())
     ]
     return TEXT.format(
-        commit=commit(),
         seed=seed,
         seconds=seconds,
         answered=findings.request_count,

@@ -13,11 +13,9 @@ import typer
 from rich.console import Console
 
 from chaos.cluster.resources import write_samples
-from tests.soak.report import page_of, table_of, write_svgs
+from tests.soak.report import table_of, write_svgs
 from tests.soak.run import Plan, run
 
-PAGE = Path(__file__).parents[2] / "docs" / "soak.md"
-PICTURES = PAGE.with_suffix("")
 console = Console()
 
 
@@ -26,8 +24,7 @@ def main(
     kill_every: Annotated[float, typer.Option(help="Seconds between two kills.")] = 20.0,
     seed: Annotated[int | None, typer.Option(help="Who is killed, what is sent; drawn when it is not given.")] = None,
     only: Annotated[list[str] | None, typer.Option(help="Only this kind of clients; may be repeated.")] = None,
-    target: Annotated[Path, typer.Option(help="Where figures and pictures go.")] = Path("soak-run"),
-    write: Annotated[bool, typer.Option(help="Write docs/soak.md and its pictures too.")] = False,
+    target: Annotated[Path, typer.Option(help="Where figures and pictures go.")] = Path("build/soak"),
 ) -> None:
     """Run the load, and say what was found; exits with 1 when a promise or a bound was broken."""
     drawn = random.SystemRandom().getrandbits(32) if seed is None else seed
@@ -42,12 +39,6 @@ def main(
     write_samples(target / "resources.csv", report.samples)
     write_svgs(target, report)
     (target / "report.md").write_text(table_of(report))
-    if write:
-        PICTURES.mkdir(exist_ok=True)
-        for old in PICTURES.glob("*.svg"):
-            old.unlink()
-        write_svgs(PICTURES, report)
-        PAGE.write_text(page_of(PAGE.read_text(), report))
     console.print(table_of(report), markup=False, highlight=False)
     raise typer.Exit(0 if report.is_good else 1)
 

@@ -1,4 +1,4 @@
-"""Intake: a bound on the publishes in progress, so that those within it stay fast (docs/overload.md).
+"""Intake: a bound on the publishes in progress, so that those within it stay fast (docs/quotas.md).
 
 Rules:
 - A publish of any size enters while a place is free.

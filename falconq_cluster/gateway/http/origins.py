@@ -5,7 +5,7 @@ Rules:
 - The browser's own headers decide: `Sec-Fetch-Site`, and `Origin` on all methods except GET and HEAD.
 - A browser that sends neither header may not use a GET that changes something.
 - A name that only foreign DNS points at the node (DNS rebinding) is refused.
-- Programs send no such headers and are admitted. Why: docs/adr/pages.md.
+- Programs send no such headers and are admitted. Why: docs/design.md.
 """
 
 from __future__ import annotations

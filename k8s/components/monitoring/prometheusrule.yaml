@@ -17,7 +17,7 @@ spec:
           annotations:
             summary: No node of the cluster can be scraped.
             description: Either all nodes are down, or Prometheus does not reach them; nothing else would be noticed now.
-            runbook: Ask a node's /readyz by hand. If it answers, mend the scrape job or the network policy; if none does, look at why the processes ended (their logs' last lines, exit codes 70, 74, 78).
+            runbook: Request a node's /readyz. If it responds, fix the scrape job or the network policy; if none does, look at why the processes ended (their logs' last lines, exit codes 70, 74, 78).
         - alert: FalconQNoLeader
           expr: max by (namespace, job) (falconq_raft_is_leader) < 1
           for: 30s
@@ -25,8 +25,8 @@ spec:
             severity: critical
           annotations:
             summary: No node leads; nothing can be published or consumed.
-            description: No leader for 30 s, where an election takes about one. Writes are refused with 503 no_leader and lose nothing.
-            runbook: Ask /readyz of each node; it names who is missing. Bring back members until a majority runs and is connected. Never delete volumes to get there.
+            description: There has been no leader for 30 s, although an election takes under a second. Writes are refused with 503 no_leader and lose nothing.
+            runbook: Check /readyz on each node; it names who is missing. Bring back members until a majority runs and is connected. Never delete volumes to get there.
         - alert: FalconQQuorumCritical
           expr: (falconq_raft_is_leader == 1) and (falconq_raft_configured_members > 1) and (falconq_raft_connected_peers + 1 <= floor(falconq_raft_configured_members / 2) + 1)
           for: 1m
@@ -61,7 +61,7 @@ spec:
             severity: warning
           annotations:
             summary: "{{ $labels.instance }} is {{ $value }} entries behind."
-            description: A node that applies slower than the cluster commits. It shows old data, and its clients wait for their answers.
+            description: The node applies more slowly than the cluster commits. It shows old data, and its clients wait for their responses.
             runbook: Compare its sync time and CPU with the others'. A member that falls behind the journal gets a snapshot by itself.
         - alert: FalconQLeaderChanges
           expr: max by (namespace, job) (max_over_time(falconq_raft_current_term[15m]) - min_over_time(falconq_raft_current_term[15m])) > 4
@@ -98,7 +98,7 @@ spec:
           annotations:
             summary: At this pace the disk of {{ $labels.instance }} is full within four hours.
             description: Free space is below 40 % and shrinks by the hour.
-            runbook: As for FalconQDiskLow, and now; slow down publishers if you can.
+            runbook: Act now as for FalconQDiskLow, and slow down publishers if you can.
         - alert: FalconQLogTimeDiffers
           expr: abs(falconq_raft_log_time_skew_seconds) > 5
           for: 2m
@@ -118,7 +118,7 @@ spec:
           annotations:
             summary: "{{ $labels.consumer }} falls behind on {{ $labels.topic }}, priority {{ $labels.priority }}: {{ $value }} messages wait."
             description: More is published than this consumer takes, for ten minutes, and the oldest message has waited for five.
-            runbook: Look whether its workers run, and whether they fail. If they are too slow, start more with the same consumer name. If nobody wants the messages any more, delete the consumer.
+            runbook: Check whether its workers run, and whether they fail. If they are too slow, start more with the same consumer name. If nobody wants the messages any more, delete the consumer.
         - alert: FalconQLagNotShown
           expr: max by (namespace, job) (falconq_consumer_unshown_consumers) > 0
           for: 5m
@@ -127,14 +127,14 @@ spec:
           annotations:
             summary: The metrics leave out the lag of {{ $value }} consumers.
             description: A scrape reads 20,000 levels of partitions, and at most 500 for one consumer. FalconQLagGrows can't see what is beyond.
-            runbook: Ask GET /v1/topics/{topic}/consumers for the lag of those that matter. Delete consumers that nobody uses, or use fewer partitions in new topics.
+            runbook: Use GET /v1/topics/{topic}/consumers for the lag of those that matter. Delete consumers that nobody uses, or use fewer partitions in new topics.
         - alert: FalconQUnknownOutcomes
           expr: sum by (namespace, job) (increase(falconq_broker_unknown_outcomes_total[5m])) > 0
           labels:
             severity: warning
           annotations:
             summary: Clients were told that an outcome is unknown (504).
-            description: Their deadline passed while the operation was under way. It may or may not have been applied; with an Idempotency-Key a repeat is safe.
+            description: Requests timed out while their operations were under way. It may or may not have been applied; with an Idempotency-Key a retry is safe.
             runbook: Look at what else fires now. If nothing does, clients' deadlines are too short for this load.
         - alert: FalconQTwoProcesses
           expr: sum by (namespace, job, instance) (increase(falconq_raft_refused_processes_total[5m])) > 0
@@ -161,8 +161,8 @@ spec:
             severity: warning
           annotations:
             summary: "{{ $value | humanizePercentage }} of all requests fail."
-            description: Answers with status 500 and above, probes not counted. 503 surely had no effect; 504 is unknown; 500 is a bug.
-            runbook: The answers' code says which (docs/errors.md). With 503, see FalconQNoLeader and FalconQNodeNotReady; a 500 has a line in the node's log.
+            description: More than 1% of responses are server errors. After 503 nothing was done, after 504 the outcome is unknown, and 500 is a bug.
+            runbook: The error code says which (docs/errors.md). With 503, see FalconQNoLeader and FalconQNodeNotReady; a 500 has a line in the node's log.
     - name: falconq-publishes
       rules:
         - record: namespace_job:falconq_publishes:rate5m
@@ -205,8 +205,8 @@ spec:
             severity: critical
           annotations:
             summary: "{{ $value | humanizePercentage }} of all publishes fail."
-            description: At this pace the failures that the objective allows for 30 days (0.1 %) are used up within two to five days. The last minutes are no better.
-            runbook: Look at what else fires, FalconQNoLeader and FalconQNodeNotReady first. Otherwise the answers' code says why (docs/errors.md); FalconQUnknownOutcomes is about 504, and a 500 has a line in the node's log.
+            description: At this pace the failures that the objective allows for 30 days (0.1 %) are used up within two to five days.
+            runbook: Look at what else fires, FalconQNoLeader and FalconQNodeNotReady first. Otherwise the error code says why (docs/errors.md); FalconQUnknownOutcomes is about 504, and a 500 has a line in the node's log.
         - alert: FalconQFailedPublishesAddUp
           expr: namespace_job:falconq_failed_publishes:ratio_rate3d > 0.001 and namespace_job:falconq_failed_publishes:ratio_rate6h > 0.001
           for: 1h
@@ -214,8 +214,8 @@ spec:
             severity: warning
           annotations:
             summary: "{{ $value | humanizePercentage }} of all publishes failed within three days."
-            description: More than the objective allows (0.1 %), a few at a time and still today, so nobody was woken.
-            runbook: Find what they have in common in the board Requests. Each change of leader fails some, see FalconQLeaderChanges; so does a load balancer that still sends requests to a node that stops.
+            description: Failures have slowly exceeded the objective of 0.1%, and continue.
+            runbook: Find what they have in common in the Requests dashboard. Each change of leader fails some, see FalconQLeaderChanges; so does a load balancer that still sends requests to a node that stops.
         - alert: FalconQPublishesSlow
           expr: >-
             (namespace_job:falconq_slow_publishes:ratio_rate1h > 14.4 * 0.01 and namespace_job:falconq_slow_publishes:ratio_rate5m > 14.4 * 0.01)
@@ -234,5 +234,5 @@ spec:
             severity: warning
           annotations:
             summary: "{{ $value | humanizePercentage }} of all publishes took longer than 0.25 s within three days."
-            description: More than the objective allows (1 %), a few at a time and still today.
-            runbook: As for FalconQPublishesSlow, with time. If you publish batches of thousands of messages, they take this long; then raise the limit in slo.yaml.
+            description: Slow publishes have gradually exceeded the objective of 1%, and continue.
+            runbook: Proceed as for FalconQPublishesSlow. If you publish batches of thousands of messages, they take this long; then raise the limit in slo.yaml.

@@ -1,4 +1,4 @@
-"""`make fuzz`, the first half: damaged bytes for every door, and a section of docs/fuzz.md."""
+"""`make fuzz`, the first half: damaged bytes for every door, and its report."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ import structlog
 from falconq_cluster.app import spare_collections
 from tests.fuzz.bytes.doors import DOORS
 from tests.fuzz.bytes.running import Pass, run
-from tests.fuzz.page import commit, put
+from tests.fuzz.report import write_report
 
 TEXT = """Valid bytes of each kind are changed in one to three places: bits, bytes, slices, words of their
 own language, or the end of another one. Whatever reads such bytes then has to keep its promise. Signatures are
 slow, so 98 of 100 TLS handshakes end once the hello is parsed; one goes on, and in one the second message is damaged.
 
-The last run: commit {commit}, seed {seed}. **{findings} findings.**
+Seed {seed}. **{findings} findings.**
 
 | bytes | what must hold | cases | a second of CPU |
 |---|---|---|---|
@@ -32,7 +32,6 @@ def main() -> int:
     parser.add_argument("--cases", type=int, default=1_000_000, help="for each door")
     parser.add_argument("--seconds", type=float, default=float("inf"), help="of CPU for each door, at most")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--write", action="store_true", help="write docs/fuzz.md")
     parser.add_argument("--only", choices=DOORS, nargs="+", default=list(DOORS), help="these doors alone")
     arguments = parser.parse_args()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
@@ -44,19 +43,18 @@ def main() -> int:
         print(f"{name}: {done.cases:,} cases in {done.seconds:.0f} s, {len(done.findings)} findings", flush=True)
         for finding in done.findings:
             print(f"WRONG: {finding}", file=sys.stderr)
-    if arguments.write:
-        put("Damaged bytes", text_of(passes, seed=arguments.seed))
+    write_report("bytes", text_of(passes, seed=arguments.seed))
     return 1 if any(done.findings for done in passes.values()) else 0
 
 
 def text_of(passes: dict[str, Pass], *, seed: int) -> str:
-    """The section of docs/fuzz.md."""
+    """The report."""
     table = [
         f"| {name} | {DOORS[name].promise} | {done.cases:,} | {done.cases / done.seconds:,.0f} |"
         for name, done in passes.items()
     ]
     findings = sum(len(done.findings) for done in passes.values())
-    return TEXT.format(commit=commit(), seed=seed, findings=findings, table="\n".join(table))
+    return TEXT.format(seed=seed, findings=findings, table="\n".join(table))
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """Member routes: /v1/cluster/members and /v1/cluster/members/{member}.
 
 Rules:
-- They answer once the cluster has taken the request; the change follows as soon as it is safe (docs/adr/membership.md).
+- They answer once the cluster has taken the request; the change follows as soon as it is safe (docs/design.md).
 """
 
 from __future__ import annotations

@@ -1,0 +1,3 @@
+import { work } from "./worker";
+
+work("jobs", "builder", (job) => console.log("building", job.build));
