@@ -12,10 +12,9 @@ from rich.console import Console
 
 from chaos.cluster.resources import write_samples
 from tests.stress.report import page_of, table_of, write_svgs
-from tests.stress.run import Plan, run
+from tests.stress.run import CONNECTIONS, Plan, run
 
-PAGE = Path(__file__).parents[2] / "docs" / "stress.md"
-PICTURES = PAGE.with_suffix("")
+TARGET = Path(__file__).parents[2] / "build" / "stress"
 KILLS, KILL_EVERY_MIN = 20, 5.0
 MEASURE_SHARE, MEASURE_MAX = 0.1, 30.0
 console = Console()
@@ -24,8 +23,8 @@ console = Console()
 def main(
     seconds: Annotated[float, typer.Option(help="How long the rate is held.")] = 3600.0,
     share: Annotated[float, typer.Option(help="Part of the highest rate that is held.")] = 0.8,
-    target: Annotated[Path, typer.Option(help="Where figures and pictures go.")] = Path("stress-run"),
-    write: Annotated[bool, typer.Option(help="Write docs/stress.md and its pictures too.")] = False,
+    target: Annotated[Path, typer.Option(help="Where figures and pictures go.")] = TARGET,
+    connections: Annotated[int, typer.Option(help="Publishers, each with one request at a time.")] = CONNECTIONS,
 ) -> None:
     """Run the stress, and say what was found; exits with 1 when a promise was broken."""
     target.mkdir(parents=True, exist_ok=True)
@@ -34,17 +33,15 @@ def main(
         share,
         kill_every=max(KILL_EVERY_MIN, seconds / KILLS),
         measure_seconds=min(MEASURE_MAX, MEASURE_SHARE * seconds),
+        connections=connections,
     )
     with tempfile.TemporaryDirectory(prefix="falconq-stress-") as directory:
         report = uvloop.run(run(Path(directory) / "data", plan, console))
     write_samples(target / "resources.csv", report.samples)
     write_svgs(target, report)
-    (target / "report.md").write_text(table_of(report))
-    if write:
-        PICTURES.mkdir(exist_ok=True)
-        write_svgs(PICTURES, report)
-        PAGE.write_text(page_of(PAGE.read_text(), report))
+    (target / "report.md").write_text(page_of(report))
     console.print(table_of(report), markup=False, highlight=False)
+    console.print(f"The report with its pictures is {target / 'report.md'}.", markup=False, highlight=False)
     raise typer.Exit(1 if report.broken else 0)
 
 

@@ -16,12 +16,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from falconq_cluster.bench.connection import Connection, Request
-from falconq_cluster.bench.figures import Figures
+from falconq_cluster.bench.figures import Figures, Latencies
 from falconq_cluster.client.connections.credentials import Credentials
 
 TOPIC = "stress"
 MESSAGE_BYTES = 256
-PUBLISHERS, CONSUMERS, TAKEN = 64, 4, 1000
+CONSUMERS, TAKEN = 4, 1000
 REQUEST_S = 15.0
 """Longer than a node waits for a leader."""
 WAIT_MS = 500
@@ -91,7 +91,9 @@ class Clients:
     def __init__(self, urls: Sequence[str], figures: Figures) -> None:
         self.ledger = Ledger()
         self.figures = figures
-        """Latencies of publishes, from when each was due."""
+        """Latencies of publishes, from when each was due: they include the wait for a free connection."""
+        self.sent_latencies = Latencies()
+        """Latencies of publishes, from when each was sent."""
         self.begun = time.monotonic()
         """When the time of the figures began."""
         self.rate: float | None = None
@@ -110,7 +112,7 @@ class Clients:
 
     def measure(self, figures: Figures) -> None:
         """Latencies go here from now on."""
-        self.figures, self.begun = figures, time.monotonic()
+        self.figures, self.sent_latencies, self.begun = figures, Latencies(), time.monotonic()
 
     @property
     def now_s(self) -> float:
@@ -155,7 +157,7 @@ class Clients:
     async def _publish(self, connection: Connection, due: float) -> None:
         number = self.ledger.begin()
         body = b'{"message":"%012d%s"}' % (number, self._text.encode())
-        began_s = due - self.begun
+        began_s, sent = due - self.begun, time.monotonic()
         try:
             answer = await connection.ask(Request("POST", f"/v1/topics/{TOPIC}/messages", body))
         except OSError:
@@ -164,6 +166,7 @@ class Clients:
         if answer.status < 300:
             self.ledger.acknowledge(number)
             self.figures.answered("publish", began_s=began_s, now_s=self.now_s)
+            self.sent_latencies.add(time.monotonic() - sent)
             return
         assert answer.status in SURE or answer.status == UNKNOWN, f"a good publish was answered {answer}"
         if answer.status in SURE:

@@ -1,7 +1,6 @@
-"""What a run of the stress did, in figures and pictures.
+"""Turns a stress run into a Markdown page with tables and pictures.
 
-What lives here: its table, its pictures as files of their own, and its part of docs/stress.md.
-Rules: what could grow stands there for the first third of the run and for the last.
+Whatever could grow or slow down is shown for the first and for the last third of the run.
 """
 
 from __future__ import annotations
@@ -15,15 +14,22 @@ from pathlib import Path
 from chaos.cluster.resources import MIB, Point, chart, highest, picture
 from falconq_cluster.bench.figures import longest
 from falconq_cluster.bench.picture import picture as latencies
-from tests.soak.report import with_last_run
+from tests.stress.costs import Costs
 from tests.stress.run import SAMPLES, Counts, Report
 
 PICTURES = {
     "messages": "Messages a minute: published and consumed",
     "queue": "Messages that were acknowledged and not delivered yet",
-    "latency": "Latency of publishes; a dashed line is a leader that was killed",
+    "latency": "Latency of publishes from when they were due; a dashed line is a leader that was killed",
+    "cpu": "CPU time for each message, µs",
+    "sync": "Mean time of a journal sync, µs",
     "memory": "Memory of each node, MiB",
     "store": "Store of each node, MiB",
+}
+COSTS = {
+    "nodes": "CPU time of all nodes for each message",
+    "clients": "CPU time of the clients for each message",
+    "sync": "time of a journal sync",
 }
 MINUTE_S = 60
 
@@ -43,6 +49,26 @@ def queued(counts: Sequence[Counts]) -> list[Point]:
     return [Point(each.seconds, "queue", each.waiting) for each in counts]
 
 
+def costs(before: Counts, after: Counts) -> dict[str, float]:
+    """Mean costs between two samples, in microseconds."""
+    used = Costs(*(late - early for early, late in zip(before.costs, after.costs, strict=True)))
+    messages = max(1, after.acknowledged - before.acknowledged)
+    return {
+        "nodes": 1e6 * used.node_cpu_s / messages,
+        "clients": 1e6 * used.client_cpu_s / messages,
+        "sync": 1e6 * used.sync_s / max(1, used.sync_count),
+    }
+
+
+def cost_points(counts: Sequence[Counts], *names: str) -> list[Point]:
+    return [
+        Point(after.seconds, name, costs(before, after)[name])
+        for before, after in pairwise(counts)
+        if after.acknowledged > before.acknowledged
+        for name in names
+    ]
+
+
 def most(points: Sequence[Point], *, after: float, until: float) -> float:
     """The highest value within a part of the run, given in parts of it."""
     length = max((point.seconds for point in points), default=0.0)
@@ -55,7 +81,7 @@ def table_of(report: Report) -> str:
     verdict = "**promises were broken**" if report.broken else "**nothing acknowledged was lost**, stores equal"
     done = f"{plan.seconds:.0f} s: {report.acknowledged:,} messages acknowledged, {verdict}"
     rates = [point.value for point in minutes(report.counts) if point.name == "published"] or [0.0]
-    pause = longest(report.figures.pauses)
+    pause, sent_ms = longest(report.figures.pauses), report.sent_latencies.percentile_ms
     unknown = report.published - report.acknowledged - report.refused
     lines = [
         f"{done}. Leaders killed: {report.kills}.",
@@ -65,7 +91,9 @@ def table_of(report: Report) -> str:
         f"| highest rate before, messages a second | {report.highest:,.0f} |",
         f"| held from then on ({plan.share:.0%} of it) | {plan.share * report.highest:,.0f} |",
         f"| published a minute, median | {statistics.median(rates):,.0f} |",
-        f"| latency of a publish: p50, p99 | {publishes.p50_ms:.1f} ms, {publishes.p99_ms:.1f} ms |",
+        f"| connections | {plan.connections} |",
+        f"| latency from when a publish was due: p50, p99 | {publishes.p50_ms:.1f} ms, {publishes.p99_ms:.1f} ms |",
+        f"| latency from when it was sent: p50, p99 | {sent_ms(50):.1f} ms, {sent_ms(99):.1f} ms |",
         f"| longest time without an acknowledgement | {pause.ms if pause else 0:,.0f} ms |",
         f"| publishes that were due and never sent | {report.not_sent:,} |",
         f"| publishes that were refused (429, 503) | {report.refused:,} |",
@@ -80,14 +108,18 @@ def table_of(report: Report) -> str:
     for name, value in (("memory", "resident_bytes"), ("store", "store_bytes"), ("journal", "journal_bytes")):
         sizes = (highest(report.samples, attrgetter(value), after=part / 3, until=(part + 1) / 3) for part in (0, 2))
         lines.append(f"| {name} of a node, MiB | {' | '.join(f'{size / MIB:.0f}' for size in sizes)} |")
+    counts, third = report.counts, min(len(report.counts) - 1, max(1, len(report.counts) // 3))
+    first, last = costs(counts[0], counts[third]), costs(counts[-1 - third], counts[-1])
+    lines += ["", "| mean, µs | in the first third | in the last third |", "|---|---:|---:|"]
+    lines += [f"| {title} | {first[name]:,.0f} | {last[name]:,.0f} |" for name, title in COSTS.items()]
     lines += [""] + [f"BROKEN by {count:,} messages: {promise}" for promise, count in report.broken.items()]
     return "\n".join(lines).rstrip() + "\n"
 
 
-def page_of(page: str, report: Report) -> str:
-    """The page with this run as the last one."""
-    shown = "\n\n".join(f"**{title}**\n\n![{title}](stress/{name}.svg)" for name, title in PICTURES.items())
-    return with_last_run(page, f"{table_of(report)}\n{shown}\n")
+def page_of(report: Report) -> str:
+    """The tables, and the pictures that `write_svgs` puts beside the page."""
+    shown = "\n\n".join(f"**{title}**\n\n![{title}]({name}.svg)" for name, title in PICTURES.items())
+    return f"{table_of(report)}\n{shown}\n"
 
 
 def write_svgs(target: Path, report: Report) -> None:
@@ -101,6 +133,8 @@ def write_svgs(target: Path, report: Report) -> None:
         "latency": latencies(
             "Latency of a publish", seconds=figures.seconds, points=figures.points(), events=figures.events
         ),
+        "cpu": chart(cost_points(report.counts, "nodes", "clients")),
+        "sync": chart(cost_points(report.counts, "sync")),
         "memory": picture(samples, lambda sample: sample.resident_bytes / MIB),
         "store": picture(samples, lambda sample: sample.store_bytes / MIB),
     }

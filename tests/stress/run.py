@@ -11,7 +11,7 @@ import asyncio
 import random
 import time
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
@@ -19,12 +19,15 @@ from typing import NamedTuple
 from rich.console import Console
 
 from chaos.cluster.resources import Sample, watch
-from falconq_cluster.bench.figures import Event, Figures
+from falconq_cluster.bench.figures import Event, Figures, Latencies
 from tests.cluster.clients import Http
 from tests.cluster.harness import Cluster
 from tests.soak.kills import whole
-from tests.stress.clients import CONSUMERS, PUBLISHERS, TOPIC, Clients
+from tests.stress.clients import CONSUMERS, TOPIC, Clients
+from tests.stress.costs import CostMeter, Costs
 
+CONNECTIONS = 256
+"""With too few, a slightly slower response builds a queue in the client, and that queue is what gets measured."""
 WARM_UP_S = 2.0
 DOWN_S = (0.5, 3.0)
 SAMPLES = 240
@@ -40,15 +43,17 @@ class Plan:
     """Part of the highest rate that is held."""
     kill_every: float
     measure_seconds: float
+    connections: int = CONNECTIONS
 
 
 class Counts(NamedTuple):
-    """What clients had been told until a moment."""
+    """What clients had been told until a moment, and what it had cost."""
 
     seconds: float
     acknowledged: int
     came: int
     waiting: int
+    costs: Costs
 
 
 @dataclass(slots=True)
@@ -59,6 +64,7 @@ class Report:
     figures: Figures
     highest: float = 0.0
     """Publishes a second, beside consumers that keep up."""
+    sent_latencies: Latencies = field(default_factory=Latencies)
     counts: list[Counts] = field(default_factory=list)
     samples: list[Sample] = field(default_factory=list)
     published: int = 0
@@ -84,7 +90,7 @@ async def run(directory: Path, plan: Plan, console: Console) -> Report:
             assert made.status < 300, made
             clients = Clients([node.url for node in cluster.nodes.values()], Figures(plan.seconds))
             async with asyncio.TaskGroup() as group:
-                publishers = [group.create_task(clients.publish(number)) for number in range(PUBLISHERS)]
+                publishers = [group.create_task(clients.publish(number)) for number in range(plan.connections)]
                 for number in range(CONSUMERS):
                     group.create_task(clients.consume(number))
                 report.highest = await _highest(clients, plan)
@@ -103,6 +109,7 @@ async def run(directory: Path, plan: Plan, console: Console) -> Report:
             cluster.close()
     ledger = clients.ledger
     report.figures.end(plan.seconds)
+    report.sent_latencies = clients.sent_latencies
     report.published, report.acknowledged = ledger.published_count, ledger.acknowledged_count
     report.refused, report.broken = ledger.refused_count, ledger.broken()
     return report
@@ -122,10 +129,11 @@ async def _watched(cluster: Cluster, clients: Clients, report: Report) -> AsyncG
     """What clients were told and what nodes use is sampled meanwhile."""
 
     async def count() -> None:
+        meter = CostMeter(cluster)
         while True:
-            ledger = clients.ledger
+            ledger, costs = clients.ledger, await meter.read()
             told = (ledger.acknowledged_count, ledger.came_count, ledger.waiting_count)
-            report.counts.append(Counts(clients.now_s, *told))
+            report.counts.append(Counts(clients.now_s, *told, costs))
             await asyncio.sleep(max(1.0, report.plan.seconds / SAMPLES))
 
     watchers = [asyncio.create_task(count()), asyncio.create_task(watch(list(cluster.nodes.values()), report.samples))]
@@ -134,7 +142,9 @@ async def _watched(cluster: Cluster, clients: Clients, report: Report) -> AsyncG
     finally:
         for watcher in watchers:
             watcher.cancel()
-        await asyncio.gather(*watchers, return_exceptions=True)
+        for watcher in watchers:
+            with suppress(asyncio.CancelledError):
+                await watcher
 
 
 async def _kill_leaders(cluster: Cluster, clients: Clients, report: Report, console: Console) -> None:

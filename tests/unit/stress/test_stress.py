@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from falconq_cluster.bench.figures import Event, Figures
-from tests.soak.report import HEADING
 from tests.stress.clients import Ledger
+from tests.stress.costs import Costs
 from tests.stress.report import PICTURES, minutes, page_of, write_svgs
 from tests.stress.run import Counts, Plan, Report
 
@@ -61,18 +61,25 @@ def test_the_page_has_the_run_and_its_pictures(tmp_path: Path) -> None:
     figures = Figures(120)
     figures.answered("publish", began_s=1.0, now_s=1.5)
     figures.events.append(Event(60, "n1"))
-    counts = [Counts(0, 0, 0, 0), Counts(60, 3000, 2990, 10), Counts(120, 9000, 9000, 0)]
+    counts = [
+        Counts(0, 0, 0, 0, Costs(1, 1, 10, 1)),
+        Counts(60, 3000, 2990, 10, Costs(1.3, 1.6, 110, 1.02)),
+        Counts(120, 9000, 9000, 0, Costs(2.5, 2.2, 210, 1.32)),
+    ]
     report = Report(
         Plan(120, 0.8, 5, 5), figures, highest=100, counts=counts, published=9001, acknowledged=9000, kills=1
     )
     assert [point.value for point in minutes(counts) if point.name == "published"] == [3000, 6000]
-    page = page_of(f"# Before\n\n{HEADING}\n\nold", report)
-    assert page.startswith("# Before")
+    report.sent_latencies.add(0.008)
+    page = page_of(report)
     assert "9,000 messages acknowledged, **nothing acknowledged was lost**" in page
     assert "| published a minute, median | 4,500 |" in page
-    assert "old" not in page
+    assert "was due: p50, p99 | 499.7 ms, 499.7 ms |" in page
+    assert "was sent: p50, p99 | 8.0 ms, 8.0 ms |" in page
+    assert "| CPU time of all nodes for each message | 100 | 200 |" in page
+    assert "| time of a journal sync | 200 | 3,000 |" in page
     write_svgs(tmp_path, report)
     assert {file.stem for file in tmp_path.iterdir()} == PICTURES.keys()
-    assert all(f"stress/{name}.svg" in page for name in PICTURES)
+    assert all(f"({name}.svg)" in page for name in PICTURES)
     report.broken["nothing acknowledged is lost"] = 2
-    assert "BROKEN by 2 messages: nothing acknowledged is lost" in page_of(page, report)
+    assert "BROKEN by 2 messages: nothing acknowledged is lost" in page_of(report)
