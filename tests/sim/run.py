@@ -10,7 +10,7 @@ from __future__ import annotations
 import gc
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from random import Random
 
 from falconq_cluster.machine.commands.capacity import RETENTION_DEFAULT_MS
@@ -29,8 +29,8 @@ from tests.sim.clients.reads import SHOWN, Read, Reads
 from tests.sim.clients.retention import KEPT_TOPICS, Keepers
 from tests.sim.clients.timed import Timed
 from tests.sim.clients.workers import Workers
-from tests.sim.faults.absence import bring_back, keep_away
-from tests.sim.faults.nemesis import Nemesis
+from tests.sim.faults.absence import bring_back, choose_dispensable, handicap, keep_away
+from tests.sim.faults.nemesis import HEALED_BYTES_PER_S, Nemesis
 from tests.sim.faults.releases import two_releases
 from tests.sim.faults.shares import chance_of, profile_of
 from tests.sim.faults.swarm import Profile
@@ -47,6 +47,8 @@ from tests.sim.world.time import US_PER_MS, US_PER_S, Process, Violation, World
 
 LEADER_WITHIN_US = 5 * US_PER_S
 CONVERGED_WITHIN_US = 30 * US_PER_S
+HANDICAPPED_WITHIN_US = 15 * US_PER_S
+NARROW_BYTES_PER_S = 100_000
 QUIET_US = 500 * US_PER_MS
 NOT_CONVERGED = "not converged"
 
@@ -164,9 +166,12 @@ class Run:
         """Heal everything and check all that must be true after any run. Raises: Violation."""
         self.nemesis.heal()
         damaged = {host.name for host in self.cluster.hosts.values() if host.is_damaged}
-        if self.profile.has_absence and (absent := keep_away(self.cluster, self.leader())) is not None:
+        if self.profile.has_absence and (absent := choose_dispensable(self.cluster, self.leader())) is not None:
+            keep_away(self.cluster, absent)
             self._expect(f"a commit without {absent.name}", self._has_one_leader, LEADER_WITHIN_US)
             bring_back(self.cluster, absent)
+        if self.profile.has_handicap and (ill := choose_dispensable(self.cluster, self.leader())) is not None:
+            self._expect_publish_beside(ill)
         self._expect("one leader", self._has_one_leader, LEADER_WITHIN_US)
         if self.nemesis.turnover.has_begun:
             self._expect("members are who they shall be", self._are_members_settled, CONVERGED_WITHIN_US)
@@ -186,6 +191,11 @@ class Run:
             within_us = LEADER_WITHIN_US + (RESTART_US_MAX if host.name in damaged else 0)
             self._expect_publish(host, within_us)
             self._expect_read(host, within_us)
+        if self.profile.has_narrow_links:
+            self.cluster.network.set_bandwidth(NARROW_BYTES_PER_S)
+            for host in self.cluster.hosts.values():
+                self._expect_publish(host, CONVERGED_WITHIN_US, deadline_ms=10_000)
+            self.cluster.network.set_bandwidth(HEALED_BYTES_PER_S)
         self._expect("deleted topics are trimmed", self._all_trimmed, CONVERGED_WITHIN_US)
         self._expect("all applied the same", self._all_equal, CONVERGED_WITHIN_US)
         self.world.run(self.world.now_us + QUIET_US)
@@ -199,17 +209,35 @@ class Run:
         if not is_true() and not self.world.run(self.world.now_us + within_us, stop=is_true):
             raise Violation(f"{NOT_CONVERGED}: {what}, within {within_us / US_PER_S:.0f} s of healing: {self.states()}")
 
-    def _expect_publish(self, host: Host, within_us: int) -> None:
+    def _expect_publish(self, host: Host, within_us: int, *, deadline_ms: int = 2000) -> None:
         """The node takes a message; clients repeat, as the first try may meet an opening or a change of leader."""
         answers: list[Asked] = []
 
         def again(asked: Asked) -> None:
             answers.append(asked)
             if asked.state != DONE:
-                self.world.at(100 * US_PER_MS, lambda: self.clients.publish(host, again, deadline_ms=2000))
+                self.world.at(100 * US_PER_MS, lambda: self.clients.publish(host, again, deadline_ms=deadline_ms))
 
-        self.clients.publish(host, again, deadline_ms=2000)
+        self.clients.publish(host, again, deadline_ms=deadline_ms)
         self._expect(f"{host.name} takes a message", lambda: bool(answers) and answers[-1].state == DONE, within_us)
+
+    def _expect_publish_beside(self, ill: Host) -> None:
+        """One of the other nodes takes a message while this member keeps a fault."""
+        end_handicap = handicap(self.cluster, ill)
+        answers: list[Asked] = []
+
+        def is_acknowledged() -> bool:
+            return any(asked.state == DONE for asked in answers)
+
+        def publish() -> None:
+            if not is_acknowledged():
+                host = self.world.random.choice([host for host in self.cluster.hosts.values() if host is not ill])
+                self.clients.publish(host, answers.append, deadline_ms=2000)
+                self.world.at(300 * US_PER_MS, publish)
+
+        publish()
+        self._expect(f"a message is taken without {ill.name}", is_acknowledged, HANDICAPPED_WITHIN_US)
+        end_handicap()
 
     def _expect_read(self, host: Host, within_us: int) -> None:
         """The node answers a linearizable read."""
@@ -351,14 +379,20 @@ class Run:
         report.faults = counts.faults
 
 
-def run_seed(seed: int, node_count: int, *, collects: bool = True) -> Report:
-    """Run one seed; nothing of it stays in memory but the report, or what the end of the process frees."""
+def run_seed(seed: int, node_count: int, *, chaos_ms: int = 0, collects: bool = True) -> Report:
+    """Run one seed, with its faults cut short after `chaos_ms` if that is given.
+
+    Only the report stays in memory. Without `collects`, the end of the process frees the rest.
+    """
     was_enabled = gc.isenabled()
     gc.disable()
     # What was there before need not be looked through for what the seed leaves.
     gc.freeze()
     try:
-        return Run(seed, node_count).go()
+        run = Run(seed, node_count)
+        if chaos_ms:
+            run.profile = replace(run.profile, chaos_ms=chaos_ms)
+        return run.go()
     finally:
         if collects:
             gc.collect()

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from falconq_cluster.raft.frames import Frame, Hello, StaleTerm
+from falconq_cluster.raft.frames import Forward, Frame, Hello, StaleTerm
 from tests.sim.world.disk import SimDisk, SimFileSystem
 from tests.sim.world.disk_tree import SECTOR_BYTES
 from tests.sim.world.network import Link, NodeNetwork, SimNetwork
@@ -144,11 +144,10 @@ class Peer:
         self.log.append((self.name, f"!{peer}: {reason}"))
 
     def frame_arriving(self, peer: str, *, is_bulk: bool) -> None:
-        """Simulated frames arrive whole."""
+        self.log.append((self.name, "part"))
 
     def frame_received(self, peer: str, frame: Frame) -> None:
-        assert isinstance(frame, StaleTerm)
-        self.log.append((self.name, frame.term))
+        self.log.append((self.name, frame.term if isinstance(frame, StaleTerm) else "large"))
 
 
 def connected_pair(seed: str = "1") -> tuple[World, SimNetwork, dict[str, NodeNetwork], list[tuple[str, object]]]:
@@ -172,6 +171,27 @@ def test_frames_of_a_connection_come_in_order_whatever_each_takes():
         nodes["a"].send("b", StaleTerm(number))
     world.run(2_000_000)
     assert log == [("b", number) for number in range(200)]
+
+
+def test_a_large_frame_arrives_in_parts_at_the_bandwidth_and_delays_only_its_own_channel():
+    world, _, nodes, log = connected_pair()
+    nodes["a"].send("b", Forward(1, 1, bytes(1_000_000)))
+    nodes["a"].send("b", StaleTerm(1))
+    nodes["a"].send_bulk("b", StaleTerm(2))
+    world.run(world.now_us + 950_000)
+    assert {what for _, what in log} == {"part", 2}
+    world.run(world.now_us + 200_000)
+    assert log[-2:] == [("b", "large"), ("b", 1)]
+
+
+def test_the_channels_of_a_connection_share_the_bandwidth():
+    world, _, nodes, log = connected_pair()
+    nodes["a"].send("b", Forward(1, 1, bytes(500_000)))
+    nodes["a"].send_bulk("b", Forward(1, 1, bytes(500_000)))
+    world.run(world.now_us + 800_000)
+    assert ("b", "large") not in log
+    world.run(world.now_us + 400_000)
+    assert log.count(("b", "large")) == 2
 
 
 def test_a_blocked_direction_holds_frames_and_lets_them_go_when_it_heals():

@@ -1,17 +1,20 @@
-"""A member that stays away after all other faults are healed: the others must serve without it.
+"""A member stays away, or keeps a fault, after all other faults are healed: the others must serve without it.
 
-What lives here: who stays away, and whether the others are enough.
-Rules: the others are enough if those with an intact disk are a majority of the members that their best log names.
+The others are enough if those with an intact disk are a majority of the members that their best log names.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
+from tests.sim.faults.nemesis import FOREVER_US
 from tests.sim.world.cluster import Host, SimCluster
 from tests.sim.world.nodes import RunningNode
+from tests.sim.world.time import US_PER_S
 
 
-def keep_away(cluster: SimCluster, leader: Host | None) -> Host | None:
-    """Kills a member for good, mostly the leader, and returns it; None if the others would not be enough."""
+def choose_dispensable(cluster: SimCluster, leader: Host | None) -> Host | None:
+    """Choose a member, mostly the leader; None if the others would not be enough."""
     world = cluster.world
     absent = leader if leader is not None and world.happens(0.7) else world.random.choice(list(cluster.hosts.values()))
     nodes = {
@@ -25,13 +28,43 @@ def keep_away(cluster: SimCluster, leader: Host | None) -> Host | None:
     voters = set(nodes[best].driver.core.membership.voters)
     if not nodes[best].machine.cluster_id or best not in voters or 2 * len(voters & set(nodes)) <= len(voters):
         return None
+    return absent
+
+
+def keep_away(cluster: SimCluster, absent: Host) -> None:
     absent.is_held_down = True
     cluster.crash(absent, restart=False)
     cluster.counts.faults["absence"] = 1
-    return absent
 
 
 def bring_back(cluster: SimCluster, absent: Host) -> None:
     if absent.name in cluster.hosts:  # It may have been removed meanwhile.
         absent.is_held_down = False
         cluster.start(absent)
+
+
+def handicap(cluster: SimCluster, host: Host) -> Callable[[], None]:
+    """Give a running member a fault that does not end by itself, and return the function that ends it."""
+    world, network, speed = cluster.world, cluster.network, host.speed
+    kind = world.random.choice(("hung disk", "hung disk", "slow disk", "deaf", "mute", "frozen"))
+    world.note(host.name, "has a handicap", kind)
+    cluster.counts.faults["handicap"] = 1
+    others = [name for name in cluster.hosts if name != host.name] if kind in ("deaf", "mute") else []
+    blocked = [(other, host.name) if kind == "deaf" else (host.name, other) for other in others]
+    for pair in blocked:
+        network.block(*pair)
+    if kind == "hung disk":
+        speed.hung_until_us = world.now_us + FOREVER_US
+    elif kind == "slow disk":
+        speed.slow_share, speed.slow_us = 1.0, 3 * US_PER_S
+    elif kind == "frozen":
+        cluster.pause(host, FOREVER_US)
+
+    def end() -> None:
+        for pair in blocked:
+            network.unblock(*pair)
+        speed.hung_until_us, speed.slow_share = 0, 0.0
+        if host.process is not None:
+            world.resume(host.process)
+
+    return end

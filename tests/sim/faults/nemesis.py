@@ -17,6 +17,8 @@ from tests.sim.world.time import US_PER_MS, US_PER_S
 
 DISK_TROUBLE_MARGIN_US = 15 * US_PER_S
 """A sync that fails may be asked for long after the fault was set."""
+HEALED_BYTES_PER_S = 100_000_000
+FOREVER_US = 3600 * US_PER_S
 
 
 class Nemesis:
@@ -61,6 +63,8 @@ class Nemesis:
                     cluster.network.unblock(source, target)
                     link = cluster.network.link(source, target)
                     link.stalled_until_us, link.slow_share = 0, 0.0
+        if cluster.profile.has_narrow_links:
+            cluster.network.set_bandwidth(HEALED_BYTES_PER_S)
         for host in cluster.hosts.values():
             host.speed.hung_until_us = 0
             host.speed.slow_share = 0.0
@@ -230,7 +234,7 @@ class Nemesis:
             self._world.note("nemesis", "unblocks", " ".join(f"{source}>{target}" for source, target in pairs))
 
         longest_us = self._world.random.choice((1, 5, 12)) * US_PER_S
-        self._later(self._world.random.randrange(100 * US_PER_MS, longest_us), mend)
+        self._later(self._duration_us(100 * US_PER_MS, longest_us), mend)
 
     def _cut(self) -> None:
         first, second, *_ = self._shuffled()
@@ -240,6 +244,17 @@ class Nemesis:
         source, target, *_ = self._shuffled()
         until_us = self._world.now_us + self._world.random.randrange(50 * US_PER_MS, 3 * US_PER_S)
         self._cluster.network.link(source, target).stalled_until_us = until_us
+
+    def _narrow_link(self) -> None:
+        source, target, *_ = self._shuffled()
+        link = self._cluster.network.link(source, target)
+        link.bytes_per_s = self._world.random.choice((5_000, 30_000, 100_000))
+        self._world.note("nemesis", "narrows", f"{source}>{target} to {link.bytes_per_s} bytes a second")
+
+        def mend() -> None:
+            link.bytes_per_s = self._cluster.profile.bytes_per_s
+
+        self._later(self._duration_us(US_PER_S, 12 * US_PER_S), mend)
 
     # Disks.
 
@@ -251,12 +266,12 @@ class Nemesis:
         def mend() -> None:
             host.speed.slow_share, host.speed.slow_us = before
 
-        self._later(self._world.random.randrange(US_PER_S, 8 * US_PER_S), mend)
+        self._later(self._duration_us(US_PER_S, 8 * US_PER_S), mend)
 
     def _hung_disk(self) -> None:
         host = self._leader() if self._world.happens(0.5) else self._any()
         host = host or self._any()
-        host.speed.hung_until_us = self._world.now_us + self._world.random.randrange(300 * US_PER_MS, 9 * US_PER_S)
+        host.speed.hung_until_us = self._world.now_us + self._duration_us(300 * US_PER_MS, 9 * US_PER_S)
         self._world.note(host.name, "disk hangs", f"until {host.speed.hung_until_us / US_PER_S:.3f}")
 
     def _failing_sync(self) -> None:
@@ -336,6 +351,10 @@ class Nemesis:
             host.process.clock.rate = host.rate
 
     # Choosing.
+
+    def _duration_us(self, least_us: int, most_us: int) -> int:
+        share = self._cluster.profile.lasting_share
+        return FOREVER_US if share and self._world.happens(share) else self._world.random.randrange(least_us, most_us)
 
     def _later(self, delay_us: int, action: Callable[[], None]) -> None:
         def act() -> None:

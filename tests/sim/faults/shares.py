@@ -43,6 +43,8 @@ ABSENCE_FROM = 1_000_000
 """In two of three seeds from here on, a member stays away until the others have committed an entry without it."""
 NARROW_WINDOW_BYTES = 2048
 """Even seeds from `ABSENCE_FROM` on have this send window, which a few entries fill, until all is healed."""
+HARD_DAYS_FROM = 5_000_000
+"""Seeds from here on may have narrow links with large messages, faults that last, and a member with a handicap."""
 ISOLATED_MS = 4000
 """Mean pause between two isolations of the leader, in the first of `READERS_IN`."""
 WRONG_CLOCK_CHAOS_MS = 60_000
@@ -57,14 +59,36 @@ def profile_of(seed: int, random: Random, *, node_count: int) -> Profile:
     profile = replace(profile, has_absence=seed >= ABSENCE_FROM and seed % 3 != 0)
     if seed >= ABSENCE_FROM and seed % 2 == 0:
         profile = replace(profile, send_window_bytes=NARROW_WINDOW_BYTES)
+    if seed >= HARD_DAYS_FROM:
+        profile = _with_hard_days(profile, seed)
     if seed % 37 not in TURNOVER_IN or "other_members" in profile.faults or profile.has_upgrades:
         return profile
     return replace(profile, faults=profile.faults | {"new_member": 3000, "member_removed": 4000})
 
 
+def profile_at_start(seed: int, node_count: int = 3) -> Profile:
+    """The profile that a run of this seed would have."""
+    return profile_of(seed, Random(chance_of(seed, node_count)), node_count=node_count)
+
+
 def chance_of(seed: int, node_count: int) -> str:
     """What all chance of a run comes from."""
     return f"{seed}/{node_count}"
+
+
+def _with_hard_days(profile: Profile, seed: int) -> Profile:
+    profile = replace(profile, has_handicap=not profile.has_absence, lasting_share=0.3 if seed % 5 < 2 else 0.0)
+    if seed % 4 not in (1, 2):
+        return profile
+    return replace(
+        profile,
+        has_narrow_links=True,
+        faults=profile.faults | {"narrow_link": 5000},
+        bytes_per_s=(200_000, 1_000_000, 5_000_000)[seed // 4 % 3],
+        message_bytes_max=(30_000, 200_000)[seed // 12 % 2],
+        publishers=2,
+        publish_interval_ms=400,
+    )
 
 
 def _with_clients(profile: Profile, seed: int) -> Profile:

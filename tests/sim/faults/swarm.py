@@ -91,6 +91,12 @@ class Profile:
     has_absence: bool = False
     has_upgrades: bool = False
     """Whether there are two releases, of which the older one does not know how to forward."""
+    has_narrow_links: bool = False
+    """Whether messages are so large and links so narrow that one frame outlasts an election timeout."""
+    lasting_share: float = 0.0
+    """The share of faults of links and disks that last until all is healed."""
+    has_handicap: bool = False
+    """Whether one member keeps a fault after the healing, until the others have acknowledged a message."""
 
     def make_link(self, random: Random) -> Link:
         """A link of this profile; no two are alike."""

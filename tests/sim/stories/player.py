@@ -230,6 +230,12 @@ class Stage(PromiseLines, ReleaseLines, MemberLines, DamageLines):
         for _ in range(int(count)):
             self.run.clients.publish(self._host(via), _ignore, deadline_ms=int(float(deadline_s) * 1000))
 
+    def _publish_large(self, kilobytes: str, via: str) -> None:
+        """Publish ten messages of random sizes up to this one."""
+        self.cluster.profile = replace(self.run.profile, message_bytes_max=int(kilobytes) * 1000)
+        self._publish("10", via, "30")
+        self.cluster.profile = self.run.profile
+
     def _publish_apart(self, count: str, via: str) -> None:
         """Each in an entry of its own."""
         for _ in range(int(count)):

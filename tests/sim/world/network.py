@@ -1,27 +1,34 @@
-"""The simulated network: links between machines, connections between processes.
+"""The simulated network: links between machines, and connections between processes.
 
-What lives here: latency, bandwidth, partitions, stalls, lost connections, the handshake, and `raft.seams.Network`.
-Rules: frames of one connection come in order and are encoded and decoded, so that nothing is shared by reference; a
-lost connection drops a suffix of what was in flight; a blocked direction holds frames until it heals or the receiver
-gives the connection up; an end learns of a loss at its own time, and a replaced connection delivers nothing more.
+A connection has a main and a bulk channel. Each direction of a channel is a queue of encoded frames, which the link
+drains at its bandwidth: a small frame waits behind a large one, and the receiver sees a large frame arrive in parts.
+The two channels share the bandwidth. A blocked direction keeps its queue until it heals or the receiver gives up.
+
+A lost connection drops a suffix of what was in flight. Each end learns of the loss at its own time, and a replaced
+connection delivers nothing more.
 """
 
 from __future__ import annotations
 
 import zlib
+from collections import deque
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 
 from falconq_cluster.raft.frames import Frame, Hello, decode_frame, encode_frame
 from falconq_cluster.raft.ports import PeerEvents
+from falconq_cluster.raft.transport.connection import TransportLimits
 from tests.sim.world.time import US_PER_MS, US_PER_S, Process, World
 
 IDLE_TIMEOUT_US = 3 * US_PER_S
 """A receiver that hears nothing for so long closes the connection, as the transport does."""
 BACKOFF_MIN_US, BACKOFF_MAX_US = 50 * US_PER_MS, US_PER_S
 PARTING_US = 100 * US_PER_MS
-IN_FLIGHT_FRAMES_MAX = 50_000
-"""More than that held on a blocked link closes the connection, as the transport's outbound limit does."""
+QUEUED_BYTES_MAX = TransportLimits().outbound_bytes_max
+"""A longer queue closes the connection, as in the transport."""
+PART_US = 40 * US_PER_MS
+"""A frame that occupies the link for longer is sent in parts of this duration."""
 
 
 @dataclass(slots=True)
@@ -39,24 +46,30 @@ class Link:
 
 @dataclass(slots=True)
 class _Flow:
-    """One direction of a connection: frames in flight, in order."""
+    """One direction of one channel."""
 
+    queue: deque[bytes] = field(default_factory=deque)
+    """Frames that the link has not taken whole yet."""
+    queued_bytes: int = 0
+    sent_bytes: int = 0
+    """The part of the first frame in the queue that the link has taken."""
+    busy_until_us: int = 0
     arrives_us: int = 0
-    held: list[tuple[bytes, bool]] = field(default_factory=list)
-    """Sent while the direction was blocked: (frame, is_bulk)."""
-    blocked_since_us: int = 0
+    is_drain_due: bool = False
 
 
 class Connection:
     """A connection between two processes; each end is open or closed by itself."""
 
-    __slots__ = ("flows", "number", "open_ends", "processes")
+    __slots__ = ("blocked_since_us", "flows", "number", "open_ends", "processes")
 
     def __init__(self, number: int, processes: dict[str, Process]) -> None:
         self.number = number
         self.processes = processes
         self.open_ends = set(processes)
-        self.flows = {name: _Flow() for name in processes}
+        self.flows = {name: (_Flow(), _Flow()) for name in processes}
+        """Sender -> its main and its bulk channel."""
+        self.blocked_since_us = dict.fromkeys(processes, 0)
 
     def other(self, name: str) -> str:
         first, second = self.processes
@@ -98,17 +111,12 @@ class NodeNetwork:
         """Connections to all others end; who tries again is judged."""
         self._network.part(self.process.name, peers)
 
-    def bulk_pending(self, peer: str) -> int:
-        """Bytes of bulk frames that are not at the peer yet."""
-        return self._network.bulk_pending.get((self.process.name, peer), 0)
-
 
 class SimNetwork:
     """All links and connections of the world."""
 
     def __init__(self, world: World, make_link: Callable[[str, str], Link]) -> None:
         self.world = world
-        self.bulk_pending: dict[tuple[str, str], int] = {}
         self.frame_count = 0
         self.byte_count = 0
         self._make_link = make_link
@@ -117,7 +125,6 @@ class SimNetwork:
         self._connections: dict[tuple[str, str], Connection] = {}
         """The present connection of an ordered pair, as the first one's end sees it."""
         self._dialling: set[tuple[str, str]] = set()
-        self._bulk_arrives: dict[tuple[str, str], int] = {}
         self._number = 0
 
     # What the cluster does.
@@ -166,7 +173,7 @@ class SimNetwork:
         link.is_blocked = True
         connection = self._connections.get((source, target))
         if connection is not None:
-            connection.flows[source].blocked_since_us = self.world.now_us
+            connection.blocked_since_us[source] = self.world.now_us
             self._give_up_later(connection, target, IDLE_TIMEOUT_US)
 
     def unblock(self, source: str, target: str) -> None:
@@ -177,9 +184,13 @@ class SimNetwork:
         link.is_blocked = False
         connection = self._connections.get((source, target))
         if connection is not None:
-            held, connection.flows[source].held = connection.flows[source].held, []
-            for data, is_bulk in held:
-                self._transmit(connection, source, data, is_bulk=is_bulk)
+            self._drain(connection, source, is_bulk=False)
+            self._drain(connection, source, is_bulk=True)
+
+    def set_bandwidth(self, bytes_per_s: int) -> None:
+        """Give this bandwidth to every link that is in use."""
+        for link in self._links.values():
+            link.bytes_per_s = bytes_per_s
 
     def cut(self, first: str, second: str) -> None:
         """Reset the connection of two nodes: each end learns it at its own time, what is in flight is lost."""
@@ -213,46 +224,48 @@ class SimNetwork:
         data = encode_frame(frame)
         self.frame_count += 1
         self.byte_count += len(data)
-        if is_bulk:
-            key = (process.name, peer)
-            self.bulk_pending[key] = self.bulk_pending.get(key, 0) + len(data)
-        flow = connection.flows[process.name]
-        if not self.link(process.name, peer).is_blocked:
-            self._transmit(connection, process.name, data, is_bulk=is_bulk)
-            return
-        flow.held.append((data, is_bulk))
-        if len(flow.held) > IN_FLIGHT_FRAMES_MAX:
+        flow = connection.flows[process.name][is_bulk]
+        flow.queue.append(data)
+        flow.queued_bytes += len(data)
+        if flow.queued_bytes > QUEUED_BYTES_MAX:
             self._give_up_later(connection, process.name, 0, is_reset=True)
+        elif not flow.is_drain_due:
+            self._drain(connection, process.name, is_bulk=is_bulk)
 
     # Frames on their way.
 
-    def _transmit(self, connection: Connection, source: str, data: bytes, *, is_bulk: bool) -> None:
-        target = connection.other(source)
-        link = self.link(source, target)
-        random = self.world.random
-        delay_us = link.latency_us + int(link.jitter_us * random.random())
-        if link.slow_share and random.random() < link.slow_share:
-            delay_us *= 10
-        delay_us += len(data) * US_PER_S // link.bytes_per_s
-        now_us = self.world.now_us
-        arrives_us = max(now_us + delay_us, link.stalled_until_us)
-        if is_bulk:
-            # Bulk frames have their own connection: they neither wait for the others nor hold them up.
-            arrives_us = max(arrives_us, self._bulk_arrives.get((source, target), 0))
-            self._bulk_arrives[(source, target)] = arrives_us
-        else:
-            flow = connection.flows[source]
-            arrives_us = max(arrives_us, flow.arrives_us)
-            flow.arrives_us = arrives_us
-        process = connection.processes[target]
-        self.world.at(
-            arrives_us - now_us, lambda: self._deliver(connection, source, target, data, is_bulk=is_bulk), process
-        )
+    def _drain(self, connection: Connection, source: str, *, is_bulk: bool) -> None:
+        """Put the next `PART_US` of the queue on the link, so that a change of bandwidth affects the rest."""
+        target, world = connection.other(source), self.world
+        link, now_us = self.link(source, target), world.now_us
+        flow, other = connection.flows[source][is_bulk], connection.flows[source][not is_bulk]
+        flow.is_drain_due = False
+        while flow.queue and not link.is_blocked and target in connection.open_ends:
+            if flow.busy_until_us >= now_us + PART_US:
+                flow.is_drain_due = True
+                world.at(flow.busy_until_us - now_us, partial(self._drain, connection, source, is_bulk=is_bulk))
+                return
+            bytes_per_s = link.bytes_per_s // (2 if other.queue or other.busy_until_us > now_us else 1)
+            size = min(len(flow.queue[0]) - flow.sent_bytes, bytes_per_s * PART_US // US_PER_S)
+            flow.busy_until_us = max(flow.busy_until_us, now_us) + size * US_PER_S // bytes_per_s
+            flow.sent_bytes += size
+            flow.queued_bytes -= size
+            whole = None
+            if flow.sent_bytes == len(flow.queue[0]):
+                whole, flow.sent_bytes = flow.queue.popleft(), 0
+            delay_us = link.latency_us + int(link.jitter_us * world.random.random())
+            if link.slow_share and world.happens(link.slow_share):
+                delay_us *= 10
+            flow.arrives_us = max(flow.busy_until_us + delay_us, link.stalled_until_us, flow.arrives_us)
+            arrive = partial(self._arrive, connection, source, target, whole, is_bulk=is_bulk)
+            world.at(flow.arrives_us - now_us, arrive, connection.processes[target])
 
-    def _deliver(self, connection: Connection, source: str, target: str, data: bytes, *, is_bulk: bool) -> None:
-        if is_bulk:
-            self.bulk_pending[(source, target)] = max(0, self.bulk_pending.get((source, target), 0) - len(data))
+    def _arrive(self, connection: Connection, source: str, target: str, data: bytes | None, *, is_bulk: bool) -> None:
+        """Deliver a frame, or without `data` a part of one."""
         if target not in connection.open_ends or self._connections.get((target, source)) is not connection:
+            return
+        if data is None:
+            self._nodes[target].events().frame_arriving(source, is_bulk=is_bulk)
             return
         frame = decode_frame(data)
         self.world.note(target, f"<- {source}", frame, zlib.crc32(data).to_bytes(4))
@@ -310,7 +323,6 @@ class SimNetwork:
             return False  # one died of being told that the old connection is gone
         for node, peer, _ in ends:
             self._connections[(node.process.name, peer)] = connection
-            self._bulk_arrives.pop((node.process.name, peer), None)
         for node, peer, hello in ends:
             self._welcome(node, peer, connection, hello)
         return True
@@ -358,7 +370,7 @@ class SimNetwork:
             link = self.link(peer, name)
             far, now_us = connection.processes[peer], self.world.now_us
             is_dead = not far.is_alive or far.paused_until_us > now_us or peer not in connection.open_ends
-            is_silent = link.is_blocked and now_us - connection.flows[peer].blocked_since_us >= delay_us
+            is_silent = link.is_blocked and now_us - connection.blocked_since_us[peer] >= delay_us
             if not (is_reset or is_dead or is_silent):
                 return
             connection.open_ends.discard(name)
@@ -375,7 +387,6 @@ class SimNetwork:
         if self._connections.get((name, peer)) is not connection:
             return
         del self._connections[(name, peer)]
-        self.bulk_pending.pop((name, peer), None)
 
         def tell() -> None:
             self.world.note(name, "disconnected", f"{peer} #{connection.number}")
