@@ -63,8 +63,8 @@ celery-kills: $(VENV)/.installed ## 10,000 Celery tasks while a worker and two l
 bench-client: $(VENV)/.installed ## The Python client beside wrk; a minute
 	$(BIN)/python -m bench.client $(ARGS)
 
-prove: $(VENV)/.installed ## The simulation for SECONDS (default an hour), from seed FROM on
-	$(BIN)/python -m tests.sim --seeds $(or $(FROM),1)-$$(( $(or $(FROM),1) + 1000000 )) --jobs 2 --seconds $(or $(SECONDS),3600)
+prove: $(VENV)/.installed ## The simulation for SECONDS (default an hour): the kept seeds, then those from FROM on
+	$(BIN)/python -m tests.sim --kept --seeds $(or $(FROM),5000000)-$$(( $(or $(FROM),5000000) + 1000000 )) --jobs 2 --seconds $(or $(SECONDS),3600)
 
 fuzz: $(VENV)/.installed ## CASES of damaged bytes (default a million) for each reader, then requests for SECONDS (600), by SEED
 	$(BIN)/python -m tests.fuzz.bytes --cases $(or $(CASES),1000000) --seed $(or $(SEED),1)
@@ -81,7 +81,7 @@ power-loss: $(VENV)/.installed ## All nodes lose power at once TIMES times (defa
 soak: $(VENV)/.installed ## A mixed load of all features for SECONDS (default 600) on nodes that are killed
 	$(BIN)/python -m tests.soak --seconds $(or $(SECONDS),600) $(ARGS)
 
-stress: $(VENV)/.installed ## 80 % of the highest rate for SECONDS (default an hour) while leaders are killed, into docs/stress.md
+stress: $(VENV)/.installed ## 80 % of the highest rate for SECONDS (default an hour) while leaders are killed, into build/stress
 	$(BIN)/python -m tests.stress --seconds $(or $(SECONDS),3600) $(ARGS)
 
 overload: $(VENV)/.installed ## Four times the saturating load beside 3,000 slow clients, for docs/quotas.md; four minutes

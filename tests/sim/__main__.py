@@ -9,11 +9,10 @@ from __future__ import annotations
 import gc
 import logging
 import multiprocessing
-import os
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from typing import Annotated
 
@@ -24,14 +23,14 @@ from rich.markup import escape
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Table
 
-from tests.sim.ablations.ablations import ABLATIONS, reopened
+from tests.sim.ablations.ablations import ABLATIONS, guard_disabled
+from tests.sim.ablations.search import record_again
+from tests.sim.kept import IN_PROOFS, IN_TESTS
 from tests.sim.run import Report, run_seed
 
 console = Console()
 TRANSCRIPT_LINES = 60
 SHOWN_FAILURES = 5
-JOBS = 1 if "PYTEST_XDIST_WORKER" in os.environ else 2
-"""Processes for the seeds of one test: a worker of pytest has others beside it."""
 SEEDS_PER_PROCESS = 4
 """The end of a process frees what its seeds leave: that costs a tenth of what collecting it does."""
 
@@ -41,46 +40,53 @@ def _seeds(text: str) -> range:
     return range(int(first), int(last or first) + 1)
 
 
-def _task(task: tuple[int, int, str], *, collects: bool = True) -> Report:
-    seed, node_count, hole = task
-    with reopened(hole):
-        return run_seed(seed, node_count, collects=collects)
+def _task(task: tuple[int, int], *, disabled: str, chaos_ms: int, collects: bool = True) -> Report:
+    with guard_disabled(disabled):
+        return run_seed(*task, chaos_ms=chaos_ms, collects=collects)
 
 
-def run_many(seeds: Iterable[int], *, node_count: int, jobs: int, hole: str = "") -> Iterator[Report]:
-    """Reports as they come, in no order when there are several jobs."""
-    tasks = [(seed, node_count, hole) for seed in seeds]
+def _run_many(tasks: list[tuple[int, int]], *, jobs: int, disabled: str, chaos_ms: int) -> Iterator[Report]:
+    """Run each (seed, node count) and yield the reports, in no order when there are several jobs."""
+    run = partial(_task, disabled=disabled, chaos_ms=chaos_ms)
     if jobs == 1 or len(tasks) == 1:
-        yield from map(_task, tasks)
+        yield from map(run, tasks)
         return
     # An enabled collector would go through all that a seed left, at the first allocation after it.
     with multiprocessing.get_context("fork").Pool(jobs, gc.disable, maxtasksperchild=SEEDS_PER_PROCESS) as pool:
-        yield from pool.imap_unordered(partial(_task, collects=False), tasks)
+        yield from pool.imap_unordered(partial(run, collects=False), tasks)
 
 
 def main(
     seeds: Annotated[str, typer.Option(help="One seed, or FIRST-LAST.")] = "1-200",
     nodes: Annotated[int, typer.Option(help="Members of the cluster.")] = 3,
-    jobs: Annotated[int, typer.Option(help="Processes that run seeds.")] = JOBS,
+    jobs: Annotated[int, typer.Option(help="Processes that run seeds.")] = 2,
     seconds: Annotated[float, typer.Option(help="Stop after so many seconds; 0 runs all seeds.")] = 0,
-    hole: Annotated[str, typer.Option(help="Open a hole on purpose: " + ", ".join(ABLATIONS))] = "",
+    disabled: Annotated[str, typer.Option("--disable", help="Disable a guard: " + ", ".join(ABLATIONS))] = "",
+    chaos_ms: Annotated[int, typer.Option(help="How long faults are made; 0 leaves that to each seed.")] = 0,
+    kept: Annotated[bool, typer.Option(help="First run all seeds that once found something.")] = False,
     lines: Annotated[int, typer.Option(help="Lines of transcript of a failing seed.")] = TRANSCRIPT_LINES,
     trace: Annotated[bool, typer.Option(help="Print each seed's hash.")] = False,
+    find_ablation_seeds: Annotated[bool, typer.Option(help="Only record a seed that catches each ablation.")] = False,
 ) -> None:
     """Runs seeds of the simulated cluster."""
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
+    if find_ablation_seeds:
+        sys.exit(_find_ablation_seeds())
     started = time.monotonic()
     total: Counter[str] = Counter()
     faults: Counter[str] = Counter()
     failures: list[Report] = []
+    tasks = [(each.seed, each.node_count) for each in IN_TESTS + IN_PROOFS if kept]
+    tasks += [(seed, nodes) for seed in _seeds(seeds)]
+    options = (f" --disable {disabled}" if disabled else "") + (f" --chaos-ms {chaos_ms}" if chaos_ms else "")
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
     with Progress(*columns, console=console) as progress:
-        task = progress.add_task("seeds", total=len(_seeds(seeds)))
-        for report in run_many(_seeds(seeds), node_count=nodes, jobs=jobs, hole=hole):
+        task = progress.add_task("seeds", total=len(tasks))
+        for report in _run_many(tasks, jobs=jobs, disabled=disabled, chaos_ms=chaos_ms):
             _add(total, faults, report)
             if report.violation:
                 failures.append(report)
-                _show_failure(report, hole, lines if len(failures) <= SHOWN_FAILURES else 0)
+                _show_failure(report, options, lines if len(failures) <= SHOWN_FAILURES else 0)
             if trace:
                 console.print(f"seed {report.seed} nodes {report.node_count} trace {report.digest}")
             progress.update(task, advance=1, description=_describe(total, failures))
@@ -88,6 +94,15 @@ def main(
                 break
     _show_table(total, faults, failures, time.monotonic() - started)
     sys.exit(1 if failures else 0)
+
+
+def _find_ablation_seeds() -> int:
+    """Return the exit code: 1 if an ablation is caught by no seed."""
+    exit_code = 0
+    for name, trial in record_again():
+        console.print(f"{name}: {trial or 'not caught'}")
+        exit_code |= trial is None
+    return exit_code
 
 
 def _add(total: Counter[str], faults: Counter[str], report: Report) -> None:
@@ -108,13 +123,12 @@ def _describe(total: Counter[str], failures: list[Report]) -> str:
     )
 
 
-def _show_failure(report: Report, hole: str, lines: int) -> None:
+def _show_failure(report: Report, options: str, lines: int) -> None:
     for line in report.transcript[len(report.transcript) - lines :] if lines else ():
         console.print(escape(line), style="dim", overflow="ellipsis", no_wrap=True)
     console.print(f"seed {report.seed} ({report.node_count} nodes): {escape(report.violation)}", style="bold red")
-    option = f" --hole {hole}" if hole else ""
     console.print(
-        f"replay: python -m tests.sim --seeds {report.seed} --nodes {report.node_count} --jobs 1 --lines 400{option}"
+        f"replay: python -m tests.sim --seeds {report.seed} --nodes {report.node_count} --jobs 1 --lines 400{options}"
     )
 
 

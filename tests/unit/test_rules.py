@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.sim.ablations.ablations import ABLATIONS, reopened
+from tests.sim.ablations.ablations import ABLATIONS, guard_disabled
 from tests.unit.raft.test_holes import WANTED
 
 ROOT = Path(__file__).parents[2]
@@ -47,5 +47,5 @@ def test_a_cited_rule_is_in_its_page(path: Path):
 
 @pytest.mark.parametrize("name", ABLATIONS)
 def test_what_a_hole_of_the_simulation_replaces_still_has_its_name(name: str):
-    with reopened(name):
+    with guard_disabled(name):
         pass

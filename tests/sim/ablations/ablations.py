@@ -1,29 +1,23 @@
-"""Holes that are opened again on purpose, to see whether the simulation falls into them.
+"""Ablations: each disables one guard, to show that the simulation notices.
 
-What lives here: one switch for each hole of docs/pysyncobj.md and rule of docs/protocol.md that a simulated run can
-reach, and for the others why it can't; `holes/` has what each switch does.
-Rules: a switch replaces a guard, in tests only and only while its context lasts; the product knows of none. Within
-its number of seeds each must be caught: by an invariant, by a node that stops itself, or by a cluster that does not
-come back after healing.
+There is one for each defect of docs/pysyncobj.md and rule of docs/protocol.md that a simulated run can reach, and
+`UNREACHED` explains the others. An ablation patches the product only while its context lasts. It must be caught: by an
+invariant, by a node that stops itself, or by a cluster that does not recover. `search.py` finds the run that does so.
 """
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from operator import attrgetter
-from random import Random
 from unittest.mock import patch
 
 from tests.sim.ablations import disk, elections, log, machine, members, ordering, releases, snapshots
 from tests.sim.ablations import retention as keeping
 from tests.sim.ablations.patches import Patches
-from tests.sim.faults.shares import chance_of, profile_of
 from tests.sim.faults.swarm import Profile
 
-NODE_COUNT = 3
 UNHURRIED_MS = 150
 """Mean pause of a publisher from which on a seed counts as short."""
 
@@ -49,15 +43,15 @@ KEYED_BATCHES = attrgetter("has_keyed_batches")
 
 @dataclass(frozen=True, slots=True)
 class Ablation:
-    """One hole."""
+    """One disabled guard."""
 
     what: str
     """What is taken away."""
     patches: Callable[[], Patches]
     seeds_max: int
-    """It is caught within so many seeds of three nodes `among` those that count; 0 when a story catches it."""
+    """It is usually caught within this many seeds of three nodes `among` those that count; 0 if a story catches it."""
     story: str = ""
-    """The story that fails while the hole is open."""
+    """The story that fails while the guard is disabled."""
     among: Callable[[Profile], object] = lambda _profile: True
     """Which seeds count: those with the clients that would see it, or with the fault that it takes."""
 
@@ -143,6 +137,9 @@ ABLATIONS: dict[str, Ablation] = {
         members.counts_who_has_not_caught_up,
         0,
         "a_new_member_with_a_slow_disk",
+    ),
+    "P6-bytes": Ablation(
+        "the bytes of a large frame are no sign of life", elections.ignores_parts, 0, "large_messages_on_narrow_links"
     ),
     "P6": Ablation(
         "a leader ignores a member that is at a higher term",
@@ -301,23 +298,12 @@ UNREACHED: dict[str, str] = {
     "P19": "costs entries, not safety; tests/unit/broker/test_pulls.py counts them",
     "P8": "a node that pulls gets no entries, so there is no tail but under S22; tests/unit/raft/test_installing.py",
 }
-"""hole or rule -> why no seed or story can fall into it alone, and what holds it instead."""
-
-
-def seeds_for(name: str, first: int) -> list[int]:
-    """The seeds from `first` on within which the hole is caught: others could not fall into it."""
-    ablation = ABLATIONS[name]
-    counted = (
-        seed
-        for seed in itertools.count(first)
-        if ablation.among(profile_of(seed, Random(chance_of(seed, NODE_COUNT)), node_count=NODE_COUNT))
-    )
-    return list(itertools.islice(counted, ablation.seeds_max))
+"""Guard -> why no seed or story can show its absence, and which test does."""
 
 
 @contextmanager
-def reopened(name: str) -> Iterator[None]:
-    """The hole is open while this lasts; an empty name opens none."""
+def guard_disabled(name: str) -> Iterator[None]:
+    """Disable the ablation's guard within this context; an empty name disables none."""
     if not name:
         yield
         return

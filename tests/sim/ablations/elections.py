@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from falconq_cluster.raft.disk_worker import DiskHealth
+from falconq_cluster.raft.driver import RaftDriver
 from falconq_cluster.raft.elections.timer import Election
 from falconq_cluster.raft.elections.voting import Voting
 from falconq_cluster.raft.frames import StaleTerm
@@ -80,3 +81,7 @@ def reads_unconfirmed() -> Patches:
         told(self._core.library.commit_index if self._core.library.leads else None)
 
     return [(LeaderDuties, "ask_read_index", opened)]
+
+
+def ignores_parts() -> Patches:
+    return [(RaftDriver, "frame_arriving", lambda _driver, _peer, is_bulk: None)]
