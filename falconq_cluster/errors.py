@@ -72,6 +72,7 @@ ERROR_CODES: dict[str, ErrorCode] = _codes(
     ErrorCode("disk_low", 429, "The cluster has no room for new messages", is_retryable=True),
     ErrorCode("quota_exceeded", 429, "A quota is used up", is_retryable=True),
     ErrorCode("overloaded", 429, "The node has too much waiting work", is_retryable=True),
+    ErrorCode("unsupported_transfer_coding", 501, "The body has an unsupported transfer coding"),
     ErrorCode("operation_unknown", 501, "The cluster does not know the operation yet"),
     ErrorCode("expired", 503, "The operation was not applied before its deadline", is_retryable=True),
     ErrorCode("partitions_changed", 503, "The topic got partitions meanwhile", is_retryable=True),

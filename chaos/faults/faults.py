@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import json
 import random
+import re
 import subprocess
 import sys
 from collections.abc import Callable
@@ -27,7 +28,8 @@ End = Callable[[], None]
 # Both end with the fault: by its end, and else with the run (pdeathsig). The hour is only a second bound.
 BUSY = "while True: pass"
 HOLD = "import sys, time; kept = bytearray(b'x' * int(sys.argv[1])); time.sleep(3600)"
-UNITS = {"kbps": 1000 / 8, "mbps": 1_000_000 / 8, "gbps": 1_000_000_000 / 8}
+RATE = re.compile(r"([0-9.]+)([kmgt]?)(bit|bps)")
+PREFIXES = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9, "t": 10**12}
 
 
 def nothing() -> None:
@@ -206,6 +208,15 @@ class Performer:
         return end
 
 
+def bytes_per_second(rate: str) -> float:
+    """Reads a rate as Chaos Mesh does: `mbit` counts bits, and `mbps` counts bytes. Raises: ValueError."""
+    match = RATE.fullmatch(rate.strip().lower())
+    if match is None:
+        raise ValueError(f"{rate!r} is not a rate; write one such as 1mbit or 125kbps")
+    number, prefix, unit = match.groups()
+    return float(number) * PREFIXES[prefix] / (8 if unit == "bit" else 1)
+
+
 def _rule(spec: dict[str, Any]) -> dict[str, Any]:
     """What the switch does to a packet."""
     rule: dict[str, Any] = {}
@@ -216,7 +227,6 @@ def _rule(spec: dict[str, Any]) -> dict[str, Any]:
         if name in spec:
             rule[name] = float(spec[name][name])
     if "bandwidth" in spec:
-        rate = spec["bandwidth"]["rate"]
-        rule["rate"] = float(rate[:-4]) * UNITS[rate[-4:]]
+        rule["rate"] = bytes_per_second(spec["bandwidth"]["rate"])
         rule["limit"] = spec["bandwidth"]["limit"]
     return rule

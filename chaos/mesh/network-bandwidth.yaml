@@ -7,7 +7,7 @@ metadata:
 spec:
   action: bandwidth
   bandwidth:
-    rate: 1mbps
+    rate: 1mbit
     limit: 200000
     buffer: 20000
   mode: all

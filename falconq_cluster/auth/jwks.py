@@ -59,17 +59,22 @@ class IssuerKeys:
             # On a thread: a slow issuer must not stop the loop. It replaces the keys as a whole.
             self._reading = asyncio.get_running_loop().run_in_executor(None, self._read)
             self._reading.add_done_callback(self._has_read)
-        if self._reading is not None and (is_due or key_id not in self._keys):
+        if self._reading is not None and (is_due or self._lookup(key_id) is None):
             # Others wait for it, too; those with a known key don't have to.
             with suppress(TimeoutError):
                 async with asyncio.timeout(ANSWER_SECONDS):
                     await asyncio.shield(self._reading)
-        return self._keys.get(key_id)
+        return self._lookup(key_id)
+
+    def _lookup(self, key_id: str) -> jwt.PyJWK | None:
+        """A token needs no key id if the issuer has only one key (OpenID Connect Core, section 10.1)."""
+        keys = self._keys
+        return next(iter(keys.values())) if not key_id and len(keys) == 1 else keys.get(key_id)
 
     def _is_due(self, key_id: str) -> bool:
         if self._looked_ms is None:
             return True
-        return self._clock.monotonic_ms() - self._looked_ms >= (KEEP_MS if key_id in self._keys else RETRY_MS)
+        return self._clock.monotonic_ms() - self._looked_ms >= (RETRY_MS if self._lookup(key_id) is None else KEEP_MS)
 
     def _has_read(self, _reading: asyncio.Future[None]) -> None:
         self._reading = None
@@ -107,7 +112,7 @@ def keys_in(data: bytes) -> dict[str, jwt.PyJWK]:
 def _ask(settings: WebTokenSettings) -> bytes:
     """Follows no redirects: the node's own token is for this server alone. Raises: OSError, HTTPException."""
     parts = urlsplit(settings.keys)
-    headers = {"Accept": "application/json"}
+    headers = {"Accept": "application/jwk-set+json, application/json"}
     if settings.token_file is not None:
         headers["Authorization"] = f"Bearer {read_text(settings.token_file).strip()}"
     check_pem_files(settings.ca_file)

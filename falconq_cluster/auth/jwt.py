@@ -7,7 +7,9 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import json
+from collections.abc import Mapping
+from fnmatch import fnmatchcase
 from typing import Any
 
 import jwt
@@ -26,6 +28,10 @@ EARLY_MS = 30_000
 NAME_CHARS_MAX = 200
 WORDS = ("scope", "scp")
 """Claims that hold several values with spaces between (RFC 8693 section 4.2)."""
+ACCESS_TYPES = ("jwt", "jose", "at+jwt")
+"""The values of the header `typ` that access tokens have (RFC 7519, RFC 9068)."""
+OTHER_KINDS = ("ID", "Logout", "Refresh", "Offline")
+"""Keycloak gives all tokens the header `typ: JWT`, and names their kind in the claim `typ`."""
 OPTIONS: Any = {"require": ["exp", "iss", "aud"], "verify_exp": False, "verify_nbf": False, "verify_iat": False}
 """Times are checked here, by the cluster's clock."""
 
@@ -59,11 +65,14 @@ class WebTokens:
             key = await self._keys.find(key_id)
             if not self._keys.are_known:
                 raise FalconQError("not_ready", "this node could not read the keys of the issuer yet; ask another one")
+            if key is None and not key_id:
+                raise _refuse("names no key (kid), and its issuer does not have exactly one")
             if key is None:
                 raise _refuse(f"is signed by the key {quoted(key_id)}, which is none of {self._settings.issuer}")
             claims = self._verified(token, key)
         except (jwt.PyJWTError, RecursionError) as error:
             raise _refuse(f"can't be read: {type(error).__name__}") from error
+        _check_kind(header, claims)
         until_ms = _check_times(claims, now_ms)
         name = str(claims.get("sub", "web token"))[:NAME_CHARS_MAX]
         return Caller(name, roles_of(claims, self._settings.rules), until_ms)
@@ -92,12 +101,15 @@ def roles_of(claims: Mapping[str, Any], rules: tuple[ClaimRule, ...]) -> tuple[s
     )
 
 
-def _matches(wanted: str, value: str) -> bool:
-    return value.startswith(wanted[:-1]) if wanted.endswith("*") else value == wanted
+def _matches(wanted: str, value: object) -> bool:
+    """A star stands for any text. Booleans and numbers match only exactly, so `admin=*` does not match `false`."""
+    if isinstance(value, str):
+        return fnmatchcase(value, wanted.replace("[", "[[]").replace("?", "[?]"))
+    return isinstance(value, int | float) and json.dumps(value) == wanted
 
 
-def _values(claims: Mapping[str, Any], name: str) -> Iterator[str]:
-    """The texts in a claim: of that name, or else within the claim of its first part."""
+def _values(claims: Mapping[str, Any], name: str) -> list[object]:
+    """Returns the values of the claim with this name. If there is none, slashes in the name lead into nested claims."""
     found: Any = claims.get(name)
     if found is None and "/" in name:
         found = claims
@@ -105,7 +117,17 @@ def _values(claims: Mapping[str, Any], name: str) -> Iterator[str]:
             found = found.get(part) if isinstance(found, Mapping) else None
     if isinstance(found, str) and name in WORDS:
         found = found.split()
-    yield from (value for value in (found if isinstance(found, list) else [found]) if isinstance(value, str))
+    return found if isinstance(found, list) else [found]
+
+
+def _check_kind(header: Mapping[str, Any], claims: Mapping[str, Any]) -> None:
+    """Refuses a token that its issuer made for another purpose (RFC 8725, section 3.11). Raises: unauthenticated."""
+    kind = str(header.get("typ", "JWT"))
+    # Some issuers put their name in front, as in application/okta-internal-at+jwt.
+    if kind.lower().removeprefix("application/") not in ACCESS_TYPES and not kind.endswith("-at+jwt"):
+        raise _refuse(f"has the type {quoted(kind)}; send an access token")
+    if claims.get("typ") in OTHER_KINDS:
+        raise _refuse(f"has the type {quoted(claims['typ'])}; send an access token")
 
 
 def _check_times(claims: Mapping[str, Any], now_ms: int) -> int:

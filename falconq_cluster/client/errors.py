@@ -151,6 +151,10 @@ class UnsupportedMediaType(ProblemError):
     kind = "unsupported_media_type"
 
 
+class UnsupportedTransferCoding(ProblemError):
+    kind = "unsupported_transfer_coding"
+
+
 class KeyReused(ProblemError):
     kind = "key_reused"
 

@@ -22,7 +22,7 @@ class ClaimRule:
     claim: str
     """A name, or names with slashes for a claim within claims."""
     value: str
-    """With `*` at its end: all values that begin so."""
+    """A `*` stands for any text."""
     roles: tuple[str, ...]
 
 

@@ -252,7 +252,7 @@ PROBLEMS_OF_WORK = ("overloaded", "too_many_connections")
 """For all routes except probes, which are answered even under overload."""
 PROBLEMS_OF_ACCESS = ("unauthenticated", "forbidden", "quota_exceeded", "not_ready")
 PROBLEMS_OF_PAGES = ("foreign_page", "unknown_host")
-PROBLEMS_OF_BODIES = ("request_timeout", "body_too_large", "unsupported_media_type")
+PROBLEMS_OF_BODIES = ("request_timeout", "body_too_large", "unsupported_media_type", "unsupported_transfer_coding")
 PROBLEMS_OF_READS = ("index_not_reached", "no_leader", "not_ready", "overloaded")
 """`FalconQ-Min-Index` and `consistency=linearizable` may time out."""
 PROBLEMS_OF_WRITES = (

@@ -31,7 +31,7 @@ from falconq_cluster.gateway.declarations import HttpOperation
 from falconq_cluster.gateway.http.access import Access, WebTokenVerifier
 from falconq_cluster.gateway.http.compression import COMPRESSED_BYTES_MIN, compressed
 from falconq_cluster.gateway.http.connections import BoundedServer, ClientConnection
-from falconq_cluster.gateway.http.heads import Head, Heads
+from falconq_cluster.gateway.http.heads import HEADERS_MAX, Head, Heads
 from falconq_cluster.gateway.http.lane import Lane, LaneCall, LaneConnection
 from falconq_cluster.gateway.http.listener import ClientListener
 from falconq_cluster.gateway.http.origins import Origins, PageRules
@@ -55,7 +55,6 @@ Ending = Published | FalconQError | Response
 LEAVE_MS = 300
 """How long a stopping node still answers on open connections: a busy client's next request arrives sooner."""
 LEAVE_POLL_S = 0.02
-HEADERS_MAX = 64
 LINGER_SECONDS = 2.0
 """How long the rest of a refused body is read and dropped, so that the client sees the refusal and not a reset."""
 
@@ -121,7 +120,8 @@ class Gateway:
         self._published = {PUBLISH.id: published_answer, CREATE.id: created_answer}
         """Id of an operation that publishes one message -> what makes its answer."""
         self._has_lane = has_lane
-        self._lane = Lane(Heads(self.router), takes=self._takes, serve=self._serve, gone=self._leave)
+        heads = Heads(self.router, line_bytes_max=min(limits.request_line_bytes_max, limits.header_bytes_max))
+        self._lane = Lane(heads, takes=self._takes, serve=self._serve, gone=self._leave)
         metrics.before_scrape(self._update_gauges)
 
     @property
@@ -227,6 +227,7 @@ class Gateway:
             with self._service.responses.holding(len(answer.body)):
                 answer = await compressed(answer, request.headers.get("Accept-Encoding"))
         head = self._head(answer) + self._origins.head(request.headers)
+        connection.needs_open_client = answer.stream is not None
         if answer.stream is not None:
             held = self._in_progress(connection, usage)
             return WireStream(request, answer, head, self._sender, held)
@@ -262,7 +263,7 @@ class Gateway:
         return route, variables, answer
 
     def _check_room(self, connection: ClientConnection, route: Route, operation: HttpOperation) -> None:
-        """Raises: route_not_found, too_many_connections, overloaded."""
+        """Checks that the node can serve this request on this connection now. Raises: FalconQError."""
         if operation.is_for_operators and self._has_operators_address and not connection.is_for_operators:
             raise FalconQError(
                 "route_not_found", f"{route.pattern} is for operators: ask the node at its admin_address"
@@ -277,6 +278,10 @@ class Gateway:
             raise FalconQError(
                 "overloaded", f"the node has {self._limits.requests_max} requests in progress; try again shortly"
             )
+        connection.needs_open_client = operation.changes and operation.has_large_answers
+        if connection.needs_open_client and connection.is_half_closed:
+            text = "the client has closed its sending side; keep the connection open while a request takes messages"
+            raise FalconQError("bad_request", text)
         if operation.has_large_answers:
             self._service.responses.check()
 

@@ -233,6 +233,12 @@ def test_a_stream_that_is_cut_within_an_event_loses_no_message(connect, between,
         assert [next(events).message for _ in range(3)] == ["first", "second", "third"]
 
 
+def test_a_backup_that_is_cut_raises(connect, between):
+    between.actions = [rewrite(lambda response: response[:-20])]
+    with pytest.raises(ConnectionError):
+        list(connect(between.url).backup())
+
+
 def test_a_password_in_the_address_goes_to_the_proxy_and_into_no_error(connect, between):
     between.actions = [respond(401)]
     with pytest.raises(ProxyError) as caught:

@@ -98,3 +98,8 @@ async def test_a_node_needs_no_system_call_that_the_unit_forbids(tmp_path: Path,
     used = set(CALL.findall(trace.read_text(errors="replace")))
     assert {"fdatasync", "accept4"} <= used, "the trace is of a node that served"
     assert used - allowed_calls() - STARTED_BY_SYSTEMD == set()
+
+
+def test_the_unit_hides_nothing_that_the_process_metrics_read() -> None:
+    """prometheus-client needs /proc/stat, and silently reports no process_* metric without it."""
+    assert not [line for line in UNIT.read_text().splitlines() if line.startswith("ProcSubset=pid")]

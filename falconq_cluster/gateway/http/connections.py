@@ -14,6 +14,7 @@ from typing import Any, cast
 
 import structlog
 from aiohttp import web
+from aiohttp.http_exceptions import LineTooLong
 from aiohttp.web_protocol import RequestHandler
 
 from falconq_cluster.broker.quotas.usage import Usage, disown
@@ -84,7 +85,16 @@ class BoundedServer(web.Server):
 class ClientConnection(RequestHandler):
     """A client connection that reports its start, first request and end to its server."""
 
-    __slots__ = ("_bounded", "_dismissal", "is_for_operators", "is_spare", "owner", "usage")
+    __slots__ = (
+        "_bounded",
+        "_dismissal",
+        "is_for_operators",
+        "is_half_closed",
+        "is_spare",
+        "needs_open_client",
+        "owner",
+        "usage",
+    )
 
     def __init__(self, server: BoundedServer, **kwargs: Any) -> None:
         super().__init__(server, loop=asyncio.get_running_loop(), **kwargs)
@@ -93,6 +103,10 @@ class ClientConnection(RequestHandler):
         """Whether it came to the operators' address."""
         self.is_spare = False
         """Whether the connection is beyond the bound."""
+        self.is_half_closed = False
+        """Whether the client has closed its sending side."""
+        self.needs_open_client = False
+        """Whether the request in progress takes messages or is a stream. It ends as soon as the client may be gone."""
         self.usage: Usage | None = None
         """Of the token whose request is in progress."""
         self.owner: Usage | None = None
@@ -125,6 +139,36 @@ class ClientConnection(RequestHandler):
         if self._dismissal is None:
             self._dismissal = self._loop.call_later(SPARE_SECONDS, self.force_close)
 
+    @property
+    def has_request(self) -> bool:
+        """Whether a whole request has arrived and its response is not written yet."""
+        if self._current_request is not None:
+            return self._current_request.content.is_eof()
+        return self._waiter is None or self.has_next_request
+
+    @property
+    def has_next_request(self) -> bool:
+        """Whether aiohttp has parsed a request that it has not begun to handle."""
+        return bool(self._messages)
+
+    def eof_received(self) -> bool:  # type: ignore[override]  # aiohttp's returns None, which closes the transport.
+        """Keeps the connection open for the response (RFC 9112, section 9.6).
+
+        A client that has only closed its sending side looks like one that is gone. So the wait is short, and no
+        messages are handed to such a client. asyncio cannot keep a TLS connection half open.
+        """
+        transport = self.transport
+        if (
+            transport is None
+            or transport.get_extra_info("ssl_object")
+            or self.needs_open_client
+            or not self.has_request
+        ):
+            return False
+        self.is_half_closed = True
+        self.dismiss()
+        return True
+
     def connection_lost(self, exc: BaseException | None) -> None:
         if self._dismissal is not None:
             self._dismissal.cancel()
@@ -143,4 +187,6 @@ class ClientConnection(RequestHandler):
         if exc is not None and status >= 500:  # noqa: PLR2004
             log.error("connection_failed", exc_info=exc)
         reason = QUOTED_BYTES.sub("", message or str(exc))
+        if isinstance(exc, LineTooLong):
+            reason += "; the settings header_bytes_max and request_line_bytes_max raise this limit"
         return cast(web.StreamResponse, self._bounded.answer_unparsed(request, status, reason))

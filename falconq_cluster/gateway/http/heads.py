@@ -1,9 +1,13 @@
-"""Parsed heads of plain requests, cached by their bytes.
+"""Parses the heads of ordinary requests, at a cost that does not depend on their header values.
+
+Header values change with every request (request ids, trace ids, idempotency keys), but request lines and lists of
+header names repeat. So a head is split with a few string operations, and the checks of its request line and of its
+names are cached.
 
 Rules:
-- Clients repeat their heads byte for byte, so a head is looked up before it is parsed.
-- Only a strict subset of HTTP/1.1 is read here: one head, a known length, no transfer encoding. aiohttp reads
-  everything else, and decides what is wrong with it.
+- Only a strict subset of HTTP/1.1 is accepted: printable ASCII, a known length, and a connection that stays open.
+- Everything else is left to aiohttp, which also decides what is an error. This parser accepts nothing that aiohttp
+  would refuse.
 """
 
 from __future__ import annotations
@@ -11,44 +15,42 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 
+from aiohttp.http_parser import SINGLETON_HEADERS
 from multidict import CIMultiDict
 
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import HttpOperation
 from falconq_cluster.gateway.http.routing import Route, Router
 
-HEAD_BYTES_MAX = 4096
+HEAD_BYTES_MAX = 32_768
 """Longer heads are left to aiohttp."""
-KNOWN_MAX = 4096
-"""Heads that are kept: 16 MiB at most, and usually 1 MiB."""
+HEADERS_MAX = 100
+"""A request with more headers is refused. Apache and Envoy have the same limit."""
+CACHED_MAX = 4096
+CACHED_CHARS_MAX = 2048
+"""A longer request line or list of names is left to aiohttp, so each cache holds about 16 MiB at most."""
 LENGTH_DIGITS_MAX = 9
 
-_REQUEST = re.compile(
-    rb"(GET|POST|PUT|PATCH|DELETE) ((?:/[A-Za-z0-9_:~-][A-Za-z0-9._:~-]*+)++)(?:\?([!$-;=?-Z_a-z~]*))? HTTP/1\.1\r\n"
+_PRINTABLE = bytes(range(0x20, 0x7F))
+_REQUEST_LINE = re.compile(
+    r"(GET|POST|PUT|PATCH|DELETE) ((?:/[A-Za-z0-9_:~-][A-Za-z0-9._:~-]*+)++)(?:\?([!$-;=?-Z_a-z~]*))? HTTP/1\.1"
 )
-_HEADER = re.compile(rb"([A-Za-z0-9-]+): ?([!-~](?:[ -~]*[!-~])?)\r\n")
-_LEFT_TO_AIOHTTP = frozenset(("transfer-encoding", "expect", "upgrade", "te", "trailer"))
-"""Headers that change how the request or the connection is read."""
-_PLAIN = frozenset(
-    (
-        "host",
-        "user-agent",
-        "accept",
-        "accept-encoding",
-        "accept-language",
-        "authorization",
-        "connection",
-        "content-type",
-        "content-length",
-    )
+_NAME = re.compile(r"[a-z0-9_.-]+")
+_LEFT_TO_AIOHTTP = frozenset(
+    ("transfer-encoding", "expect", "upgrade", "te", "trailer", "proxy-connection", "sec-websocket-key1")
 )
-_SINGLE = frozenset(("content-length", "host", "connection"))
+"""These headers change how the request or the connection is read."""
+_SINGLE = SINGLETON_HEADERS | {"connection"}
+_OF_BROWSERS = frozenset(("origin", "sec-fetch-site"))
+_PLAIN = frozenset(("content-type", "accept"))
+"""Routes read these headers, but the lane's own publish handles them too."""
 
 
 @dataclass(slots=True)
 class Head:
-    """A request's head."""
+    """The request line and the headers of one request."""
 
     method: str
     route: Route
@@ -58,55 +60,79 @@ class Head:
     headers: CIMultiDict[str]
     body_bytes: int
     is_plain: bool
-    """Only the headers that every client sends, and no query: nothing in it needs a check of its own."""
+    """Whether it has no query and no header that asks for a check or an option. Unknown headers do not count."""
+
+
+_Target = tuple[str, Route, HttpOperation, Mapping[str, str], str]
+"""The method, route, operation, path variables and query of a request line."""
 
 
 class Heads:
-    """Reads heads of one node's requests."""
+    """Parses the heads of one node's requests."""
 
-    def __init__(self, router: Router) -> None:
+    def __init__(self, router: Router, *, line_bytes_max: int) -> None:
+        """A head with a line that reaches `line_bytes_max` is left to aiohttp."""
         self._router = router
-        self._known: dict[bytes, Head | None] = {}
+        self._line_bytes_max = line_bytes_max
+        self._target = lru_cache(CACHED_MAX)(self._find_target)
+        self._are_plain: dict[tuple[str, str], bool | None] = {}
+        """The results of `_check_names`, by operation id and names."""
 
     def read(self, data: bytes) -> Head | None:
-        """The head in these bytes, up to and with its empty line; None if it is left to aiohttp."""
-        try:
-            return self._known[data]
-        except KeyError:
-            head = self._parse(data)
-        if head is None or ("Idempotency-Key" not in head.headers and "traceparent" not in head.headers):
-            # A head with one of them comes once, or seldom more.
-            if len(self._known) >= KNOWN_MAX:
-                self._known.clear()
-            self._known[data] = head
-        return head
-
-    def _parse(self, data: bytes) -> Head | None:
-        request = _REQUEST.match(data)
-        if request is None:
+        """Parses a head that ends with its empty line. Returns None if it is left to aiohttp."""
+        first, *lines = data[:-4].decode("latin-1").split("\r\n")
+        # The line breaks must be the only bytes that are not printable.
+        if len(data.translate(None, _PRINTABLE)) != 2 * len(lines) + 4 or len(first) > CACHED_CHARS_MAX:
             return None
+        if len(data) >= self._line_bytes_max and max(map(len, (first, *lines))) >= self._line_bytes_max:
+            return None
+        target = self._target(first)
+        if target is None:
+            return None
+        method, route, operation, variables, query = target
         headers: CIMultiDict[str] = CIMultiDict()
-        position, end = request.end(), len(data) - 2
-        while position < end:
-            header = _HEADER.match(data, position)
-            if header is None:
+        names = ""
+        for line in lines:
+            name, colon, value = line.partition(":")
+            headers.add(name, value.strip())
+            names += name + colon + "\n"
+        try:
+            is_plain = self._are_plain[operation.id, names]
+        except KeyError:
+            if len(names) > CACHED_CHARS_MAX:
                 return None
-            name = header[1].decode()
-            lower = name.lower()
-            if lower in _LEFT_TO_AIOHTTP or (lower in _SINGLE and name in headers):
-                return None
-            headers.add(name, header[2].decode())
-            position = header.end()
+            if len(self._are_plain) >= CACHED_MAX:
+                self._are_plain.clear()
+            is_plain = self._are_plain[operation.id, names] = _check_names(operation, names)
         length = headers.get("Content-Length", "0")
-        if not length.isdecimal() or len(length) > LENGTH_DIGITS_MAX or "Host" not in headers:
+        if is_plain is None or not length.isdecimal() or len(length) > LENGTH_DIGITS_MAX:
             return None
         if headers.get("Connection", "keep-alive").lower() != "keep-alive":
             return None
-        method, path = request[1].decode(), request[2].decode()
+        return Head(method, route, operation, variables, query, headers, int(length), is_plain and not query)
+
+    def _find_target(self, line: str) -> _Target | None:
+        match = _REQUEST_LINE.fullmatch(line)
+        if match is None:
+            return None
+        method, path, query = match.groups("")
         try:
             route, variables = self._router.find(method, path)
         except FalconQError:
             return None
-        is_plain = request[3] is None and all(name.lower() in _PLAIN for name in headers)
-        query = (request[3] or b"").decode()
-        return Head(method, route, route.operation(method), variables, query, headers, int(length), is_plain)
+        return method, route, route.operation(method), variables, query
+
+
+def _check_names(operation: HttpOperation, listed: str) -> bool | None:
+    """Returns whether headers with these names are plain, or None if the request is left to aiohttp.
+
+    In `listed`, each name is followed by a colon and a line break.
+    """
+    *names, rest = listed.lower().split(":\n")
+    if rest or "host" not in names or len(names) >= HEADERS_MAX or not all(map(_NAME.fullmatch, names)):
+        return None
+    if _LEFT_TO_AIOHTTP.intersection(names) or any(names.count(name) > 1 for name in _SINGLE):
+        return None
+    checked = ({name.lower() for name in operation.readable_headers} - _PLAIN) | _OF_BROWSERS
+    prefixes = ("falconq-", operation.header_prefix or "falconq-")
+    return not any(name in checked or name.startswith(prefixes) for name in names)

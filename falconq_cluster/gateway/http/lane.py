@@ -189,6 +189,7 @@ class LaneConnection(ClientConnection):
     def answered(self, *, closes: bool) -> None:
         """The answer is written; the next request may begin."""
         self._work = None
+        self.needs_open_client = False
         if closes:
             self.close()
             if self.transport is not None:
@@ -202,6 +203,12 @@ class LaneConnection(ClientConnection):
                 self.transport.resume_reading()
             self._later, self._later_bytes = [], 0
             self.data_received(data)
+        if self.is_half_closed and not self.has_request:
+            self.force_close()
+
+    @property
+    def has_request(self) -> bool:
+        return self._state is _State.ANSWERING or (self._state >= _State.LENT and super().has_request)
 
     def let_go(self) -> None:
         """Leaves a request whose body is still arriving to aiohttp, which sees it through while the node drains."""

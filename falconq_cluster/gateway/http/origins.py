@@ -15,7 +15,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from falconq_cluster.errors import FalconQError
+from falconq_cluster.errors import FalconQError, quoted
 from falconq_cluster.gateway.declarations import ANSWER_HEADERS, HttpOperation
 from falconq_cluster.gateway.http.routing import Response, Route
 
@@ -35,6 +35,7 @@ READABLE = ", ".join(
 )
 """Answer headers exposed to pages of other origins; browsers always expose `Cache-Control`."""
 
+_LOOPBACK = re.compile(r"127(\.[0-9]+){3}")
 _HEADER_NAMES = re.compile(r"[\w!#$%&'*+.^`|~, -]{1,2000}", re.ASCII)
 
 
@@ -77,10 +78,13 @@ class Origins:
             return  # A program: the usual case.
         if operation.is_open or (origin is not None and self._allows(origin)):
             return
-        if origin is not None and not _is_own(origin, host or ""):
-            raise _refuse(f"the page of the origin '{origin[:200]}'", {"origin": origin[:200]})
+        if origin is not None and not (_is_own(origin, host or "") or _is_vouched_for(origin, site)):
+            # Browsers send Origin for module scripts. The dashboard needs its scripts to show why it is refused.
+            is_script = operation.is_dashboard and not operation.is_page and method in SAFE_METHODS
+            if not is_script:
+                raise _foreign_origin(origin, host or "")
         if site is not None and site not in OWN_SITES and not _is_link(operation, headers):
-            raise _refuse(f"a page of another site (Sec-Fetch-Site: {site[:20]})", {"site": site[:20]})
+            raise _foreign_site(site)
         is_browser = origin is not None or site is not None or headers.get("User-Agent", "").startswith(BROWSER)
         if not is_known and (self._is_list_whole or is_browser):
             raise _unknown_host(host or "")
@@ -125,7 +129,7 @@ class Origins:
         """
         origin = headers.get("Origin", "")
         if not self._allows(origin):
-            raise _refuse(f"the page of the origin '{origin[:200]}'", {"origin": origin[:200]})
+            raise _foreign_origin(origin, headers.get("Host", ""))
         answer = {
             "Access-Control-Allow-Methods": ", ".join(route.methods),
             "Access-Control-Max-Age": str(PREFLIGHT_SECONDS),
@@ -145,12 +149,21 @@ class Origins:
         return self._heads.get(headers.get("Origin", "").lower(), "Vary: Origin\r\n")
 
 
-def _refuse(who: str, details: dict[str, object]) -> FalconQError:
+def _foreign_origin(origin: str, host: str) -> FalconQError:
     text = (
-        f"{who} made a browser send this, and only the node's own pages may: if that page is yours, add its origin to "
-        "cors_origins and let it use fetch or EventSource; a program leaves Origin and Sec-Fetch-Site out"
+        f"the request comes from a page of {quoted(origin)}, but the node was reached as {quoted(host)}; if a proxy is "
+        "in between, make it pass on the Host header with its port (nginx: proxy_set_header Host $http_host); "
+        "if the page is another one of yours, add its origin to cors_origins; a program should not send Origin"
     )
-    return FalconQError("foreign_page", text, details=details)
+    return FalconQError("foreign_page", text, details={"origin": origin[:200]})
+
+
+def _foreign_site(site: str) -> FalconQError:
+    text = (
+        f"the request comes from a page of another site (Sec-Fetch-Site: {site[:20]}); if that page is yours, add its "
+        "origin to cors_origins and use fetch or EventSource; a program should not send Sec-Fetch-Site"
+    )
+    return FalconQError("foreign_page", text, details={"site": site[:20]})
 
 
 def _unknown_host(host: str) -> FalconQError:
@@ -161,6 +174,17 @@ def _unknown_host(host: str) -> FalconQError:
     return FalconQError("unknown_host", text, details={"field": "Host", "host": host[:200]})
 
 
+def _is_vouched_for(origin: str, site: str | None) -> bool:
+    """Whether the browser states that the page sent the request to its own origin, whatever a proxy did to `Host`.
+
+    Browsers send `Sec-Fetch-Site` only over TLS and to the local machine, where DNS rebinding does not work.
+    """
+    scheme, _, authority = origin.lower().partition("://")
+    name = _name_of(authority)
+    is_local = name in ("localhost", "::1") or name.endswith(".localhost") or _LOOPBACK.fullmatch(name) is not None
+    return site == "same-origin" and (scheme == "https" or (scheme == "http" and is_local))
+
+
 def _is_link(operation: HttpOperation, headers: Mapping[str, str]) -> bool:
     """Whether a person followed a link to a page for people, as a top-level document."""
     is_opened = headers.get("Sec-Fetch-Mode") == "navigate" and headers.get("Sec-Fetch-Dest") == "document"
@@ -169,9 +193,9 @@ def _is_link(operation: HttpOperation, headers: Mapping[str, str]) -> bool:
 
 def _is_own(origin: str, host: str) -> bool:
     """Whether the origin matches the `Host` header; the scheme is ignored, because TLS may end before the node."""
-    scheme, _, place = origin.lower().partition("://")
+    scheme, _, authority = origin.lower().partition("://")
     port = DEFAULT_PORTS.get(scheme)
-    return port is not None and place != "" and place.removesuffix(port) == host.lower().removesuffix(port)
+    return port is not None and authority != "" and authority.removesuffix(port) == host.lower().removesuffix(port)
 
 
 def _name_of(host: str) -> str:

@@ -18,15 +18,15 @@ from aiohttp.helpers import rfc822_formatted_time
 
 from falconq_cluster.auth.caller import ANYONE, Caller
 from falconq_cluster.broker.api.response_budget import ResponseBudget
-from falconq_cluster.errors import FalconQError
+from falconq_cluster.errors import FalconQError, quoted
 from falconq_cluster.gateway.http.connections import ClientConnection
 from falconq_cluster.gateway.http.routing import Response, Route
 
 CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 WITHOUT_BODY = (204, 304)
 """Statuses whose answers have neither a body nor a Content-Length (RFC 9110 section 8.6)."""
-
-
+BODY_REFUSED = (408, 413)
+EVENT_STREAM = "text/event-stream"
 PHRASES = {status.value: status.phrase for status in HTTPStatus}
 
 
@@ -100,6 +100,9 @@ class HttpCall:
 
     async def _receive(self) -> bytes:
         request = self._request
+        if (codings := ", ".join(request.headers.getall("Transfer-Encoding", ()))).lower() not in ("", "chunked"):
+            text = f"Transfer-Encoding is {quoted(codings)}; only 'chunked' is supported, so send the body uncompressed"
+            raise FalconQError("unsupported_transfer_coding", text)
         if (request.content_length or 0) > self._body_bytes_max:
             raise self._too_large(f"{request.content_length} bytes")
         try:
@@ -172,7 +175,9 @@ class WireAnswer(web.StreamResponse):
         self._sender = sender
         self._answer = answer
         self._wire_head = head
-        self._closes = closes or not request.keep_alive
+        # The rest of such a body may never be sent, and the next request would then be read in its place.
+        lacks_body = not request.content.is_eof() and ("Expect" in request.headers or answer.status in BODY_REFUSED)
+        self._closes = closes or lacks_body or not request.keep_alive
 
     @property
     def status(self) -> int:
@@ -190,11 +195,12 @@ class WireAnswer(web.StreamResponse):
         """Writes head and body, joined if the body is small."""
         answer = self._answer
         request = self._wire_request
+        connection = cast(ClientConnection, request.protocol)
+        self._closes = self._closes or (connection.is_half_closed and not connection.has_next_request)
         kept = "" if request.version[1] else "Connection: keep-alive\r\n"
         if self._closes:
             kept = "Connection: close\r\n"
         parts = encode_answer(answer, self._wire_head + kept, data, is_head=request.method == "HEAD")
-        connection = cast(ClientConnection, request.protocol)
         await self._sender.write(connection, *parts)
         if not self._closes:
             connection.returned()
@@ -210,19 +216,26 @@ class WireStream(WireAnswer):
         self._held = held
         """Context that is active while the answer is sent."""
 
-    async def write_eof(self, data: bytes = b"") -> None:
+    async def write_eof(self, data: bytes = b"") -> None:  # noqa: ARG002 (aiohttp's signature)
         """Writes the head, then each part as it arrives; ends when the client disconnects or stalls."""
         answer = self._answer
         assert answer.stream is not None
+        # The last chunk lets a client tell a complete download from one that was cut. Events delimit themselves.
+        is_chunked = answer.content_type != EVENT_STREAM and self._wire_request.version >= HttpVersion11
+        coding = "Transfer-Encoding: chunked\r\n" if is_chunked else ""
+        # Without X-Accel-Buffering, nginx holds a stream back until its buffer is full.
         head = (
-            f"HTTP/1.1 {answer.status} {PHRASES[answer.status]}\r\nContent-Type: {answer.content_type}\r\n"
+            f"HTTP/1.1 {answer.status} {PHRASES[answer.status]}\r\nContent-Type: {answer.content_type}\r\n{coding}"
             f"{self._wire_head}X-Accel-Buffering: no\r\nConnection: close\r\nDate: {rfc822_formatted_time()}\r\n\r\n"
         ).encode("latin-1")
         with self._held:
             async with aclosing(answer.stream) as parts:
                 await self._write(head)
                 async for part in parts:
-                    await self._write(part + data)
+                    if part:
+                        await self._write(b"%x\r\n%b\r\n" % (len(part), part) if is_chunked else part)
+            if is_chunked:
+                await self._write(b"0\r\n\r\n")
 
     async def _write(self, data: bytes) -> None:
         request = self._wire_request

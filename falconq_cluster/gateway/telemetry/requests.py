@@ -2,7 +2,6 @@
 
 Rules:
 - A request that is neither slow nor traced costs a few comparisons beyond its count.
-- Publishes with the same head are counted together, whenever one is timed and before each scrape.
 """
 
 from __future__ import annotations
@@ -11,7 +10,6 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Protocol
 
-import msgspec
 import structlog
 from multidict import MultiMapping, istr
 
@@ -39,17 +37,6 @@ _Key = tuple[str, str, int, str]
 """(method, route, status, lane)."""
 _Counted = tuple[Tally, Durations, bool]
 """(requests, their latency, whether they publish)."""
-
-
-class _Repeats(msgspec.Struct, frozen=True):
-    """Publishes with the same head and status that are not counted yet."""
-
-    headers: MultiMapping[str]
-    """Kept, so that no other object gets its identity."""
-    status: int
-    requests: Tally
-    latency: Durations
-    each_ns: list[int]
 
 
 class RequestTracing(Protocol):
@@ -90,9 +77,6 @@ class AnsweredRequests:
         self._next_timed_ns = 0
         self._quiet_until_ns = 0
         """Until then no publish is timed or sampled."""
-        self._repeats: dict[int, _Repeats] = {}
-        """By the identity of their headers: the lane has one object for all requests with the same head."""
-        metrics.before_scrape(self._count_repeats)
 
     def add(
         self,
@@ -108,10 +92,6 @@ class AnsweredRequests:
         """The request has its answer, which is about to be sent; the route is None if there is none."""
         ended_ns = self._clock.monotonic_ns()
         took_ns = ended_ns - started_ns
-        repeats = self._repeats.get(id(headers))
-        if repeats and repeats.status == answer.status and ended_ns < self._quiet_until_ns and took_ns < self._slow_ns:
-            repeats.each_ns.append(took_ns)
-            return
         # Only a route bounds what is a method.
         key = (
             (NO_ROUTE, NO_ROUTE, answer.status, lane) if route is None else (method, route.pattern, answer.status, lane)
@@ -126,15 +106,12 @@ class AnsweredRequests:
                 if self._tracing is None:
                     return
             elif ended_ns < self._quiet_until_ns and (self._tracing is None or _TRACEPARENT not in headers):
-                if repeats is None and lane == FAST:
-                    self._repeats[id(headers)] = _Repeats(headers, answer.status, requests, latency, [])
                 return
         described = partial(self._describe, route, method, variables, answer, started_ns, ended_ns)
         trace_id = self._trace(headers, answer, described)
         if trace_id is not None:
             latency.set_exemplar(took_ns, trace_id, at_ms=self._clock.wall_ms())
         if is_publish and ended_ns >= self._next_timed_ns:
-            self._count_repeats()
             self._next_timed_ns = ended_ns + TIMED_EVERY_NS
             for stage, stage_ns in described().stages_ns().items():
                 self._metrics.publish_stages.labels(stage).add(stage_ns)
@@ -142,13 +119,6 @@ class AnsweredRequests:
         self._quiet_until_ns = min(self._next_timed_ns, rests_until_ns)
         if took_ns >= self._slow_ns and self._slow_log is not None:
             self._slow_log.answered(described(), trace_id)
-
-    def _count_repeats(self) -> None:
-        for repeats in self._repeats.values():
-            if repeats.each_ns:
-                repeats.requests.value += len(repeats.each_ns)
-                repeats.latency.add_all(repeats.each_ns)
-        self._repeats.clear()
 
     def _begin_to_count(self, key: _Key, route: Route | None) -> _Counted:
         method, pattern, status, lane = key

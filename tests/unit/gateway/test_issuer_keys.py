@@ -61,6 +61,7 @@ async def test_keys_come_from_the_server_that_is_named_and_from_no_other(
     assert len(heads) == trusts, "all wait for one answer"
     if trusts:
         assert heads[0].startswith("GET /keys?v=1 HTTP/1.1\r\n")
+        assert "Accept: application/jwk-set+json, application/json\r\n" in heads[0], "Kubernetes serves no other type"
         assert "Authorization: Bearer of-the-node\r\n" in heads[0]
     assert [reason in line["reason"] for line in logs] == ([True] if reason else [])
 

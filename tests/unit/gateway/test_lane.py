@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import re
+import socket
+import struct
 
 import pytest
 
 from falconq_cluster.errors import FalconQError
-from tests.unit.gateway.rig import Rig, running_gateway, until
+from tests.unit.gateway.rig import Rig, exchange, running_gateway, until
 from tests.unit.gateway.test_bad_input import CASES, Case
 
 DATE = re.compile(rb"Date: [^\r]+\r\n")
@@ -65,6 +67,14 @@ SENT = {
     b"Transfer-Encoding: chunked\r\n\r\n1d\r\n" + b'[{"message": 1, "ttlMs": 500}]'[:29] + b"\r\n1\r\n]\r\n0\r\n\r\n",
     "a batch": request("POST", "/v1/topics/t/messages:batch", b'[{"message": 1}, {"message": 2}]', **JSON),
     "large": request("POST", "/topic/t/publish", b'{"message": "' + b"x" * 200_000 + b'"}', **JSON),
+    "behind a proxy": request("POST", "/v1/topics/t/messages", PUBLISH, X_Request_Id="1", Via="", Cookie=" a ", **JSON),
+    "a misspelt header": request("POST", "/v1/topics/t/messages", PUBLISH, FalconQ_Priorty="high", **JSON),
+    "a type twice": request("POST", "/topic/t/publish", PUBLISH, content_type="text/plain", **JSON),
+    "a long header": request("POST", "/topic/t/publish", PUBLISH, Cookie="a" * 9000),
+    **{
+        f"{count} headers": request("POST", "/topic/t/publish", PUBLISH, **{f"X{each}": "a" for each in range(count)})
+        for count in (70, 96, 97, 98)
+    },
     "two at once": request("POST", "/topic/t/publish", PUBLISH) + request("POST", "/topic/t/publish", PUBLISH),
     "another route between": request("POST", "/topic/t/publish", PUBLISH)
     + request("GET", "/topics")
@@ -109,6 +119,7 @@ async def test_a_client_that_goes_leaves_nothing_behind() -> None:
             _, writer = await asyncio.open_connection(rig.address.host, rig.address.port)
             writer.write(SENT["basic"])
             await until(lambda: rig.gateway.inflight_count == 1)
+            writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             writer.close()
             await until(lambda: rig.gateway.inflight_count == 0)
 
@@ -144,3 +155,53 @@ async def test_an_answer_that_ends_the_connection_ends_it() -> None:
             assert b"\r\nConnection: close\r\n" in await reader.read()
         writer.close()
         await drained
+
+
+async def test_headers_that_the_route_does_not_read_keep_a_head_plain(rig: Rig) -> None:
+    def is_plain(**headers: str) -> bool:
+        return rig.gateway._lane.heads.read(request("POST", "/v1/topics/t/messages", **headers)).is_plain
+
+    assert is_plain(X_Request_Id="1", X_Forwarded_For="192.0.2.1", Authorization="Bearer " + "a" * 6000)
+    assert not any(is_plain(**{name: "a"}) for name in ("Origin", "FalconQ_Other", "Content_Encoding", "ce_id"))
+
+
+@pytest.mark.parametrize("has_lane", [True, False])
+@pytest.mark.parametrize(("name", "count"), [("basic", 1), ("in chunks", 1), ("another route between", 3)])
+async def test_a_client_that_closes_its_sending_side_gets_its_responses(name: str, count: int, has_lane: bool) -> None:
+    async with running_gateway(has_lane=has_lane) as rig:
+        rig.service.hold = lambda: until(lambda: any(each.is_half_closed for each in rig.gateway._server.connections))
+        reader, writer = await asyncio.open_connection(rig.address.host, rig.address.port)
+        writer.write(SENT[name])
+        writer.write_eof()
+        async with asyncio.timeout(60):
+            assert (await reader.read()).count(b"HTTP/1.1 200 OK") == count
+        writer.close()
+
+
+@pytest.mark.parametrize("has_lane", [True, False])
+async def test_a_client_that_may_be_gone_is_given_no_messages(has_lane: bool) -> None:
+    async with running_gateway(has_lane=has_lane) as rig:
+        rig.service.hold = lambda: until(lambda: any(each.is_half_closed for each in rig.gateway._server.connections))
+        reader, writer = await asyncio.open_connection(rig.address.host, rig.address.port)
+        writer.write(SENT["basic"] + request("POST", "/topic/t/consume?consumerID=c"))
+        writer.write_eof()
+        async with asyncio.timeout(60):
+            assert b"keep the connection open" in await reader.read()
+        assert len(rig.service.requests) == 1
+        writer.close()
+
+
+async def test_a_compressed_transfer_coding_is_not_implemented(rig: Rig) -> None:
+    assert (await ask(rig, SENT["in chunks"].replace(b"chunked", b"gzip, chunked"))).startswith(b"HTTP/1.1 501")
+    assert rig.service.requests == []
+
+
+async def test_a_refusal_before_the_expected_body_closes_the_connection(rig: Rig) -> None:
+    reader, writer = await asyncio.open_connection(rig.address.host, rig.address.port)
+    writer.write(request("POST", "/nowhere", Expect="100-continue", Content_Length="100"))
+    assert b"\r\nConnection: close\r\n" in await reader.readuntil(b"\r\n\r\n")
+    writer.close()
+
+
+async def test_the_refusal_of_a_long_header_names_the_setting(rig: Rig) -> None:
+    assert b"header_bytes_max" in await exchange(rig.address, SENT["a long header"])

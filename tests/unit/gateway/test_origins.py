@@ -29,6 +29,8 @@ PAGES_OF_OTHERS: list[dict[str, str]] = [
     {"Sec-Fetch-Site": "none", "Origin": EVIL},
     {"Origin": EVIL},
     {"Origin": EVIL, "Sec-Fetch-Site": "same-origin"},
+    {"Origin": "https://evil.example", "Sec-Fetch-Site": "same-site"},
+    {"Origin": "http://127.0.0.1.evil.example", "Sec-Fetch-Site": "same-origin"},
     {"Origin": "null"},  # A sandboxed frame, or a page that wants no referrer.
     {"Origin": ""},
     {"Origin": "http://"},
@@ -61,6 +63,8 @@ LET_IN: list[dict[str, str]] = [
     {"User-Agent": FIREFOX, "Host": "broker.localhost:80", "Origin": "http://broker.localhost"},
     {"User-Agent": FIREFOX, "Host": "[::1]:8081", "Origin": "http://[::1]:8081"},
     {"User-Agent": FIREFOX, "Host": "10.1.2.3", "Origin": "http://10.1.2.3"},
+    {"User-Agent": FIREFOX, "Sec-Fetch-Site": "same-origin", "Origin": APP},  # A proxy replaces Host.
+    {"User-Agent": FIREFOX, "Sec-Fetch-Site": "same-origin", "Host": "localhost", "Origin": "http://localhost:8443"},
     {"Host": "127.1:8081"},
     {"Host": "n1:8081"},
 ]
@@ -98,6 +102,10 @@ async def refused_on_every_route(rig: Rig, headers: dict[str, str], code: str) -
         response, problem = await ask(rig, method, path_of(route.pattern), headers)
         if operation.is_open:
             assert response.status == 200, (method, route.pattern)
+            continue
+        is_script = operation.id == "getDashboardFile" and "Origin" in headers
+        if is_script and code == "foreign_page" and response.status != 403:
+            assert "Access-Control-Allow-Origin" not in response.headers
             continue
         assert response.status == 403, (method, route.pattern, problem)
         assert method == "HEAD" or problem["code"] == code, (method, route.pattern, problem)
@@ -290,3 +298,12 @@ async def test_hosts_that_clients_make_up_take_no_memory() -> None:
     for number in range(3 * KNOWN_MAX):
         origins._knows(f"{number}.example")
     assert len(origins._known) <= KNOWN_MAX
+
+
+async def test_a_page_behind_a_proxy_that_drops_the_port_gets_its_scripts_and_is_told_what_to_change(rig: Rig) -> None:
+    """Over plain HTTP to another machine, nothing tells this page from one on another port of that machine."""
+    headers = {"User-Agent": FIREFOX, "Host": "10.1.2.3", "Origin": "http://10.1.2.3:8443"}
+    response, _ = await ask(rig, "GET", "/dashboard/main.js", headers)
+    assert response.status == 200
+    _, problem = await ask(rig, "POST", "/v1/topics/orders/purge", headers)
+    assert "proxy_set_header Host $http_host" in problem["detail"]

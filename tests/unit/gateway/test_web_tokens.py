@@ -217,3 +217,37 @@ def test_roles_that_there_are_not_end_the_start(tmp_path: Path) -> None:
     settings = WebTokenSettings(ISSUER, "falconq", str(Issuer(tmp_path / "keys").file), read_rules("sub=a -> write"))
     with pytest.raises(ConfigurationError, match="jwt_roles: 'write' is no role"):
         WebTokens(settings, ManualClock())
+
+
+async def test_only_access_tokens_are_accepted(guarded: Guarded) -> None:
+    claims = jwt.decode(guarded.token(), options={"verify_signature": False})
+    for kind, status in {"at+jwt": 201, "application/JWT": 201, None: 201, "logout+jwt": 401, "dpop+jwt": 401}.items():
+        token = jwt.encode(claims, guarded.issuer.keys["k1"], "ES256", headers={"kid": "k1", "typ": kind})
+        assert (await guarded.publish(token))[0] == status, kind
+    assert (await guarded.publish(guarded.token(typ="ID")))[0] == 401
+    assert (await guarded.publish(guarded.token(typ="Bearer")))[0] == 201
+
+
+async def test_a_token_needs_a_key_id_only_if_its_issuer_has_several_keys(guarded: Guarded) -> None:
+    claims = jwt.decode(guarded.token(), options={"verify_signature": False})
+    assert (await guarded.publish(jwt.encode(claims, guarded.issuer.keys["k1"], "ES256")))[0] == 201
+    guarded.issuer.add_key("k2")
+    guarded.clock.now_ms += KEEP_MS
+    status, said = await guarded.publish(jwt.encode(claims, guarded.issuer.keys["k1"], "ES256"))
+    assert (status, "names no key" in said) == (401, True)
+
+
+@pytest.mark.parametrize(
+    ("wanted", "matching", "others"),
+    [
+        ("true", [True, "true"], [False, 1]),
+        ("17", [17, [3, 17]], [170, True]),
+        ("*@a.example", ["me@a.example"], ["me@a.example.org", "me@aXexample"]),
+        ("repo:*:main", ["repo:shop:main"], ["repo:shop:main2"]),
+        ("a?[b]", ["a?[b]"], ["axb"]),
+        ("*", ["any"], [False, 0, None]),
+    ],
+)
+def test_rules_match_booleans_numbers_and_stars(wanted: str, matching: list[object], others: list[object]) -> None:
+    rules = read_rules(f"claim={wanted} -> publish")
+    assert [value for value in matching + others if roles_of({"claim": value}, rules)] == matching
