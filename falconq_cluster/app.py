@@ -46,6 +46,7 @@ from falconq_cluster.config.shards import FIRST_SHARD
 from falconq_cluster.errors import EXIT_CONFIGURATION, EXIT_DISK, ConfigurationError, CorruptionError, StopProcess
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.server import Gateway
+from falconq_cluster.node.activity import SAMPLED_EVENTS, Sampler
 from falconq_cluster.node.damage import DamageGuard
 from falconq_cluster.node.disk_space import space_of
 from falconq_cluster.node.gossip import Bulletins
@@ -57,6 +58,7 @@ from falconq_cluster.node.open_files import OpenFiles, raise_limit
 from falconq_cluster.node.pauses import PauseWatch
 from falconq_cluster.node.readiness import ReadinessLog
 from falconq_cluster.node.status import NodeReport
+from falconq_cluster.node.workers import Workers
 from falconq_cluster.raft.core import RaftTimes
 from falconq_cluster.raft.disk_worker import ThreadDiskWorker
 from falconq_cluster.raft.frames import Hello
@@ -145,14 +147,18 @@ class _Process:
         limits = {"topics_max": settings.metrics_topics_max, "consumers_max": settings.metrics_consumers_max}
         NodeMetrics(self._node, self._service, self._metrics, **limits)
         vitals = Vitals(self._node, self._metrics, self._clock, advertised_admin(settings))
+        node, workers = self._node, Workers(self._service.take_pulling, self._clock)
+        self._sampler = Sampler(lambda: node.machine, node.raft, workers, self._clock, settings.history_series_max)
+        node.proposals.listen(self._sampler.applied, SAMPLED_EVENTS)
         self._bulletins = Bulletins(
             self._history,
             self._node.driver.core.mailbox,
             send=self._node.raft.send,
             report=vitals.report,
+            workers=workers,
             clock=self._clock,
         )
-        report = NodeReport(self._node, self._raft_addresses, self._history, self._bulletins)
+        report = NodeReport(self._node, self._raft_addresses, self._history, self._bulletins, self._sampler)
         self._tracing = open_tracing(settings, self._clock)
         self._gateway = self._new_gateway(report)
         self._damage.is_serving = True
@@ -202,10 +208,12 @@ class _Process:
         self._history.watch(self._node.raft)
         self._node.driver.core.on_change = self._history.look_soon
         self._bulletins.start()
+        self._sampler.start()
         spare_collections()
         await stop.wait()
         readiness.stop()
         pauses.stop()
+        self._sampler.stop()
         self._history.stop()
 
     async def _stop(self) -> None:

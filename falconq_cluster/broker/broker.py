@@ -96,6 +96,10 @@ class Broker(Appends):
         """Pulls that wait for messages."""
         return self._pulls.waiting_count
 
+    def take_pulling(self) -> set[tuple[str, str]]:
+        """Returns each (topic, consumer) that has pulled from this node since the last call, or waits here now."""
+        return self._pulls.take_pulling()
+
     def end_waits(self) -> None:
         """Answers every waiting pull empty: the node stops and its clients move to another one."""
         self._is_ending = True
@@ -331,6 +335,16 @@ class Broker(Appends):
         """Moves dead letters back to the topic."""
         outcome = await self.outcome(redrive_operation(request), request.deadline_ms)
         return redrive_info(accepted(outcome, Redriven), outcome.index)
+
+    async def redrive_message(self, topic: str, message: MessageId, *, deadline_ms: int) -> RedriveInfo:
+        """Moves one dead letter back to the topic."""
+        return await self._messages.redrive(topic, message, deadline_ms=deadline_ms)
+
+    def delayed_messages(
+        self, topic: str, after: MessageId | None, limit: int
+    ) -> tuple[Sequence[ExplainedMessage], bool]:
+        """Reads one page of the topic's delayed messages on this node."""
+        return self._messages.delayed(topic, after, limit)
 
     async def confirm_read(self, deadline_ms: int) -> None:
         """Returns once this node shows everything acknowledged anywhere before the call (P17).

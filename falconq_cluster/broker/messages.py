@@ -14,6 +14,7 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import TypeVar
 
+from falconq_cluster.broker.api.dead_letters import RedriveInfo
 from falconq_cluster.broker.api.message import (
     ChangeRequest,
     ExplainedMessage,
@@ -21,6 +22,7 @@ from falconq_cluster.broker.api.message import (
     MessageDeliveryState,
     MessageId,
 )
+from falconq_cluster.broker.dead_letters import redrive_info
 from falconq_cluster.broker.delivery.results import known_topic
 from falconq_cluster.broker.proposals.futures import AwaitedProposals
 from falconq_cluster.broker.proposals.partitioner import level_of
@@ -28,7 +30,15 @@ from falconq_cluster.broker.proposals.pipeline import Proposals
 from falconq_cluster.broker.proposals.waiters import Outcome, Waiter, accepted
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
-from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, EditOperation, MessageChanged
+from falconq_cluster.machine.commands.consumers import Redriven
+from falconq_cluster.machine.commands.edit import (
+    CancelMessage,
+    ChangeMessage,
+    EditOperation,
+    MessageChanged,
+    RedriveMessage,
+)
+from falconq_cluster.machine.settings import dead_letter_topic
 from falconq_cluster.machine.views.delivery_state import ConsumersPart, MessagePosition
 from falconq_cluster.machine.views.messages import MessageView
 
@@ -99,6 +109,39 @@ class Messages:
             return outcome.index
 
         return await self._edit(topic, message, operation, cancelled, deadline_ms)
+
+    async def redrive(self, topic: str, message: MessageId, *, deadline_ms: int) -> RedriveInfo:
+        """Moves the topic's dead letter with this id back. Raises: FalconQError."""
+
+        async def holder() -> str:
+            views = self._proposals.views()
+            name = dead_letter_topic(topic, known_topic(views, topic).config)
+            if views.topic(name) is None:
+                raise _not_found(name, message)
+            return name
+
+        def operation(position: MessagePosition) -> RedriveMessage:
+            return RedriveMessage(
+                NO_DEADLINE, topic, message.log_index, message.number, position.partition, position.offset
+            )
+
+        def redriven(outcome: Outcome) -> RedriveInfo:
+            return redrive_info(accepted(outcome, Redriven), outcome.index)
+
+        return await self._edit(await self._retry_if_stale(holder), message, operation, redriven, deadline_ms)
+
+    def delayed(self, topic: str, after: MessageId | None, limit: int) -> tuple[list[ExplainedMessage], bool]:
+        """One page of the topic's delayed messages, and whether more follow. Raises: topic_not_found."""
+        views, index = self._proposals.views(), self._proposals.raft.applied_index
+        levels, bytes_left = known_topic(views, topic).config.levels, self._proposals.limits.pull_bytes_max
+        start = (0, 0) if after is None else (after.log_index, after.number + 1)
+        page: list[ExplainedMessage] = []
+        for view in views.messages.delayed_from(topic, *start):
+            if len(page) == limit or bytes_left <= 0:
+                return page, True
+            page.append(explained_message(topic, view, levels, index))
+            bytes_left -= len(view.message.message) + len(view.message.headers or b"")
+        return page, False
 
     async def _edit(
         self,
@@ -200,7 +243,7 @@ class Messages:
         )
         if view is None:
             raise _not_found(request.topic, request.id)
-        return explained_message(request, view, levels, index)
+        return explained_message(request.topic, view, levels, index)
 
 
 def _not_found(topic: str, message: MessageId) -> FalconQError:
@@ -208,13 +251,11 @@ def _not_found(topic: str, message: MessageId) -> FalconQError:
     return FalconQError("message_not_found", text)
 
 
-def explained_message(
-    request: ExplainRequest, view: MessageView, levels: Sequence[str], index: int
-) -> ExplainedMessage:
+def explained_message(topic: str, view: MessageView, levels: Sequence[str], index: int) -> ExplainedMessage:
     """Converts a view of a message and its consumers to an answer."""
     message, together = view.message, _state(view.together)
     return ExplainedMessage(
-        topic=request.topic,
+        topic=topic,
         id=message.id,
         message=message.message,
         priority=levels[message.level],

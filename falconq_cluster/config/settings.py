@@ -280,7 +280,10 @@ class Settings(FromAllSources):
         500, ge=0, le=100_000, description="Topics with metrics of their own; the others are added up."
     )
     metrics_consumers_max: int = Field(500, ge=0, le=100_000, description="The same for consumers.")
-    watchers_max: int = Field(64, ge=0, description="Open streams of dashboards and of cluster events on a node.")
+    history_series_max: int = Field(
+        1000, ge=0, le=100_000, description="Busy topics and consumers that have their own 15 minutes of rates."
+    )
+    watchers_max: int = Field(64, ge=0, description="Open streams of the overview and of cluster events on a node.")
     slow_request_ms: int = Field(
         1000, ge=0, description="Requests that take longer are logged with where the time went; 0: none."
     )

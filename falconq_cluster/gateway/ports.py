@@ -13,6 +13,7 @@ from typing import Protocol
 import msgspec
 
 from falconq_cluster.broker.api.access import Token, TokenRequest
+from falconq_cluster.broker.api.activity import Activity
 from falconq_cluster.broker.api.consumers import ConsumerInfo, ConsumerRequest, SeekRequest
 from falconq_cluster.broker.api.dead_letters import DeadLetterPage, DeadLettersRequest, RedriveInfo, RedriveRequest
 from falconq_cluster.broker.api.entry_times import EntryTimes
@@ -217,6 +218,14 @@ class Service(Protocol):
     async def redrive(self, request: RedriveRequest) -> RedriveInfo:
         """Moves dead letters back to the topic. Raises: topic_not_found."""
 
+    async def redrive_message(self, topic: str, message: MessageId, *, deadline_ms: int) -> RedriveInfo:
+        """Moves one dead letter back to the topic. Raises: topic_not_found, message_not_found, already_delivered."""
+
+    def delayed_messages(
+        self, topic: str, after: MessageId | None, limit: int
+    ) -> tuple[Sequence[ExplainedMessage], bool]:
+        """Up to `limit` delayed messages after this id, and whether more follow. Raises: topic_not_found."""
+
     def end_waits(self) -> None:
         """Answers every waiting consume with no messages, because the node is stopping."""
 
@@ -290,6 +299,9 @@ class NodeStatus(Protocol):
     @property
     def events_count(self) -> int:
         """Rises with each event that this node learns of."""
+
+    def activity(self) -> Activity:
+        """The latest sample of all topics and consumers. It is the same object until the next sample is complete."""
 
     def quota_refused(self, quota: str) -> None:
         """Notes that a request was refused for this quota."""

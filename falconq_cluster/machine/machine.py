@@ -31,7 +31,7 @@ from falconq_cluster.machine.commands.cluster import (
 from falconq_cluster.machine.commands.codec import AnyOperation, Command, Header, Result, decode_entry, read_command
 from falconq_cluster.machine.commands.consumers import DeleteConsumer, Expire, PauseConsumer, Redrive, Seek, SetConsumer
 from falconq_cluster.machine.commands.deliver import AckAndAppend, AckRanges, LeasePull, OpenStream, Pull, Settle
-from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage
+from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveMessage
 from falconq_cluster.machine.commands.topics import ApplyRetention, DeleteTopic, EraseDeleted, Purge, SetTopic
 from falconq_cluster.machine.events import Event, OriginOpened
 from falconq_cluster.machine.format import keys
@@ -41,7 +41,7 @@ from falconq_cluster.machine.operations.access import manage_token
 from falconq_cluster.machine.operations.append import append, append_keyed, append_many
 from falconq_cluster.machine.operations.cleanup import expire
 from falconq_cluster.machine.operations.consumers import manage_consumer
-from falconq_cluster.machine.operations.dead_letters.redrive import redrive
+from falconq_cluster.machine.operations.dead_letters.redrive import redrive, redrive_message
 from falconq_cluster.machine.operations.dedupe import DROPPED_PER_COMMAND_MAX, drop_over
 from falconq_cluster.machine.operations.delayed.scheduled_release import release_scheduled
 from falconq_cluster.machine.operations.edit import cancel_message, change_message
@@ -262,6 +262,8 @@ def _apply_operation(tx: Transaction, operation: AnyOperation) -> Result:
             return manage_consumer(tx, operation)
         case Redrive():
             return redrive(tx, operation)
+        case RedriveMessage():
+            return redrive_message(tx, operation)
         case CreateToken() | RevokeToken():
             return manage_token(tx, operation)
         case Expire():

@@ -37,6 +37,8 @@ PURGE_DELAYED_VERSION = 8
 """A purge can also remove a topic's delayed messages."""
 EXISTING_CONSUMER_VERSION = 8
 """A pull that has waited for an existing consumer does not create it again after its deletion."""
+SINGLE_REDRIVE_VERSION = 8
+"""One dead letter can be redriven by its id, and a dead-letter topic counts the tombstones that this leaves."""
 
 
 def require_readable(version: int, reads: int = LATEST_VERSION) -> None:

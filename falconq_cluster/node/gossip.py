@@ -10,7 +10,7 @@ Rules:
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import msgspec
 
@@ -18,6 +18,7 @@ from falconq_cluster.clock import Clock, Timer, until_tick_ms
 from falconq_cluster.gateway.ports import ClusterEvent
 from falconq_cluster.gateway.rendering.cluster_shapes import ReportAnswer
 from falconq_cluster.node.history import History
+from falconq_cluster.node.workers import ConsumerName, Workers
 from falconq_cluster.raft.frames import Bulletin, Frame
 from falconq_cluster.raft.mailbox import Mailbox
 
@@ -30,6 +31,8 @@ class _Content(msgspec.Struct, frozen=True):
     report: ReportAnswer
     digest: bytes
     events: list[ClusterEvent]
+    pulling: list[ConsumerName] = []
+    """Consumers whose workers pull from the sender."""
 
 
 class Bulletins:
@@ -42,11 +45,13 @@ class Bulletins:
         *,
         send: Callable[[str, Frame], None],
         report: Callable[[], ReportAnswer],
+        workers: Workers,
         clock: Clock,
     ) -> None:
         self._history = history
         self._mailbox = mailbox
         self._send = send
+        self._workers = workers
         self.own_report = report
         self._clock = clock
         self._reports: dict[str, tuple[ReportAnswer, int]] = {}
@@ -89,7 +94,7 @@ class Bulletins:
         differing, self._differing = self._differing, set()
         report = self.own_report()
         self._commit_indexes.append(report.commit_index)
-        self._write(report, all_events_to=differing)
+        self._write(report, all_events_to=differing, pulling=self._workers.to_announce())
 
     def _exchange_soon(self) -> None:
         """Called within the driver's steps, where an exception would end the process."""
@@ -107,6 +112,7 @@ class Bulletins:
     def _read(self, member: str, data: bytes) -> None:
         content = msgspec.msgpack.decode(data, type=_Content)
         self._reports[member] = content.report, self._clock.monotonic_ms()
+        self._workers.heard(content.pulling)
         for event in content.events:
             self._history.events.add(event)
         if content.digest == self._history.events.digest():
@@ -114,11 +120,11 @@ class Bulletins:
         else:
             self._differing.add(member)
 
-    def _write(self, report: ReportAnswer, *, all_events_to: set[str]) -> None:
+    def _write(self, report: ReportAnswer, *, all_events_to: set[str], pulling: Sequence[ConsumerName] = ()) -> None:
         events, new = self._history.events, list(self._history.unsent)
         self._history.unsent.clear()
         digest = events.digest()
         for member, takes_bulletins in self._mailbox.takers.items():
             if takes_bulletins:
-                content = _Content(report, digest, events.kept if member in all_events_to else new)
+                content = _Content(report, digest, events.kept if member in all_events_to else new, list(pulling))
                 self._send(member, Bulletin(msgspec.msgpack.encode(content)))

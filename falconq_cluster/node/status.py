@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import Callable, Generator
 
 from falconq_cluster import __version__
+from falconq_cluster.broker.api.activity import Activity
 from falconq_cluster.broker.proposals.futures import AwaitedProposals
 from falconq_cluster.broker.proposals.waiters import accepted
 from falconq_cluster.errors import FalconQError
@@ -18,6 +19,7 @@ from falconq_cluster.gateway.ports import ClusterEvent
 from falconq_cluster.gateway.rendering.cluster_shapes import ReportAnswer
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
 from falconq_cluster.machine.commands.cluster import AddMember, RemoveMember
+from falconq_cluster.node.activity import Sampler
 from falconq_cluster.node.gossip import Bulletins
 from falconq_cluster.node.history import History
 from falconq_cluster.node.node import Node
@@ -34,10 +36,13 @@ NOT_LISTENING = (
 class NodeReport:
     """Reports on a node; implements `gateway.ports.NodeStatus`."""
 
-    def __init__(self, node: Node, raft_addresses: dict[str, str], history: History, bulletins: Bulletins) -> None:
+    def __init__(
+        self, node: Node, raft_addresses: dict[str, str], history: History, bulletins: Bulletins, sampler: Sampler
+    ) -> None:
         """Without `raft_addresses` the node listens for nobody."""
         self._bulletins = bulletins
         self._node = node
+        self._sampler = sampler
         self._history = history
         self._raft_addresses = raft_addresses
 
@@ -85,6 +90,9 @@ class NodeReport:
     @property
     def events_count(self) -> int:
         return self._history.events.added_count
+
+    def activity(self) -> Activity:
+        return self._sampler.latest()
 
     def quota_refused(self, quota: str) -> None:
         self._history.quota_refused(quota)

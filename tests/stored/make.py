@@ -42,7 +42,7 @@ from falconq_cluster.machine.commands.deliver import (
     SettleKind,
     StreamKind,
 )
-from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage
+from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveMessage
 from falconq_cluster.machine.commands.topics import (
     ApplyRetention,
     DeleteTopic,
@@ -145,6 +145,9 @@ def commands(disk_id: str) -> list[list[AnyOperation]]:
         [append("runs", "7" * 2000)],
         [RaiseVersion(8)],
         # Each feature of version 8 uses topics of its own.
+        [append("redriven", "81", "82"), lease("redriven", "c", 2)],
+        [Settle(0, "redriven", "c", [SettleItem(SettleKind.REJECT, 0, offset, NONCE) for offset in (0, 1)])],
+        [RedriveMessage(0, "redriven", 48, 1, 0, 1)],
         [AppendMany(0, "purged", [Part(0, 0, 1, records("80"), delay_ms=10**10)], may_create=True)],
         [PurgeWithDelayed(0, "purged")],
         [append("waited", "81"), PullExisting(0, "waited", "gone", -1, 1, 1000, "")],

@@ -11,6 +11,7 @@ from falconq_cluster.gateway.rendering.cluster_shapes import DiskAnswer, ReportA
 from falconq_cluster.node.events import EVENTS_MAX
 from falconq_cluster.node.gossip import REPORT_MS, Bulletins
 from falconq_cluster.node.history import History
+from falconq_cluster.node.workers import ANNOUNCED_MAX, Workers
 from falconq_cluster.raft.frames import Bulletin, Frame
 from falconq_cluster.raft.mailbox import Mailbox
 from tests.unit.broker.manual_clock import ManualClock
@@ -28,6 +29,8 @@ class Members:
         self.histories: dict[str, History] = {}
         self.bulletins: dict[str, Bulletins] = {}
         self.mailboxes = {name: Mailbox() for name in NAMES}
+        self.pulling: dict[str, set[tuple[str, str]]] = {name: set() for name in NAMES}
+        self.workers = {name: Workers(self.pulling[name].copy, self.clock) for name in NAMES}
         self.sent: list[tuple[str, int]] = []
         for name in NAMES:
             self.start(name)
@@ -37,7 +40,12 @@ class Members:
         history = self.histories[name] = History(name, self.clock, lambda event, **_: None, lambda: (0, 0))
         send = partial(self._send, name)
         self.bulletins[name] = Bulletins(
-            history, self.mailboxes[name], send=send, report=lambda: REPORT, clock=self.clock
+            history,
+            self.mailboxes[name],
+            send=send,
+            report=lambda: REPORT,
+            workers=self.workers[name],
+            clock=self.clock,
         )
         self.bulletins[name].start()
 
@@ -89,3 +97,11 @@ def test_the_report_of_a_silent_member_stays_and_says_its_age() -> None:
     report = members.bulletins["n2"].report_of("n1")
     assert report is not None
     assert (report.last_index, report.age_ms // 1000) == (9, 5)
+
+
+def test_every_member_learns_of_all_workers_in_bulletins_of_bounded_size() -> None:
+    members = Members()
+    members.pulling["n2"] |= {("jobs", f"worker-{number}") for number in range(3 * ANNOUNCED_MAX)}
+    members.run(6 * REPORT_MS)
+    assert [workers.take_seen().keys() for workers in members.workers.values()] == [members.pulling["n2"]] * 3
+    assert max(size for _, size in members.sent) < 20 * ANNOUNCED_MAX

@@ -70,12 +70,19 @@ class Dispatcher:
         self._return_ms: dict[ConsumerName, int] = {}
         """For each consumer with waiting polls, the monotonic time at which to check for its next redelivery."""
         self._is_ending = False
+        self._pulling: set[ConsumerName] = set()
 
     def pull(self, request: PullRequest, done: Done) -> Poll:
         """Starts a pull or consume. `done` is called once, with the deliveries or an error."""
         poll = (ConsumePoll if request.is_consume else LeasePoll)(self._proposals, request, done, self.cancelled)
         self.begin(poll)
         return poll
+
+    def take_pulling(self) -> set[ConsumerName]:
+        """Returns the consumers that have pulled since the last call, or wait now. Empty pulls never reach the log."""
+        pulling, self._pulling = self._pulling, set()
+        pulling.update(self._waiting)
+        return pulling
 
     def end_waits(self) -> None:
         """Gives every waiting poll an empty response and lets none wait from now on, because the node is stopping."""
@@ -112,6 +119,7 @@ class Dispatcher:
             else:
                 poll.finish(error if is_sure else unconfirmed(error))
             return
+        self._pulling.add(poll.consumer)
         elapsed_ms = self._proposals.raft.elapsed_ms()
         is_new = not views.consumer_exists(*poll.consumer)
         if is_new and not poll.may_create:

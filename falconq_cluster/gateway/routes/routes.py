@@ -17,8 +17,10 @@ from falconq_cluster.gateway.routes.consuming.dead_letters import DeadLetterRout
 from falconq_cluster.gateway.routes.consuming.events import EventRoutes
 from falconq_cluster.gateway.routes.consuming.held_leases import HeldLeaseRoutes
 from falconq_cluster.gateway.routes.dashboard import DashboardRoutes
+from falconq_cluster.gateway.routes.delayed import DelayedRoutes
 from falconq_cluster.gateway.routes.docs import DocsRoutes
 from falconq_cluster.gateway.routes.messages import SingleMessageRoutes
+from falconq_cluster.gateway.routes.operating.activity import ActivityRoutes
 from falconq_cluster.gateway.routes.operating.cluster import BackupRoutes, ClusterRoutes
 from falconq_cluster.gateway.routes.operating.members import MembersRoutes
 from falconq_cluster.gateway.routes.operating.tokens import TokenRoutes
@@ -58,7 +60,7 @@ def all_routes(
         batch_bytes_max=limits.batch_bytes_max,
     )
     watching = WatchRoutes(service, node, clock, is_draining, limits.watchers_max)
-    pages = (watching, DashboardRoutes(node), DocsRoutes(lambda: routes))
+    pages = (watching, ActivityRoutes(service, node, clock), DashboardRoutes(node), DocsRoutes(lambda: routes))
     events = EventRoutes(service)
     pulls = PullRoutes(service, long_poll_ms_max=limits.long_poll_ms_max, json_depth_max=limits.json_depth_max)
     acks = AckRoutes(service, json_depth_max=limits.json_depth_max)
@@ -67,6 +69,19 @@ def all_routes(
     dead_letters = DeadLetterRoutes(service, gate, json_depth_max=limits.json_depth_max)
     queues = (consumers, HeldLeaseRoutes(service), dead_letters, pulls, acks, forward, events)
     tokens = TokenRoutes(tokens_service, service, json_depth_max=limits.json_depth_max)
-    groups = (basic, topics, messages, message, batches, *queues, backups, operations, members, tokens, *pages)
+    groups = (
+        basic,
+        topics,
+        messages,
+        message,
+        DelayedRoutes(service, gate),
+        batches,
+        *queues,
+        backups,
+        operations,
+        members,
+        tokens,
+        *pages,
+    )
     routes += [route for group in groups for route in group.routes()]
     return routes

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from typing import ClassVar
+
 import msgspec
 
 from falconq_cluster.machine.commands.base import KeysWritten, Operation
+from falconq_cluster.machine.versions import SINGLE_REDRIVE_VERSION
 
-EDIT_KEYS_MAX = 14
+EDIT_KEYS_MAX = 15
 """Keys that one edit writes at most (P12): a message leaves its record batch, which is cut into four at most, with the
-positions of their ids and the partition (11), and enters another level (3)."""
+positions of their ids and the partition (11), is counted as a tombstone (1), and enters another level (3)."""
 
 
 class ChangeMessage(Operation, frozen=True, tag=42):
@@ -56,6 +59,27 @@ class CancelMessage(Operation, frozen=True, tag=43):
         return KeysWritten(EDIT_KEYS_MAX)
 
 
+class RedriveMessage(Operation, frozen=True, tag=45):
+    """Move one dead letter of a topic back."""
+
+    since: ClassVar[int] = SINGLE_REDRIVE_VERSION
+    adds_messages: ClassVar[bool] = True
+    not_after_ms: int
+    topic: str
+    log_index: int
+    number: int
+    partition: int
+    offset: int
+    """The id and the position are those in the topic's dead-letter topic."""
+
+    def size_bytes(self) -> int:
+        return len(self.topic) + 96
+
+    def keys_written(self, partitions: int) -> KeysWritten:
+        del partitions
+        return KeysWritten(EDIT_KEYS_MAX)
+
+
 class MessageChanged(msgspec.Struct, frozen=True, tag=True):
     """The message is as the operation asked."""
 
@@ -68,4 +92,4 @@ class MessageChanged(msgspec.Struct, frozen=True, tag=True):
     """Log time at which it enters its level; 0 if it is not delayed."""
 
 
-EditOperation = ChangeMessage | CancelMessage
+EditOperation = ChangeMessage | CancelMessage | RedriveMessage

@@ -111,7 +111,7 @@ class RedriveRow(Row, frozen=True):
 
 
 class TopicRow(Row, frozen=True):
-    later_count: ClassVar[int] = 2
+    later_count: ClassVar[int] = 3
     number: int
     created_ms: int
     config: TopicConfig
@@ -127,6 +127,8 @@ class TopicRow(Row, frozen=True):
     quotas: Quotas = NO_QUOTAS
     purged_to: bytes = b""
     """Delayed messages whose keys are below this one were purged, although the store may still hold them."""
+    tombstone_count: int = 0
+    """Dead letters that were redriven singly or cancelled, and whose offsets are still retained."""
 
 
 class DeletionRow(Row, frozen=True):

@@ -40,6 +40,7 @@ from falconq_cluster.machine.operations.quotas import refusal_of_moved
 from falconq_cluster.machine.state.levels import PartitionState
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.machine.versions import SINGLE_REDRIVE_VERSION
 
 
 class StoredMessage(msgspec.Struct, frozen=True, gc=False):
@@ -135,6 +136,9 @@ def take_from_level(
             if part.log_index and not part.is_cancelled:
                 tx.put(keys.placed_key(topic.number, part), PlacedRow(partition.number, number, part.base))
     level.split(batch, parts)
+    if topic.is_dead_letters and tx.state.cluster.version >= SINGLE_REDRIVE_VERSION:
+        topic.tombstone_count += 1
+        tx.put(keys.topic_key(topic.name), topic.row())
     tx.partition_changed(topic, partition)
     return pieces[-2]
 
@@ -146,7 +150,7 @@ def _part(batch: RecordBatch, first: int, end: int) -> RecordBatch:
 
 def change_message(tx: Transaction, operation: ChangeMessage) -> MessageChanged | Refused:
     """Moves the message to another level or due time, or changes nothing."""
-    refusal = _refusal(tx, operation) or _refusal_of_change(tx, operation)
+    refusal = refusal_of_edit(tx, operation) or _refusal_of_change(tx, operation)
     if refusal is not None:
         return refusal
     topic = tx.state.topics[operation.topic]
@@ -159,7 +163,7 @@ def change_message(tx: Transaction, operation: ChangeMessage) -> MessageChanged 
 
 def cancel_message(tx: Transaction, operation: CancelMessage) -> Done | Refused:
     """Cancels the message, so that it is never delivered, or changes nothing."""
-    refusal = _refusal(tx, operation)
+    refusal = refusal_of_edit(tx, operation)
     if refusal is not None:
         return refusal
     topic = tx.state.topics[operation.topic]
@@ -170,11 +174,11 @@ def cancel_message(tx: Transaction, operation: CancelMessage) -> Done | Refused:
             take_out(tx, topic, waiting, operation.number)
         return refusal or Done()
     found = find_stored(tx, topic, operation)
-    taken = found if isinstance(found, Refused) else _take_stored(tx, topic, found)
+    taken = found if isinstance(found, Refused) else take_stored(tx, topic, found)
     return taken if isinstance(taken, Refused) else Done()
 
 
-def _refusal(tx: Transaction, operation: EditOperation) -> Refused | None:
+def refusal_of_edit(tx: Transaction, operation: EditOperation) -> Refused | None:
     if tx.is_expired(operation.not_after_ms):
         text = f"the time to change the message ran out at {operation.not_after_ms}, it is {tx.log_time_ms}"
         return Refused("expired", text)
@@ -245,7 +249,7 @@ def _change_stored(
     if level == found.level and not is_delayed:
         return MessageChanged(topic.name, found.partition.number, level, found.offset, 0)
     refusal = refusal_of_more(tx, topic, 1) if is_delayed else None
-    record = refusal or _take_stored(tx, topic, found, is_stored_again=True)
+    record = refusal or take_stored(tx, topic, found, is_stored_again=True)
     if isinstance(record, Refused):
         return record
     expires_ms = found.batch.expires_ms
@@ -259,7 +263,7 @@ def _change_stored(
     return MessageChanged(topic.name, place.partition, level, place.base_offset, 0)
 
 
-def _take_stored(
+def take_stored(
     tx: Transaction, topic: TopicState, found: StoredMessage, *, is_stored_again: bool = False
 ) -> bytes | Refused:
     """Takes the record out of its level, or says why a consumer prevents it."""

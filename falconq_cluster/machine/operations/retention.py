@@ -117,10 +117,18 @@ def purge(tx: Transaction, operation: Purge) -> Purged | Refused:
                 level.purge(partition.next_offset)
             tx.partition_changed(topic, partition)
     topic.retained_count = topic.retained_bytes = 0
+    _forget_tombstones(tx, topic, topic.tombstone_count)
     tx.state.watch(topic)
     if count:
         tx.events.append(TopicPurged(topic.name, count, size))
     return Purged(count)
+
+
+def _forget_tombstones(tx: Transaction, topic: TopicState, count: int) -> None:
+    """Stops counting tombstones that were trimmed."""
+    if topic.tombstone_count:
+        topic.tombstone_count -= count
+        tx.put(keys.topic_key(topic.name), topic.row())
 
 
 def apply_retention(tx: Transaction, operation: ApplyRetention) -> None:
@@ -347,6 +355,9 @@ class Trimming:
         before = max(level.trimmed_to - batch.base, 0)
         count = min(count, batch.record_count - before)
         size = batch.size_of(before, before + count)
+        if batch.is_cancelled and self._topic.tombstone_count:
+            _forget_tombstones(self._tx, self._topic, count)
+            self._work.batches_left -= 1  # The topic's row is one more key.
         level.trimmed_count += count
         level.trimmed_bytes += size
         level.trimmed_base, level.trimmed_to = batch.base, batch.base + before + count

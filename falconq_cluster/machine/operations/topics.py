@@ -349,7 +349,7 @@ def _listed(levels: Sequence[str]) -> str:
 def dead_letter_count(state: State, topic: TopicState) -> int:
     """Number of messages in its dead-letter topic."""
     found = None if topic.is_dead_letters else state.topics.get(dead_letter_topic(topic.name, topic.config))
-    return found.retained_count if found is not None and found.is_dead_letters else 0
+    return found.retained_count - found.tombstone_count if found is not None and found.is_dead_letters else 0
 
 
 def _answer(tx: Transaction, topic: TopicState, *, is_new: bool) -> TopicSet:

@@ -142,7 +142,8 @@ class TopicState:
     redrive: RedriveRow = field(default_factory=RedriveRow)
     quotas: Quotas = NO_QUOTAS
     purged_to: bytes = b""
-    """These six are as in `rows.TopicRow`."""
+    tombstone_count: int = 0
+    """These seven are as in `rows.TopicRow`."""
     retained_count: int = 0
     retained_bytes: int = 0
     """Both are totals over all levels and partitions."""
@@ -174,6 +175,7 @@ class TopicState:
             self.redrive,
             self.quotas,
             self.purged_to,
+            self.tombstone_count,
         )
 
     def configure(self, config: TopicConfig, version: int) -> None:
@@ -291,6 +293,7 @@ def read_state(reader: Reader) -> State:
         topic.is_dead_letters = row.is_dead_letters
         topic.redrive_left, topic.redrive_to, topic.redrive = row.redrive_left, row.redrive_to, row.redrive
         topic.quotas, topic.purged_to = row.quotas, row.purged_to
+        topic.tombstone_count = row.tombstone_count
         state.topics[topic.name] = topics[topic.number] = topic
     for key, value in reader.scan(keys.DELETION, keys.prefix_end(keys.DELETION)):
         deletion = decode_row(value, DeletionRow)

@@ -16,8 +16,8 @@ import msgspec
 from falconq_cluster.errors import CorruptionError
 from falconq_cluster.machine.commands.deliver import Range
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.keys import RecordBatch
-from falconq_cluster.machine.format.records import as_json, iter_records, read_batch_header
+from falconq_cluster.machine.format.keys import RecordBatch, Waiting
+from falconq_cluster.machine.format.records import as_json, iter_records, read_batch_header, skip_records
 from falconq_cluster.machine.format.rows import DelayedRow, PlacedRow, decode_row
 from falconq_cluster.machine.operations.delayed.scheduled import find_waiting
 from falconq_cluster.machine.operations.edit import find_placed
@@ -199,23 +199,37 @@ class MessageViews:
         waiting = find_waiting(self._last_key, topic, log_index, number)
         if waiting is None:
             return None
+        return next(self._members(waiting, number), None)
+
+    def delayed_from(self, name: str, log_index: int, number: int) -> Iterator[MessageView]:
+        """The topic's delayed messages from this id on, in the order of their ids. The topic must exist."""
+        topic = self._state.topics[name]
+        log_index, number = min(log_index, keys.INDEX_MAX), min(number, keys.NUMBER_MAX)
+        if (first := find_waiting(self._last_key, topic, log_index, number)) is not None:
+            yield from self._members(first, number)
+        start = max(keys.ids_range(keys.DELAYED, topic.number, log_index, number)[1], topic.purged_to)
+        stop = keys.ids_range(keys.DELAYED, topic.number + 1, 0, 0)[0]
+        for waiting in map(keys.read_delayed_key, self._reader.scan_keys(start, stop)):
+            yield from self._members(waiting, waiting.first_id)
+
+    def _members(self, waiting: Waiting, first: int) -> Iterator[MessageView]:
+        """The messages of a delayed group, from the one with this number on."""
         row = decode_row(self._get(keys.delayed_key(waiting)), DelayedRow)
-        for place, record in enumerate(map(as_json, iter_records(row.records)), start=waiting.first_id):
-            if place == number:
-                shown = DeliveredMessage(
-                    id=f"{log_index}.{number}",
-                    message=record.message,
-                    level=row.level,
-                    offset=-1,
-                    partition=row.partition,
-                    timestamp_ms=0,
-                    headers=record.headers,
-                    key=record.key,
-                )
-                expires_ms = waiting.due_ms + row.ttl_ms if row.ttl_ms else 0
-                waits = ConsumersPart("", "delayed", None, 0, waiting.due_ms)
-                return MessageView(shown, waiting.due_ms, expires_ms, waits, [], has_more=False)
-        return None
+        expires_ms = waiting.due_ms + row.ttl_ms if row.ttl_ms else 0
+        waits = ConsumersPart("", "delayed", None, 0, waiting.due_ms)
+        records = iter_records(row.records[skip_records(row.records, 0, first - waiting.first_id) :])
+        for number, record in enumerate(map(as_json, records), start=first):
+            shown = DeliveredMessage(
+                id=f"{waiting.log_index}.{number}",
+                message=record.message,
+                level=row.level,
+                offset=-1,
+                partition=row.partition,
+                timestamp_ms=0,
+                headers=record.headers,
+                key=record.key,
+            )
+            yield MessageView(shown, waiting.due_ms, expires_ms, waits, [], has_more=False)
 
 
 def _level(topic: TopicState, place: MessagePosition) -> LevelState | None:

@@ -18,6 +18,7 @@ from falconq_cluster.broker.api.dead_letters import (
     RedriveInfo,
     RedriveRequest,
 )
+from falconq_cluster.broker.api.message import ExplainedMessage, MessageId
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.consumers import ConsumerConfig, with_consumer_settings
 from falconq_cluster.machine.views.consumers import ConsumerView
@@ -121,6 +122,15 @@ class RecordingConsumers:
             following=(4, 1) if request.limit < len(LETTERS) else None,
             index=24,
         )
+
+    async def redrive_message(self, topic: str, message: MessageId, *, deadline_ms: int) -> RedriveInfo:
+        del deadline_ms
+        self._take("redrive", topic, str(message))
+        return RedriveInfo(topic=topic, dead_letter_topic=f"{topic}.dead", count=1, index=23)
+
+    def delayed_messages(self, topic: str, after: MessageId | None, limit: int) -> tuple[list[ExplainedMessage], bool]:
+        self._take("delayed", topic, after, limit)
+        return [], False
 
     async def redrive(self, request: RedriveRequest) -> RedriveInfo:
         self._take("redrive", request.topic, request.count_max, request.rate)

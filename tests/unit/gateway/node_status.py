@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable
 from dataclasses import dataclass, field
 
+from falconq_cluster.broker.api.activity import Activity
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.ports import ClusterEvent
 
@@ -26,6 +27,7 @@ class SetStatus:
     is_live: bool = True
     why_needed: list[str] = field(default_factory=list)
     backup_parts: Iterable[bytes] = (b"all ", b"of it")
+    sample: Activity = field(default_factory=lambda: Activity(TIME_MS))
     takes_over: bool = True
     """Whether a member that shall lead does."""
     asked_for: list[tuple[str | None, ...]] = field(default_factory=list)
@@ -62,6 +64,9 @@ class SetStatus:
     @property
     def events_count(self) -> int:
         return len(self.seen)
+
+    def activity(self) -> Activity:
+        return self.sample
 
     def quota_refused(self, quota: str) -> None:
         pass

@@ -37,6 +37,7 @@ REPEATS = [
     (Sent("POST", f"{TOPIC}/consumers/c/pause"), SAME),
     (Sent("POST", f"{TOPIC}/consumers/c/resume"), SAME),
     (Sent("POST", f"{TOPIC}/dead-letters:redrive"), "count"),
+    (Sent("POST", f"{TOPIC}/dead-letters/LETTER/redrive"), "message_not_found"),
     (Sent("POST", f"{TOPIC}/consumers/c/ack", {"ack": ["LEASE"]}), "lease_lost"),
     (Sent("POST", "/v1/cluster/leader", {"to": "n3"}), SAME),
     (Sent("POST", "/v1/cluster/members", {"id": "n4", "address": "10.0.0.4:7000"}), SAME),
@@ -61,13 +62,15 @@ OTHER_EACH_TIME = {("POST", "/v1/pull")}
 async def prepared() -> tuple[Http, dict[str, str]]:
     """A topic with messages, one of them in flight and one a dead letter; what requests need to know of them."""
     http = Http()
+    http.upgrade()
     ids = [(await http.ask(Sent("POST", f"{TOPIC}/messages", {"message": number})))["id"] for number in range(4)]
     first, second = (await http.ask(Sent("POST", PULL, {"max": 2})))["deliveries"]
     rejected = await http.ask(Sent("POST", f"{TOPIC}/consumers/c/ack", {"reject": [{"id": first["lease"]["id"]}]}))
     assert rejected["ok"] == 1
     await http.ask(Sent("POST", "/v1/tokens", {"name": "known", "roles": ["consume:t"]}))
     version = (await http.ask(Sent("GET", TOPIC)))["version"]
-    return http, {"MESSAGE": ids[3], "LEASE": second["lease"]["id"], "VERSION": f'"{version}"'}
+    [letter] = (await http.ask(Sent("GET", f"{TOPIC}/dead-letters")))["deadLetters"]
+    return http, {"MESSAGE": ids[3], "LETTER": letter["id"], "LEASE": second["lease"]["id"], "VERSION": f'"{version}"'}
 
 
 def filled(sent: Sent, known: dict[str, str]) -> Sent:

@@ -35,6 +35,7 @@ from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.times import rfc3339
 from falconq_cluster.gateway.routes.consistency import CONSISTENCY, large_read, next_page, wait_min_index
+from falconq_cluster.gateway.routes.messages import read_message_id
 from falconq_cluster.machine.operations.dead_letters.redrive import RATE_MAX
 
 READ = ("GET", "HEAD")
@@ -145,6 +146,17 @@ REDRIVE = HttpOperation(
     replies=(HttpReply(text="The dead letters are moved.", body=RedrivenAnswer),),
     problems=("topic_not_found", *PROBLEMS_OF_WRITES),
 )
+REDRIVE_ONE = HttpOperation(
+    id="redriveDeadLetter",
+    summary="Redrive one dead letter",
+    tag="Consumers",
+    role=Role.MANAGE,
+    text="The id is that of the list of dead letters. The message is delivered to all consumers of the topic. A dead "
+    "letter that a consumer of the dead-letter topic has received can be redriven only together with the others.",
+    headers=(MIN_INDEX,),
+    replies=(HttpReply(text="The dead letter is moved.", body=RedrivenAnswer),),
+    problems=("topic_not_found", "message_not_found", "already_delivered", *PROBLEMS_OF_WRITES),
+)
 _REDRIVE_EXAMPLE = '{"max": 100, "rate": 10}'
 _NULL = msgspec.Raw(b"null")
 
@@ -162,6 +174,7 @@ class DeadLetterRoutes:
         return [
             Route(READ, "/v1/topics/{topic}/dead-letters", self.listed, LIST),
             Route(("POST",), "/v1/topics/{topic}/dead-letters:redrive", self.redrive, REDRIVE),
+            Route(("POST",), "/v1/topics/{topic}/dead-letters/{id}/redrive", self.redrive_one, REDRIVE_ONE),
         ]
 
     async def listed(self, call: Request) -> Response:
@@ -194,6 +207,17 @@ class DeadLetterRoutes:
         info = await self._service.redrive(
             RedriveRequest(topic=topic, count_max=body.count, rate=body.rate or 0, deadline_ms=call.deadline_ms)
         )
+        answer = RedrivenAnswer(REDRIVEN, info.topic, info.dead_letter_topic, info.count)
+        return Response(encode(answer), index=info.index)
+
+    async def redrive_one(self, call: Request) -> Response:
+        """Moves one dead letter back to its topic."""
+        Query(call.query, ())
+        topic, message = read_name(call.topic, "topic"), read_message_id(call.variable("id"))
+        if await call.body():
+            raise bad_field("body", "one dead letter is redriven without a body; send an empty one")
+        await wait_min_index(self._service, call)
+        info = await self._service.redrive_message(topic, message, deadline_ms=call.deadline_ms)
         answer = RedrivenAnswer(REDRIVEN, info.topic, info.dead_letter_topic, info.count)
         return Response(encode(answer), index=info.index)
 

@@ -14,9 +14,10 @@ from msgspec.structs import replace
 
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.consumers import NOTHING, Redrive, Redriven
+from falconq_cluster.machine.commands.edit import RedriveMessage
 from falconq_cluster.machine.events import LeftUndone
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.records import pack_record
+from falconq_cluster.machine.format.records import Record, pack_record
 from falconq_cluster.machine.format.rows import RedriveRow
 from falconq_cluster.machine.operations.dead_letters.dead_letters import (
     CONSUMER,
@@ -27,6 +28,7 @@ from falconq_cluster.machine.operations.dead_letters.dead_letters import (
     without_marks,
     write_headers,
 )
+from falconq_cluster.machine.operations.edit import find_stored, not_found, refusal_of_edit, take_stored
 from falconq_cluster.machine.operations.quotas import refusal_of_moved
 from falconq_cluster.machine.operations.retention import Trimming
 from falconq_cluster.machine.settings import dead_letter_topic
@@ -58,7 +60,7 @@ def redrive(tx: Transaction, operation: Redrive) -> Redriven | Refused:
     dead_topic = tx.state.topics.get(name)
     if dead_topic is None or not dead_topic.is_dead_letters:
         return Redriven(topic.name, name, 0)
-    waiting = dead_topic.retained_count
+    waiting = dead_topic.retained_count - dead_topic.tombstone_count
     count = 0 if operation.count_max == NOTHING else min(operation.count_max or waiting, waiting)
     if count and (refusal := refusal_of_moved(tx, topic, 1)) is not None:
         return refusal
@@ -69,6 +71,30 @@ def redrive(tx: Transaction, operation: Redrive) -> Redriven | Refused:
         if dead_topic.redrive_left:
             tx.events.append(LeftUndone((), (name,)))
     return Redriven(topic.name, name, count)
+
+
+def redrive_message(tx: Transaction, operation: RedriveMessage) -> Redriven | Refused:
+    """Moves one dead letter back and leaves a tombstone at its offset, or changes nothing."""
+    if (refusal := refusal_of_edit(tx, operation)) is not None:
+        return refusal
+    topic = tx.state.topics[operation.topic]
+    dead_topic = tx.state.topics.get(dead_letter_topic(topic.name, topic.config))
+    if dead_topic is None or not dead_topic.is_dead_letters:
+        return not_found(operation, "it has no dead letters")
+    found = find_stored(tx, dead_topic, operation)
+    if isinstance(found, Refused):
+        return found
+    mover, level = Mover(tx), found.partition.levels[found.level]
+    if not mover.has_room_for(level, found.batch.base, found.offset, is_first_free=True):
+        return Refused("overloaded", "many dead letters are being moved at this moment; retry a little later")
+    record = mover.read(level, found.batch.base, found.offset).record
+    origin, partition, packed = _returning(tx, dead_topic, record, topic.name)
+    taken = refusal_of_moved(tx, origin, len(packed)) or take_stored(tx, dead_topic, found)
+    if isinstance(taken, Refused):
+        return taken
+    mover.add(origin, partition, min(found.level, len(origin.config.levels) - 1), packed)
+    mover.close()
+    return Redriven(topic.name, dead_topic.name, 1)
 
 
 def redrive_wait_ms(dead_topic: TopicState, elapsed_ms: int) -> int:
@@ -138,19 +164,24 @@ def _move(
 ) -> bool:
     """False if the dead letter does not fit into its topic's quota, which ends the redrive."""
     record = mover.read(level, base, offset).record
-    headers = read_headers(record.headers)
-    origin = tx.state.topics.get(headers.get(TOPIC, ""))
-    if origin is None or origin is dead_topic or _is_foreign(tx, origin, dead_topic):
-        origin = tx.state.topics[dead_topic.redrive_to]
-    partition = _known_partition(origin, headers.get(PARTITION, ""))
-    kept = without_marks(headers)
-    if CONSUMER in headers:
-        kept[CONSUMER] = headers[CONSUMER]
-    packed = pack_record(record.message, record.key, write_headers(kept))
+    origin, partition, packed = _returning(tx, dead_topic, record, dead_topic.redrive_to)
     if refusal_of_moved(tx, origin, mover.bytes_for(origin) + len(packed)) is not None:
         return False
     mover.add(origin, partition, min(number, len(origin.config.levels) - 1), packed)
     return True
+
+
+def _returning(tx: Transaction, dead_topic: TopicState, record: Record, fallback: str) -> tuple[TopicState, int, bytes]:
+    """The topic, partition and packed record with which a dead letter returns; without an origin, to `fallback`."""
+    headers = read_headers(record.headers)
+    origin = tx.state.topics.get(headers.get(TOPIC, ""))
+    if origin is None or origin is dead_topic or _is_foreign(tx, origin, dead_topic):
+        origin = tx.state.topics[fallback]
+    partition = _known_partition(origin, headers.get(PARTITION, ""))
+    kept = without_marks(headers)
+    if CONSUMER in headers:
+        kept[CONSUMER] = headers[CONSUMER]
+    return origin, partition, pack_record(record.message, record.key, write_headers(kept))
 
 
 def _is_foreign(tx: Transaction, origin: TopicState, dead_topic: TopicState) -> bool:

@@ -1,0 +1,117 @@
+"""The activity of all topics and consumers: their counts, rates and recent history, as node/activity.py samples it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Literal, NamedTuple
+
+import msgspec
+
+HISTORY_MS = 15 * 60_000
+RATE_WINDOW_MS = 30_000
+"""Current rates are means over this time."""
+SILENCE_MS = 60_000
+"""A consumer has no workers after this time without a pull, and is stalled after this time without progress."""
+
+Status = Literal["no_workers", "stalled", "falling_behind", "paused", "catching_up", "keeping_up"]
+SeriesName = tuple[str, str]
+"""(topic, consumer); the consumer is empty for the topic as a whole."""
+
+
+class Flow(msgspec.Struct, frozen=True, gc=False):
+    """Messages that moved in some period, and the change of the backlog in it."""
+
+    published: int = 0
+    delivered: int = 0
+    acked: int = 0
+    backlog: int = 0
+
+    def __add__(self, other: Flow) -> Flow:
+        return Flow(
+            self.published + other.published,
+            self.delivered + other.delivered,
+            self.acked + other.acked,
+            self.backlog + other.backlog,
+        )
+
+    def __neg__(self) -> Flow:
+        return Flow(-self.published, -self.delivered, -self.acked, -self.backlog)
+
+
+class Rates(NamedTuple):
+    """Messages per second. `backlog` is the growth of the backlog, and is negative while it shrinks."""
+
+    published: float = 0
+    delivered: float = 0
+    acked: float = 0
+    backlog: float = 0
+
+
+NO_FLOW = Flow()
+NO_RATES = Rates()
+
+
+@dataclass(slots=True, eq=False)
+class Series:
+    """What topics and consumers have in common."""
+
+    name: SeriesName
+    rates: Rates = NO_RATES
+    backlog: int = 0
+    """Messages that wait for their first delivery or for a retry."""
+    in_flight: int = 0
+    incomplete_until_ms: int = 0
+    """The history lacks some of this series until this wall time, because too many others were busy."""
+
+
+@dataclass(slots=True, eq=False)
+class ConsumerActivity(Series):
+    """One consumer."""
+
+    status: Status = "no_workers"
+    needs_attention: bool = False
+    pulled_ms: int | None = None
+    """Wall time at which a worker last pulled or waited, on any node; None if none ever did."""
+    catch_up_ms: int | None = None
+    """Time until the backlog is gone at the current rates; None unless the status is `catching_up`."""
+
+
+@dataclass(slots=True, eq=False)
+class TopicActivity(Series):
+    """One topic. Its deliveries, acknowledgements, backlog and messages in flight are the sums over its consumers."""
+
+    holds_dead_letters: bool = False
+    partitions: int = 1
+    stored: int = 0
+    stored_bytes: int = 0
+    delayed: int = 0
+    dead_letters: int = 0
+    dead_letter_topic: str = ""
+    """Topic that holds its dead letters; several topics may share one."""
+    consumers: Sequence[ConsumerActivity] = ()
+    attention_count: int = 0
+    """Consumers that need attention."""
+
+
+class Interval(NamedTuple):
+    """One step of the history."""
+
+    end_ms: int
+    """Wall time."""
+    duration_ms: int
+    total: Flow
+    flows: Mapping[SeriesName, Flow]
+    """A series in which nothing moved is absent."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Activity:
+    """One complete sample. Topics and consumers are sorted by name, and the next sample updates them in place."""
+
+    read_ms: int
+    """Wall time."""
+    topics: Sequence[TopicActivity] = ()
+    consumers: Sequence[ConsumerActivity] = ()
+    history: Sequence[Interval] = ()
+    """The oldest interval comes first; the last one ends at `read_ms`."""

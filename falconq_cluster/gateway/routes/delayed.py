@@ -1,0 +1,79 @@
+"""The route that lists a topic's delayed messages."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+from falconq_cluster.auth.roles import Role
+from falconq_cluster.errors import FalconQError, bad_field, quoted
+from falconq_cluster.gateway.declarations import (
+    MESSAGE_ID_PATTERN,
+    MIN_INDEX,
+    PROBLEMS_OF_READS,
+    HttpOperation,
+    HttpReply,
+    Number,
+    Text,
+    describe,
+)
+from falconq_cluster.gateway.http.gate import LoadGate
+from falconq_cluster.gateway.http.routing import Request, Response, Route
+from falconq_cluster.gateway.parsing.fields import read_name
+from falconq_cluster.gateway.parsing.query import Query
+from falconq_cluster.gateway.ports import Service
+from falconq_cluster.gateway.rendering.answers import encode
+from falconq_cluster.gateway.routes.consistency import CONSISTENCY, large_read, next_page
+from falconq_cluster.gateway.routes.messages import ExplainedMessageAnswer, read_message_id, shown_message
+
+
+class DelayedPage(msgspec.Struct, frozen=True):
+    """One page of delayed messages, in the order in which they were published."""
+
+    messages: Annotated[
+        list[ExplainedMessageAnswer], describe("The messages; there can be fewer than `max` even if more follow.")
+    ]
+    next: Annotated[str | None, describe("Value of `after` for the next page; null on the last page.")]
+
+
+MAX = Number(name="max", text="Maximum number of messages in the response.", least=1, most=500, default=100)
+AFTER = Text(name="after", text="`next` of the previous page.", pattern=f"^{MESSAGE_ID_PATTERN}$")
+LIST = HttpOperation(
+    id="listDelayedMessages",
+    summary="List the delayed messages of a topic",
+    tag="Messages",
+    role=Role.CONSUME,
+    has_large_answers=True,
+    parameters=(MAX, AFTER, CONSISTENCY),
+    headers=(MIN_INDEX,),
+    replies=(HttpReply(text="One page.", body=DelayedPage, headers=("Link",)),),
+    problems=("topic_not_found", *PROBLEMS_OF_READS),
+)
+
+
+class DelayedRoutes:
+    """Reads delayed messages through the broker."""
+
+    def __init__(self, service: Service, gate: LoadGate) -> None:
+        self._service = service
+        self._gate = gate
+
+    def routes(self) -> list[Route]:
+        return [Route(("GET", "HEAD"), "/v1/topics/{topic}/delayed-messages", self.listed, LIST)]
+
+    async def listed(self, call: Request) -> Response:
+        topic, query = read_name(call.topic, "topic"), Query(call.query, call.operation.parameters)
+        limit, text = query.number_or_default(MAX), query.text(AFTER)
+        try:
+            after = None if text is None else read_message_id(text)
+        except FalconQError:
+            detail = f"parameter 'after' is {quoted(text or '')}; copy it from 'next' of the previous page"
+            raise bad_field("after", detail) from None
+        async with large_read(self._service, self._gate, call, query, limit):
+            page, has_more = self._service.delayed_messages(topic, after, limit)
+            body = encode(DelayedPage([shown_message(each) for each in page], page[-1].id if has_more else None))
+        if not has_more:
+            return Response(body)
+        following: dict[str, int | str] = {MAX.name: limit, AFTER.name: page[-1].id}
+        return Response(body, headers=next_page(f"/v1/topics/{topic}/delayed-messages", following, query))

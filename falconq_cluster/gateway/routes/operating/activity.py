@@ -1,0 +1,336 @@
+"""Routes that show what all topics and consumers are doing: totals with their history, and lists with the worst first.
+
+They read the node's latest sample (node/activity.py). A caller sees only the topics of its token, in totals too, and
+the numbers of consumers only with the role `consume`. Long lists are read in steps, one request at a time, and a
+response is built once for each sample and caller.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+from bisect import bisect_left
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+from operator import attrgetter, itemgetter
+from typing import Any, TypeVar, get_args
+
+from falconq_cluster.auth.caller import Caller
+from falconq_cluster.auth.roles import GRANTED_ROLES, Role
+from falconq_cluster.broker.api.activity import (
+    NO_FLOW,
+    Activity,
+    ConsumerActivity,
+    Flow,
+    Interval,
+    Series,
+    Status,
+    TopicActivity,
+)
+from falconq_cluster.clock import Clock
+from falconq_cluster.errors import FalconQError, bad_field
+from falconq_cluster.gateway.declarations import Choice, HttpOperation, HttpReply, Name, Number, Text
+from falconq_cluster.gateway.http.routing import Request, Response, Route
+from falconq_cluster.gateway.parsing.query import Query
+from falconq_cluster.gateway.ports import NodeStatus, Service
+from falconq_cluster.gateway.rendering.answers import encode
+from falconq_cluster.gateway.rendering.times import rfc3339
+from falconq_cluster.gateway.routes.operating.activity_shapes import (
+    ActivityCounts,
+    ActivityPoint,
+    ActivityReport,
+    ConsumerActivityPage,
+    ConsumerActivityRow,
+    TopicActivityPage,
+    TopicActivityRow,
+)
+
+T = TypeVar("T")
+S = TypeVar("S", bound=Series)
+
+READ = ("GET", "HEAD")
+STEP_ROWS = 500
+"""Rows that one loop iteration reads: about a millisecond."""
+CACHED_MAX = 64
+POINT_MS_MIN = 2500
+"""The rates of a shorter interval are too noisy to show."""
+
+TOPIC_SORTS: Mapping[str, Callable[[ActivityCounts], Any]] = {
+    "worst": lambda row: (row.needing_attention > 0, row.backlog, row.dead_letters, row.publish_rate, row.stored),
+    "publishRate": attrgetter("publish_rate"),
+    "deliveryRate": attrgetter("delivery_rate"),
+    "ackRate": attrgetter("ack_rate"),
+    "backlog": attrgetter("backlog"),
+    "stored": attrgetter("stored"),
+    "storedBytes": attrgetter("stored_bytes"),
+    "delayed": attrgetter("delayed"),
+    "deadLetters": attrgetter("dead_letters"),
+    "consumers": attrgetter("consumers"),
+}
+CONSUMER_SORTS: Mapping[str, Callable[[ConsumerActivity], Any]] = {
+    "worst": attrgetter("needs_attention", "backlog", "rates.acked"),
+    "name": attrgetter("name"),
+    "backlog": attrgetter("backlog"),
+    "inFlight": attrgetter("in_flight"),
+    "deliveryRate": attrgetter("rates.delivered"),
+    "ackRate": attrgetter("rates.acked"),
+    "lastPullAt": lambda row: row.pulled_ms or 0,
+}
+
+TOPIC = Name(name="topic", text="Show only this topic.")
+CONSUMER = Name(name="consumer", text="Show only this consumer of `topic`.")
+FILTER = Text(name="filter", text="Show only names that contain each of these words, in upper or lower case.")
+STATUS = Choice(
+    name="status", text="Show only consumers in this state.", choices=("any", "needs_attention", *get_args(Status))
+)
+_SORT = "Field to sort by; `worst` begins with what needs attention, and then goes by backlog."
+TOPIC_SORT = Choice(name="sort", text=_SORT, choices=(*TOPIC_SORTS, "name"))
+CONSUMER_SORT = Choice(name="sort", text=_SORT, choices=tuple(CONSUMER_SORTS))
+ORDER = Choice(name="order", text="Direction of the sort; equal rows are sorted by name.", choices=("desc", "asc"))
+OFFSET = Number(name="offset", text="Number of rows to skip.", most=2**31 - 1, default=0)
+MAX = Number(name="max", text="Maximum number of rows in the response.", least=1, most=100, default=25)
+
+ACTIVITY = HttpOperation(
+    id="getActivity",
+    summary="Get totals and rates, with the last 15 minutes",
+    tag="Operations",
+    role=Role.ANY,
+    text="The totals cover all topics that the token may see. The node reads them every second, and less often if "
+    "there are thousands of topics. A topic or consumer that is unknown has totals of zero.",
+    parameters=(TOPIC, CONSUMER),
+    replies=(HttpReply(text="The totals and their history.", body=ActivityReport),),
+)
+TOPICS = HttpOperation(
+    id="listTopicActivity",
+    summary="List topics with their rates, the worst first",
+    tag="Operations",
+    role=Role.ANY,
+    parameters=(FILTER, TOPIC_SORT, ORDER, OFFSET, MAX),
+    replies=(HttpReply(text="One page.", body=TopicActivityPage),),
+)
+CONSUMERS = HttpOperation(
+    id="listConsumerActivity",
+    summary="List consumers with their rates, the worst first",
+    tag="Operations",
+    role=Role.ANY,
+    text="The list has the consumers of all topics for which the token has the role `consume`.",
+    parameters=(TOPIC, CONSUMER, FILTER, STATUS, CONSUMER_SORT, ORDER, OFFSET, MAX),
+    replies=(HttpReply(text="One page.", body=ConsumerActivityPage),),
+)
+
+Build = Callable[[Activity, Caller, Query], Awaitable[object]]
+
+
+class ActivityRoutes:
+    """Serves the samples of one node."""
+
+    def __init__(self, service: Service, node: NodeStatus, clock: Clock) -> None:
+        self._service = service
+        self._node = node
+        self._clock = clock
+        self._turn = asyncio.Lock()
+        """Without it, the steps of all waiting requests would add up in each loop iteration."""
+        self._sample: Activity | None = None
+        self._responses: dict[tuple[Caller, str, str], bytes] = {}
+        """(caller, operation, query) -> the body for `_sample`."""
+
+    def routes(self) -> list[Route]:
+        return [
+            Route(READ, "/v1/cluster/activity", partial(self._respond, _report), ACTIVITY),
+            Route(READ, "/v1/cluster/topics", partial(self._respond, _topics), TOPICS),
+            Route(READ, "/v1/cluster/consumers", partial(self._respond, self._consumers), CONSUMERS),
+        ]
+
+    async def _respond(self, build: Build, call: Request) -> Response:
+        query, key = Query(call.query, call.operation.parameters), (call.caller, call.operation.id, call.query)
+        try:
+            async with asyncio.timeout((call.deadline_ms - self._clock.monotonic_ms()) / 1000), self._turn:
+                sample = self._node.activity()
+                if sample is not self._sample or len(self._responses) > CACHED_MAX:
+                    self._sample, self._responses = sample, {}
+                if key not in self._responses:
+                    self._responses[key] = encode(await build(sample, call.caller, query))
+                return Response(self._responses[key])
+        except TimeoutError:
+            raise FalconQError("overloaded", "the activity was not read in time; retry, or use another node") from None
+
+    async def _consumers(self, sample: Activity, caller: Caller, query: Query) -> ConsumerActivityPage:
+        status, words = query.choice(STATUS), _words(query)
+
+        def is_shown(row: ConsumerActivity) -> bool:
+            is_wanted = status in ("any", row.status) or (status == "needs_attention" and row.needs_attention)
+            return is_wanted and caller.may(Role.CONSUME, row.name[0]) and _matches(row, words)
+
+        topics, consumers = _selected(sample, query)
+        if consumers is None:
+            consumers = sample.consumers if topics is sample.topics else topics[0].consumers if topics else ()
+        page, total = await _page(consumers, is_shown, CONSUMER_SORTS[query.choice(CONSUMER_SORT)], query)
+        return ConsumerActivityPage([await self._consumer(row) for row in page], total)
+
+    async def _consumer(self, row: ConsumerActivity) -> ConsumerActivityRow:
+        oldest_age_ms = None
+        if row.backlog:
+            await asyncio.sleep(0)  # The age is read from the store, once for each partition and priority.
+            with suppress(FalconQError):  # The consumer was deleted after the sample.
+                info = await self._service.consumer(*row.name)
+                ages = (max(info.log_time_ms - at_ms, 0) for at_ms in info.view.oldest_ms if at_ms is not None)
+                oldest_age_ms = max(ages, default=None)
+        return ConsumerActivityRow(
+            topic=row.name[0],
+            consumer=row.name[1],
+            status=row.status,
+            needs_attention=row.needs_attention,
+            backlog=row.backlog,
+            in_flight=row.in_flight,
+            delivery_rate=row.rates.delivered,
+            ack_rate=row.rates.acked,
+            backlog_rate=row.rates.backlog,
+            catch_up_ms=row.catch_up_ms,
+            last_pull_at=None if row.pulled_ms is None else rfc3339(row.pulled_ms),
+            oldest_age_ms=oldest_age_ms,
+        )
+
+
+async def _topics(sample: Activity, caller: Caller, query: Query) -> TopicActivityPage:
+    words, sort = _words(query), TOPIC_SORTS.get(query.choice(TOPIC_SORT))
+
+    def counts(row: TopicActivity) -> ActivityCounts:
+        return _add(ActivityCounts(dead_letters=row.dead_letters), row, caller)
+
+    page, total = await _page(
+        sample.topics,
+        lambda row: caller.sees(row.name[0]) and _matches(row, words),
+        lambda row: row.name if sort is None else sort(counts(row)),
+        query,
+    )
+    rows = [TopicActivityRow(row.name[0], row.partitions, row.holds_dead_letters, counts(row)) for row in page]
+    return TopicActivityPage(rows, total)
+
+
+async def _report(sample: Activity, caller: Caller, query: Query) -> ActivityReport:
+    topics, consumers = _selected(sample, query)
+    totals, incomplete_until_ms = ActivityCounts(), 0
+    if consumers is None:
+        dead_letters: dict[str, int] = {}  # Topics that share a dead-letter topic must not count it twice.
+        async for step in _steps(topics):
+            for topic in step:
+                if caller.sees(topic.name[0]):
+                    _add(totals, topic, caller)
+                    dead_letters[topic.dead_letter_topic] = topic.dead_letters
+                    incomplete_until_ms = max(incomplete_until_ms, topic.incomplete_until_ms)
+        totals.dead_letters = sum(dead_letters.values())
+    elif consumers and caller.may(Role.CONSUME, consumers[0].name[0]):
+        _add_consumers(totals, consumers[0], 1, consumers[0].needs_attention)
+        totals.publish_rate, incomplete_until_ms = consumers[0].rates.published, consumers[0].incomplete_until_ms
+    name = query.name(TOPIC), query.name(CONSUMER)
+    is_everything = name[0] is None and "*" in caller.topics(Role.CONSUME)
+    points, backlog = [], totals.backlog
+    for interval in reversed(sample.history):
+        flow = interval.total if is_everything else await _visible_flow(interval, caller, *name)
+        if interval.duration_ms >= POINT_MS_MIN:
+            points.append(_point(interval, flow, max(backlog, 0)))
+        backlog -= flow.backlog
+    return ActivityReport(
+        read_at=rfc3339(sample.read_ms),
+        totals=totals,
+        history=points[::-1],
+        history_complete=is_everything or incomplete_until_ms <= sample.read_ms,
+        roles={role: list(caller.topics(role)) for role in GRANTED_ROLES},
+    )
+
+
+def _point(interval: Interval, flow: Flow, backlog: int) -> ActivityPoint:
+    def rate(count: int) -> float:
+        return round(1000 * count / interval.duration_ms, 2)
+
+    return ActivityPoint(
+        rfc3339(interval.end_ms), rate(flow.published), rate(flow.delivered), rate(flow.acked), backlog
+    )
+
+
+async def _visible_flow(interval: Interval, caller: Caller, topic: str | None, consumer: str | None) -> Flow:
+    """The flow of one series, or that of all topics, as far as the caller may see it."""
+    names = list(interval.flows) if topic is None else [(topic, consumer or "")]
+    total = NO_FLOW
+    async for step in _steps(names):
+        for name in step:
+            if name[1] == (consumer or "") and (flow := interval.flows.get(name)) is not None:
+                if caller.may(Role.CONSUME, name[0]):
+                    total += flow
+                elif consumer is None and caller.sees(name[0]):
+                    total += Flow(flow.published)
+    return total
+
+
+def _add(totals: ActivityCounts, topic: TopicActivity, caller: Caller) -> ActivityCounts:
+    """Adds what the caller may know of the topic, except for its dead letters."""
+    totals.topics += 1
+    totals.publish_rate += topic.rates.published
+    totals.stored += topic.stored
+    totals.stored_bytes += topic.stored_bytes
+    totals.delayed += topic.delayed
+    if topic.consumers and caller.may(Role.CONSUME, topic.name[0]):
+        _add_consumers(totals, topic, len(topic.consumers), topic.attention_count)
+    return totals
+
+
+def _add_consumers(totals: ActivityCounts, series: Series, count: int, attention_count: int) -> None:
+    totals.delivery_rate += series.rates.delivered
+    totals.ack_rate += series.rates.acked
+    totals.backlog += series.backlog
+    totals.in_flight += series.in_flight
+    totals.consumers += count
+    totals.needing_attention += attention_count
+
+
+def _selected(sample: Activity, query: Query) -> tuple[Sequence[TopicActivity], Sequence[ConsumerActivity] | None]:
+    """The topics that the query selects, and its consumer, if it names one. Raises: bad_request."""
+    topic, consumer = query.name(TOPIC), query.name(CONSUMER)
+    if topic is None:
+        if consumer is not None:
+            raise bad_field("topic", "parameter 'consumer' needs the parameter 'topic'")
+        return sample.topics, None
+    topics = _named(sample.topics, (topic, ""))
+    return topics, None if consumer is None else _named(sample.consumers, (topic, consumer))
+
+
+def _named(rows: Sequence[S], name: tuple[str, str]) -> list[S]:
+    index = bisect_left(rows, name, key=attrgetter("name"))
+    return [row for row in rows[index : index + 1] if row.name == name]
+
+
+def _words(query: Query) -> set[str]:
+    return set((query.text(FILTER) or "").lower().replace("/", " ").split())
+
+
+def _matches(row: Series, words: set[str]) -> bool:
+    if not words:
+        return True
+    name = " ".join(row.name).lower()
+    return all(word in name for word in words)
+
+
+async def _steps(rows: Iterable[T]) -> AsyncIterator[list[T]]:
+    """Yields the rows in parts, each in its own loop iteration."""
+    remaining = iter(rows)
+    while step := list(islice(remaining, STEP_ROWS)):
+        await asyncio.sleep(0)
+        yield step
+
+
+async def _page(
+    rows: Sequence[S], is_shown: Callable[[S], bool], key: Callable[[S], Any], query: Query
+) -> tuple[list[S], int]:
+    """Returns one page of the sorted rows, and the number of rows on all pages. Sorted parts are merged in steps."""
+    offset, limit = query.number_or_default(OFFSET), query.number_or_default(MAX)
+    is_descending, first = query.choice(ORDER) == "desc", itemgetter(0)
+    parts, total = [], 0
+    async for step in _steps(rows):
+        part = sorted([(key(row), row) for row in step if is_shown(row)], key=first, reverse=is_descending)
+        parts.append(part[: offset + limit])
+        total += len(part)
+    merged = islice(heapq.merge(*parts, key=first, reverse=is_descending), offset + limit)
+    ordered = [row async for step in _steps(merged) for _, row in step]
+    return ordered[offset:], total

@@ -1,0 +1,362 @@
+"""Samples the activity of all topics and consumers, and keeps 15 minutes of it.
+
+Every node applies the same log, so the differences between two readings of its state are the rates of the whole
+cluster, and publishing and delivery need not count anything. A consumer has been delivered what its cursors have
+passed, so retries are not counted again. It has acknowledged what is no longer in flight, except for dead letters.
+
+A sample is taken in short steps, each in its own loop iteration. The pause between two samples grows with the time
+that a sample takes, which bounds the share of CPU time however many topics there are.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable, Generator, Iterator, Sequence
+from dataclasses import dataclass, field
+
+from falconq_cluster.broker.api.activity import (
+    HISTORY_MS,
+    NO_FLOW,
+    NO_RATES,
+    RATE_WINDOW_MS,
+    SILENCE_MS,
+    Activity,
+    ConsumerActivity,
+    Flow,
+    Interval,
+    Rates,
+    Series,
+    SeriesName,
+    Status,
+    TopicActivity,
+)
+from falconq_cluster.clock import Clock, Timer, until_tick_ms
+from falconq_cluster.machine.commands.consumers import StartKind
+from falconq_cluster.machine.events import DeadLettered, Event, MessagesExpired
+from falconq_cluster.machine.machine import Machine
+from falconq_cluster.machine.operations.topics import dead_letter_count
+from falconq_cluster.machine.settings import dead_letter_topic
+from falconq_cluster.machine.state.state import ConsumerState, TopicState
+from falconq_cluster.machine.transaction import index_of
+from falconq_cluster.node.workers import Workers
+from falconq_cluster.raft.ports import RaftView
+
+SAMPLED_EVENTS: frozenset[type[Event]] = frozenset((DeadLettered, MessagesExpired))
+PERIOD_MS = 1000
+INTERVAL_MS = 5000
+"""Resolution of the history."""
+PAUSE_FACTOR, WATCHED_PAUSE_FACTOR = 100, 20
+"""Sampling takes at most 1% of a core, and 5% while somebody reads the samples."""
+WATCHED_MS = 15_000
+STEP_WORK = 4000
+"""Work of one loop iteration, counted in cursors: about a millisecond."""
+SERIES_WORK = 25
+"""A topic or consumer costs as much as this many cursors."""
+GRACE_MS = 5000
+"""A consumer keeps up if its backlog is younger than this, or is no more than it acknowledges in this time."""
+
+
+@dataclass(slots=True)
+class _Meter:
+    """Turns the flows of one series into rates."""
+
+    since_ms: int
+    recent: list[tuple[int, Flow]] = field(default_factory=list)
+    """(monotonic time, flow) of the samples within the rate window in which something moved."""
+    total: Flow = NO_FLOW
+
+    def add(self, flow: Flow, now_ms: int, window_start_ms: int) -> Rates:
+        if flow != NO_FLOW:
+            self.recent.append((now_ms, flow))
+            self.total += flow
+        while self.recent and self.recent[0][0] <= window_start_ms:
+            self.total += -self.recent.pop(0)[1]
+        if not self.recent:
+            return NO_RATES
+        total, seconds = self.total, max(now_ms - max(window_start_ms, self.since_ms), PERIOD_MS) / 1000
+        return Rates(
+            total.published / seconds, total.delivered / seconds, total.acked / seconds, total.backlog / seconds
+        )
+
+
+@dataclass(slots=True)
+class _Consumer:
+    """A consumer as it was last read."""
+
+    shown: ConsumerActivity
+    meter: _Meter
+    kept_up_ms: int
+    progress_ms: int
+    """The monotonic times at which it last kept up, and at which it last settled a message or had no backlog."""
+    number: int = 0
+    """A seek gives the consumer another number, and moves its cursors without any delivery."""
+    passed: int = 0
+    held: int = 0
+    used_ms: int = 0
+
+
+@dataclass(slots=True)
+class _Topic:
+    """A topic as it was last read."""
+
+    shown: TopicActivity
+    meter: _Meter
+    number: int = 0
+    accepted: int = 0
+    consumers: dict[str, _Consumer] = field(default_factory=dict)
+
+
+class Sampler:
+    """Reads the state of one node, from `start` to `stop`."""
+
+    def __init__(
+        self, machine: Callable[[], Machine], raft: RaftView, workers: Workers, clock: Clock, series_max: int
+    ) -> None:
+        self._machine, self._raft, self._workers, self._clock = machine, raft, workers, clock
+        self._series_max = series_max
+        self._latest = Activity(clock.wall_ms())
+        self._topics: dict[str, _Topic] = {}
+        self._dead_lettered: Counter[SeriesName] = Counter()
+        self._expired: Counter[str] = Counter()
+        """Both count messages that left a consumer without an acknowledgement, since it was last read."""
+        self._pulls: dict[SeriesName, int] = {}
+        self._times: deque[int] = deque([clock.monotonic_ms()])
+        """Monotonic times of the samples, from the start of the rate window on."""
+        self._wall_ms = clock.wall_ms()
+        self._history: deque[Interval] = deque()
+        self._flows: dict[SeriesName, Flow] = {}
+        self._total = NO_FLOW
+        self._interval_start_ms = self._times[0]
+        """These three describe the interval that is being filled."""
+        self._is_counting = self._was_serving = False
+        """Differences are counted only between two samples of a node that is up to date: a replay is no traffic."""
+        self._read_index = 0
+        self._cost_ns = self._ended_ms = self._watched_until_ms = 0
+        self._timer: Timer | None = None
+
+    def latest(self) -> Activity:
+        """Returns the last complete sample."""
+        self._watched_until_ms = self._clock.monotonic_ms() + WATCHED_MS
+        return self._latest
+
+    def applied(self, events: Sequence[Event]) -> None:
+        """Listens for `SAMPLED_EVENTS`; it is called without events after a snapshot was installed."""
+        if not events:
+            self._is_counting = self._was_serving = False
+        for event in events:
+            if isinstance(event, DeadLettered):
+                self._dead_lettered[event.topic, event.consumer] += event.count
+            elif isinstance(event, MessagesExpired):
+                self._expired[event.topic] += event.count
+
+    def start(self) -> None:
+        """Begins a sample if one is due, and otherwise checks again later."""
+        now_ms = self._clock.monotonic_ms()
+        factor = WATCHED_PAUSE_FACTOR if now_ms < self._watched_until_ms else PAUSE_FACTOR
+        if now_ms >= self._ended_ms + factor * self._cost_ns // 1_000_000:
+            self._cost_ns = 0
+            self._step(self._sample())
+        else:
+            self._wait()
+
+    def stop(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _wait(self) -> None:
+        self._timer = self._clock.call_later(until_tick_ms(self._clock, PERIOD_MS), self.start)
+
+    def _step(self, sample: Iterator[int]) -> None:
+        started_ns, work = self._clock.monotonic_ns(), 0
+        for more in sample:
+            work += more
+            if work >= STEP_WORK:
+                self._timer = self._clock.call_later(0, lambda: self._step(sample))
+                break
+        else:
+            self._ended_ms = self._clock.monotonic_ms()
+            self._wait()
+        self._cost_ns += self._clock.monotonic_ns() - started_ns
+
+    def _sample(self) -> Iterator[int]:
+        """Reads all topics, and yields the work done after each topic and consumer. Entries are applied in between."""
+        now_ms, self._wall_ms = self._clock.monotonic_ms(), self._clock.wall_ms()
+        self._times.append(now_ms)
+        while self._times[1] <= now_ms - RATE_WINDOW_MS:
+            self._times.popleft()
+        self._is_counting = self._was_serving and self._raft.is_serving
+        self._was_serving = self._raft.is_serving
+        self._pulls = self._workers.take_seen()
+        index, gone, self._topics = self._machine().applied_index, self._topics, {}
+        topics: list[TopicActivity] = []
+        consumers: list[ConsumerActivity] = []
+        for name in list(self._machine().state.topics.sorted_names):
+            if (state := self._machine().state.topics.get(name)) is not None:
+                topic = gone.pop(name, None) or _Topic(TopicActivity((name, "")), _Meter(self._times[-2]))
+                self._topics[name] = topic
+                yield from self._read_topic(topic, state)
+                topics.append(topic.shown)
+                consumers += topic.shown.consumers
+        for topic in gone.values():
+            self._total += self._record(topic.shown, Flow(backlog=-topic.shown.backlog))
+            yield SERIES_WORK
+        self._read_index = index
+        self._latest = Activity(self._wall_ms, topics, consumers, self._intervals(now_ms))
+        self._forget_deleted()
+
+    def _intervals(self, now_ms: int) -> list[Interval]:
+        """Returns the history up to now, and closes the current interval if it is long enough."""
+        current = Interval(self._wall_ms, now_ms - self._interval_start_ms, self._total, self._flows.copy())
+        intervals = [*self._history, current]
+        if current.duration_ms >= INTERVAL_MS - PERIOD_MS // 2:
+            self._history.append(current)
+            self._flows, self._total, self._interval_start_ms = {}, NO_FLOW, now_ms
+            excess_ms = sum(interval.duration_ms for interval in self._history) - HISTORY_MS
+            while excess_ms >= self._history[0].duration_ms:
+                excess_ms -= self._history.popleft().duration_ms
+        return intervals
+
+    def _forget_deleted(self) -> None:
+        topics = self._machine().state.topics
+        for name in [name for name in self._expired if name not in topics or not topics[name].consumers]:
+            del self._expired[name]
+        for name, consumer in list(self._dead_lettered):
+            if name not in topics or consumer not in topics[name].consumers:
+                del self._dead_lettered[name, consumer]
+
+    def _record(self, series: Series, flow: Flow) -> Flow:
+        """Adds the flow to the current interval, if that has room for the series. Returns the flow."""
+        if flow != NO_FLOW:
+            if series.name in self._flows or len(self._flows) < self._series_max:
+                self._flows[series.name] = self._flows.get(series.name, NO_FLOW) + flow
+            else:
+                series.incomplete_until_ms = self._wall_ms + HISTORY_MS
+        return flow
+
+    def _is_new(self, number: int) -> bool:
+        """Whether the topic or consumer with this number was created after the previous sample began."""
+        return index_of(number) > self._read_index
+
+    def _read_topic(self, topic: _Topic, state: TopicState) -> Iterator[int]:
+        shown, published = topic.shown, 0
+        accepted = state.delayed_count + sum([partition.next_offset for partition in state.partitions])
+        if self._is_counting and not state.is_dead_letters:
+            if topic.number == state.number:
+                published = max(accepted - topic.accepted, 0)
+            elif self._is_new(state.number):
+                published = accepted
+        topic.number, topic.accepted = state.number, accepted
+        shown.holds_dead_letters, shown.partitions = state.is_dead_letters, len(state.partitions)
+        shown.stored, shown.stored_bytes = state.retained_count - state.tombstone_count, state.retained_bytes
+        shown.delayed, shown.dead_letters = state.delayed_count, dead_letter_count(self._machine().state, state)
+        shown.dead_letter_topic = dead_letter_topic(state.name, state.config) if shown.dead_letters else ""
+        yield SERIES_WORK + len(state.partitions)
+        flow = NO_FLOW
+        if state.consumers or topic.consumers:
+            flow = yield from self._read_consumers(topic, state, published)
+        if published or flow != NO_FLOW:
+            flow = Flow(published, flow.delivered, flow.acked, flow.backlog)
+            self._total += self._record(shown, flow)
+        shown.rates = topic.meter.add(flow, self._times[-1], self._times[0])
+
+    def _read_consumers(self, topic: _Topic, state: TopicState, published: int) -> Generator[int, None, Flow]:
+        """Returns the flow of all consumers together."""
+        known, topic.consumers = topic.consumers, {}
+        now_ms, total, backlog, in_flight, attention_count = self._times[-1], NO_FLOW, 0, 0, 0
+        consumers: list[ConsumerActivity] = []
+        for name in list(state.consumers.sorted_names):
+            if (current := state.consumers.get(name)) is None:
+                continue
+            consumer = topic.consumers[name] = known.get(name) or _Consumer(
+                ConsumerActivity((state.name, name)), _Meter(self._times[-2]), now_ms, now_ms
+            )
+            flow = self._read_consumer(consumer, state, current, published)
+            if flow != NO_FLOW:
+                total += flow
+            consumers.append(consumer.shown)
+            backlog += consumer.shown.backlog
+            in_flight += consumer.shown.in_flight
+            attention_count += consumer.shown.needs_attention
+            yield SERIES_WORK + len(current.cursors) * len(state.config.levels)
+        shown, change = topic.shown, backlog - topic.shown.backlog if self._is_counting else 0
+        shown.consumers, shown.backlog, shown.in_flight = consumers, backlog, in_flight
+        shown.attention_count = attention_count
+        return Flow(0, total.delivered, total.acked, change)
+
+    def _read_consumer(self, consumer: _Consumer, topic: TopicState, state: ConsumerState, published: int) -> Flow:
+        shown, (passed, lag), held = consumer.shown, _position(topic, state), len(state.in_flight)
+        is_leasing = held > 0 and state.in_flight.is_leased_at(self._raft.elapsed_ms())
+        in_flight = state.in_flight.leased_count if is_leasing else 0
+        backlog, dead_lettered = lag + held - in_flight, self._dead_lettered.pop(shown.name, 0)
+        delivered = settled = 0
+        if self._is_counting and self._is_comparable(consumer, topic, state):
+            delivered, settled = passed - consumer.passed, passed - held - (consumer.passed - consumer.held)
+            if self._expired and (expired := min(self._expired[topic.name], max(settled, 0))):
+                self._expired -= Counter({topic.name: expired})
+                delivered, settled = delivered - expired, settled - expired
+        change = backlog - shown.backlog if self._is_counting else 0
+        flow = self._record(shown, Flow(published, max(delivered, 0), max(settled - dead_lettered, 0), change))
+        self._see_pulls(consumer, state, has_delivered=delivered > 0)
+        consumer.number, consumer.passed, consumer.held = state.number, passed, held
+        shown.backlog, shown.in_flight = backlog, in_flight
+        shown.rates = consumer.meter.add(flow, self._times[-1], self._times[0])
+        if settled > 0 or not backlog:
+            consumer.progress_ms = self._times[-1]
+        self._judge(consumer, is_paused=state.is_paused)
+        return flow
+
+    def _is_comparable(self, consumer: _Consumer, topic: TopicState, state: ConsumerState) -> bool:
+        """Whether the cursors have moved only by deliveries since the last reading, or since they were at zero."""
+        if consumer.number:
+            return consumer.number == state.number
+        return (
+            self._is_new(state.number)
+            and state.config.start.kind is StartKind.EARLIEST
+            and not any(level.trimmed_count for partition in topic.partitions for level in partition.levels)
+        )
+
+    def _see_pulls(self, consumer: _Consumer, state: ConsumerState, *, has_delivered: bool) -> None:
+        shown = consumer.shown
+        shown.pulled_ms = self._wall_ms if has_delivered else self._pulls.get(shown.name, shown.pulled_ms)
+        # The log records a use once a minute, which tells of pulls from before this node started. A creation and a
+        # seek set that time too.
+        if consumer.number:
+            is_used = consumer.number == state.number and consumer.used_ms != state.used_ms
+        else:
+            is_used = state.last_partition >= 0
+        if is_used:
+            shown.pulled_ms = max(shown.pulled_ms or 0, state.used_ms + self._machine().ahead_ms)
+        consumer.used_ms = state.used_ms
+
+    def _judge(self, consumer: _Consumer, *, is_paused: bool) -> None:
+        shown, now_ms = consumer.shown, self._times[-1]
+        if shown.backlog <= shown.rates.acked * GRACE_MS / 1000:
+            consumer.kept_up_ms = now_ms
+        silence_ms = max(SILENCE_MS, 2 * (now_ms - self._times[-2]))
+        has_pulled = shown.pulled_ms is not None and self._wall_ms - shown.pulled_ms < silence_ms
+        status: Status
+        if is_paused:
+            status = "paused"
+        elif not has_pulled and not shown.in_flight:
+            status = "no_workers"
+        elif now_ms - consumer.kept_up_ms < GRACE_MS:
+            status = "keeping_up"
+        elif now_ms - consumer.progress_ms >= SILENCE_MS:
+            status = "stalled"
+        else:
+            status = "catching_up" if shown.rates.backlog < 0 else "falling_behind"
+        shown.status = status
+        shown.catch_up_ms = round(1000 * shown.backlog / -shown.rates.backlog) if status == "catching_up" else None
+        is_recovering = shown.catch_up_ms is not None and shown.catch_up_ms <= HISTORY_MS
+        shown.needs_attention = shown.backlog > 0 and status != "keeping_up" and not is_recovering
+
+
+def _position(topic: TopicState, consumer: ConsumerState) -> tuple[int, int]:
+    """The messages that the consumer's cursors have passed, except lost ones, and those that they have yet to pass."""
+    passed, lag = 0, topic.retained_count
+    for number, cursors in consumer.cursors.items():
+        for cursor, level in zip(cursors, topic.partitions[number].levels, strict=False):
+            passed += cursor.delivered_count - cursor.lost_count
+            if cursor.delivered_count > level.trimmed_count:
+                lag -= cursor.delivered_count - level.trimmed_count
+    return passed, lag

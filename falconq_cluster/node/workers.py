@@ -1,0 +1,49 @@
+"""Finds out which consumers have workers, on any node.
+
+A pull that finds nothing never reaches the log, so only the node that received it knows of it. Members therefore
+announce these consumers in their bulletins, a bounded number at a time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from falconq_cluster.clock import Clock
+
+ANNOUNCED_MAX = 1000
+"""Consumers in one bulletin. If a node serves more, they take turns."""
+ROUND_MS = 1500
+"""A consumer is announced at most once in this time."""
+
+ConsumerName = tuple[str, str]
+"""(topic, consumer)."""
+
+
+class Workers:
+    """Collects the pulls of this node's clients and those that other members announce."""
+
+    def __init__(self, take_pulling: Callable[[], Iterable[ConsumerName]], clock: Clock) -> None:
+        self._take_pulling = take_pulling
+        self._clock = clock
+        self._unannounced: list[ConsumerName] = []
+        self._next_round_ms = 0
+        self._seen: dict[ConsumerName, int] = {}
+
+    def to_announce(self) -> list[ConsumerName]:
+        """Returns the consumers for the next bulletin."""
+        now_ms = self._clock.monotonic_ms()
+        if not self._unannounced and now_ms >= self._next_round_ms:
+            self._unannounced, self._next_round_ms = list(self._take_pulling()), now_ms + ROUND_MS
+        names = self._unannounced[-ANNOUNCED_MAX:]
+        del self._unannounced[-ANNOUNCED_MAX:]
+        self.heard(names)
+        return names
+
+    def heard(self, names: Iterable[ConsumerName]) -> None:
+        """Notes that these consumers have workers now."""
+        self._seen.update(dict.fromkeys(names, self._clock.wall_ms()))
+
+    def take_seen(self) -> dict[ConsumerName, int]:
+        """Returns the consumers that were heard of since the last call, each with the wall time of the latest news."""
+        seen, self._seen = self._seen, {}
+        return seen

@@ -1,0 +1,209 @@
+"""The activity of a real machine, as the routes show it: rates, history, the state of workers, and who may see what."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+from falconq_cluster.machine.commands.append import AppendMany, Part
+from falconq_cluster.machine.commands.consumers import ConsumerSettings, Seek, SetConsumer, Start, StartKind
+from falconq_cluster.machine.commands.deliver import SettleKind
+from falconq_cluster.machine.commands.topics import DeleteTopic, Purge
+from falconq_cluster.machine.format.records import pack_record
+from falconq_cluster.machine.settings import TopicConfig
+from falconq_cluster.node.activity import SERIES_WORK, STEP_WORK, Sampler
+from falconq_cluster.node.workers import Workers
+from tests.unit.broker.manual_clock import ManualClock
+from tests.unit.gateway.rig import Rig, running_gateway
+from tests.unit.machine.dead_topics import lease, settle
+from tests.unit.machine.helpers import Node
+
+
+class Watched(Node):
+    """A machine with a sampler, behind a gateway."""
+
+    def __init__(self, rig: Rig) -> None:
+        self.rig, self.clock = rig, ManualClock()
+        self.raft = SimpleNamespace(is_serving=True, elapsed_ms=lambda: self.elapsed_ms)
+        self.workers = Workers(set, self.clock)
+        self.sampler = Sampler(lambda: self.machine, self.raft, self.workers, self.clock, series_max=8)
+        super().__init__()
+        self.sampler.start()
+
+    def apply(self, entry: bytes) -> Any:
+        applied = super().apply(entry)
+        if applied.events:
+            self.sampler.applied(applied.events)
+        return applied
+
+    def put(self, topic: str, count: int, **fields: int) -> None:
+        self.command(AppendMany(0, topic, [Part(0, 0, count, pack_record(b"1") * count, **fields)], may_create=True))
+
+    def subscribe(self, topic: str, consumer: str = "c") -> None:
+        self.command(SetConsumer(0, topic, consumer, ConsumerSettings()))
+
+    def work(self, topic: str, count: int, kind: SettleKind = SettleKind.ACK) -> None:
+        settle(self, kind, *(offset for _, offset in lease(self, count, topic=topic)), topic=topic)
+
+    def wait(self, seconds: int = 1) -> None:
+        for _ in range(seconds):
+            self.step(1000)
+            self.clock.now_ms += 1000
+            while self.clock.run_due():
+                pass
+
+    async def get(self, path: str, token: str = "of-admins", status: int = 200) -> Any:
+        self.rig.node.sample = self.sampler.latest()
+        url = f"{self.rig.url}/v1/cluster/{path}"
+        async with self.rig.session.get(url, headers={"Authorization": f"Bearer {token}"}) as response:
+            assert response.status == status, await response.text()
+            return await response.json(content_type=None)
+
+    async def consumer(self, topic: str) -> Any:
+        [row] = (await self.get(f"consumers?topic={topic}&consumer=c"))["consumers"]
+        return row
+
+
+@pytest.fixture
+async def node() -> AsyncIterator[Watched]:
+    async with running_gateway(admin_tokens=["of-admins"]) as rig:
+        yield Watched(rig)
+
+
+def rates(counts: Any) -> tuple[float, float, float]:
+    return counts["publishRate"], counts["deliveryRate"], counts["ackRate"]
+
+
+async def test_rates_count_dead_letters_as_delivered_but_not_as_acknowledged_or_published(node: Watched) -> None:
+    for _ in range(40):
+        node.put("t", 10)
+        node.work("t", 6)
+        node.work("t", 1, SettleKind.REJECT)
+        node.wait()
+    for path in ("activity", "activity?topic=t", "activity?topic=t&consumer=c"):
+        report = await node.get(path)
+        assert (rates(report["totals"]), report["totals"]["backlog"]) == ((10, 7, 6), 120)
+        assert {rates(point) for point in report["history"]} == {(10, 7, 6)}
+        assert [point["backlog"] for point in report["history"]] == list(range(15, 121, 15))
+    assert (await node.get("activity"))["totals"]["deadLetters"] == 40
+    assert (await node.consumer("t"))["status"] == "falling_behind"
+
+
+async def test_seeks_purges_expiry_and_replays_are_no_traffic(node: Watched) -> None:
+    node.put("t", 50, ttl_ms=1000)
+    node.put("t", 50)
+    node.subscribe("t")
+    node.wait(40)
+    node.work("t", 30)
+    node.wait()
+    node.command(Seek(0, "t", "c", Start(StartKind.LATEST), ()))
+    node.wait()
+    node.command(Seek(0, "t", "c", Start(StartKind.EARLIEST), ()))
+    node.wait()
+    node.command(Purge(0, "t"))
+    node.wait()
+    node.raft.is_serving = False
+    node.put("t", 9)
+    node.wait()
+    node.raft.is_serving = True
+    node.work("t", 9)
+    node.wait()
+    totals = (await node.get("activity"))["totals"]
+    assert (rates(totals), totals["backlog"]) == ((0, 1, 1), 0)
+
+
+async def test_a_consumer_says_whether_it_has_workers_and_when_it_will_have_caught_up(node: Watched) -> None:
+    node.put("t", 1000)
+    node.subscribe("t")
+    node.wait(10)
+    row = await node.consumer("t")
+    assert (row["status"], row["lastPullAt"], row["needsAttention"]) == ("no_workers", None, True)
+    for _ in range(40):
+        node.work("t", 10)
+        node.wait()
+    row = await node.consumer("t")
+    assert (row["status"], row["catchUpMs"], row["needsAttention"]) == ("catching_up", 60_000, False)
+    for _ in range(61):
+        node.workers.heard([("t", "c")])
+        node.wait()
+    assert (await node.consumer("t"))["status"] == "stalled"
+    node.command(Purge(0, "t"))
+    node.wait()
+    assert (await node.consumer("t"))["status"] == "keeping_up"
+    node.wait(60)
+    row = await node.consumer("t")
+    assert (row["status"], row["needsAttention"]) == ("no_workers", False)
+
+
+async def test_the_history_is_bounded_in_time_and_series_and_its_totals_stay_whole(node: Watched) -> None:
+    node.wait(1000)
+    for number in range(10):
+        node.put(f"t{number}", 5)
+    node.wait(5)
+    history = node.sampler.latest().history
+    assert len(history) <= 182
+    assert max(len(interval.flows) for interval in history) == 8
+    whole, kept, dropped = [await node.get(f"activity{query}") for query in ("", "?topic=t0", "?topic=t9")]
+    assert [each["history"][-1]["publishRate"] for each in (whole, kept)] == [10, 1]
+    assert [each["historyComplete"] for each in (whole, kept, dropped)] == [True, True, False]
+    assert len(whole["history"]) >= 180
+
+
+async def test_the_backlog_of_a_deleted_topic_stays_in_the_history(node: Watched) -> None:
+    node.put("t", 7)
+    node.subscribe("t")
+    node.wait(5)
+    node.command(DeleteTopic(0, "t", 0))
+    node.wait(5)
+    assert [point["backlog"] for point in (await node.get("activity"))["history"]] == [7, 0]
+
+
+async def test_a_token_learns_nothing_of_other_topics_and_of_consumers_only_with_its_role(node: Watched) -> None:
+    node.rig.tokens.give("app-1", "consume:own*", "publish:sent")
+    node.rig.tokens.give("scraper-1", "metrics")
+    for topic, count in (("own", 10), ("sent", 100), ("secret", 1000)):
+        node.put(topic, count)
+        node.put(topic, 1, delay_ms=10**6)
+        node.work(topic, 5)
+    node.wait(5)
+    report = await node.get("activity", "app-1")
+    counts = [report["totals"][name] for name in ("topics", "consumers", "stored", "delayed", "backlog")]
+    assert counts == [2, 1, 110, 2, 5]
+    assert [(*rates(point), point["backlog"]) for point in report["history"]] == [(22.4, 1, 1, 5)]
+    assert report["roles"]["consume"] == ["own*"]
+    topics = await node.get("topics?sort=backlog", "app-1")
+    assert [(row["topic"], row["totals"]["backlog"]) for row in topics["topics"]] == [("own", 5), ("sent", 0)]
+    assert (topics["total"], (await node.get("consumers", "app-1"))["total"]) == (2, 1)
+    missing = await node.get("activity?topic=missing", "app-1")
+    for query in ("topic=secret", "topic=secret&consumer=c", "topic=sent&consumer=c"):
+        assert await node.get(f"activity?{query}", "app-1") == missing
+        assert await node.get(f"consumers?{query}", "app-1") == {"consumers": [], "total": 0}
+    assert (await node.get("activity", "scraper-1"))["totals"] == missing["totals"]
+
+
+async def test_long_lists_are_sampled_in_steps_and_filtered_sorted_and_paged_as_a_whole(node: Watched) -> None:
+    names = [f"t{number:04}" for number in range(1100)]
+    for name in names:
+        node.add_topic(name, TopicConfig())
+    for name, count in (("t1099", 30), ("t0003", 10), ("t0700", 20)):
+        node.put(name, count)
+        node.subscribe(name, "Mailer")
+    with patch.object(node.clock, "call_later", wraps=node.clock.call_later) as call_later:
+        node.wait()
+    assert call_later.call_count > len(names) * SERIES_WORK // STEP_WORK
+    for query, expected in (
+        ("max=5", ["t1099", "t0700", "t0003", "t0000", "t0001"]),
+        ("sort=name&order=asc&offset=498&max=4", names[498:502]),
+        ("sort=name&offset=1098", ["t0001", "t0000"]),
+        ("filter=T10+99", ["t1099"]),
+        ("offset=2000", []),
+    ):
+        assert [row["topic"] for row in (await node.get(f"topics?{query}"))["topics"]] == expected, query
+    page = await node.get("consumers?filter=t0/mail&status=needs_attention&max=1")
+    assert ([row["topic"] for row in page["consumers"]], page["total"]) == (["t0700"], 2)
+    for query in ("consumer=c", "sort=colour", "max=101"):
+        await node.get(f"consumers?{query}", status=400)
