@@ -1,8 +1,9 @@
-"""What happens to disks and no Chaos Mesh performs: `chaos/disk/*.yaml`.
+"""The disk faults of `chaos/disk/*.yaml`, which Chaos Mesh lacks: power loss, a wiped or full disk, a flipped bit.
 
-What lives here: a loss of power, a wiped disk, a full one, and a flipped bit, with their ends.
-Rules: a loss of power takes only what was not synced. A node whose disk lost more is wiped before it counts again, as
-an operator would do it, and the cluster is whole before it: two such disks at once are another promise.
+Rules:
+- A power loss drops only what was not synced.
+- A node whose disk lost more than that is wiped before it rejoins, as an operator would do.
+- The cluster is healthy before such a fault, because it does not promise to survive two of them at once.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from chaos.faults.power_loss import lose_power
 End = Callable[[], None]
 FLIPPED_PARTS = ("journal", "store")
 SPARED = ("LOG", "LOCK")
-"""Names of files that nothing reads."""
+"""The node never reads files with these names."""
 
 
 class Disks:
@@ -27,16 +28,16 @@ class Disks:
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
         self.dropped_bytes = 0
-        """What losses of power took, of the bytes that were written."""
+        """The number of written bytes that power losses have dropped."""
         self._begins = {"power-loss": self._lose_power, "wipe": self._wipe, "full": self._fill, "flip": self._flip}
 
     def begin(self, action: str, pods: list[Pod]) -> End:
-        """How it ends. Raises: KeyError for what nothing here performs."""
+        """Begins the fault and returns the function that ends it. Raises: KeyError for an unknown action."""
         return self._begins[action](pods)
 
     def _lose_power(self, pods: list[Pod]) -> End:
         _stop(pods)
-        # In half of them nothing that was not synced is left, in the other half any part of it.
+        # Half of the power losses drop all unsynced data, and the others keep a random part of it.
         draw = random.Random(self._rng.getrandbits(32)) if self._rng.random() < 1 / 2 else None  # noqa: S311
         for pod in pods:
             self.dropped_bytes += lose_power(pod.disk, pod.durable, pod.platter_log, draw)
@@ -61,13 +62,13 @@ class Disks:
         return end
 
     def _flip(self, pods: list[Pod]) -> End:
-        """In the journal or in the store, which is whole on the disk since the node was stopped in order."""
+        """Flips a bit in the journal or the store. The node is stopped cleanly first, so both are fully on disk."""
         for pod in pods:
             pod.is_held = True
             pod.stop()
             part = pod.data / self._rng.choice(FLIPPED_PARTS)
             files = sorted(path for path in part.rglob("*") if path.is_file() and not path.name.startswith(SPARED))
-            # Any byte that is not zero, of all files alike.
+            # Every nonzero byte in these files is equally likely.
             counts = [len(data) - data.count(0) for data in map(Path.read_bytes, files)]
             (path,) = self._rng.choices(files, counts)
             data = bytearray(path.read_bytes())
@@ -86,7 +87,7 @@ class Disks:
 
 
 def _stop(pods: list[Pod]) -> None:
-    """At once, and none comes back before `_start`."""
+    """Kills the pods at the same moment, and keeps them down until `_start`."""
     for pod in pods:
         pod.is_held = True
         if pod.process is not None:
@@ -101,7 +102,7 @@ def _start(pods: list[Pod]) -> None:
 
 
 def _fill(path: Path) -> None:
-    """Take every block of the file system."""
+    """Allocates every free block of the file system."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT)
     try:
         at, size = 0, 1 << 20

@@ -1,9 +1,8 @@
-"""Performs the faults of a plan on local processes.
+"""Performs the Chaos Mesh faults of a plan on local processes. `chaos/faults/disks.py` has the disk faults.
 
-What lives here: for each kind of Chaos Mesh, how it begins and how it ends here; `chaos/faults/disks.py` has our own
-kind.
-Rules: who is hit is drawn when the fault begins, with the run's own seed. Each begin returns its end; an end works in
-any state of the nodes.
+Rules:
+- The targets of a fault are drawn when it begins, with the run's seed.
+- Beginning a fault returns the function that ends it. That function works in any state of the nodes.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from chaos.faults.network import DEVICE
 
 METHODS = {"READ": 1, "WRITE": 2, "FSYNC": 4}
 End = Callable[[], None]
-# Both end with the fault: by its end, and else with the run (pdeathsig). The hour is only a second bound.
+# Both programs are killed when the fault or the run ends (pdeathsig). The hour is only a fallback.
 BUSY = "while True: pass"
 HOLD = "import sys, time; kept = bytearray(b'x' * int(sys.argv[1])); time.sleep(3600)"
 RATE = re.compile(r"([0-9.]+)([kmgt]?)(bit|bps)")
@@ -33,7 +32,7 @@ PREFIXES = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9, "t": 10**12}
 
 
 def nothing() -> None:
-    """The end of what ends itself."""
+    """Ends a fault that needs no cleanup."""
 
 
 class Performer:
@@ -57,7 +56,7 @@ class Performer:
         }
 
     def begin(self, fault: Fault) -> tuple[list[str], End]:
-        """Who is hit, and how it ends."""
+        """Begins the fault, and returns its targets and the function that ends it."""
         names = self._select(fault.spec)
         return names, self._begins[fault.kind](fault.spec, names)
 
@@ -91,7 +90,7 @@ class Performer:
         return end
 
     def _pairs(self, spec: dict[str, Any], names: list[str]) -> set[tuple[str, str]]:
-        """(sender, receiver) of all packets that are hit."""
+        """Returns the sender and receiver of each affected direction."""
         if "target" in spec:
             others = [name for name in self._select(spec["target"]) if name not in names or len(names) > 1]
         else:
@@ -167,7 +166,7 @@ class Performer:
         def end() -> None:
             for pod in pods:
                 pod.set_disk()
-                if mistake:  # a disk that changed what it was given is replaced, as an operator would
+                if mistake:  # An operator would replace a disk that corrupts data.
                     pod.kill()
                     pod.wipe()
 
@@ -218,7 +217,7 @@ def bytes_per_second(rate: str) -> float:
 
 
 def _rule(spec: dict[str, Any]) -> dict[str, Any]:
-    """What the switch does to a packet."""
+    """Returns the rule that the switch applies to packets."""
     rule: dict[str, Any] = {}
     if "delay" in spec:
         rule["latency"] = duration(spec["delay"]["latency"])

@@ -1,9 +1,8 @@
-"""A small network that delays, loses, damages, repeats and slows down packets between namespaces.
+"""A switch that delays, drops, corrupts, duplicates and throttles packets between network namespaces.
 
-What lives here: a program of its own: one tun device in each namespace, and the packets between them.
-Rules: only packets that a route leads into its device come here; all others take the kernel's bridge. It reads its
-rules as JSON lines (`{"10.77.0.1>10.77.0.2": {"latency": s, "jitter": s, "loss": percent, ...}}`), and ends with its
-input.
+It runs as its own process, with one tun device in each namespace. It sees only the packets that a route sends to such a
+device; all others take the kernel's bridge. It reads its rules from standard input as JSON lines, such as
+`{"10.77.0.1>10.77.0.2": {"latency": 0.1, "jitter": 0.02, "loss": 5}}`, and exits when that input ends.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ PACKET_BYTES_MAX = 65536
 
 
 def open_device(namespace: str) -> int:
-    """A tun device in the namespace, with its descriptor; the caller's namespace is that one afterwards."""
+    """Creates a tun device in the namespace and returns its descriptor. The caller stays in that namespace."""
     descriptor = os.open(Path("/run/netns") / namespace, os.O_RDONLY)
     ctypes.CDLL(None).setns(descriptor, NEW_NETWORK)
     os.close(descriptor)
@@ -41,7 +40,7 @@ def open_device(namespace: str) -> int:
 
 
 class Network:
-    """Packets on their way."""
+    """The packets in transit."""
 
     def __init__(self, devices: dict[str, int]) -> None:
         self.devices = devices
@@ -52,7 +51,7 @@ class Network:
         self._rng = random.Random(1)  # noqa: S311
 
     def take(self, packet: bytes, now: float) -> None:
-        """Decide what becomes of a packet."""
+        """Drops the packet or schedules its delivery."""
         if len(packet) < HEADER_BYTES or packet[0] >> 4 != 4:  # noqa: PLR2004
             return
         source = ".".join(map(str, packet[12:16]))
@@ -83,18 +82,18 @@ class Network:
             heapq.heappush(self._due, (due, next(self._numbers), device, packet))
 
     def send(self, now: float) -> float | None:
-        """Hand over what is due; seconds until the next one."""
+        """Delivers the packets that are due, and returns the seconds until the next one."""
         while self._due and self._due[0][0] <= now:
             _, _, device, packet = heapq.heappop(self._due)
             try:
                 os.write(device, packet)
-            except OSError:  # a device whose queue is full loses packets, as any network does
+            except OSError:  # A device whose queue is full drops packets, as any network does.
                 continue
         return max(0.0, self._due[0][0] - now) if self._due else None
 
 
 def main() -> None:
-    """Serve the devices that the arguments name, as NAMESPACE=ADDRESS."""
+    """Serves the devices that the arguments name as NAMESPACE=ADDRESS."""
     devices = {}
     for word in sys.argv[1:]:
         namespace, _, address = word.partition("=")

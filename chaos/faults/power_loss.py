@@ -1,9 +1,10 @@
-"""What a loss of power leaves of a directory, from the log of all that was asked of it (`chaos/shims/platter.c`).
+"""Computes what a power loss leaves of a directory, from the log of its file operations (`chaos/shims/platter.c`).
 
-What lives here: reading the log, what is durable at its end, and putting the directory back to that.
-Rules: bytes are durable after a sync of their file, names after a sync of their directory, and not before: in this way
-it is harsher than most file systems. Of the rest nothing is left, or, with chance, any of its 512-byte sectors and a
-first part of what was done to names, in its order, as a file system with a journal does it.
+Rules:
+- Bytes are durable only after their file is synced, and names only after their directory is synced. This is harsher
+  than most file systems.
+- Of the rest, either nothing survives, or random 512-byte sectors and a prefix of the directory operations do, as on a
+  journaling file system.
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ HEAD = struct.Struct("<IIqII")
 START, OPEN, WRITE, TRUNCATE, SYNC, RENAME, UNLINK, MKDIR = range(1, 9)
 CREATES, EMPTIES = 1, 2
 Record = tuple[int, int, int, bytes, bytes]
-"""Operation, serial of an open file, position, and what follows."""
+"""The operation, the serial number of an open file, a position, and two operands."""
 
 
 def read_log(path: Path) -> Iterator[Record]:
-    """The records; one that the kill tore was told to nobody and is left out."""
+    """Yields the records. A record that the kill cut short belongs to a call that never returned, and is left out."""
     data = path.read_bytes() if path.exists() else b""
     at = 0
     while at + HEAD.size <= len(data):
@@ -40,7 +41,7 @@ def read_log(path: Path) -> Iterator[Record]:
 class _File:
     kept: bytearray
     changes: list[tuple[int, bytes | None]] = field(default_factory=list)
-    """What was not synced, in its order: bytes at a position, or None: the file got this size."""
+    """The unsynced changes in order: bytes written at a position, or None for a truncation to that size."""
 
     def sync(self) -> None:
         for at, data in self.changes:
@@ -63,7 +64,7 @@ class _File:
         self.changes.clear()
 
     def seen(self) -> bytes:
-        """With all that was written."""
+        """Returns the contents including unsynced changes."""
         whole = bytearray(self.kept)
         for at, data in self.changes:
             _change(whole, at, data)
@@ -74,7 +75,7 @@ class _File:
 class _Directory:
     names: dict[str, _Node] = field(default_factory=dict)
     kept: dict[str, _Node] = field(default_factory=dict)
-    """Durably."""
+    """The names that are durable."""
 
 
 _Node = _File | _Directory
@@ -91,17 +92,17 @@ def _change(kept: bytearray, at: int, data: bytes | None) -> None:
 
 
 class Disk:
-    """A directory as it was durably at first, and all that was asked of it since."""
+    """The durable initial state of a directory, and all operations on it since then."""
 
     def __init__(self, root: Path, durable: Path) -> None:
         self._root = root
         self._tree = _load(durable) if durable.exists() else _Directory()
         self._pending: list[tuple[_Directory, dict[str, _Node | None]]] = []
-        """What was done to names and is not durable: the directory, and what each name stands for since."""
+        """The directory operations that are not durable yet, each with its directory and the names that it changed."""
         self._open: dict[int, _Node] = {}
 
     def replay(self, records: Iterator[Record]) -> None:
-        """Raises: AssertionError, ValueError for what is not modelled."""
+        """Applies the records. Raises: AssertionError or ValueError for an operation that is not modelled."""
         for op, serial, at, first, second in records:
             node = self._open.get(serial)
             if op == START:
@@ -120,7 +121,7 @@ class Disk:
                 self._rename(first.decode(), second.decode())
 
     def lose_power(self, rng: random.Random | None) -> int:
-        """Only what is durable is left; with chance also some of the rest. How many bytes were not synced."""
+        """Drops what is not durable, or with `rng` a random part of it. Returns the number of unsynced bytes."""
         unsynced = 0
         kept_count = rng.randint(0, len(self._pending)) if rng is not None else 0
         for directory, changed in self._pending[:kept_count]:
@@ -138,7 +139,7 @@ class Disk:
         return unsynced
 
     def write_to(self, target: Path) -> None:
-        """Make the directory what is here."""
+        """Replaces the contents of `target` with this state."""
         target.mkdir(exist_ok=True)
         for child in target.iterdir():
             if child.is_dir():
@@ -148,7 +149,7 @@ class Disk:
         _store(self._tree, target)
 
     def seen(self) -> dict[str, bytes]:
-        """Each file's path below the root, with what a reader saw at the end of the log."""
+        """Returns the contents that a reader saw at the end of the log, by path below the root."""
         return dict(_contents(self._tree, ""))
 
     def _find(self, path: str) -> tuple[_Directory, str]:
@@ -168,7 +169,7 @@ class Disk:
         if name not in directory.names and how & CREATES:
             self._put(path, _File(bytearray()))
         node = directory.names.get(name)
-        if node is None:  # made by what the shim does not see, such as the text log of LevelDB
+        if node is None:  # The shim did not see this file being created. LevelDB's text log is such a file.
             return
         if isinstance(node, _File) and how & EMPTIES:
             node.changes.append((0, None))
@@ -243,7 +244,7 @@ def _contents(directory: _Directory, prefix: str) -> Iterator[tuple[str, bytes]]
 
 
 def lose_power(root: Path, durable: Path, log: Path, rng: random.Random | None) -> int:
-    """Put `root` back to what was durable when its processes were killed; `durable` and `log` begin anew there."""
+    """Resets `root` to what was durable when its processes were killed. `durable` and `log` restart from there."""
     disk = Disk(root, durable)
     disk.replay(read_log(log))
     unsynced = disk.lose_power(rng)

@@ -11,34 +11,34 @@ from falconq_cluster.broker.quotas.usage import Usage
 from falconq_cluster.machine.settings import NO_QUOTAS, Quotas
 
 _Topics = tuple[frozenset[str], tuple[str, ...]]
-"""(names, beginnings of names)."""
+"""The exact topic names and the prefixes that a role covers."""
 
 
 class Caller:
-    """Who asks, and what they may do."""
+    """The sender of a request, with their roles and quotas."""
 
     __slots__ = ("_allowed", "_roles", "expires_ms", "is_revoked", "name", "quotas", "share", "usage")
 
     def __init__(self, name: str, roles: Sequence[str], expires_ms: int = 0, quotas: Quotas | None = NO_QUOTAS) -> None:
-        """`roles`: "publish" for all topics, "publish:orders" for one, "publish:orders.*" for those that begin so.
+        """A role is "publish" for all topics, "publish:orders" for one, or "publish:orders.*" for a prefix.
 
-        Without `quotas` not even the node's defaults apply.
+        If `quotas` is None, not even the node's default quotas apply.
         """
         self.name = name
         self.expires_ms = expires_ms
         self.quotas = quotas
         self._roles = [(role, pattern or "*") for role, _, pattern in (each.partition(":") for each in roles)]
         self._allowed: dict[tuple[str, bool], _Topics] = {}
-        """By role, and whether it is asked for a topic. No key has a topic: that is the client's choice."""
+        """A cache by role and by whether a topic is named. Topics are not keys, because clients choose them freely."""
         self.usage: Usage | None = None
-        """What the token uses of the node; None while access control is off."""
+        """The token's use of this node. It is None while access control is off."""
         self.share: Share | None = None
-        """That of its usage."""
+        """The share of `usage`."""
         self.is_revoked: Callable[[], bool] | None = None
-        """For requests that wait; None without a token, and for a web token."""
+        """Requests that wait call this. It is None without a token, and for a web token."""
 
     def may(self, role: str, topic: str) -> bool:
-        """Whether a token has this role for the topic; "" is no topic."""
+        """Whether the token has this role for the topic. An empty string means that no topic is involved."""
         names, beginnings = self._allowed.get((role, topic != "")) or self._find_allowed(role, topic)
         return topic.startswith(beginnings) or topic in names
 
@@ -58,7 +58,7 @@ class Caller:
             self.usage.check(size)
 
     def take(self, count: int, size: int) -> None:
-        """Counts published messages, of `size` bytes together; below 0 for those that were counted in vain."""
+        """Counts published messages of `size` bytes in total. Negative values take back messages that were refused."""
         if self.usage is not None:
             self.usage.take(count, size)
 
@@ -68,7 +68,7 @@ class Caller:
         self.take(count, size)
 
     def remembering(self, topic: str, names: Iterable[KeyName]) -> AbstractAsyncContextManager[None]:
-        """Surrounds a publish with these keys, which are read only if there is a quota. Raises: quota_exceeded."""
+        """Reserves these idempotency keys during a publish, if the token has a key quota. Raises: quota_exceeded."""
         if self.share is None or self.share.keys is None:
             return nullcontext()
         return self.share.keys.reserved(topic, names)
@@ -78,7 +78,7 @@ class Caller:
         return self.share is not None and self.share.in_flight is not None
 
     def sees(self, topic: str) -> bool:
-        """Whether it may know that the topic exists."""
+        """Whether the caller may know that the topic exists."""
         return self.may(Role.ANY, topic)
 
 
@@ -88,4 +88,4 @@ def _allows(own: str, role: str, topic: str) -> bool:
 
 
 ANYONE = Caller("anyone", (Role.ADMIN,))
-"""Who asks while access control is off."""
+"""The caller of every request while access control is off."""

@@ -1,10 +1,10 @@
-"""Public keys of the issuer of web tokens, from a file or over https.
+"""The public keys of a JWT issuer, read from a file or over https.
 
 Rules:
-- They are read again after five minutes, and for an unknown key at most every ten seconds: nobody can make the node ask
-  more often.
-- If they can't be read, the last ones stay in use.
-- Only keys whose owner alone can sign are taken, each for one algorithm.
+- The keys are reloaded after five minutes, and for an unknown key at most every ten seconds. No client can make the
+  node fetch them more often.
+- If they cannot be read, the last ones stay in use.
+- Only asymmetric keys are used, each for one algorithm.
 """
 
 from __future__ import annotations
@@ -31,38 +31,38 @@ ALGORITHMS = (
     *("RS256", "RS384", "RS512", "PS256", "PS384", "PS512"),
     *("ES256", "ES384", "ES512", "EdDSA"),
 )
-"""All are asymmetric: what verifies a token can't make one."""
+"""All of these are asymmetric, so a key that verifies tokens cannot create them."""
 KEEP_MS = 300_000
 RETRY_MS = 10_000
-ANSWER_SECONDS = 5.0
-"""A name server, or an answer that comes byte by byte, may take longer: then nobody waits on."""
+FETCH_SECONDS = 5.0
+"""Requests wait this long for the keys. A slow name server or issuer may make the fetch itself take longer."""
 BYTES_MAX = 1_048_576
 
 
 class IssuerKeys:
-    """Looked up by their id."""
+    """The issuer's keys, by their id."""
 
     def __init__(self, settings: WebTokenSettings, clock: Clock) -> None:
         self._settings = settings
         self._clock = clock
         self._keys: Mapping[str, jwt.PyJWK] = {}
         self.are_known = False
-        """Whether they have been read at least once."""
+        """Whether the keys have been read at least once."""
         self._looked_ms: int | None = None
         self._reading: asyncio.Future[None] | None = None
 
     async def find(self, key_id: str) -> jwt.PyJWK | None:
-        """The key, or None if the issuer has none with this id."""
+        """Returns the key, or None if the issuer has none with this id."""
         is_due = self._is_due(key_id)
         if is_due and self._reading is None:
             self._looked_ms = self._clock.monotonic_ms()
-            # On a thread: a slow issuer must not stop the loop. It replaces the keys as a whole.
+            # A thread reads the keys, so that a slow issuer does not block the loop. It replaces them all at once.
             self._reading = asyncio.get_running_loop().run_in_executor(None, self._read)
             self._reading.add_done_callback(self._has_read)
         if self._reading is not None and (is_due or self._lookup(key_id) is None):
-            # Others wait for it, too; those with a known key don't have to.
+            # Concurrent requests share this wait, unless their key is already known.
             with suppress(TimeoutError):
-                async with asyncio.timeout(ANSWER_SECONDS):
+                async with asyncio.timeout(FETCH_SECONDS):
                     await asyncio.shield(self._reading)
         return self._lookup(key_id)
 
@@ -82,14 +82,14 @@ class IssuerKeys:
     def _read(self) -> None:
         source = self._settings.keys
         try:
-            self._keys = keys_in(_ask(self._settings) if self._settings.is_url else Path(source).read_bytes())
+            self._keys = keys_in(_fetch(self._settings) if self._settings.is_url else Path(source).read_bytes())
             self.are_known = True
         except (OSError, ValueError, http.client.HTTPException) as error:
             log.warning("issuer_keys_not_read", source=source, reason=str(error) or type(error).__name__)
 
 
 def keys_in(data: bytes) -> dict[str, jwt.PyJWK]:
-    """The usable keys of a JSON Web Key Set (RFC 7517) by their id. Raises: ValueError."""
+    """Returns the usable keys of a JSON Web Key Set (RFC 7517) by their id. Raises: ValueError."""
     found = json.loads(decode(data, "the key set"))
     entries = found.get("keys") if isinstance(found, dict) else None
     keys = {}
@@ -97,11 +97,11 @@ def keys_in(data: bytes) -> dict[str, jwt.PyJWK]:
         if not isinstance(entry, dict) or entry.get("kty") == "oct" or entry.get("use", "sig") != "sig":
             continue
         if "d" in entry:
-            continue  # A private key can't verify, and has no business here.
+            continue  # This is a private key, which must not be published and is not used.
         try:
             key = jwt.PyJWK(entry)
         except (jwt.PyJWTError, NotImplementedError, TypeError, ValueError):
-            continue  # Of a kind that is not known here; others may be.
+            continue  # This kind of key is not supported, but the others in the set may be.
         if key.algorithm_name in ALGORITHMS:
             keys[str(entry.get("kid", ""))] = key
     if not keys and entries != []:  # An empty list withdraws all keys.
@@ -109,8 +109,8 @@ def keys_in(data: bytes) -> dict[str, jwt.PyJWK]:
     return keys
 
 
-def _ask(settings: WebTokenSettings) -> bytes:
-    """Follows no redirects: the node's own token is for this server alone. Raises: OSError, HTTPException."""
+def _fetch(settings: WebTokenSettings) -> bytes:
+    """Fetches the keys. A redirect could leak the node's token, so none is followed. Raises: OSError, HTTPException."""
     parts = urlsplit(settings.keys)
     headers = {"Accept": "application/jwk-set+json, application/json"}
     if settings.token_file is not None:
@@ -118,13 +118,13 @@ def _ask(settings: WebTokenSettings) -> bytes:
     check_pem_files(settings.ca_file)
     context = ssl.create_default_context(cafile=settings.ca_file)
     assert parts.hostname is not None
-    connection = http.client.HTTPSConnection(parts.hostname, parts.port, timeout=ANSWER_SECONDS, context=context)
+    connection = http.client.HTTPSConnection(parts.hostname, parts.port, timeout=FETCH_SECONDS, context=context)
     try:
         connection.request("GET", f"{parts.path or '/'}{f'?{parts.query}' if parts.query else ''}", headers=headers)
-        answer = connection.getresponse()
-        data = answer.read(BYTES_MAX)
+        response = connection.getresponse()
+        data = response.read(BYTES_MAX)
     finally:
         connection.close()
-    if answer.status != http.client.OK:
-        raise OSError(f"the answer has status {answer.status}")
+    if response.status != http.client.OK:
+        raise OSError(f"the response has status {response.status}")
     return data

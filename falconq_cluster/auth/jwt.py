@@ -1,8 +1,8 @@
-"""JSON web tokens (RFC 7519): verified with their issuer's keys, and turned into callers by their claims.
+"""Verifies JSON web tokens (RFC 7519) with their issuer's keys, and maps their claims to roles.
 
 Rules:
-- A refusal says what is wrong with the token, and never repeats it.
-- A verdict holds until the token expires, and at most five minutes: then a key that its issuer withdrew counts no more.
+- A refusal says what is wrong with the token, and never quotes the token.
+- A result is cached until the token expires, and for at most five minutes, so that a withdrawn key stops working.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from falconq_cluster.config.jwt import ClaimRule, WebTokenSettings
 from falconq_cluster.errors import ConfigurationError, FalconQError, quoted
 
 CHARS_MAX = 16_384
-"""Issuers write a few thousand; `header_bytes_max` is usually less."""
+"""Most tokens have a few thousand characters. The default of `header_bytes_max` is lower than this limit."""
 EARLY_MS = 30_000
 """How far the issuer's clock may be ahead."""
 NAME_CHARS_MAX = 200
@@ -33,14 +33,14 @@ ACCESS_TYPES = ("jwt", "jose", "at+jwt")
 OTHER_KINDS = ("ID", "Logout", "Refresh", "Offline")
 """Keycloak gives all tokens the header `typ: JWT`, and names their kind in the claim `typ`."""
 OPTIONS: Any = {"require": ["exp", "iss", "aud"], "verify_exp": False, "verify_nbf": False, "verify_iat": False}
-"""Times are checked here, by the cluster's clock."""
+"""PyJWT does not check times, because they are checked here by the cluster's clock."""
 
 
 class WebTokens:
     """Accepts the tokens of one issuer."""
 
     def __init__(self, settings: WebTokenSettings, clock: Clock) -> None:
-        """Raises: ConfigurationError for roles that there are not."""
+        """Raises: ConfigurationError for an unknown role."""
         self._settings = settings
         self._keys = IssuerKeys(settings, clock)
         try:
@@ -50,11 +50,11 @@ class WebTokens:
             raise ConfigurationError(f"jwt_roles: {error.message}") from error
 
     def reads(self, secret: str) -> bool:
-        """Whether it looks like a web token: three parts, the first of which is JSON in base64."""
+        """Whether the secret has the form of a web token: three parts, the first of which is JSON in base64."""
         return secret.startswith("eyJ") and secret.isascii() and secret.count(".") == 2  # noqa: PLR2004
 
     async def caller(self, token: str, now_ms: int) -> Caller:
-        """Who has the token, and until when that is known. Raises: unauthenticated, with the reason; not_ready."""
+        """Returns the token's caller, which says how long it may be cached. Raises: unauthenticated, not_ready."""
         if len(token) > CHARS_MAX:
             raise _refuse(f"has {len(token)} characters; at most {CHARS_MAX} are read")
         try:
@@ -64,7 +64,7 @@ class WebTokens:
             key_id = str(header.get("kid", ""))
             key = await self._keys.find(key_id)
             if not self._keys.are_known:
-                raise FalconQError("not_ready", "this node could not read the keys of the issuer yet; ask another one")
+                raise FalconQError("not_ready", "this node could not read the keys of the issuer yet; try another node")
             if key is None and not key_id:
                 raise _refuse("names no key (kid), and its issuer does not have exactly one")
             if key is None:
@@ -92,7 +92,7 @@ class WebTokens:
 
 
 def roles_of(claims: Mapping[str, Any], rules: tuple[ClaimRule, ...]) -> tuple[str, ...]:
-    """What somebody with these claims may do."""
+    """Returns the roles that the rules give to these claims."""
     return tuple(
         role
         for rule in rules
@@ -131,11 +131,11 @@ def _check_kind(header: Mapping[str, Any], claims: Mapping[str, Any]) -> None:
 
 
 def _check_times(claims: Mapping[str, Any], now_ms: int) -> int:
-    """Until when the verdict holds. Raises: unauthenticated."""
+    """Returns the time until which the result may be cached. Raises: unauthenticated."""
     ends, begins = claims["exp"], claims.get("nbf", 0)
     if not isinstance(ends, int | float) or not isinstance(begins, int | float):
         raise _refuse("has times that are not numbers")
-    if not ends * 1000 > now_ms:  # So that "not a number", which JSON can't have and Python reads, is refused.
+    if not ends * 1000 > now_ms:  # The negation also refuses NaN, which Python's JSON parser accepts.
         raise _refuse("has expired")
     if not begins * 1000 <= now_ms + EARLY_MS:
         raise _refuse("is not valid yet")

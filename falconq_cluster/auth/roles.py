@@ -10,27 +10,27 @@ from falconq_cluster.errors import bad_field, quoted
 
 
 class Role(StrEnum):
-    """Whose requests an operation answers."""
+    """The role that an operation requires."""
 
     EVERYBODY = "everybody"
-    """Also those without a token."""
+    """No token is needed."""
     ANY = "any"
-    """Those with any of the following."""
+    """Any of the following roles is enough."""
     PUBLISH = "publish"
     CONSUME = "consume"
     MANAGE = "manage"
     METRICS = "metrics"
     ADMIN = "admin"
-    """A token with it may do everything."""
+    """A token with this role may do everything."""
 
 
 GRANTED_ROLES = tuple(role for role in Role if role not in (Role.EVERYBODY, Role.ANY))
-"""What tokens may have."""
+"""The roles that can be given to a token."""
 WITHOUT_TOPICS = (Role.METRICS, Role.ADMIN)
 
 
 def read_roles(values: Sequence[str], *, field: str) -> tuple[str, ...]:
-    """The roles without repeats. Raises: bad_request for anything but roles with optional topics."""
+    """Returns the roles without duplicates. Raises: bad_request for an unknown role or an invalid topic pattern."""
     for value in values:
         role, colon, pattern = value.partition(":")
         if role not in GRANTED_ROLES:

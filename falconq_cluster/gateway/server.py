@@ -1,11 +1,11 @@
-"""HTTP server of a node: it listens, dispatches, turns errors into answers, and drains.
+"""The HTTP server of a node. It listens, dispatches requests, turns errors into responses, and drains.
 
 Rules:
 - Connections, requests in progress and every part of a request are bounded.
-- An unforeseen error is answered as `internal` and logged; its details are never sent.
+- An unexpected error is logged and reported as `internal`. Its details are never sent.
 - A client that disconnects cancels only its own wait.
-- Plain requests take the lane (`http/lane.py`), all others aiohttp; both end in the same handlers.
-- Every answer names the node, the leader and the log index that it reflects.
+- Frequent requests take the lane (`http/lane.py`), and aiohttp parses all others. Both use the same handlers.
+- Every response names the node, the leader and the log index that it reflects.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ log = structlog.get_logger(__name__)
 
 Ending = Published | FalconQError | Response
 LEAVE_MS = 300
-"""How long a stopping node still answers on open connections: a busy client's next request arrives sooner."""
+"""How long a stopping node still serves open connections. A busy client's next request arrives sooner."""
 LEAVE_POLL_S = 0.02
 LINGER_SECONDS = 2.0
 """How long the rest of a refused body is read and dropped, so that the client sees the refusal and not a reset."""
@@ -78,7 +78,7 @@ class Gateway:
         tracing: RequestTracing | None = None,
         has_lane: bool = True,
     ) -> None:
-        """Without the lane aiohttp parses all requests; the answers are the same."""
+        """Without the lane, aiohttp parses all requests. The responses are the same."""
         self._service, self._tls = service, tls
         self._usages = _usages(limits, clock, service)
         self.access = Access(tokens, admin_tokens, web_tokens, clock.wall_ms, self._usages)
@@ -94,7 +94,7 @@ class Gateway:
             tracing=tracing,
         )
         self._busy: set[ClientConnection] = set()
-        """Connections with a request in progress; each has at most one."""
+        """The connections with a request in progress. Each has at most one."""
         self._is_idle = asyncio.Event()
         self._is_idle.set()
         self._sender = Sender(
@@ -118,7 +118,7 @@ class Gateway:
         )
         self._publishes = PlainPublishes(service, json_depth_max=limits.json_depth_max)
         self._published = {PUBLISH.id: published_answer, CREATE.id: created_answer}
-        """Id of an operation that publishes one message -> what makes its answer."""
+        """The function that builds the response, for each operation that publishes one message."""
         self._has_lane = has_lane
         heads = Heads(self.router, line_bytes_max=min(limits.request_line_bytes_max, limits.header_bytes_max))
         self._lane = Lane(heads, takes=self._takes, serve=self._serve, gone=self._leave)
@@ -126,21 +126,21 @@ class Gateway:
 
     @property
     def inflight_count(self) -> int:
-        """Requests in progress."""
+        """The number of requests in progress."""
         return len(self._busy)
 
     @property
     def unread_bytes(self) -> int:
-        """Bytes of answers that clients have not read yet."""
+        """The bytes of responses that clients have not read yet."""
         return self._service.responses.unread_bytes
 
     @property
     def connections_count(self) -> int:
-        """Open connections, including those beyond the bound."""
+        """The number of open connections, including those beyond the limit."""
         return 0 if self._server is None else len(self._server.connections)
 
     async def start_for_operators(self, address: Address) -> Address:
-        """Serves everything here, and from then on only what clients need at the other address. Raises: OSError."""
+        """Serves all routes at this address, and only the clients' routes at the other one. Raises: OSError."""
         self._has_operators_address = True
         return await self._listen(address, self._shared_server().operators_connection)
 
@@ -155,7 +155,7 @@ class Gateway:
         return Address(address.host, listener.port)
 
     def _shared_server(self) -> BoundedServer:
-        """The server of all addresses."""
+        """Returns the server that all addresses share, and creates it on first use."""
         if self._server is not None:
             return self._server
         limits = self._limits
@@ -202,9 +202,9 @@ class Gateway:
         self._listeners, self._server = [], None
 
     async def _let_clients_leave(self, within_ms: int) -> None:
-        """Waits until clients of open connections have had one more answer, which announces the close.
+        """Waits until each open connection has had one more response, which announces the close.
 
-        Otherwise a request sent during the close would get no answer, and its outcome would be unknown.
+        Otherwise a request sent during the close would get no response, and its outcome would be unknown.
         """
         until_ms = self._clock.monotonic_ms() + within_ms
         server = self._server
@@ -236,7 +236,7 @@ class Gateway:
     async def _answer(
         self, request: web.BaseRequest, connection: ClientConnection, started_ms: int
     ) -> tuple[Route | None, Mapping[str, str], Response]:
-        """The matched route, None if there is none, its variables, and the answer."""
+        """Returns the matched route (None if there is none), its variables, and the response."""
         route: Route | None = None
         variables = NO_VARIABLES
         try:
@@ -258,7 +258,7 @@ class Gateway:
             answer = await self.access.admit_and_handle(call, request.headers, connection)
         except FalconQError as error:
             answer = self._refusal(error)
-        except Exception as error:  # noqa: BLE001  # the door of the gateway
+        except Exception as error:  # noqa: BLE001  # Any defect becomes a 500.
             answer = defect(request.method, route, error)
         return route, variables, answer
 
@@ -266,12 +266,12 @@ class Gateway:
         """Checks that the node can serve this request on this connection now. Raises: FalconQError."""
         if operation.is_for_operators and self._has_operators_address and not connection.is_for_operators:
             raise FalconQError(
-                "route_not_found", f"{route.pattern} is for operators: ask the node at its admin_address"
+                "route_not_found", f"{route.pattern} is for operators: send the request to the node's admin_address"
             )
         if connection.is_spare and not route.is_probe:
             raise FalconQError(
                 "too_many_connections",
-                f"the node has {self._limits.connections_max} connections, beyond which it answers probes alone; "
+                f"the node has {self._limits.connections_max} connections, and serves only health probes beyond that; "
                 "close some, or use another node",
             )
         if self.inflight_count > self._limits.requests_max and not route.is_probe:
@@ -288,7 +288,7 @@ class Gateway:
     # The lane.
 
     def _takes(self, head: Head) -> bool:
-        """Whether the lane answers the request."""
+        """Whether the lane serves the request."""
         limit = head.route.body_bytes_max or self._limits.body_bytes_max
         return self._has_lane and not self._is_draining and head.operation.is_hot and head.body_bytes <= limit
 
@@ -307,7 +307,7 @@ class Gateway:
             done = partial(self._end, connection, head, started_ns)
             try:
                 begun = self._publishes.begin(head, body, caller=caller, deadline_ms=deadline_ms, done=done)
-            except Exception as error:  # noqa: BLE001  # the door of the gateway
+            except Exception as error:  # noqa: BLE001  # Any defect becomes a 500.
                 answer = defect(head.method, head.route, error)
                 return asyncio.get_running_loop().call_soon(done, answer)
             if begun is not None:
@@ -326,7 +326,7 @@ class Gateway:
         except asyncio.CancelledError:
             self._leave(connection)
             raise
-        except Exception as error:  # noqa: BLE001  # the door of the gateway
+        except Exception as error:  # noqa: BLE001  # Any defect becomes a 500.
             answer = defect(head.method, head.route, error)
         try:
             if len(answer.body) >= COMPRESSED_BYTES_MIN:
@@ -376,7 +376,7 @@ class Gateway:
             self._leave(connection)
 
     def _answer_unparsed(self, request: web.BaseRequest, status: int, reason: str) -> web.StreamResponse:
-        """Answers bytes that are not a valid request, and closes the connection: its framing is lost."""
+        """Responds to bytes that are not a valid request, and closes the connection because its framing is lost."""
         if status >= 500:  # noqa: PLR2004
             error = FalconQError("internal", "internal error; the node's log has the details")
         else:
@@ -392,7 +392,7 @@ class Gateway:
         return problem(error)
 
     def _head(self, answer: Response) -> str:
-        """The headers common to all answers, then the answer's own."""
+        """Returns the header lines that all responses have, followed by those of this response."""
         node = self._node
         index = node.applied_index if answer.index is None else answer.index
         head = f"FalconQ-Index: {index}\r\nFalconQ-Node: {node.node_id}\r\n"

@@ -38,7 +38,7 @@ def blocks(page: str, cluster: Cluster) -> list[str]:
 async def test_the_programs_of_the_clients_guide_do_what_they_say(
     cluster: Cluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    publish, work, produce, follow, fail, forward = (
+    publish, work, produce, follow, fail, pull, forward = (
         block for block in blocks("client.md", cluster) if "falconq_cluster.client import" in block
     )
     assert len([line for line in work.splitlines() if line]) <= WORKER_LINES_MAX
@@ -47,6 +47,7 @@ async def test_the_programs_of_the_clients_guide_do_what_they_say(
         (produce, "all are stored\n"),
         (follow, "new job {'build': 17}\n"),
         (fail, "refused: priority 'no such level'"),
+        (pull, "sending {'build': 17}\n"),
         (forward, "each job has one invoice\n"),
     ):
         await asyncio.to_thread(exec, compile(program, "docs/client.md", "exec"), {"__name__": "__main__"})

@@ -1,1 +1,1 @@
-"""HTTP/1.1 on sockets: connections, routing, overload protection, allowed origins."""
+"""HTTP/1.1 on sockets: connections, routing, overload protection and origin checks."""

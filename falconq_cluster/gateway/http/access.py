@@ -1,12 +1,12 @@
-"""Access control: who asks, and whether their token allows it.
+"""Access control: authenticates the caller of each request and checks the route's role.
 
 Rules:
-- It is on as soon as the node has an admin token or an issuer of web tokens, or the cluster has any token; before,
+- Access control is on once the node has an admin token or a JWT issuer, or the cluster has a token. Until then,
   everybody may do everything.
-- Secrets are compared by their SHA-256, so neither the state nor the time of an answer tells anything about them.
-- A web token is verified once, and again after some minutes; requests between cost no signature.
-- A request counts in the usage of its token (usage.py).
-- Refusals and administrative requests are logged (audit.py).
+- Secrets are compared by their SHA-256, so neither the stored state nor the response time reveals them.
+- A web token is verified once and then cached for a few minutes.
+- Each request counts toward the usage of its token (`broker/quotas/usage.py`).
+- Refusals and administrative requests are logged (`audit.py`).
 """
 
 from __future__ import annotations
@@ -33,31 +33,31 @@ from falconq_cluster.gateway.ports import TokenService
 AUTHORIZATION = "Authorization"
 SCHEME = "bearer "
 KNOWN_MAX = 4096
-"""Remembered values of the header: 32 MiB at most, and usually 4 MiB."""
+"""The number of cached `Authorization` values. They take 32 MiB at most, and usually 4 MiB."""
 REFUSALS = ("unauthenticated", "forbidden")
-"""Codes by which a handler refuses access: for a topic that the body names, or a token that was revoked meanwhile."""
+"""A handler refuses access with these codes, for a topic in the body or a token that was revoked while it waited."""
 
 
 def digest_of(secret: str) -> bytes:
-    """What is stored and compared in place of a secret."""
+    """Returns the digest that is stored and compared in place of a secret."""
     return sha256(secret.encode(errors="surrogateescape")).digest()  # A header may have any bytes.
 
 
 class Connection(Counted, Protocol):
-    """Where a request comes from."""
+    """The connection that a request arrived on."""
 
     @property
     def address(self) -> str: ...
 
 
 class WebTokenVerifier(Protocol):
-    """Knows an issuer of web tokens; implemented by `web_tokens.WebTokens`."""
+    """Verifies the web tokens of one issuer. `auth.jwt.WebTokens` implements it."""
 
     def reads(self, secret: str) -> bool:
-        """Whether it looks like a web token."""
+        """Whether the secret looks like a web token."""
 
     async def caller(self, token: str, now_ms: int) -> Caller:
-        """Who has the token, and until when that is known. Raises: unauthenticated, with the reason."""
+        """Returns the token's caller, which says how long it may be cached. Raises: unauthenticated."""
 
 
 class Access:
@@ -77,10 +77,10 @@ class Access:
         self.usages = usages
         self._admins = {digest_of(secret): Caller("admin_token", (Role.ADMIN,), quotas=None) for secret in admin_tokens}
         self._seen: Mapping[str, Token] | None = None
-        """The tokens that the other fields are made of."""
+        """The tokens from which the two caches below were built."""
         self._callers: dict[bytes, Caller] = self._admins
         self._known: dict[str, Caller] = {}
-        """Value of the header -> who sends it; of valid tokens alone."""
+        """The caller for each `Authorization` value. Only valid tokens are cached."""
         self.refusals = RefusalLog()
 
     @property
@@ -89,7 +89,7 @@ class Access:
         return bool(self._current()) or self._web_tokens is not None
 
     def _now_ms(self) -> int:
-        """The cluster's clock, or this node's while there is no leader that knows it."""
+        """Returns the cluster's time, or this node's while there is no leader."""
         return self._tokens.now_ms() or self._wall_ms()
 
     def _current(self) -> dict[bytes, Caller]:
@@ -104,7 +104,7 @@ class Access:
         return self._callers
 
     def caller(self, headers: Mapping[str, str]) -> Caller | None:
-        """Who asks; None if this node knows no valid token in the request."""
+        """Returns the caller, or None if the request has no token that this node knows to be valid."""
         callers = self._current()
         if not callers and self._web_tokens is None:
             return ANYONE
@@ -130,7 +130,7 @@ class Access:
         self._known[value] = caller
 
     async def _look_further(self, headers: Mapping[str, str]) -> Caller | None:
-        """Who asks, if that takes time to find out. Raises: not_ready; unauthenticated, for a web token."""
+        """Verifies a web token, or looks for a token that is new to this node. Raises: not_ready, unauthenticated."""
         value = headers.get(AUTHORIZATION)
         if value is None:
             return None
@@ -139,16 +139,16 @@ class Access:
             caller = await self._web_tokens.caller(secret, self._now_ms())
             self._remember(value, caller, f"web token '{caller.name}'")
             return caller
-        is_sure = await self._tokens.fresh()  # It may have been created through another node a moment ago.
+        is_sure = await self._tokens.fresh()  # The token may have just been created through another node.
         if not is_sure and self._is_unknown(digest_of(secret)):
-            raise FalconQError("not_ready", "this node does not know the token, but may be behind; ask another one")
+            raise FalconQError("not_ready", "this node does not know the token, but may be behind; try another node")
         return self.caller(headers)
 
     def _is_unknown(self, digest: bytes) -> bool:
         return digest not in self._current()
 
     def let_through(self, head: Head, connection: Connection) -> Caller | None:
-        """Who asks, if the request may be answered without `admit_and_handle`."""
+        """Returns the caller if the request can be admitted at once, or None if it needs `admit_and_handle`."""
         caller = self.caller(head.headers)
         if caller is None or not caller.may(head.operation.role, head.variables.get("topic", "")):
             return None
@@ -162,7 +162,7 @@ class Access:
         return caller if intake.enter(connection, caller.usage, head.body_bytes) else None
 
     async def admit_and_handle(self, call: Request, headers: Mapping[str, str], connection: Connection) -> Response:
-        """Runs the route's handler for a caller who may ask.
+        """Checks the caller's role and runs the route's handler.
 
         Raises: unauthenticated, forbidden, quota_exceeded, overloaded, not_ready, and what the handler raises.
         """
@@ -191,17 +191,17 @@ class Access:
     async def _while_admitted(
         self, parts: AsyncGenerator[bytes, None], call: Request, headers: Mapping[str, str], address: str
     ) -> AsyncGenerator[bytes, None]:
-        """The parts of a consumer's event stream, which has no end of its own, until its token is no longer valid."""
+        """Yields the parts of a consumer's event stream until its token is no longer valid."""
         async with aclosing(parts):
             async for part in parts:
                 try:
                     await self._admit(call, self.caller(headers), headers, address)
                 except FalconQError:
-                    return  # The client connects again, and then learns why.
+                    return  # The client reconnects and then learns the reason.
                 yield part
 
     async def _admit(self, call: Request, caller: Caller | None, headers: Mapping[str, str], address: str) -> Caller:
-        """Who asks, after a closer look. Raises: unauthenticated, forbidden, not_ready; all are logged."""
+        """Authenticates the caller and checks the role. Logs and raises: unauthenticated, forbidden, not_ready."""
         role = call.operation.role
         try:
             caller = caller or await self._look_further(headers)
@@ -216,7 +216,7 @@ class Access:
 
 
 async def _publish_within(intake: AdmissionControl, call: Request, connection: Connection) -> Response:
-    """Runs the handler of a publish. Raises: overloaded if it gets no place."""
+    """Runs the handler of a publish. Raises: overloaded if admission control has no free slot."""
     if not intake.enter(connection, call.caller.usage, len(await call.body())):
         raise await intake.refusal()
     try:
@@ -226,7 +226,7 @@ async def _publish_within(intake: AdmissionControl, call: Request, connection: C
 
 
 def _secret_in(value: str) -> str:
-    """The secret in a value of the header; "" if it is of another scheme."""
+    """Returns the secret of a bearer `Authorization` value, or "" for any other scheme."""
     return value[len(SCHEME) :].strip() if value[: len(SCHEME)].lower() == SCHEME else ""
 
 
@@ -239,7 +239,7 @@ def _unauthenticated(headers: Mapping[str, str]) -> FalconQError:
 
 
 def forbidden(caller: Caller, role: str, topic: str) -> FalconQError:
-    """The refusal of a caller whose token lacks the role for this topic."""
+    """Returns the error for a caller whose token lacks the role for this topic."""
     details: dict[str, object] = {"role": str(role)}
     needed = f"the role '{role}'" if role != Role.ANY else "any role"
     if topic:

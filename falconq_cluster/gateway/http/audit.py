@@ -1,9 +1,9 @@
-"""The audit log: a line for each administrative request, and for refused access.
+"""The audit log, which has a line for each administrative request and for refused access.
 
 Rules:
-- A line says who asked, from where, for what, and about which object. It never has a secret.
-- A request that fails names its object too, since its outcome may be unknown.
-- Each refusal has a line of its own, or is counted in one at the end of its second.
+- A line names the caller, their address, the operation and its object. It never contains a secret.
+- A failed request names its object too, because its outcome may be unknown.
+- Each refusal gets its own line, or is counted in a summary line at the end of its second.
 """
 
 from __future__ import annotations
@@ -20,32 +20,32 @@ from falconq_cluster.gateway.http.routing import Request, Response
 log = structlog.get_logger(__name__)
 
 NAME_CHARS_MAX = 200
-"""Names in a path are not validated yet."""
+"""Names from a path are cut to this length, because they have not been validated yet."""
 NAMED_IN_PATH = ("consumer", "member")
-"""Not `token`: somebody may put the secret there by mistake."""
+"""The variable `token` is not logged, because somebody may put the secret there by mistake."""
 SECOND_MS = 1000
 
 _object: ContextVar[dict[str, object]] = ContextVar("object")
-"""Fields that name the object of the administrative request of this task."""
+"""The log fields that name the object of this task's administrative request."""
 
 
 class RefusalLog:
-    """Logs refused requests: each one, unless it is limited."""
+    """Logs refused requests, with an optional limit on the lines per second."""
 
     def __init__(self) -> None:
         self._clock: Clock | None = None
-        """None without a limit."""
+        """The clock is None if there is no limit."""
         self._lines_max = 0
         self._count = 0
-        """Refusals in the current second."""
+        """The number of refusals in the current second."""
         self._second: Timer | None = None
 
     def limit(self, lines_max: int, clock: Clock) -> None:
-        """Sets the lines of one second, so that nobody can fill the disk with them; 0 is no limit."""
+        """Limits the lines per second, so that nobody can fill the disk with them. 0 means no limit."""
         self._lines_max, self._clock = lines_max, clock if lines_max else None
 
     def add(self, call: Request, error: FalconQError, caller: str, address: str) -> None:
-        """Logs or counts a refusal; `caller` is "" without a valid token."""
+        """Logs or counts a refusal. `caller` is "" if the request had no valid token."""
         if self._clock is not None:
             if self._second is None:
                 self._second = self._clock.call_later(SECOND_MS, self.end_second)
@@ -62,7 +62,7 @@ class RefusalLog:
         )
 
     def end_second(self) -> None:
-        """Logs the number of refusals that got no line; a node that stops calls it early."""
+        """Logs the number of refusals that got no line. A stopping node calls it early."""
         if self._second is not None:
             self._second.cancel()
         if self._count > self._lines_max:

@@ -1,8 +1,8 @@
-"""Compressed answers: gzip for clients that accept it (RFC 9110, sections 8.4.1.3 and 12.5.3).
+"""Compresses responses with gzip for clients that accept it (RFC 9110, sections 8.4.1.3 and 12.5.3).
 
 Rules:
-- Answers below 1 KiB, streams and binary bodies stay as they are.
-- An answer with a strong ETag stays as it is, because such a tag names exact bytes; weak tags are kept.
+- Responses below 1 KiB, streams and binary bodies are not compressed.
+- A response with a strong ETag is not compressed, because such a tag identifies exact bytes.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ from msgspec.structs import replace
 from falconq_cluster.gateway.http.routing import Response
 
 COMPRESSED_BYTES_MIN = 1024
-"""A smaller answer fits into one packet anyway."""
+"""A smaller response fits into one packet anyway."""
 LOOP_BYTES_MAX = 131_072
-"""Compressing this much takes 0.4 ms; larger answers go to a thread, where zlib runs without the interpreter's lock."""
+"""Compressing this much takes 0.4 ms. Larger bodies go to a thread, where zlib runs without the GIL."""
 LEVEL = 1
-"""A tenth of the size for JSON lists; higher levels take several times as long for a few percent."""
+"""This level shrinks JSON lists to a tenth. Higher levels take several times as long to save a few percent."""
 _GZIP = 16 + zlib.MAX_WBITS
 
 
 async def compressed(answer: Response, accept_encoding: str | None) -> Response:
-    """The answer as the client accepts it; call it only for bodies from `COMPRESSED_BYTES_MIN` on."""
+    """Returns the response, compressed if the client accepts gzip and compression is worthwhile."""
     body, tag = answer.body, answer.headers.get("ETag", "W/")
     if len(body) < COMPRESSED_BYTES_MIN or not tag.startswith("W/") or not _is_text(answer.content_type):
         return answer

@@ -1,9 +1,9 @@
-"""Client connections, bounded in number.
+"""Client connections, and the limit on their number.
 
 Rules:
-- Beyond the bound, a few spare connections may send one request each, and only probes are answered: an orchestrator
-  must not take a full node for a dead one.
-- When the spare places are full, the oldest connection without a request is closed.
+- Beyond the limit, a few spare connections may send one request each. Only health probes are served on them, so that
+  an orchestrator does not take a full node for a dead one.
+- When the spare slots are full, the oldest spare connection without a request is closed.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from falconq_cluster.broker.quotas.usage import Usage, disown
 log = structlog.get_logger(__name__)
 
 SPARE_PLACES = 64
-"""Equal to the number of connections that one loop iteration accepts."""
+"""This equals the number of connections that one loop iteration accepts."""
 OPERATORS_MAX = 256
-"""Connections to the operators' address, which clients can't use up."""
+"""The operators' address has its own limit, so clients cannot use up its connections."""
 SPARE_SECONDS = 2.0
-"""How long a connection beyond the bound may take to send its request."""
+"""How long a connection beyond the limit may take to send its request, and a dismissed one stays open."""
 QUOTED_BYTES = re.compile(r"[:\s]*(bytearray\(|\bb['\"]).*", re.DOTALL)
 """The parser's errors quote the line that it refused, which may hold a token."""
 
@@ -41,9 +41,9 @@ class BoundedServer(web.Server):
         self._handler_arguments = kwargs
         self.answer_unparsed = answer_unparsed
         self._free = {False: connections_max, True: OPERATORS_MAX}
-        """Whether for operators -> connections that may still be opened."""
+        """The number of connections that may still be opened, by whether they are for operators."""
         self._spare: dict[ClientConnection, asyncio.TimerHandle] = {}
-        """Connections beyond the bound without a request so far -> timer that closes them; oldest first."""
+        """The spare connections that have sent no request yet, oldest first, with the timers that close them."""
 
     def __call__(self) -> RequestHandler:
         """Creates the handler of a new connection."""
@@ -56,7 +56,7 @@ class BoundedServer(web.Server):
         return connection
 
     def made(self, connection: ClientConnection) -> None:
-        """Counts a new connection, or marks it as spare beyond the bound."""
+        """Counts a new connection, or marks it as spare if the limit is reached."""
         if self._free[connection.is_for_operators] > 0:
             self._free[connection.is_for_operators] -= 1
             return
@@ -75,7 +75,7 @@ class BoundedServer(web.Server):
             timer.cancel()
 
     def lost(self, connection: ClientConnection) -> None:
-        """Frees the place of a closed connection."""
+        """Frees the slot of a closed connection."""
         if connection.is_spare:
             self.asked(connection)
         else:
@@ -100,15 +100,15 @@ class ClientConnection(RequestHandler):
         super().__init__(server, loop=asyncio.get_running_loop(), **kwargs)
         self._bounded = server
         self.is_for_operators = False
-        """Whether it came to the operators' address."""
+        """Whether the client connected to the operators' address."""
         self.is_spare = False
-        """Whether the connection is beyond the bound."""
+        """Whether the connection is beyond the limit."""
         self.is_half_closed = False
         """Whether the client has closed its sending side."""
         self.needs_open_client = False
         """Whether the request in progress takes messages or is a stream. It ends as soon as the client may be gone."""
         self.usage: Usage | None = None
-        """Of the token whose request is in progress."""
+        """The usage of the token whose request is in progress."""
         self.owner: Usage | None = None
         self._dismissal: asyncio.TimerHandle | None = None
 
@@ -118,13 +118,13 @@ class ClientConnection(RequestHandler):
 
     @property
     def address(self) -> str:
-        """Where the client connects from."""
+        """The client's IP address."""
         transport = self.transport
         peer = None if transport is None else transport.get_extra_info("peername")
         return "" if peer is None else str(peer[0])
 
     def returned(self) -> None:
-        """The answer to a request that aiohttp has parsed is written."""
+        """This is called when the response to a request that aiohttp parsed has been written."""
 
     async def drained(self) -> None:
         """Returns when the client has read enough to be written to. Raises: ConnectionError when it is gone."""
@@ -183,7 +183,7 @@ class ClientConnection(RequestHandler):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> web.StreamResponse:
-        """Answers a request that the parser refused with problem+json, like every other error."""
+        """Responds with problem+json, like every other error, to a request that the parser refused."""
         if exc is not None and status >= 500:  # noqa: PLR2004
             log.error("connection_failed", exc_info=exc)
         reason = QUOTED_BYTES.sub("", message or str(exc))

@@ -19,9 +19,9 @@ from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError
 
 READ_UNIT = 250
-"""Messages or other rows that are read and encoded in about 1 ms."""
+"""This many messages or other rows are read and encoded in about 1 ms."""
 BODY_UNIT = 262_144
-"""Bytes of one message that are validated and packed in about 1 ms."""
+"""This many bytes of one message are validated and packed in about 1 ms."""
 
 
 class LoadGate:
@@ -81,10 +81,10 @@ class LoadGate:
 
 
 def units_of_read(count: int) -> int:
-    """Units to read `count` messages."""
+    """Returns the units needed to read `count` messages."""
     return 1 + count // READ_UNIT
 
 
 def units_of_body(size: int) -> int:
-    """Units to validate one message of `size` bytes."""
+    """Returns the units needed to validate one message of `size` bytes."""
     return 1 + size // BODY_UNIT

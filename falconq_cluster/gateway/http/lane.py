@@ -1,9 +1,9 @@
-"""The lane: plain requests of a few hot routes are answered without aiohttp's parser and request objects.
+"""The lane serves ordinary requests to the busiest routes without aiohttp's parser and request objects.
 
 Rules:
-- Handlers and checks are the same as behind aiohttp; a differential test holds that both answer the same bytes.
-- Unusual requests (a head that `Heads` does not read, a slow body, another route) go to aiohttp, byte for byte.
-- One request is answered at a time; bytes that arrive meanwhile wait for it.
+- It uses the same handlers and checks as aiohttp. A differential test verifies that both respond with the same bytes.
+- Other routes, slow bodies and heads that `Heads` does not accept are passed to aiohttp, byte for byte.
+- A connection serves one request at a time. Bytes that arrive meanwhile wait.
 """
 
 from __future__ import annotations
@@ -18,21 +18,21 @@ from falconq_cluster.gateway.http.connections import BoundedServer, ClientConnec
 from falconq_cluster.gateway.http.heads import HEAD_BYTES_MAX, Head, Heads
 
 BODY_WAIT_SECONDS = 1.0
-"""A body that takes longer to arrive is left to aiohttp, which knows how long it may take."""
+"""A body that takes longer to arrive is left to aiohttp, which enforces the request timeout."""
 BODIES_BYTES_MAX = 32 * 1024 * 1024
-"""Of bodies that have arrived in part, over all connections of the node."""
+"""The limit on incomplete bodies, over all connections of the node."""
 LATER_BYTES_MAX = 65_536
-"""A client that sends more ahead of its answer is not read until the answer is written."""
+"""If a client pipelines more than this, it is not read until the current response has been written."""
 
 
 class Work(Protocol):
-    """What answers a request; cancelled when the client disconnects."""
+    """The task or proposal that serves a request. It is cancelled when the client disconnects."""
 
     def cancel(self) -> object: ...
 
 
 class LaneCall:
-    """A request of the lane, as handlers see it (`routing.Call`)."""
+    """A request of the lane, as handlers see it (`routing.Request`)."""
 
     __slots__ = ("_body", "_head", "caller", "deadline_ms", "method", "operation", "query", "route")
 
@@ -73,7 +73,7 @@ class LaneCall:
 
 
 class Lane:
-    """What all connections of a node share."""
+    """The state that all connections of a node share."""
 
     def __init__(
         self,
@@ -83,28 +83,28 @@ class Lane:
         serve: Callable[[LaneConnection, Head, bytes], Work],
         gone: Callable[[LaneConnection], None],
     ) -> None:
-        """`serve` begins to answer a request and ends with `LaneConnection.answered`."""
+        """`serve` starts the work on a request. That work ends by calling `LaneConnection.answered`."""
         self.heads = heads
         self.takes = takes
         self.serve = serve
         self.gone = gone
-        """Called when a client disconnects before its answer: whatever was begun for it ends without a word."""
+        """This is called when a client disconnects before its response. No response is written then."""
         self.partial_bytes = 0
 
 
 class _State(IntEnum):
     IDLE = 0
     BODY = 1
-    """A head was read, and its body is not here in full."""
+    """A head was read, and its body is still arriving."""
     ANSWERING = 2
     LENT = 3
-    """aiohttp answers one request; the lane goes on after it."""
+    """aiohttp serves one request, and then the lane takes the connection back."""
     LEFT = 4
-    """aiohttp has the connection for good."""
+    """aiohttp keeps the connection until it closes."""
 
 
 class LaneConnection(ClientConnection):
-    """A client connection whose plain requests the lane answers."""
+    """A client connection whose ordinary requests the lane serves."""
 
     __slots__ = ("_data", "_lane", "_later", "_later_bytes", "_missing", "_size", "_state", "_timer", "_work")
 
@@ -114,9 +114,9 @@ class LaneConnection(ClientConnection):
         self._state = _State.IDLE
         self._data: list[bytes] = []
         self._size = 0
-        """Of the request whose body is awaited."""
+        """The size of the request whose body is still arriving."""
         self._missing = 0
-        """Bytes of that body which have not arrived."""
+        """The bytes of that body which have not arrived."""
         self._later: list[bytes] = []
         self._later_bytes = 0
         self._work: Work | None = None
@@ -134,11 +134,11 @@ class LaneConnection(ClientConnection):
             if self._missing <= 0:
                 self._begin(self._end_body())
         else:
-            self._state = _State.LEFT  # More than the one request: aiohttp keeps the order.
+            self._state = _State.LEFT  # The client pipelines, so aiohttp must keep the order.
             super().data_received(data)
 
     def _begin(self, data: bytes) -> None:
-        """A request begins with these bytes."""
+        """Handles the bytes with which a request begins."""
         end = data.find(b"\r\n\r\n", 0, HEAD_BYTES_MAX) + 4
         head = self._lane.heads.read(data[:end]) if end > 3 and not self.is_spare else None  # noqa: PLR2004
         if head is None or self.writing_paused:
@@ -171,7 +171,7 @@ class LaneConnection(ClientConnection):
         self._timer = self._loop.call_later(BODY_WAIT_SECONDS, lambda: self._leave(self._end_body()))
 
     def _end_body(self) -> bytes:
-        """What has arrived of the request whose body was awaited."""
+        """Stops waiting for a body, and returns what has arrived of its request."""
         data = b"".join(self._data)
         self._data = []
         self._lane.partial_bytes -= self._size
@@ -187,13 +187,13 @@ class LaneConnection(ClientConnection):
             self.transport.pause_reading()
 
     def answered(self, *, closes: bool) -> None:
-        """The answer is written; the next request may begin."""
+        """Records that the response has been written, and begins the next request."""
         self._work = None
         self.needs_open_client = False
         if closes:
             self.close()
             if self.transport is not None:
-                self.transport.close()  # After all that was written.
+                self.transport.close()  # The transport first sends what was written.
             return
         self._next_keepalive_close_time = self._loop.time() + self._keepalive_timeout
         self._state = _State.IDLE
@@ -211,12 +211,12 @@ class LaneConnection(ClientConnection):
         return self._state is _State.ANSWERING or (self._state >= _State.LENT and super().has_request)
 
     def let_go(self) -> None:
-        """Leaves a request whose body is still arriving to aiohttp, which sees it through while the node drains."""
+        """Passes a request whose body is still arriving to aiohttp, which completes it while the node drains."""
         if self._state is _State.BODY:
             self._leave(self._end_body())
 
     def returned(self) -> None:
-        """Takes the connection back once aiohttp has answered its request."""
+        """Takes the connection back once aiohttp has served its request."""
         if self._state is _State.LENT:
             self._state = _State.IDLE
 

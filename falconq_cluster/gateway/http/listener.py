@@ -20,10 +20,10 @@ log = structlog.get_logger(__name__)
 
 BACKLOG = 1024
 ACCEPTS_PER_TURN = 64
-"""Connections accepted in one loop iteration; they take about 5 ms."""
+"""One loop iteration accepts this many connections, which takes about 5 ms."""
 RETRY_SECONDS = 0.1
 HANDSHAKES_MAX = 1024
-"""Connections that are beginning; a client may take its time over a TLS handshake."""
+"""The limit on connections that are being set up. A client may draw out a TLS handshake."""
 HANDSHAKE_SECONDS = 10.0
 SHUTDOWN_SECONDS = 2.0
 
@@ -38,13 +38,13 @@ class ClientListener:
     def __init__(
         self, make_protocol: Callable[[], asyncio.Protocol], tls: Callable[[], ssl.SSLContext] | None = None
     ) -> None:
-        """`tls` is asked for each connection; without it they are in clear text."""
+        """`tls` is called for each connection. Without it, connections are not encrypted."""
         self._make_protocol = make_protocol
         self._tls = tls
         self._decrypted = memoryview(bytearray(0 if tls is None else BUFFER_BYTES))
         self._sockets: list[socket.socket] = []
         self._handshakes: set[asyncio.Task[None]] = set()
-        """Accepted connections without a protocol so far."""
+        """The tasks of accepted connections that have no protocol yet."""
         self._retry: asyncio.TimerHandle | None = None
 
     @property

@@ -3,6 +3,7 @@
 Rules:
 - Only the node's own pages and the origins in `cors_origins` may act.
 - The browser's own headers decide: `Sec-Fetch-Site`, and `Origin` on all methods except GET and HEAD.
+- A page behind a proxy that changes `Host` is admitted if the browser states that it is of the same origin.
 - A browser that sends neither header may not use a GET that changes something.
 - A name that only foreign DNS points at the node (DNS rebinding) is refused.
 - Programs send no such headers and are admitted. Why: docs/design.md.
@@ -21,19 +22,19 @@ from falconq_cluster.gateway.http.routing import Response, Route
 
 ANY = "*"
 SAFE_METHODS = ("GET", "HEAD")
-"""Methods for which browsers send `Origin` only if a script wants to read the answer (Fetch, section 3.2.5)."""
+"""For these methods, browsers send `Origin` only if a script wants to read the response (Fetch, section 3.2.5)."""
 OWN_SITES = ("same-origin", "none")
-"""`Sec-Fetch-Site` for the node's own pages, and for addresses typed by a person (Fetch Metadata, section 2.4)."""
+"""`Sec-Fetch-Site` has these values for the node's own pages and for typed addresses (Fetch Metadata, section 2.4)."""
 BROWSER = "Mozilla/"
-"""Prefix of every browser's `User-Agent`; a page can't change it in a request to another origin."""
+"""Every browser's `User-Agent` begins like this. A page cannot change it in a request to another origin."""
 DEFAULT_PORTS = {"http": ":80", "https": ":443"}
 PREFLIGHT_SECONDS = 600
 KNOWN_MAX = 256
-"""Size of the cache of checked hosts; clients choose the header, so it needs a limit."""
+"""The size of the cache of checked hosts. Clients choose the header, so the cache needs a limit."""
 READABLE = ", ".join(
     [name for name in ANSWER_HEADERS if name not in ("Cache-Control", "Content-Security-Policy")] + ["Allow"]
 )
-"""Answer headers exposed to pages of other origins; browsers always expose `Cache-Control`."""
+"""The response headers that pages of other origins may read. Browsers always expose `Cache-Control`."""
 
 _LOOPBACK = re.compile(r"127(\.[0-9]+){3}")
 _HEADER_NAMES = re.compile(r"[\w!#$%&'*+.^`|~, -]{1,2000}", re.ASCII)
@@ -46,14 +47,14 @@ class PageRules:
     own_hosts: frozenset[str]
     """Host names of the node and the members, in lower case."""
     hosts: frozenset[str]
-    """`http_hosts`: further names; `*.example.org` matches all names below it, `*` matches all names."""
+    """The names in `http_hosts`. `*.example.org` matches all names below that domain, and `*` matches all names."""
     cors_origins: frozenset[str]
     is_loopback: bool
     """Whether the node listens only on the loopback interface."""
 
 
 class Origins:
-    """Admits or refuses requests by their headers, and answers preflights."""
+    """Admits or refuses requests by their headers, and responds to preflights."""
 
     def __init__(self, rules: PageRules) -> None:
         self._names = rules.own_hosts | rules.hosts
@@ -70,12 +71,12 @@ class Origins:
         }
 
     def judge(self, method: str, operation: HttpOperation, headers: Mapping[str, str]) -> None:
-        """Returns when the request may be answered. Raises: foreign_page, unknown_host."""
+        """Returns if the request may be served. Raises: foreign_page, unknown_host."""
         get = headers.get
         origin, site, host = get("Origin"), get("Sec-Fetch-Site"), get("Host")
         is_known = host is None or self._known.get(host) or self._knows(host)
         if origin is None and site is None and is_known and not (method in SAFE_METHODS and operation.changes):
-            return  # A program: the usual case.
+            return  # Fast path: most requests come from programs.
         if operation.is_open or (origin is not None and self._allows(origin)):
             return
         if origin is not None and not (_is_own(origin, host or "") or _is_vouched_for(origin, site)):
@@ -102,7 +103,7 @@ class Origins:
             )
 
     def is_program(self, headers: Mapping[str, str]) -> bool:
-        """Whether a request without any header of browsers names a known host, so that `judge` admits it."""
+        """Whether a request without browser headers names a known host, so that `judge` would admit it."""
         return self._knows(headers.get("Host", ""))
 
     def _allows(self, origin: str) -> bool:
@@ -123,10 +124,7 @@ class Origins:
         return name == "localhost" or name.endswith(".localhost") or _is_address(name)
 
     def preflight(self, route: Route, headers: Mapping[str, str]) -> Response:
-        """Answers the browser's question whether a page may send a request (Fetch, section 4.8).
-
-        Raises: foreign_page.
-        """
+        """Responds to a CORS preflight (Fetch, section 4.8). Raises: foreign_page."""
         origin = headers.get("Origin", "")
         if not self._allows(origin):
             raise _foreign_origin(origin, headers.get("Host", ""))
@@ -136,12 +134,12 @@ class Origins:
         }
         wanted = headers.get("Access-Control-Request-Headers", "")
         if _HEADER_NAMES.fullmatch(wanted):
-            # All are allowed: the request itself says which of them its route does not know.
+            # All headers are allowed here. The request itself is refused if its route does not know one.
             answer["Access-Control-Allow-Headers"] = wanted
         return Response(b"", status=204, headers=answer)
 
     def head(self, headers: Mapping[str, str]) -> str:
-        """Header lines that let an admitted page read the answer."""
+        """Returns the header lines that let an admitted page read the response."""
         if not self._heads:
             return ""
         if ANY in self._heads:

@@ -1,9 +1,9 @@
-"""Route table: the handler for a method and path, and the call and answer that handlers use.
+"""The route table, and the request and response types that handlers use.
 
 Rules:
 - A route's pattern is its name in documents and metrics, and each of its methods is described.
 - Path segments are decoded once, after the split, so an encoded slash never changes the route.
-- A known path with another method is 405 with `Allow`; an unknown path is 404.
+- A known path with another method gets 405 with `Allow`. An unknown path gets 404.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ NO_HEADERS: Mapping[str, str] = MappingProxyType({})
 
 
 class PublishedBatch(msgspec.Struct, frozen=True, gc=False):
-    """A batch that was published; its refused messages count too."""
+    """A batch that was published. The count includes its refused messages."""
 
     count: int
 
@@ -43,7 +43,7 @@ Subject = Published | PublishedBatch | Deliveries | list[Deliveries] | ForwardRe
 
 
 class Response(msgspec.Struct, frozen=True, gc=False):
-    """One HTTP answer; `index` is the log index that it reflects, None for the node's applied index."""
+    """One HTTP response. `index` is the log index that it reflects, or None for the node's applied index."""
 
     body: bytes
     status: int = 200
@@ -51,18 +51,18 @@ class Response(msgspec.Struct, frozen=True, gc=False):
     index: int | None = None
     headers: Mapping[str, str] = NO_HEADERS
     stream: AsyncGenerator[bytes, None] | None = None
-    """Parts sent in place of `body`; the connection closes after the last one."""
+    """These parts are sent in place of `body`. The connection closes after the last one."""
     about: Subject | None = None
-    """What traces say of it; no part of the answer."""
+    """What the request did, for traces. It is not sent."""
     settlement: Settlement | None = None
-    """For traces too: what an ack settled, or a pull before it took messages."""
+    """The leases that an ack or a pull settled, for traces. It is not sent."""
 
 
 class Request(Protocol):
     """A request as handlers see it."""
 
     caller: Caller
-    """Set before the handler runs."""
+    """The gateway sets this before the handler runs."""
 
     @property
     def method(self) -> str: ...
@@ -87,7 +87,7 @@ class Request(Protocol):
 
     @property
     def deadline_ms(self) -> int:
-        """Deadline of the answer, by `Clock.monotonic_ms`."""
+        """The request's deadline, by `Clock.monotonic_ms`."""
 
     def header(self, name: str) -> str | None:
         """The first value of a declared header; None if it is absent."""
@@ -96,10 +96,10 @@ class Request(Protocol):
         """All values of a declared header."""
 
     def prefixed_headers(self) -> Sequence[tuple[str, str]]:
-        """(name in lower case, value) of each header with the declared prefix; empty if no prefix is declared."""
+        """Returns the lower-case name and the value of each header with the declared prefix."""
 
     async def body(self) -> bytes:
-        """The whole body, limited while it is read. Raises: body_too_large, request_timeout."""
+        """Returns the whole body, and limits it while it arrives. Raises: body_too_large, request_timeout."""
 
 
 Handler = Callable[[Request], Awaitable[Response]]
@@ -113,9 +113,9 @@ class Route:
     pattern: str
     handler: Handler
     describes: HttpOperation | Mapping[str, HttpOperation]
-    """Method -> its operation, HEAD using GET's; a single operation covers all methods."""
+    """The operation of each method, or one operation for all methods. HEAD uses that of GET."""
     body_bytes_max: int = 0
-    """0: the node's general limit."""
+    """0 means the node's general limit."""
 
     def __post_init__(self) -> None:
         if not isinstance(self.describes, HttpOperation):
@@ -132,7 +132,7 @@ class Route:
 
     @property
     def is_probe(self) -> bool:
-        """Whether it is answered even when the node is overloaded."""
+        """Whether the route is served even when the node is overloaded."""
         return self.operation(self.methods[0]).is_probe
 
 
@@ -191,7 +191,7 @@ class Router:
 
 
 def _walk(place: _Node, segments: Sequence[str], position: int) -> Route | None:
-    """The route of the segments from `position` on; no deeper than the longest pattern."""
+    """Returns the route of the segments from `position` on. It recurses no deeper than the longest pattern."""
     if position == len(segments):
         return place.route
     following = place.fixed.get(segments[position])
@@ -202,9 +202,9 @@ def _walk(place: _Node, segments: Sequence[str], position: int) -> Route | None:
 
 
 def _nearest(path: str, patterns: Collection[str]) -> list[str]:
-    """The three patterns that begin and end most like the path.
+    """Returns the three patterns that begin and end most like the path.
 
-    Anybody may ask for any path, and as often as they like: a comparison of all characters would take a millisecond.
+    Anybody may request any path at any rate, so this must be cheap. A full comparison would take a millisecond.
     """
 
     def unlikeness(pattern: str) -> tuple[int, int, str]:
@@ -215,7 +215,7 @@ def _nearest(path: str, patterns: Collection[str]) -> list[str]:
 
 
 def _shared(one: Iterable[str], other: Iterable[str]) -> int:
-    """With how many equal characters both begin."""
+    """Returns the length of the common prefix."""
     return sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], zip(one, other, strict=False)))
 
 

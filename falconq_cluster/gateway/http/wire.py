@@ -1,8 +1,8 @@
-"""HTTP/1.1 requests and answers over aiohttp's low-level server.
+"""HTTP/1.1 requests and responses over aiohttp's low-level server.
 
 Rules:
 - A body never takes more memory than its limit, even while it arrives.
-- Answer heads are built here: `web.Response` takes longer than all other work of a small publish.
+- Response heads are built here, because `web.Response` takes longer than all other work of a small publish.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from falconq_cluster.gateway.http.routing import Response, Route
 
 CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 WITHOUT_BODY = (204, 304)
-"""Statuses whose answers have neither a body nor a Content-Length (RFC 9110 section 8.6)."""
+"""Responses with these statuses have neither a body nor a Content-Length (RFC 9110, section 8.6)."""
 BODY_REFUSED = (408, 413)
 EVENT_STREAM = "text/event-stream"
 PHRASES = {status.value: status.phrase for status in HTTPStatus}
 
 
 class HttpCall:
-    """Implements `Call` over aiohttp's low-level request."""
+    """Implements `Request` over aiohttp's low-level request."""
 
     __slots__ = (
         "_body",
@@ -85,7 +85,7 @@ class HttpCall:
         return self._request.headers.getall(name, ())
 
     def prefixed_headers(self) -> Sequence[tuple[str, str]]:
-        """(name in lower case, value) of each header with the declared prefix."""
+        """Returns the lower-case name and the value of each header with the declared prefix."""
         prefix = self.operation.header_prefix
         if not prefix:
             return ()
@@ -93,7 +93,7 @@ class HttpCall:
         return [(name, value) for name, value in named if name.startswith(prefix)]
 
     async def body(self) -> bytes:
-        """The whole body, never more than the limit in memory. Raises: body_too_large, request_timeout."""
+        """Returns the whole body, and limits it while it arrives. Raises: body_too_large, request_timeout."""
         if self._body is None:
             self._body = await self._receive()
         return self._body
@@ -141,19 +141,19 @@ class HttpCall:
 
 
 def framing_doubt(request: web.BaseRequest) -> str | None:
-    """Why a proxy before the node may see other borders between requests than the node does; None: it does not.
+    """Returns why a proxy might frame this request differently than the node does, or None if it would not.
 
-    RFC 9112, section 6.1: before HTTP/1.1 there was no Transfer-Encoding, and proxies may ignore it.
+    Before HTTP/1.1 there was no Transfer-Encoding, and proxies may ignore it (RFC 9112, section 6.1).
     """
     if request.version < HttpVersion10:
-        return "HTTP/0.9 is not spoken here"
+        return "HTTP/0.9 is not supported"
     if request.version < HttpVersion11 and "Transfer-Encoding" in request.headers:
         return "HTTP/1.0 has no Transfer-Encoding"
     return None
 
 
 def encode_answer(answer: Response, head: str, data: bytes = b"", *, is_head: bool = False) -> tuple[bytes, ...]:
-    """The answer's bytes, in parts if it is large; `head` holds header lines."""
+    """Returns the bytes of the response, in two parts if it is large. `head` holds header lines."""
     if answer.status in WITHOUT_BODY:
         content = ""
     else:
@@ -168,7 +168,7 @@ def encode_answer(answer: Response, head: str, data: bytes = b"", *, is_head: bo
 
 
 class WireAnswer(web.StreamResponse):
-    """An answer for aiohttp's connection handler, which uses only `prepare`, `write_eof` and `keep_alive`."""
+    """A response for aiohttp's connection handler, which uses only `prepare`, `write_eof` and `keep_alive`."""
 
     def __init__(self, request: web.BaseRequest, answer: Response, head: str, sender: Sender, *, closes: bool) -> None:
         self._wire_request = request
@@ -207,14 +207,14 @@ class WireAnswer(web.StreamResponse):
 
 
 class WireStream(WireAnswer):
-    """An answer sent part by part; its connection closes at the end."""
+    """A response that is sent part by part. Its connection closes at the end."""
 
     def __init__(
         self, request: web.BaseRequest, answer: Response, head: str, sender: Sender, held: AbstractContextManager[None]
     ) -> None:
         super().__init__(request, answer, head, sender, closes=True)
         self._held = held
-        """Context that is active while the answer is sent."""
+        """This context is active while the response is sent."""
 
     async def write_eof(self, data: bytes = b"") -> None:  # noqa: ARG002 (aiohttp's signature)
         """Writes the head, then each part as it arrives; ends when the client disconnects or stalls."""
@@ -249,7 +249,7 @@ LEAST_BYTES = 65_536
 
 
 class Sender:
-    """Writes the answers of one node and limits the bytes that clients leave unread."""
+    """Writes the responses of one node, and limits the bytes that clients leave unread."""
 
     def __init__(
         self,
@@ -274,19 +274,19 @@ class Sender:
                 await self._wait_taken(connection, transport, sum(map(len, parts)))
 
     async def _wait_taken(self, connection: ClientConnection, transport: asyncio.Transport, size: int) -> None:
-        # The whole answer stays in memory until all of it is read.
+        # The whole response stays in memory until all of it is read.
         left = transport.get_write_buffer_size()
         size = max(size, left)
         if self._budget.unread_bytes + size > 2 * self._budget.bytes_max:
             transport.abort()
-            raise ConnectionResetError("too many answers wait for clients that do not read them")
+            raise ConnectionResetError("too many responses wait for clients that do not read them")
         self._budget.unread_bytes += size
         taken = asyncio.ensure_future(connection.drained())
         try:
             while not (await asyncio.wait((taken,), timeout=self._stall_ms / 1000))[0]:
                 before, left = left, transport.get_write_buffer_size()
                 if before - left < LEAST_BYTES:
-                    raise ConnectionResetError("the client takes nothing")
+                    raise ConnectionResetError("the client has stopped reading")
             taken.result()
         except ConnectionResetError:
             transport.abort()  # close() would wait until the client has read the rest.

@@ -1,1 +1,1 @@
-"""What is told of requests: metrics, the slow log and traces."""
+"""Metrics, the slow log and traces of HTTP requests."""

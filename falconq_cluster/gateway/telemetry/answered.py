@@ -1,7 +1,7 @@
-"""One answered request, and where its time went.
+"""One completed request, and where its time went.
 
 Rules:
-- Times are readings of `Clock.monotonic_ns` on this node, which accepted the request.
+- Times are readings of `Clock.monotonic_ns` on the node that accepted the request.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from falconq_cluster.gateway.http.routing import Response, Route, Subject
 
 
 def taken_of(about: Subject | None) -> Sequence[Deliveries] | None:
-    """What a request for messages got, by topic; None for any other request."""
+    """Returns the deliveries of a pull or consume, by topic, or None for any other request."""
     if isinstance(about, Deliveries):
         return (about,)
     return about if isinstance(about, list) else None
 
 
 class AnsweredRequest(msgspec.Struct, frozen=True):
-    """A request with its answer, and when what happened; times are readings of `Clock.monotonic_ns`."""
+    """A request with its response and its timestamps."""
 
     method: str
     route: Route
@@ -33,7 +33,7 @@ class AnsweredRequest(msgspec.Struct, frozen=True):
     started_ns: int
     ended_ns: int
     entry: EntryTimes | None
-    """The log entry that carried it, the last one of a batch; None for reads and refusals."""
+    """The log entry that carried the request (for a batch, the last one). It is None for reads and refusals."""
     settled_entry: EntryTimes | None = None
     """The log entry that carried its settlement, while its times are known."""
 
@@ -43,23 +43,23 @@ class AnsweredRequest(msgspec.Struct, frozen=True):
 
     @property
     def shown_variables(self) -> Mapping[str, str]:
-        """Without the name of a token: people paste its secret there by mistake."""
+        """The path variables without a token's name, because people paste the secret there by mistake."""
         return {name: value for name, value in self.variables.items() if name != "token"}
 
     @property
     def may_have_waited(self) -> bool:
-        """Whether it asked for messages, and so could wait until there were some."""
+        """Whether it is a request for messages, which may have waited for them."""
         return taken_of(self.answer.about) is not None
 
     @property
     def took_ns(self) -> int:
-        """Without the time that it waited for messages."""
+        """The request's duration, without the time that it waited for messages."""
         if not self.may_have_waited:
             return self.ended_ns - self.started_ns
         return 0 if self.entry is None else self.ended_ns - self.entry.made_ns
 
     def stages_ns(self) -> dict[str, int]:
-        """Where the time went; nothing for a request that no log entry carried."""
+        """Returns the duration of each stage. A request that no log entry carried has no stages."""
         entry = self.entry
         if entry is None:
             return {}

@@ -1,7 +1,7 @@
-"""Answered requests: each is counted, the slow ones are logged, and some are traced.
+"""Counts every completed request, logs the slow ones, and traces some.
 
 Rules:
-- A request that is neither slow nor traced costs a few comparisons beyond its count.
+- A request that is neither slow nor traced costs only a few comparisons besides being counted.
 """
 
 from __future__ import annotations
@@ -28,34 +28,34 @@ log = structlog.get_logger(__name__)
 
 NEVER_NS = 1 << 62
 TIMED_EVERY_NS = 100_000_000
-"""The stages of one publish in this time are counted: doing it for each would cost more than all other metrics."""
+"""The stages of only one publish are measured in this time. Measuring all would cost more than all other metrics."""
 FAST, GENERAL = "fast", "general"
-"""Who read a request: the lane, or aiohttp."""
+"""The values of the label `lane`: the lane parsed the request, or aiohttp did."""
 
 _TRACEPARENT = istr(TRACEPARENT.name)
 _Key = tuple[str, str, int, str]
-"""(method, route, status, lane)."""
+"""The method, route, status and lane of a request."""
 _Counted = tuple[Tally, Durations, bool]
-"""(requests, their latency, whether they publish)."""
+"""The counter, the latency histogram, and whether the requests are publishes."""
 
 
 class RequestTracing(Protocol):
-    """Traces requests; implemented by `tracing.Tracing`."""
+    """Traces requests. `tracing.Tracing` implements it."""
 
     rests_until_ns: int
-    """Until then it samples no request; those that name a trace are traced all the same."""
+    """No request is sampled before this time. Requests that name a trace are still traced."""
 
     def answered(
         self, headers: MultiMapping[str], answer: Response, described: Callable[[], AnsweredRequest]
     ) -> str | None:
-        """The id of the request's trace; None if it is not traced."""
+        """Returns the id of the request's trace, or None if it is not traced."""
 
     def stop(self, within_s: float) -> None:
-        """Sends what is left; blocks for at most so long."""
+        """Exports the remaining spans, and blocks for at most `within_s`."""
 
 
 class AnsweredRequests:
-    """What becomes of all requests of a node once they are answered."""
+    """Records the completed requests of a node."""
 
     def __init__(
         self,
@@ -66,7 +66,7 @@ class AnsweredRequests:
         slow_ms: int,
         tracing: RequestTracing | None,
     ) -> None:
-        """`slow_ms` is 0 for no log of slow requests."""
+        """A `slow_ms` of 0 turns the slow log off."""
         self._metrics = metrics
         self._clock = clock
         self._entry_times = entry_times
@@ -76,7 +76,7 @@ class AnsweredRequests:
         self._counted: dict[_Key, _Counted] = {}
         self._next_timed_ns = 0
         self._quiet_until_ns = 0
-        """Until then no publish is timed or sampled."""
+        """No publish is timed or sampled before this time."""
 
     def add(
         self,
@@ -89,10 +89,10 @@ class AnsweredRequests:
         *,
         lane: str = FAST,
     ) -> None:
-        """The request has its answer, which is about to be sent; the route is None if there is none."""
+        """Records a request whose response is about to be sent. `route` is None if no route matched."""
         ended_ns = self._clock.monotonic_ns()
         took_ns = ended_ns - started_ns
-        # Only a route bounds what is a method.
+        # Without a route the method can be any text, and metric labels must be bounded.
         key = (
             (NO_ROUTE, NO_ROUTE, answer.status, lane) if route is None else (method, route.pattern, answer.status, lane)
         )
@@ -155,9 +155,9 @@ class AnsweredRequests:
         return AnsweredRequest(method, route, variables, answer, started_ns, ended_ns, entry, settled_entry)
 
     def _entry_of(self, route: Route, method: str, answer: Response, started_ns: int) -> EntryTimes | None:
-        """The log entry that carried the request.
+        """Returns the log entry that carried the request.
 
-        A repeat may be answered with the entry of the first request, and a pull without messages with any entry.
+        A retry may report the entry of the first request, and an empty pull may report any entry. Neither counts.
         """
         taken = taken_of(answer.about)
         is_empty = taken is not None and not any(each.slices for each in taken)

@@ -1,8 +1,8 @@
-"""The slow log: a line for each request that took too long, with where its time went.
+"""The slow log, which has a line for each slow request and says where its time went.
 
 Rules:
 - The time that a request waits for messages does not count.
-- There are at most `LINES_MAX` lines in a second; the next one says how many were left out.
+- At most `LINES_MAX` lines are written per second. The next line says how many were left out.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from falconq_cluster.gateway.telemetry.answered import AnsweredRequest
 log = structlog.get_logger(__name__)
 
 LINES_MAX = 10
-"""In a second: an overloaded node must not fill its disk with the news."""
+"""The lines per second are limited, so that an overloaded node does not fill its disk with them."""
 SECOND_MS = 1000
 
 
 class SlowLog:
-    """Logs the slow ones of the requests that it is shown."""
+    """Logs the requests that took longer than a threshold."""
 
     def __init__(self, clock: Clock, slow_ms: int) -> None:
         self._clock = clock

@@ -1,10 +1,10 @@
-"""Traces of requests, by OpenTelemetry: spans are made when a request is answered, and sent to a collector.
+"""OpenTelemetry traces of requests. Spans are created when a request is complete, and sent to a collector.
 
 Rules:
-- A request that names a trace (`traceparent`) is traced if that one is recorded; of the others a share is.
-- A message of a recorded trace has a span for each delivery and each settlement, even if that request has no trace.
-- Where one log entry carried several requests, a span of its own links to those that are traced.
-- Names of attributes are those of the semantic conventions for messaging and HTTP; the rest begins with `falconq.`.
+- A request with a `traceparent` is traced if that trace is recorded. Other requests are sampled.
+- A message of a recorded trace gets a span for each delivery and settlement, even if that request is not traced.
+- A log entry that carried several requests has its own span, which links to the traced ones.
+- Attributes follow the semantic conventions for messaging and HTTP. All others begin with `falconq.`.
 """
 
 from __future__ import annotations
@@ -56,13 +56,13 @@ from falconq_cluster.gateway.telemetry.answered import AnsweredRequest, taken_of
 SYSTEM = "falconq"
 SEND_TIMEOUT_S = 5.0
 ENTRY_OPEN_MS = 100
-"""The requests of one log entry are answered within a few loop iterations."""
+"""The requests of one log entry complete within a few loop iterations."""
 DELIVERIES_MAX = 100
-"""Traced messages of one answer: each costs about 20 us."""
+"""The limit on traced messages in one response. Each costs about 20 µs."""
 LEASES_MAX = 10_000
-"""Traced deliveries whose settlement is awaited."""
+"""The limit on traced deliveries that wait for their settlement."""
 CLOCK_STEP_NS = 2_000_000
-"""The wall clock is read in ms; a smaller difference is no step of it."""
+"""The wall clock is read in milliseconds, so a smaller difference does not mean that it was set."""
 SETTLEMENTS = {
     ActionKind.ACK: "ack",
     ActionKind.NACK: "nack",
@@ -76,7 +76,7 @@ _headers_decoder: msgspec.json.Decoder[dict[str, str]] = msgspec.json.Decoder(di
 
 
 def exporter_to(url: str) -> SpanExporter:
-    """Sends to a collector over OTLP/HTTP; further `OTEL_EXPORTER_OTLP_…` variables hold, such as those for headers."""
+    """Returns an OTLP/HTTP exporter. It honours the `OTEL_EXPORTER_OTLP_…` variables, such as those for headers."""
     return OTLPSpanExporter(endpoint=url, timeout=SEND_TIMEOUT_S)
 
 
@@ -88,7 +88,7 @@ class Tracing:
         resource = Resource.create(
             {"service.name": SYSTEM, "service.instance.id": node, "service.version": __version__}
         )
-        # What is to be traced is decided before a span is made.
+        # Sampling is decided before a span is created.
         self._provider = TracerProvider(sampler=ALWAYS_ON, resource=resource, shutdown_on_exit=False)
         self._provider.add_span_processor(BatchSpanProcessor(exporter))
         self._tracer = self._provider.get_tracer("falconq_cluster", __version__)
@@ -97,17 +97,17 @@ class Tracing:
         self._second_ends_ns = self._sampled_count = self.rests_until_ns = 0
         self._clock = clock
         self._since_1970_ns = 0
-        """What turns a reading of the monotonic clock into wall time."""
+        """The offset that turns a reading of the monotonic clock into wall time."""
         self._entries: dict[int, Span] = {}
         """Spans of log entries that may get further links, by index."""
         self._leased: dict[str, SpanContext] = {}
         """Deliveries of recorded traces by lease id."""
 
     def stop(self, within_s: float) -> None:
-        """Sends what is left; blocks for at most so long."""
+        """Exports the remaining spans, and blocks for at most `within_s`."""
         for index in list(self._entries):
             self._end_entry(index)
-        # It would wait for a collector that is away; a daemon does not hold up the end of the process.
+        # The shutdown would wait for an unreachable collector. A daemon thread does not keep the process alive.
         sending = threading.Thread(target=self._provider.shutdown, daemon=True)
         sending.start()
         sending.join(within_s)
@@ -115,7 +115,7 @@ class Tracing:
     def answered(
         self, headers: MultiMapping[str], answer: Response, described: Callable[[], AnsweredRequest]
     ) -> str | None:
-        """The id of the request's trace; None if it is not traced."""
+        """Returns the id of the request's trace, or None if it is not traced."""
         parent: SpanContext | None = None
         if TRACEPARENT.name in headers:
             parent = context_of(read_traceparent(headers.getall(TRACEPARENT.name)))
@@ -124,7 +124,7 @@ class Tracing:
         taken = taken_of(about)
         may_settle = self._leased and (answer.settlement is not None or isinstance(about, ForwardRequest))
         if not is_traced and taken is None and not may_settle:
-            return None  # As most requests.
+            return None  # Fast path: most requests are not traced.
         self._follow_clock()
         request = described()
         span = self._request_span(request, parent) if is_traced else None
@@ -169,7 +169,7 @@ class Tracing:
         return own
 
     def _steps(self, request: AnsweredRequest, entry: EntryTimes, parent: SpanContext) -> None:
-        """Where the time of the request went."""
+        """Creates a span for each stage of the request."""
         shared = self._entry_span(entry)
         shared.add_link(parent)
         index = {"falconq.log.index": entry.index}
@@ -262,7 +262,7 @@ def _under(parent: SpanContext | None) -> Context:
 
 
 def _traced(taken: Deliveries) -> Iterator[tuple[Message, str | None, SpanContext]]:
-    """(message, lease id, span that it names) of each message of a recorded trace, up to a limit."""
+    """Yields the message, lease id and parent span of each message of a recorded trace, up to a limit."""
     count = 0
     for message in taken.messages:
         if message.headers is None or b'"traceparent"' not in message.headers:
@@ -277,7 +277,7 @@ def _traced(taken: Deliveries) -> Iterator[tuple[Message, str | None, SpanContex
 
 
 def _actions_of(answer: Response) -> tuple[Sequence[LeaseAction], set[str]]:
-    """What the request did with leases, and the ids for which that failed."""
+    """Returns the request's actions on leases, and the ids for which they failed."""
     if isinstance(answer.about, ForwardRequest):
         return [LeaseAction(kind=ActionKind.ACK, lease_id=each) for each in answer.about.lease_ids], set()
     assert answer.settlement is not None
@@ -287,20 +287,20 @@ def _actions_of(answer: Response) -> tuple[Sequence[LeaseAction], set[str]]:
 
 
 def _settled_ns(request: AnsweredRequest) -> int:
-    """When its settlement ended: a pull goes on to wait for messages, perhaps until that time is forgotten."""
+    """Returns when the settlement ended. A pull may wait for messages so long that this time is forgotten."""
     if not request.may_have_waited:
         return request.ended_ns
     return max(request.started_ns, 0 if request.settled_entry is None else request.settled_entry.applied_ns)
 
 
 def _leases_in(actions: Sequence[LeaseAction]) -> Iterator[tuple[ActionKind, str]]:
-    """(kind, lease id) of each lease that the actions are about; an id of several does not mean those named alone."""
+    """Yields the action and id of each single lease. An id for a range leaves out leases that are also named singly."""
     named = {action.lease_id for action in actions}
     for action in actions:
         if "-" not in action.lease_id:
             yield action.kind, action.lease_id
             continue
-        with suppress(FalconQError):  # What is no id was refused.
+        with suppress(FalconQError):  # An invalid id was refused, so it has no span.
             ids = (lease_id(*lease) for lease in read_lease_id(action.lease_id))
             yield from ((action.kind, each) for each in ids if each not in named)
 

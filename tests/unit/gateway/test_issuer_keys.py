@@ -24,7 +24,7 @@ from tests.issuer import Issuer
     ("status", "trusts", "reason"),
     [
         ("200 OK", True, ""),
-        ("302 Found\r\nLocation: https://other.example/", True, "the answer has status 302"),
+        ("302 Found\r\nLocation: https://other.example/", True, "the response has status 302"),
         ("200 OK", False, "CERTIFICATE_VERIFY_FAILED"),
     ],
 )
@@ -81,7 +81,7 @@ async def test_nobody_waits_for_an_issuer_that_does_not_come_to_an_end(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ended = threading.Event()
-    monkeypatch.setattr(issuer_keys, "ANSWER_SECONDS", 0.01)
+    monkeypatch.setattr(issuer_keys, "FETCH_SECONDS", 0.01)
     monkeypatch.setattr(IssuerKeys, "_read", lambda _: ended.wait(60))
     settings = WebTokenSettings("i", "a", str(Issuer(tmp_path / "keys.json").file), read_rules("sub=a -> publish"))
     keys = IssuerKeys(settings, LoopClock(asyncio.get_running_loop()))

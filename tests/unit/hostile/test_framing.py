@@ -124,4 +124,4 @@ async def test_what_stands_in_a_body_is_no_request(target: Rig, what: str, sent:
 
 @pytest.mark.asyncio(loop_scope="module")
 async def test_http_without_a_version_is_not_spoken(target: Rig) -> None:
-    assert b"HTTP/0.9 is not spoken here" in await exchange(target.address, b"GET /topics\r\n\r\n")
+    assert b"HTTP/0.9 is not supported" in await exchange(target.address, b"GET /topics\r\n\r\n")
