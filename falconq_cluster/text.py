@@ -1,4 +1,4 @@
-"""Decodes the files and request bodies that people save.
+"""Decodes the files and request bodies that people save, and makes text safe to print.
 
 Excel, Notepad and PowerShell start a file with a byte order mark, and some of them write UTF-16. All text input passes
 through this module, so the mark never becomes part of a message, a token or a name. Line endings are left as they are.
@@ -7,6 +7,7 @@ through this module, so the mark never becomes part of a message, a token or a n
 from __future__ import annotations
 
 import codecs
+import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
@@ -19,6 +20,8 @@ _ENCODINGS = (
 )
 _MARKS = (codecs.BOM_UTF8, *(mark for mark, _ in _ENCODINGS))
 _MARK_BYTES_MAX = 4
+_CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+"""Control characters, line separators, overrides of the writing direction, and surrogates."""
 
 
 class EncodingError(ValueError):
@@ -93,3 +96,8 @@ def check_pem_files(*paths: Path | str | None) -> None:
 
 def _wide_encoding(head: bytes) -> str | None:
     return next((encoding for mark, encoding in _ENCODINGS if head.startswith(mark)), None)
+
+
+def printable(text: str) -> str:
+    r"""Replaces control characters, including line breaks, with escapes such as `\x1b`, so a terminal shows them."""
+    return _CONTROL.sub(lambda found: ascii(found[0])[1:-1], text)

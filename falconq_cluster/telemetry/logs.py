@@ -1,7 +1,7 @@
-"""The format of the log.
+"""Configures the format of the log.
 
-Rules:
-- A log event is a stable name in the past tense with fields, on stderr; never a body, key or token.
+A log event has a stable name in the past tense and named fields, and goes to stderr. It never contains a message body,
+a key or a token.
 """
 
 from __future__ import annotations
@@ -12,14 +12,16 @@ from typing import Any, TextIO
 
 import structlog
 
+from falconq_cluster.text import printable
+
 
 def configure_logging(*, level: str, log_format: str, stream: TextIO | None = None, **fields: str) -> None:
-    """Sets the format of all log lines of the process, each with `fields`."""
+    """Sets the format of all log lines of the process, and adds `fields` to each."""
     stream = stream or sys.stderr
     threshold = logging.getLevelNamesMapping()[level.upper()]
     renderer: Any = structlog.processors.JSONRenderer()
     if log_format == "console" or (log_format == "auto" and stream.isatty()):
-        renderer = structlog.dev.ConsoleRenderer(colors=stream.isatty())
+        renderer = _console_renderer(colors=stream.isatty())
     shared: list[Any] = [
         structlog.contextvars.merge_contextvars,
         structlog.processors.add_log_level,
@@ -40,8 +42,22 @@ def configure_logging(*, level: str, log_format: str, stream: TextIO | None = No
     logging.basicConfig(handlers=[handler], level=max(threshold, logging.WARNING), force=True)
 
 
+def _console_renderer(*, colors: bool) -> structlog.typing.Processor:
+    """Returns a renderer that escapes control characters, because any client can put them into a logged name."""
+    render = structlog.dev.ConsoleRenderer(colors=colors)
+
+    def render_escaped(logger: Any, method: str, event: structlog.typing.EventDict) -> str:
+        for name, value in event.items():
+            if isinstance(value, str):
+                lines = value.split("\n") if name in ("exception", "stack") else [value]
+                event[name] = "\n".join(map(printable, lines))
+        return render(logger, method, event)
+
+    return render_escaped
+
+
 def json_log(stream: TextIO) -> structlog.typing.FilteringBoundLogger:
-    """A JSON logger of the same format, for a process that has not configured logging."""
+    """Returns a JSON logger with the same format, for a process that has not configured logging."""
     stamp = structlog.processors.TimeStamper(fmt="iso", utc=True)
     processors: list[Any] = [structlog.processors.add_log_level, stamp, structlog.processors.JSONRenderer()]
     wrapper = structlog.make_filtering_bound_logger(logging.INFO)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import io
+import logging
 from collections.abc import Iterator
 
 import pytest
@@ -107,3 +108,17 @@ def test_stalls_of_the_loop_and_collections_of_garbage_are_counted() -> None:
     assert registry.get_sample_value("falconq_loop_delay_seconds_count") == 2
     assert registry.get_sample_value("falconq_loop_delay_seconds_sum") == 0.3
     assert registry.get_sample_value("falconq_gc_pause_seconds_count", {"generation": "2"})
+
+
+def test_a_name_cannot_send_escape_sequences_or_forged_lines_to_the_console_log() -> None:
+    stream = io.StringIO()
+    try:
+        configure_logging(level="info", log_format="console", stream=stream)
+        structlog.get_logger().info("access_refused", topic="\x1b]0;title\x07\x9b2J\nforged")
+        logging.getLogger("library").error("bad \x1b[2J", exc_info=ValueError("\x1b[2J"))
+    finally:
+        structlog.reset_defaults()
+    first, *others = stream.getvalue().splitlines()
+    assert r"\x1b]0;title\x07\x9b2J\nforged" in first
+    assert others[-1] == r"ValueError: \x1b[2J"
+    assert all(line.isprintable() for line in others)
