@@ -1,1 +1,1 @@
-"""Settings: where they come from, their defaults and their checks."""
+"""The settings of a node: their sources, defaults and validation."""

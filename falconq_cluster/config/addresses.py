@@ -1,8 +1,4 @@
-"""Names and addresses of nodes in settings.
-
-Rules:
-- A value that can't be read is refused with a sentence that shows it.
-"""
+"""Parses the names and addresses of nodes. Every error quotes the refused value."""
 
 from __future__ import annotations
 
@@ -11,7 +7,8 @@ import re
 from dataclasses import dataclass
 
 NAME_PATTERN = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,199}", re.ASCII)
-"""Names of topics, consumers and nodes."""
+"""Names of topics, consumers and nodes match this pattern."""
+NAME_RULE = "use 1 to 200 of A-Z a-z 0-9 . _ - and do not start with . or -"
 MEMBER_COUNT_MAX = 7
 """Each acknowledgement waits for a majority, so more members cost speed."""
 
@@ -25,7 +22,7 @@ class Address:
 
     @classmethod
     def parse(cls, text: str) -> Address:
-        """Reads `HOST:PORT` or `[IPV6]:PORT`. Raises: ValueError with a sentence."""
+        """Reads `HOST:PORT` or `[IPV6]:PORT`. Raises ValueError."""
         host, colon, port = text.strip().rpartition(":")
         if host.startswith("[") and host.endswith("]"):
             host = host[1:-1]
@@ -37,7 +34,7 @@ class Address:
 
     @property
     def is_loopback(self) -> bool:
-        """Whether only this machine can reach it; host names other than localhost count as reachable."""
+        """Whether only this machine can reach the address. Any host name but localhost counts as public."""
         try:
             return ipaddress.ip_address(self.host).is_loopback
         except ValueError:
@@ -45,7 +42,7 @@ class Address:
 
     @property
     def is_wildcard(self) -> bool:
-        """Whether it stands for every address of the machine, so that others can't connect to it."""
+        """Whether the address means all interfaces, in which case it can't be given to others."""
         try:
             return ipaddress.ip_address(self.host).is_unspecified
         except ValueError:
@@ -56,28 +53,28 @@ class Address:
 
 
 def parse_peers(text: str) -> dict[str, Address]:
-    """Reads `n1=HOST:PORT,n2=HOST:PORT`, member by member. Raises: ValueError with a sentence."""
+    """Reads `n1=HOST:PORT,n2=HOST:PORT`. Raises ValueError."""
     peers: dict[str, Address] = {}
     for part in filter(None, (part.strip() for part in text.split(","))):
         name, equals, address = part.partition("=")
         if not equals:
             raise ValueError(f"'{part}' is not NAME=HOST:PORT")
-        check_name(name)
+        name = check_name(name.strip())
         if name in peers:
-            raise ValueError(f"'{name}' is there twice")
+            raise ValueError(f"'{name}' is listed twice")
         peers[name] = Address.parse(address)
         if peers[name].port == 0:
             raise ValueError(f"'{part}' has port 0, which others can't connect to")
         twin = next((other for other in peers if other != name and peers[other] == peers[name]), None)
         if twin is not None:
-            raise ValueError(f"'{twin}' and '{name}' have one address, {peers[name]}: give each member its own")
+            raise ValueError(f"'{twin}' and '{name}' have the same address, {peers[name]}: give each member its own")
     if len(peers) > MEMBER_COUNT_MAX:
-        raise ValueError(f"there are {len(peers)} members, at most {MEMBER_COUNT_MAX} are supported")
+        raise ValueError(f"there are {len(peers)} members, but at most {MEMBER_COUNT_MAX} are supported")
     return peers
 
 
 def check_name(name: str) -> str:
-    """Returns the name. Raises: ValueError with a sentence."""
+    """Returns the name if it is valid. Raises ValueError."""
     if NAME_PATTERN.fullmatch(name) is None:
-        raise ValueError(f"'{name}' is not a name: 1 to 200 of A-Z a-z 0-9 . _ - and not starting with . or -")
+        raise ValueError(f"'{name}' is not a name: {NAME_RULE}")
     return name

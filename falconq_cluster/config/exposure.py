@@ -1,4 +1,4 @@
-"""Exposure: what an address needs before other machines may reach it."""
+"""Refuses to listen on a public address without TLS and authentication."""
 
 from __future__ import annotations
 
@@ -6,24 +6,24 @@ from falconq_cluster.config.addresses import Address
 
 
 def check_for_clients(setting: str, address: Address | None, *, has_tls: bool, has_tokens: bool) -> None:
-    """Raises: ValueError, which says what is missing."""
+    """Checks an address for clients. Raises ValueError, which says what is missing."""
     missing = [] if has_tls else ["TLS (http_cert_file, http_key_file)"]
     missing += [] if has_tokens else ["access control (admin_token_file)"]
     if missing and address is not None and not address.is_loopback:
         raise ValueError(
             f"{setting} is {address}, which other machines can reach, and there is no {' and no '.join(missing)}: "
-            "set that, bind to 127.0.0.1, or say --insecure when the network is trusted"
+            "set that, bind to 127.0.0.1, or pass --insecure if the network is trusted"
         )
 
 
 def check_for_nodes(address: Address, *, is_trusted: bool, has_secret: bool) -> None:
-    """Checks an address at which nodes connect without TLS. Raises: ValueError, which says what is missing."""
+    """Checks an address at which nodes connect without TLS. Raises ValueError, which says what is missing."""
     if address.is_loopback:
         return
     if not is_trusted:
         raise ValueError(
             f"raft_address is {address}, which other machines can reach, and there is no TLS between nodes "
-            "(raft_cert_file, raft_key_file, raft_ca_file): set that, bind to 127.0.0.1, or say --insecure when "
+            "(raft_cert_file, raft_key_file, raft_ca_file): set that, bind to 127.0.0.1, or pass --insecure if "
             "the network is trusted"
         )
     if not has_secret:

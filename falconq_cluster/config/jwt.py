@@ -1,7 +1,6 @@
 """Settings for JSON web tokens (JWT): who issues them, and what their claims allow.
 
-Rules:
-- A setting that would accept nobody, or fail only at the first token, is refused at the start with a sentence.
+Settings that would accept no token, or would fail only when the first token arrives, are refused at startup.
 """
 
 from __future__ import annotations
@@ -17,10 +16,10 @@ EXAMPLE = "sub=system:serviceaccount:shop:billing -> consume:orders publish:invo
 
 @dataclass(frozen=True, slots=True)
 class ClaimRule:
-    """Whoever has this value in this claim has these roles."""
+    """Grants roles to every token that has this value in this claim."""
 
     claim: str
-    """A name, or names with slashes for a claim within claims."""
+    """The name of the claim. Slashes separate the names of nested claims."""
     value: str
     """A `*` stands for any text."""
     roles: tuple[str, ...]
@@ -33,29 +32,31 @@ class WebTokenSettings:
     issuer: str
     audience: str
     keys: str
-    """File or https URL of its public keys."""
+    """The file or https URL with the public keys of the issuer."""
     rules: tuple[ClaimRule, ...]
     ca_file: Path | None = None
-    """Who vouches for the server of that URL; None: the authorities of the system."""
+    """The CA certificates for that URL. None uses the system's."""
     token_file: Path | None = None
-    """What the node shows to that server."""
+    """The file with the bearer token that the node sends to that URL."""
 
     def __post_init__(self) -> None:
-        """Raises: ValueError with a sentence."""
+        """Raises ValueError."""
         if not self.issuer:
-            raise ValueError("jwt_issuer is not set, and jwt_keys or jwt_roles is: write who issues the tokens (iss)")
+            raise ValueError(
+                "jwt_issuer is not set, but jwt_keys or jwt_roles is: set it to the iss claim of the tokens"
+            )
         if not self.audience:
-            raise ValueError("jwt_audience is empty: write the name by which the issuer's tokens mean this cluster")
+            raise ValueError("jwt_audience is empty: set it to the aud claim of the tokens for this cluster")
         if not self.keys:
-            raise ValueError("jwt_issuer is set and jwt_keys is not: write a file or an https URL with its keys (JWKS)")
+            raise ValueError("jwt_issuer is set and jwt_keys is not: name a JWKS file or an https URL")
         if not self.rules:
-            raise ValueError(f"jwt_issuer is set and jwt_roles is not: write who may do what, such as '{EXAMPLE}'")
+            raise ValueError(f"jwt_issuer is set and jwt_roles is not: add a rule, such as '{EXAMPLE}'")
         if not self.is_url and not Path(self.keys).is_file():
             raise ValueError(f"jwt_keys is {self.keys}, which is neither a file nor an https URL")
 
     @property
     def is_url(self) -> bool:
-        """Whether the keys are asked for over the network."""
+        """Whether the keys are fetched over the network."""
         parts = urlsplit(self.keys)
         return parts.scheme == "https" and bool(parts.hostname)
 
@@ -63,10 +64,10 @@ class WebTokenSettings:
 def read_rules(value: object) -> tuple[ClaimRule, ...]:
     """Reads `CLAIM=VALUE -> ROLE ROLE`, with a semicolon between rules, or a list of them in a TOML file.
 
-    Raises: ValueError with a sentence.
+    Raises ValueError.
     """
     if isinstance(value, Mapping):
-        raise ValueError(f"a table says nothing here; write a list of texts, such as '{EXAMPLE}'")  # noqa: TRY004 (pydantic)
+        raise ValueError(f"a table is not allowed here; write a list of strings, such as '{EXAMPLE}'")  # noqa: TRY004 (pydantic)
     lines = value if isinstance(value, list | tuple) else str(value).split(";")
     return tuple(_read_rule(str(line)) for line in lines if str(line).strip())
 

@@ -1,4 +1,4 @@
-"""Where a node is, for commands that ask it."""
+"""Finds the address of the local node for `falconq ready` and `falconq may-stop`."""
 
 from __future__ import annotations
 
@@ -22,5 +22,5 @@ class ProbeSettings(FromAllSources):
 
 
 def load_probe_settings(flags: Mapping[str, object] | None = None) -> ProbeSettings:
-    """Reads only the settings that locate the node. Raises: ConfigurationError."""
+    """Reads only the settings that locate the node. Raises ConfigurationError."""
     return load_from_all_sources(ProbeSettings, flags)

@@ -1,4 +1,4 @@
-"""What is wrong with settings, in sentences: which one, where it was set, and what to write instead."""
+"""Describes invalid settings: which one is wrong, where it was set, and what to write instead."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ from pydantic import ValidationError
 from pydantic.fields import FieldInfo
 
 SECRETS = frozenset({"cluster_secret", "admin_token"})
-"""Settings that are never shown, and never given as flags: other users of the machine see those."""
+"""These settings are never printed. They have no flags, because other users can read command lines."""
 
 _SERVICE = re.compile(r"_SERVICE_HOST$|_SERVICE_PORT(_|$)|_PORT_[0-9]+_(TCP|UDP|SCTP)(_|$)")
 _SERVICE_PORT = re.compile(r"(tcp|udp|sctp)://")
-"""Kubernetes gives each container such variables of every service, also of one that is called falconq."""
+"""Kubernetes sets such variables for every service, including one that is named falconq."""
 
 
 def describe_problems(
     error: ValidationError, fields: Mapping[str, FieldInfo], flags: Collection[str], variables: Mapping[str, str]
 ) -> str:
-    """One sentence for each problem. `flags` are those that were given; `variables` maps settings to set variables."""
+    """Returns a sentence per problem. `flags` and `variables` hold the settings that came from those sources."""
     sentences = []
     for problem in error.errors(include_url=False):
         name = str(problem["loc"][0]) if problem["loc"] else ""
         text = problem["msg"].removeprefix("Value error, ")
         if problem["type"] == "extra_forbidden":
-            sentences.append(f"'{name}' is not a setting{_nearest(name, fields)}; docs/configuration.md lists them all")
+            sentences.append(f"'{name}' is not a setting{suggestion(name.lower(), fields)}")
         elif name:
             shown = "" if name in SECRETS else f" = {problem['input']!r}"
             source = "--" + name.replace("_", "-") if name in flags else variables.get(name, "the config file")
@@ -41,7 +41,7 @@ def describe_problems(
 
 
 def expected_value(field: FieldInfo) -> str:
-    """What may be written: "a whole number from 1 to 1000", "json or console"; "" for free text."""
+    """Describes the allowed values, such as "a whole number from 1 to 1000". The result is empty for free text."""
     kind: Any = field.annotation
     if get_origin(kind) is Literal:
         *others, last = get_args(kind)
@@ -57,9 +57,9 @@ def expected_value(field: FieldInfo) -> str:
 
 
 def unknown_variables(environment: Mapping[str, str], prefix: str, settings: Collection[str]) -> list[str]:
-    """A sentence for each variable that looks like a setting and is none: it would be ignored in silence."""
+    """Returns a warning for each variable that has the prefix of a setting but is not one."""
     return [
-        f"{name} is not a setting and is ignored{_nearest(name, [prefix + setting.upper() for setting in settings])}"
+        f"{name} is not a setting and is ignored{suggestion(name, [prefix + setting.upper() for setting in settings])}"
         for name, value in sorted(environment.items())
         if name.startswith(prefix)
         and name.removeprefix(prefix).lower() not in settings
@@ -69,21 +69,21 @@ def unknown_variables(environment: Mapping[str, str], prefix: str, settings: Col
 
 
 def doubts_of_size(member_count: int) -> list[str]:
-    """A sentence for an even number of members, which costs one more than it is worth."""
+    """Returns a warning for an even number of members, which tolerates no more failures than one member fewer."""
     if not member_count or member_count % 2:
         return []
     spare_count, fewer = (member_count - 1) // 2, member_count - 1
-    text = f"peers has {member_count} members, and the cluster goes on without {spare_count} of them, no more than with"
-    return [f"{text} {fewer}: use {member_count + 1}"]
+    text = f"a cluster of {member_count} members survives the loss of {spare_count}, just like a cluster of {fewer}"
+    return [f"{text}: use {fewer} or {member_count + 1} members"]
 
 
 def why_not_listening(setting: str, address: object, error: Exception) -> str:
-    """Why a node can't listen on the address of a setting, and what to do."""
+    """Explains why a node can't listen on the address of a setting, and what to do."""
     text = getattr(error, "strerror", None) or str(error)
     if isinstance(error, socket.gaierror):
         text = "the name can't be resolved: write an address of this machine"
     elif isinstance(error, OSError) and error.errno == errno.EADDRINUSE:
-        text = "another program listens there: end it, or choose another port"
+        text = "another program listens there: stop it, or choose another port"
     elif isinstance(error, OSError) and error.errno == errno.EADDRNOTAVAIL:
         text = "this machine does not have the address: write one of its own, or 0.0.0.0 for all"
     elif isinstance(error, PermissionError):
@@ -91,6 +91,7 @@ def why_not_listening(setting: str, address: object, error: Exception) -> str:
     return f"{setting} is {address}: {text}"
 
 
-def _nearest(name: str, known: Collection[str]) -> str:
+def suggestion(name: str, known: Collection[str]) -> str:
+    """Returns "; did you mean …?" with the closest known name, or an empty string."""
     found = difflib.get_close_matches(name, known, n=1)
     return f"; did you mean {found[0]}?" if found else ""

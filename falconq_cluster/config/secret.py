@@ -1,10 +1,7 @@
-"""Secrets of the node: read from a setting or a file, with a second one during rotation.
+"""Reads the secrets of a node from a setting or a file.
 
-Rules:
-- Each is one or two words separated by white space. This node authenticates with the first and accepts either, so that
-  a cluster changes its secret one node at a time.
-- A secret short enough to guess is refused.
-- No error contains a secret.
+The value is one secret, or two separated by white space. The node sends the first and accepts both, so a cluster can
+rotate its secret one node at a time. A secret that is short enough to guess is refused. No error contains a secret.
 """
 
 from __future__ import annotations
@@ -14,14 +11,14 @@ from pathlib import Path
 from falconq_cluster.text import EncodingError, decode
 
 SECRET_CHARS_MIN = 16
-"""96 bits of base64: an eavesdropper on the handshake can test guesses offline."""
+"""This is 96 bits in base64. An eavesdropper on the handshake can test guesses offline."""
 SECRETS_MAX = 2
 
 
 def read_secrets(name: str, value: str, file: Path | None) -> tuple[str, ...]:
-    """The secrets of the setting `name` or its file, the one to send first; empty when neither is set.
+    """Returns the secrets from the setting `name` or from its file, starting with the one to send.
 
-    Raises: ValueError with a sentence.
+    The result is empty if neither is set. Raises ValueError.
     """
     if file is None:
         return _parse(value, f"{name} (FALCONQ_{name.upper()})")
@@ -43,12 +40,12 @@ def _parse(text: str, source: str) -> tuple[str, ...]:
     words = tuple(text.split())
     if len(words) > SECRETS_MAX:
         raise ValueError(
-            f"{source} has {len(words)} words: write one secret without spaces, or two while it is being changed, "
-            "the one to send first"
+            f"{source} has {len(words)} words: write one secret without spaces, or two during a rotation, "
+            "starting with the one to send"
         )
     if any(len(word) < SECRET_CHARS_MIN for word in words):
         raise ValueError(
-            f"{source} has a secret of less than {SECRET_CHARS_MIN} characters, which could be guessed: make one with "
+            f"{source} has a secret of fewer than {SECRET_CHARS_MIN} characters, which could be guessed: make one with "
             "'head -c 32 /dev/urandom | base64' and give it to all nodes"
         )
     if len(set(words)) < len(words):

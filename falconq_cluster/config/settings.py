@@ -1,8 +1,7 @@
-"""Settings of a node: their defaults and validation.
+"""Declares the settings of a node, with their defaults and validation.
 
-Rules:
-- Every setting has a default that is safe on a laptop, and a row in docs/configuration.md.
-- An invalid value is refused at start with a sentence that names the setting, the value and what to do.
+Every setting has a default that is safe on a laptop, and a row in docs/configuration.md. An invalid value is refused at
+startup with a message that names the setting, the value and what to do.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ from falconq_cluster.config.sources import (
 from falconq_cluster.tls import TlsFiles
 
 RETENTION_DEFAULT_MS = 1_209_600_000
-"""Two weeks, as in machine/commands/capacity.py."""
+"""This is two weeks, and must equal the default in machine/commands/capacity.py."""
 KIB = 1024
 MIB = 1024 * KIB
 
@@ -275,7 +274,7 @@ class Settings(FromAllSources):
     token_in_flight_max: int = Field(0, ge=0, description="Default quota of tokens: `inFlight`; 0: none.")
     token_polls_max: int = Field(0, ge=0, description="Waiting polls of one token; then 429. 0: no limit.")
 
-    # What is told of the node.
+    # Metrics, logs and traces.
     metrics_topics_max: int = Field(
         500, ge=0, le=100_000, description="Topics with metrics of their own; the others are added up."
     )
@@ -312,32 +311,32 @@ class Settings(FromAllSources):
             raise ValueError(f"http_address and raft_address are both {self.http_address}: give each a port of its own")
         if self.admin_address is not None and self.admin_address in (self.http_address, self.raft_bind):
             raise ValueError(
-                f"admin_address is {self.admin_address}, which another address is, too: choose another port"
+                f"admin_address is {self.admin_address}, which is also the HTTP or Raft address: choose another port"
             )
         self._check_files()
         self._check_exposure()
-        _ = self.secrets, self.admin_tokens, self.web_tokens  # They raise a sentence.
+        _ = self.secrets, self.admin_tokens, self.web_tokens  # Reading them validates them.
         return self
 
     def doubts(self) -> list[str]:
-        """What works and is hardly meant, in sentences for the log."""
+        """Returns warnings about settings that work but are probably mistakes."""
         # FALCONQ_URL and the like are for commands, which may run beside the node.
         known = {*type(self).model_fields, "url", "context", "token", "token_file", "ca_file"}
         return unknown_variables(os.environ, ENVIRONMENT_PREFIX, known) + doubts_of_size(len(self.peers))
 
     @cached_property
     def secrets(self) -> tuple[str, ...]:
-        """The secret to authenticate with, and the second one that is also accepted, if there is one."""
+        """The secret that the node sends, followed by the second one that it accepts during a rotation."""
         return read_secrets("cluster_secret", self.cluster_secret.get_secret_value(), self.cluster_secret_file)
 
     @cached_property
     def admin_tokens(self) -> tuple[str, ...]:
-        """The admin token, and the second one that is also accepted, if there is one."""
+        """The admin token, followed by the second one that is accepted during a rotation."""
         return read_secrets("admin_token", self.admin_token.get_secret_value(), self.admin_token_file)
 
     @cached_property
     def web_tokens(self) -> WebTokenSettings | None:
-        """Whose JSON web tokens are accepted."""
+        """The issuer whose JSON web tokens are accepted, if there is one."""
         if not (self.jwt_issuer or self.jwt_keys or self.jwt_roles):
             return None
         return WebTokenSettings(
@@ -351,14 +350,14 @@ class Settings(FromAllSources):
 
     @property
     def http_tls(self) -> TlsFiles | None:
-        """For clients."""
+        """The TLS files for client connections, or None without TLS."""
         if self.http_cert_file is None or self.http_key_file is None:
             return None
         return TlsFiles(self.http_cert_file, self.http_key_file)
 
     @property
     def raft_tls(self) -> TlsFiles | None:
-        """Between nodes."""
+        """The TLS files for connections between nodes, or None without TLS."""
         if self.raft_cert_file is None or self.raft_key_file is None or self.raft_ca_file is None:
             return None
         return TlsFiles(self.raft_cert_file, self.raft_key_file, self.raft_ca_file)
@@ -379,14 +378,14 @@ class Settings(FromAllSources):
 
     @property
     def is_cluster(self) -> bool:
-        """Whether it listens for other members; a node that is alone in `peers` does if it can keep strangers out."""
+        """Whether the node listens for other members. The only member does so if its Raft port is protected."""
         if len(self.peers) == 1:
             return bool(self.raft_bind.is_loopback or self.raft_tls or (self.insecure and self.secrets))
         return bool(self.peers)
 
     @property
     def raft_bind(self) -> Address:
-        """Where to listen for the other nodes."""
+        """The address on which the node listens for other nodes."""
         return self.raft_address or self.peers.get(self.node_id, Address("127.0.0.1", 7000))
 
     @property
@@ -396,5 +395,5 @@ class Settings(FromAllSources):
 
 
 def load_settings(flags: Mapping[str, object] | None = None) -> Settings:
-    """Reads all settings; a flag that is None was not set. Raises: ConfigurationError."""
+    """Reads all settings; a flag that is None was not set. Raises ConfigurationError."""
     return load_from_all_sources(Settings, flags)

@@ -1,4 +1,4 @@
-"""The name of the one Raft group that a process holds today (docs/design.md)."""
+"""The name of the only Raft group in a process."""
 
 FIRST_SHARD = "shard-0"
-"""A hello or a data directory that names no shard is of this one, so earlier releases read and write the same bytes."""
+"""A handshake or data directory without a shard name belongs to this shard, so the name is never stored or sent."""

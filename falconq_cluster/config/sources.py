@@ -1,7 +1,7 @@
-"""Sources of settings, and how their values are read.
+"""Reads settings from flags, `FALCONQ_…` variables and the `--config` file, in that order of precedence.
 
-Rules:
-- Flags override `FALCONQ_…` variables, which override the `--config` file.
+All sources accept the same spellings: units for durations and sizes, `~` in paths, and choices in any case. White space
+around a value is ignored, such as the carriage return that a shell keeps from a file with Windows line endings.
 """
 
 from __future__ import annotations
@@ -10,17 +10,19 @@ import os
 import tomllib
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin
 
-from pydantic import AfterValidator, PlainValidator, ValidationError
+from pydantic import AfterValidator, PlainValidator, ValidationError, ValidationInfo, field_validator
 from pydantic_settings import BaseSettings, NoDecode, PydanticBaseSettingsSource, SettingsConfigDict
-from pydantic_settings.sources import InitSettingsSource, TomlConfigSettingsSource
+from pydantic_settings.sources import InitSettingsSource
 
 from falconq_cluster.config.addresses import Address, check_name, parse_peers
 from falconq_cluster.config.hosts import read_hosts, read_origins
 from falconq_cluster.config.jwt import ClaimRule, read_rules
 from falconq_cluster.config.problems import describe_problems
+from falconq_cluster.config.units import parse_duration_ms, parse_size
 from falconq_cluster.errors import ConfigurationError
+from falconq_cluster.text import EncodingError, read_text
 
 ENVIRONMENT_PREFIX = "FALCONQ_"
 
@@ -32,7 +34,23 @@ def _read_address(value: object) -> Address:
 def _read_peers(value: object) -> dict[str, Address]:
     if isinstance(value, Mapping):
         return parse_peers(",".join(f"{name}={address}" for name, address in value.items()))
-    return parse_peers(str(value))
+    return parse_peers(",".join(map(str, value)) if isinstance(value, list | tuple) else str(value))
+
+
+def read_path(text: str) -> Path:
+    """Returns the path without surrounding white space and with `~` expanded.
+
+    A path that exists exactly as written stays as it is: a node must not leave its data behind in a folder named `~`.
+    """
+    if os.path.lexists(text):
+        return Path(text)
+    return Path(os.path.expanduser(text.strip()))  # noqa: PTH111 (Path.expanduser raises for an unknown user)
+
+
+def unit_of(setting: str) -> Literal["duration", "size"] | None:
+    """Returns what a numeric setting measures, judging by its name."""
+    words = setting.split("_")
+    return "duration" if "ms" in words else "size" if "bytes" in words else None
 
 
 def _check_url(value: str) -> str:
@@ -51,7 +69,7 @@ UrlField = Annotated[str, AfterValidator(_check_url)]
 
 
 class FromAllSources(BaseSettings):
-    """Reads flags, then the environment, then the file that either of them names."""
+    """Reads flags, then the environment, then the config file that one of them names."""
 
     model_config = SettingsConfigDict(env_prefix=ENVIRONMENT_PREFIX, extra="forbid", frozen=True)
 
@@ -61,34 +79,54 @@ class FromAllSources(BaseSettings):
         settings_cls: type[BaseSettings],
         init_settings: PydanticBaseSettingsSource,
         env_settings: PydanticBaseSettingsSource,
-        dotenv_settings: PydanticBaseSettingsSource,  # noqa: ARG003 (its place in the library's call)
+        dotenv_settings: PydanticBaseSettingsSource,  # noqa: ARG003 (the library passes it)
         file_secret_settings: PydanticBaseSettingsSource,  # noqa: ARG003
     ) -> tuple[PydanticBaseSettingsSource, ...]:
         assert isinstance(init_settings, InitSettingsSource)
         path = init_settings.init_kwargs.get("config") or os.environ.get(f"{ENVIRONMENT_PREFIX}CONFIG")
-        if path is None:
-            return init_settings, env_settings
-        return init_settings, env_settings, TomlConfigSettingsSource(settings_cls, Path(str(path)))
+        in_file = {} if path is None else _read_file(read_path(str(path)))
+        return init_settings, env_settings, InitSettingsSource(settings_cls, in_file)
+
+    @field_validator("*", mode="before")
+    @classmethod
+    def _normalize(cls, value: object, info: ValidationInfo) -> object:
+        name = info.field_name or ""
+        kind = cls.model_fields[name].annotation
+        if kind is int and isinstance(value, bool):
+            raise ValueError("write a number")
+        if not isinstance(value, str):
+            return value
+        if Path in (kind, *get_args(kind)):
+            return read_path(value)
+        if get_origin(kind) is Literal:
+            return value.strip().lower()
+        if kind is int and (unit := unit_of(name)):
+            return parse_duration_ms(value) if unit == "duration" else parse_size(value)
+        return value.strip()
+
+
+def _read_file(path: Path) -> dict[str, Any]:
+    if not path.is_file():
+        raise ConfigurationError(f"the config file {path} does not exist or is not a file")
+    try:
+        return tomllib.loads(read_text(path))
+    except EncodingError as error:
+        raise ConfigurationError(f"the config file {error}") from error
+    except OSError as error:
+        raise ConfigurationError(f"the config file {path} can't be read: {error.strerror}") from error
+    except (ValueError, RecursionError) as error:
+        raise ConfigurationError(f"the config file {path} is not valid TOML: {error}") from error
 
 
 _Read = TypeVar("_Read", bound=FromAllSources)
 
 
 def load_from_all_sources(kind: type[_Read], flags: Mapping[str, object] | None) -> _Read:
-    """Raises: ConfigurationError, with a sentence for each problem."""
+    """Returns the validated settings. Raises ConfigurationError with a sentence for each problem."""
     given: dict[str, Any] = {name: value for name, value in (flags or {}).items() if value is not None}
-    config = given.get("config") or os.environ.get(f"{ENVIRONMENT_PREFIX}CONFIG")
     names = {name: f"{ENVIRONMENT_PREFIX}{name.upper()}" for name in kind.model_fields}
-    if config is not None and not Path(str(config)).is_file():
-        raise ConfigurationError(f"config names {config}, which is not a file")
     try:
         return kind(**given)
     except ValidationError as error:
         text = describe_problems(error, kind.model_fields, given, {n: v for n, v in names.items() if v in os.environ})
         raise ConfigurationError(text) from error
-    except UnicodeDecodeError as error:
-        raise ConfigurationError(f"config names {config}, which is not UTF-8 text: write TOML into it") from error
-    except OSError as error:
-        raise ConfigurationError(f"config names {config}, which can't be read: {error.strerror}") from error
-    except tomllib.TOMLDecodeError as error:
-        raise ConfigurationError(f"{config} is not TOML: {error}") from error

@@ -1,1 +1,1 @@
-"""A local cluster, for people who try FalconQ."""
+"""A local cluster for trying FalconQ and for development."""

@@ -1,9 +1,8 @@
-"""Local cluster: nodes as child processes.
+"""Runs the nodes of a local cluster as child processes.
 
-Rules:
-- Each node is an ordinary `falconq serve`, configured by flags only and not by this process's environment.
-- Nodes are signalled by their own pid only. Their data stays when they stop.
-- A node is ready only when its own log says that it listens: another cluster may answer on the same port.
+Each node is an ordinary `falconq serve` that is configured by flags and ignores this process's `FALCONQ_…` variables.
+Its data stays when it stops. A node counts as ready only after its own log says that it listens, because another
+cluster might respond on the same port.
 """
 
 from __future__ import annotations
@@ -22,16 +21,14 @@ from pathlib import Path
 from falconq_cluster.config.sources import ENVIRONMENT_PREFIX
 from falconq_cluster.dev.http import call
 
-HTTP_PORT_BASE = 8081
-RAFT_PORT_BASE = 7001
 READY_SECONDS = 30.0
 STOP_SECONDS = 15.0
 """A stopping node transfers leadership (2 s) and drains (5 s)."""
 POLL_SECONDS = 0.05
 LOG_TAIL_LINES = 10
 OK = 200
-LAST_WORDS = frozenset({"start_refused", "start_failed", "process_ended"})
-"""Events that say why a node ended."""
+EXIT_EVENTS = frozenset({"start_refused", "start_failed", "process_ended"})
+"""These log events say why a node exited."""
 
 
 @dataclass(slots=True)
@@ -45,7 +42,7 @@ class LocalNode:
     command: list[str] = field(default_factory=list, repr=False)
     process: subprocess.Popen[bytes] | None = field(default=None, repr=False)
     log_start: int = 0
-    """Size of the log when the process was started: what comes before is of earlier runs."""
+    """The size of the log when the process started. Everything before it belongs to earlier runs."""
 
     @property
     def log_file(self) -> Path:
@@ -57,12 +54,12 @@ class LocalNode:
 
     @property
     def exit_code(self) -> int | None:
-        """None while it runs."""
+        """The exit code, or None while the process runs."""
         return None if self.process is None else self.process.poll()
 
     @property
     def shell_line(self) -> str:
-        """The command that starts this node again, for a shell."""
+        """The shell command that restarts this node. It works from any directory."""
         return shlex.join(self.command)
 
     def start(self) -> None:
@@ -77,7 +74,7 @@ class LocalNode:
             )
 
     def kill(self) -> None:
-        """Ends the process at once, as a crash does."""
+        """Kills the process, as a crash would."""
         assert self.process is not None
         self.process.kill()
 
@@ -87,8 +84,8 @@ class LocalNode:
         return call("GET", self.http_port, "/readyz").status == OK
 
     def why_ended(self) -> str:
-        """Why the process ended, as a sentence: its own last word, the signal, or the end of its log."""
-        reasons = [str(event.get("reason")) for event in self._events() if event.get("event") in LAST_WORDS]
+        """Returns why the process exited: the reason that it logged, the signal, or the end of its log."""
+        reasons = [str(event.get("reason")) for event in self._events() if event.get("event") in EXIT_EVENTS]
         if reasons:
             return reasons[-1]
         code = self.exit_code
@@ -97,9 +94,9 @@ class LocalNode:
         return "\n".join([f"exit code {code}; its log ends with:", *self._log_lines()[-LOG_TAIL_LINES:]])
 
     def why_not_ready(self) -> str:
-        """What the running node waits for."""
+        """Returns what the running node is waiting for."""
         reasons = call("GET", self.http_port, "/readyz").body.get("reasons")
-        return "; ".join(map(str, reasons)) if isinstance(reasons, list) and reasons else "it does not answer"
+        return "; ".join(map(str, reasons)) if isinstance(reasons, list) and reasons else "it does not respond"
 
     def _log_lines(self) -> list[str]:
         if not self.log_file.exists():
@@ -114,7 +111,7 @@ class LocalNode:
             try:
                 event = json.loads(line)
             except ValueError:
-                continue  # A traceback, or a line that is still being written.
+                continue  # The line belongs to a traceback, or is still being written.
             if isinstance(event, dict):
                 events.append(event)
         return events
@@ -124,6 +121,7 @@ class LocalCluster:
     """Nodes n1, n2, … on consecutive ports."""
 
     def __init__(self, *, count: int, data_dir: Path, http_port: int, raft_port: int) -> None:
+        data_dir = data_dir.absolute()
         self.nodes = [
             LocalNode(f"n{number + 1}", http_port + number, raft_port + number, data_dir / f"n{number + 1}")
             for number in range(count)
@@ -135,14 +133,14 @@ class LocalCluster:
             node.command += ["--raft-address", f"127.0.0.1:{node.raft_port}", "--peers", peers]
 
     def taken_port(self) -> str | None:
-        """Says which port is taken and by whom; None when all are free."""
+        """Returns which port is in use and by whom, or None if all are free."""
         for node in self.nodes:
             for port, flag in ((node.http_port, "--http-port"), (node.raft_port, "--raft-port")):
                 if _is_free(port):
                     continue
                 other = call("GET", port, "/v1/cluster").body.get("node") if port == node.http_port else None
                 if other is None:
-                    return f"port {port} is taken by another program: end it, or choose other ports with {flag}"
+                    return f"port {port} is taken by another program: stop it, or choose other ports with {flag}"
                 return (
                     f"port {port} is taken by {other} of a cluster that already runs: use that one, or start this one "
                     f"with other --http-port, --raft-port and --data-dir"
@@ -166,7 +164,7 @@ class LocalCluster:
         return None
 
     def leader(self) -> str | None:
-        """The leader, according to the first node that answers."""
+        """Returns the leader according to the first node that responds."""
         for node in self.nodes:
             reply = call("GET", node.http_port, "/v1/cluster")
             if reply.status == OK:
@@ -195,7 +193,7 @@ class LocalCluster:
 
 def _is_free(port: int) -> bool:
     with socket.socket() as probe:
-        # As the nodes do: old connections of an earlier run may still be closing.
+        # The nodes set this too, because connections of an earlier run may still be closing.
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind(("127.0.0.1", port))

@@ -1,7 +1,6 @@
-"""A minimal HTTP client for the local cluster: one request, JSON in and out.
+"""A minimal JSON client for the local cluster.
 
-Rules:
-- Every request has a timeout; an unreachable node is a value, not an exception.
+Every request has a timeout. An unreachable node gives a result, not an exception.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ UNREACHABLE = 0
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """An answer; status UNREACHABLE when none came."""
+    """A response. Its status is UNREACHABLE if none arrived."""
 
     status: int
     body: dict[str, Any]
@@ -30,7 +29,8 @@ def call(method: str, port: int, path: str, body: dict[str, object] | None = Non
         data = None if body is None else json.dumps(body)
         connection.request(method, path, data, {"Content-Type": "application/json"} if data else {})
         response = connection.getresponse()
-        return Reply(response.status, json.loads(response.read()))
+        content = json.loads(response.read())
+        return Reply(response.status, content if isinstance(content, dict) else {})
     except (OSError, http.client.HTTPException, ValueError):
         return Reply(UNREACHABLE, {})
     finally:

@@ -1,9 +1,7 @@
-"""`falconq dev up`: a local cluster in the foreground, with a demo and commands to try.
+"""`falconq dev up` runs a local cluster in the foreground, with a demo and commands to try.
 
-Rules:
-- The nodes are always stopped before this returns.
-- The demo uses its own topic.
-- Nothing is started, and nobody else's cluster is touched, while a port is taken.
+The nodes are always stopped before the command returns. If a port is in use, nothing is started, so the demo never
+publishes to somebody else's cluster.
 """
 
 from __future__ import annotations
@@ -23,15 +21,15 @@ from falconq_cluster.dev.cluster import OK, POLL_SECONDS, LocalCluster, LocalNod
 from falconq_cluster.dev.http import call
 
 FINAL_CODES = frozenset({70, 78})
-"""A bug or a divergence, and a configuration that can't work."""
+"""After these exit codes (a bug, or an invalid configuration), a restart would fail again."""
 RESTART_SECONDS = 1.0
-"""Long enough to see that the others go on."""
+"""The pause is long enough to see that the other nodes keep working."""
 DEMO_TOPIC = "demo"
 DEMO_MESSAGES = (("water the plants", "low"), ("order paper", "low"), ("the house is on fire", "high"))
 
 
 class _Stopped(Exception):
-    """A signal asked to stop."""
+    """The process received a signal to stop."""
 
 
 def up(cluster: LocalCluster, console: Console, *, demo: bool, restart: bool = False) -> int:
@@ -53,7 +51,7 @@ def up(cluster: LocalCluster, console: Console, *, demo: bool, restart: bool = F
             for node in cluster.stop():
                 console.print(f"[yellow]{node.name} did not stop in time and was killed[/]")
                 code = 1
-    console.print("All nodes have stopped; their data stays.")
+    console.print("All nodes have stopped; their data is kept.")
     return code
 
 
@@ -89,7 +87,7 @@ def _show_nodes(cluster: LocalCluster, console: Console) -> None:
 
 def _show_demo(cluster: LocalCluster, console: Console) -> bool:
     """Publishes through every node and consumes through the last one; returns whether all of it worked."""
-    console.print(f"\n[bold]Demo[/]: publish to topic '{DEMO_TOPIC}', each message through another node")
+    console.print(f"\n[bold]Demo[/]: publish to topic '{DEMO_TOPIC}', each message through a different node")
     for number, (text, priority) in enumerate(DEMO_MESSAGES):
         node = cluster.nodes[number % len(cluster.nodes)]
         body: dict[str, object] = {"message": text, "priority": priority}
@@ -98,7 +96,7 @@ def _show_demo(cluster: LocalCluster, console: Console) -> bool:
             return _report_failure(console, node, reply.body)
         console.print(f"  {node.name} → offset {reply.body['offset']}, {priority}: {text}")
     node = cluster.nodes[-1]
-    console.print(f"Consume through {node.name}: urgent ones first")
+    console.print(f"Consume through {node.name}: the urgent message comes first")
     query = f"consumerID={DEMO_TOPIC}&batch={len(DEMO_MESSAGES)}"
     reply = call("GET", node.http_port, f"/topic/{DEMO_TOPIC}/consume?{query}")
     if reply.status != OK:
@@ -109,7 +107,7 @@ def _show_demo(cluster: LocalCluster, console: Console) -> bool:
 
 
 def _report_failure(console: Console, node: LocalNode, problem: dict[str, object]) -> bool:
-    console.print(f"[red]{node.name} refused:[/] {escape(str(problem.get('detail', 'no answer')))}")
+    console.print(f"[red]{node.name} refused:[/] {escape(str(problem.get('detail', 'no response')))}")
     return False
 
 
@@ -127,14 +125,14 @@ def _show_next(cluster: LocalCluster, console: Console) -> None:
         console.print(f"  {line}", highlight=False, markup=False, soft_wrap=True)
     leader = next((node for node in cluster.nodes if node.name == cluster.leader()), None)
     if leader is not None and len(cluster.nodes) > 2:  # noqa: PLR2004 (a majority must be left)
-        console.print(f"  kill -9 {leader.pid}   # the leader; the others go on", highlight=False)
-    # Last, where eyes rest: it shows what all of the above does.
+        console.print(f"  kill -9 {leader.pid}   # kill the leader; the other nodes keep working", highlight=False)
+    # The dashboard comes last, where it is seen first.
     console.print(f"\n[bold]Dashboard:[/] http://127.0.0.1:{first}/dashboard", highlight=False, soft_wrap=True)
     console.print("Ctrl-C stops all nodes.")
 
 
 def _watch(cluster: LocalCluster, console: Console, *, restart: bool) -> int:
-    """Reports each node that ends, and starts it again or says how; returns when none is left."""
+    """Reports each node that exits, and restarts it or prints how to. Returns when no node is left."""
     running = list(cluster.nodes)
     while running:
         for node in [node for node in running if node.exit_code is not None]:
@@ -147,9 +145,9 @@ def _watch(cluster: LocalCluster, console: Console, *, restart: bool) -> int:
                 continue
             running.remove(node)
             if node.exit_code in FINAL_CODES:
-                console.print("It ends again as long as that is so. This is how it was started:", highlight=False)
+                console.print("After fixing that, restart it with:", highlight=False)
             else:
-                console.print("This brings it back (or begin with --restart):", highlight=False)
+                console.print("Restart it with this command, or pass --restart next time:", highlight=False)
             console.print(f"  {node.shell_line}", highlight=False, markup=False, soft_wrap=True)
         time.sleep(POLL_SECONDS)
     return 1

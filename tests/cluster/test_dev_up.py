@@ -35,7 +35,7 @@ class LocalNode:
         self.http_port, raft_port = free_ports(2)
         self.output = directory / "up.log"
         self.command = [sys.executable, "-m", "falconq_cluster", "dev", "up", "--nodes", "1"]
-        self.command += ["--data-dir", str(directory / "data")]
+        self.command += ["--data-dir", os.path.relpath(directory / "data")]
         self.command += ["--http-port", str(self.http_port), "--raft-port", str(raft_port)]
         self.environment = {**os.environ, "PYTHONPATH": str(ROOT), "COLUMNS": "120"}
 
@@ -89,13 +89,16 @@ def test_a_killed_node_comes_back_by_itself_when_asked_to(tmp_path: Path) -> Non
         until("it serves again", node.is_ready)
 
 
-def test_the_printed_line_brings_a_killed_node_back(tmp_path: Path) -> None:
+def test_the_printed_line_brings_a_killed_node_back_from_any_directory(tmp_path: Path) -> None:
     node = LocalNode(tmp_path)
     with node.up() as up:
         node.kill_node()
         assert up.wait(DEADLINE_SECONDS) == 1
     line = next(line for line in node.text.splitlines() if " serve --node-id n1 " in line)
-    back = subprocess.Popen(f"exec {line.strip()}", shell=True, env=node.environment, stderr=subprocess.DEVNULL)
+    assert Path(line.split("--data-dir ")[1].split()[0]).is_absolute()
+    back = subprocess.Popen(
+        f"exec {line.strip()}", shell=True, env=node.environment, cwd=tmp_path, stderr=subprocess.DEVNULL
+    )
     try:
         until("it serves again", node.is_ready)
     finally:

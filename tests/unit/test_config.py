@@ -14,10 +14,12 @@ from falconq_cluster.assembly import capacity_from
 from falconq_cluster.config.addresses import Address, parse_peers
 from falconq_cluster.config.jwt import ClaimRule, read_rules
 from falconq_cluster.config.settings import Settings, load_settings
+from falconq_cluster.config.units import parse_duration_ms, parse_size
 from falconq_cluster.errors import ConfigurationError
 from falconq_cluster.machine.commands.capacity import RETENTION_DEFAULT_MS, Capacity
 
 ISSUER = {"jwt_issuer": "i", "jwt_keys": "https://i/keys", "jwt_roles": "sub=a -> admin"}
+INPUTS = Path(__file__).parents[1] / "inputs"
 THREE = "n1=127.0.0.1:7001,n2=127.0.0.1:7002,n3=127.0.0.1:7003"
 
 
@@ -96,15 +98,18 @@ def test_variables_of_others_with_our_prefix_are_left_alone(monkeypatch: pytest.
         ({"http_address": "8080"}, "http_address = '8080' (from --http-address)"),
         ({"http_address": "host:99999"}, "is not HOST:PORT"),
         ({"http_address": "::1:8080"}, "write an IPv6 address as [::1]:8080"),
-        ({"http_address": "0.0.0.0:8080"}, "say --insecure when the network is trusted"),
-        ({"http_address": "broker.example:8080"}, "say --insecure when the network is trusted"),
+        ({"http_address": "0.0.0.0:8080"}, "pass --insecure if the network is trusted"),
+        ({"http_address": "broker.example:8080"}, "pass --insecure if the network is trusted"),
         ({"peers": "n1=10.0.0.1:1,n2=10.0.0.2:1"}, "raft_address is 10.0.0.1:1, which other machines can reach"),
         ({"peers": "n1=10.0.0.1:1,n2=10.0.0.2:1", "insecure": True}, "set FALCONQ_CLUSTER_SECRET"),
         ({"peers": "127.0.0.1:7001"}, "is not NAME=HOST:PORT"),
-        ({"peers": "n1=127.0.0.1:1,n1=127.0.0.1:2"}, "'n1' is there twice"),
-        ({"peers": "n1=127.0.0.1:1,n2=127.0.0.1:1"}, "'n1' and 'n2' have one address, 127.0.0.1:1"),
+        ({"peers": "n1=127.0.0.1:1,n1=127.0.0.1:2"}, "'n1' is listed twice"),
+        ({"peers": "n1=127.0.0.1:1,n2=127.0.0.1:1"}, "'n1' and 'n2' have the same address, 127.0.0.1:1"),
         ({"peers": THREE, "http_address": "127.0.0.1:7001"}, "http_address and raft_address are both 127.0.0.1:7001"),
-        ({"admin_address": "127.0.0.1:8080"}, "admin_address is 127.0.0.1:8080, which another address is, too"),
+        (
+            {"admin_address": "127.0.0.1:8080"},
+            "admin_address is 127.0.0.1:8080, which is also the HTTP or Raft address",
+        ),
         ({"admin_address": "0.0.0.0:8081"}, "admin_address is 0.0.0.0:8081, which other machines can reach"),
         ({"peers": "n1=127.0.0.1:0"}, "port 0, which others can't connect to"),
         ({"peers": ",".join(f"n{n}=127.0.0.1:{n}" for n in range(1, 9))}, "at most 7 are supported"),
@@ -114,21 +119,24 @@ def test_variables_of_others_with_our_prefix_are_left_alone(monkeypatch: pytest.
         ({"traces_url": "collector:4318"}, "write a URL that begins with http:// or https://"),
         (
             {"heartbeat_ms": "often"},
-            "heartbeat_ms = 'often' (from --heartbeat-ms): write a whole number of at least 10",
+            "heartbeat_ms = 'often' (from --heartbeat-ms): 'often' is not a duration",
         ),
+        ({"heartbeat_ms": "5ms"}, "write a whole number of at least 10"),
+        ({"heartbeat_ms": True}, "write a number"),
+        ({"body_bytes_max": "1M"}, "'1M' is not a size"),
         ({"merge_count_max": "0"}, "write a whole number from 1 to 10000"),
         ({"log_level": "loud"}, "write debug, info, warning or error"),
         ({"insecure": "perhaps"}, "write true or false"),
         ({"heartbeat_ms": "200"}, "one late heartbeat would start an election"),
         ({"election_timeout_max_ms": "300"}, "or elections tie"),
         ({"body_bytes_max": "-1"}, "--body-bytes-max"),
-        ({"http_hosts": "falconq.example:8080"}, "'falconq.example:8080' is not * and not a name without a port"),
-        ({"http_hosts": "a*.example"}, "'a*.example' is not * and not a name"),
-        ({"http_hosts": "http://falconq.example"}, "is not * and not a name"),
-        ({"cors_origins": "app.example"}, "'app.example' is not * and not an origin as browsers send it"),
+        ({"http_hosts": "falconq.example:8080"}, "'falconq.example:8080' is neither * nor a name without a port"),
+        ({"http_hosts": "a*.example"}, "'a*.example' is neither * nor a name"),
+        ({"http_hosts": "http://falconq.example"}, "is neither * nor a name"),
+        ({"cors_origins": "app.example"}, "'app.example' is neither * nor an origin without a path"),
         ({"cors_origins": "https://app.example/"}, "such as https://app.example"),
-        ({"cors_origins": "https://*.example"}, "is not * and not an origin"),
-        ({"cors_origins": "null"}, "'null' is not * and not an origin"),
+        ({"cors_origins": "https://*.example"}, "is neither * nor an origin"),
+        ({"cors_origins": "null"}, "'null' is neither * nor an origin"),
         ({"jwt_roles": "sub=a -> admin"}, "jwt_issuer is not set"),
         ({"jwt_issuer": "i"}, "jwt_issuer is set and jwt_keys is not"),
         ({"jwt_issuer": "i", "jwt_keys": "https://i/keys"}, "jwt_issuer is set and jwt_roles is not"),
@@ -138,7 +146,7 @@ def test_variables_of_others_with_our_prefix_are_left_alone(monkeypatch: pytest.
         ),
         ({**ISSUER, "jwt_audience": ""}, "jwt_audience is empty"),
         ({**ISSUER, "jwt_roles": "sub=a admin"}, "'sub=a admin' is not CLAIM=VALUE -> ROLES, such as"),
-        ({"config": "/nowhere/falconq.toml"}, "/nowhere/falconq.toml, which is not a file"),
+        ({"config": "/nowhere/falconq.toml"}, "/nowhere/falconq.toml does not exist"),
     ],
 )
 def test_what_cannot_work_is_refused_with_a_sentence(flags: dict[str, object], says: str) -> None:
@@ -166,8 +174,8 @@ def test_the_secrets_of_a_file_are_the_first_to_send_and_the_second_to_take(tmp_
 @pytest.mark.parametrize(
     ("text", "says"),
     [
-        ("fifteen-letters", "has a secret of less than 16 characters, which could be guessed"),
-        ("long-enough-at-least short", "has a secret of less than 16 characters"),
+        ("fifteen-letters", "has a secret of fewer than 16 characters, which could be guessed"),
+        ("long-enough-at-least short", "has a secret of fewer than 16 characters"),
         ("one two three", "has 3 words"),
         ("the-same-one-twice the-same-one-twice", "has the same secret twice"),
     ],
@@ -213,7 +221,7 @@ def test_a_problem_names_the_variable_or_the_file_that_it_comes_from(
     with pytest.raises(ConfigurationError, match=r"heartbeat_ms = 'often' \(from the config file\)"):
         load_settings({"config": file})
     file.write_bytes(b"node_id = '\xff'")
-    with pytest.raises(ConfigurationError, match="is not UTF-8 text"):
+    with pytest.raises(ConfigurationError, match="is not UTF-8"):
         load_settings({"config": file})
 
 
@@ -237,7 +245,7 @@ def test_a_variable_that_is_no_setting_is_told_with_the_nearest_one_and_those_of
 def test_an_even_number_of_members_is_doubted() -> None:
     four = ",".join(f"n{n}=127.0.0.1:{n}" for n in range(1, 5))
     (doubt,) = [text for text in load_settings({"peers": four}).doubts() if "members" in text]
-    assert doubt == "peers has 4 members, and the cluster goes on without 1 of them, no more than with 3: use 5"
+    assert doubt == "a cluster of 4 members survives the loss of 1, just like a cluster of 3: use 3 or 5 members"
     assert not [text for text in load_settings({"peers": THREE}).doubts() if "members" in text]
 
 
@@ -247,7 +255,7 @@ def test_a_file_with_an_unknown_key_or_no_toml_is_refused(tmp_path: Path) -> Non
     with pytest.raises(ConfigurationError, match="'hartbeat_ms' is not a setting"):
         load_settings({"config": file})
     file.write_text("hartbeat_ms: 50\n")
-    with pytest.raises(ConfigurationError, match="is not TOML"):
+    with pytest.raises(ConfigurationError, match="is not valid TOML"):
         load_settings({"config": file})
 
 
@@ -288,3 +296,46 @@ def test_a_limit_of_capacity_is_said_in_commands_only_when_it_is_not_the_default
 def test_a_limit_of_capacity_beyond_what_the_machine_can_take_is_refused(name: str, value: int) -> None:
     with pytest.raises(ConfigurationError, match=f"{name} = {value} "):
         load_settings({name: value})
+
+
+def test_config_and_token_files_are_read_as_people_save_them(monkeypatch, tmp_path):
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    monkeypatch.chdir(tmp_path)
+    assert load_settings({"config": INPUTS / "node-bom.toml"}).node_id == "n1"
+    assert load_settings({"config": INPUTS / "node-home.toml"}).data_dir == tmp_path / "home/falconq"
+    spelled = load_settings({"config": INPUTS / "node-spellings.toml"})
+    assert (spelled.log_level, spelled.peers) == ("info", {"n1": Address("127.0.0.1", 7001)})
+    assert load_settings({"admin_token_file": INPUTS / "token-bom.txt"}).admin_tokens == ("example-token-not-a-secret",)
+    Path("wide.toml").write_text('node_id = "wide"\r\n', encoding="utf-16")
+    assert load_settings({"config": "wide.toml"}).node_id == "wide"
+
+
+def test_variables_from_a_file_with_windows_line_endings_are_read_without_them(monkeypatch):
+    given = {"DATA_DIR": "data", "NODE_ID": "n7", "INSECURE": "true", "LOG_FORMAT": "JSON", "DRAIN_MS": "2s"}
+    for name, value in given.items():
+        monkeypatch.setenv(f"FALCONQ_{name}", f"{value}\r")
+    found = load_settings({"body_bytes_max": "2MiB"})
+    assert (found.data_dir, found.node_id, found.insecure, found.log_format) == (Path("data"), "n7", True, "json")
+    assert (found.drain_ms, found.body_bytes_max) == (2000, 2 * 1024 * 1024)
+
+
+@pytest.mark.parametrize("written", ["~/falconq", "data\r"])
+def test_a_data_directory_that_exists_under_its_literal_name_stays_in_use(monkeypatch, tmp_path, written):
+    monkeypatch.chdir(tmp_path)
+    Path(written).mkdir(parents=True)
+    assert load_settings({"data_dir": written}).data_dir == Path(written)
+
+
+def test_durations_and_sizes_take_units():
+    durations = {"250": 250, "600000.0": 600_000, "1e3": 1000, "1.5s": 1500, "1h30m": 5_400_000, "70 days": 6048000000}
+    assert {text: parse_duration_ms(text) for text in durations} == durations
+    assert parse_duration_ms("0.5", unit_ms=1000) == 500
+    sizes = {"1_000": 1000, "2kB": 2000, "64MiB": 64 << 20, "1Gi": 1 << 30, "1.5 GB": 1_500_000_000}
+    assert {text: parse_size(text) for text in sizes} == sizes
+
+
+@pytest.mark.parametrize("text", ["", "inf", "nan", "-1", "5:00", "1,5s", "5x", "s", "1M", "1e999", "5m30"])
+def test_an_ambiguous_duration_or_size_is_refused(text):
+    for parse in (parse_duration_ms, parse_size):
+        with pytest.raises(ValueError, match="use a unit"):
+            parse(text)

@@ -1,0 +1,66 @@
+"""Reads numbers, durations and sizes as people write them: `1_000`, `1h30m`, `64MiB`."""
+
+from __future__ import annotations
+
+import re
+from decimal import Decimal
+
+from falconq_cluster.errors import quoted
+
+SECOND_MS = 1000
+DAY_MS = 86_400_000
+
+_NUMBER = r"(?:[0-9]{1,30}(?:_[0-9]{1,30}){0,9}(?:\.[0-9]{0,30})?|\.[0-9]{1,30})(?:e[+-]?[0-9]{1,2})?"
+_SIGNED = re.compile(rf"[+-]?{_NUMBER}", re.IGNORECASE)
+_WITH_UNIT = re.compile(rf"({_NUMBER})\s*([a-z]+)\s*")
+_MS_PER_UNIT = {
+    name: ms
+    for names, ms in (
+        ("ms", 1),
+        ("s sec secs second seconds", SECOND_MS),
+        ("m min mins minute minutes", 60_000),
+        ("h hr hrs hour hours", 3_600_000),
+        ("d day days", DAY_MS),
+        ("w week weeks", 7 * DAY_MS),
+    )
+    for name in names.split()
+}
+_BYTES_PER_UNIT = {"b": 1} | {
+    prefix + suffix: base**power
+    for power, prefix in enumerate("kmgt", 1)
+    for suffix, base in (("b", 1000), ("ib", 1024), ("i", 1024))
+}
+
+
+def parse_number(text: str) -> Decimal | None:
+    """Returns the decimal number in the text, or None if the text is anything else."""
+    return Decimal(text) if _SIGNED.fullmatch(text.strip()) else None
+
+
+def parse_duration_ms(text: str, *, unit_ms: int = 1) -> int:
+    """Returns a duration in milliseconds. A number without a unit counts `unit_ms` each. Raises ValueError."""
+    ms = _amount(text, _MS_PER_UNIT, unit_ms)
+    # In Kubernetes `500M` is a size, and elsewhere `1M` is a month, so it is not taken for minutes.
+    if ms is None or re.search(r"M(?![A-Za-z])", text):
+        plain = "seconds" if unit_ms == SECOND_MS else "milliseconds"
+        raise ValueError(f"{quoted(text)} is not a duration; write {plain}, or use a unit: 500ms, 30s, 5m, 2h, 7d")
+    return round(ms)
+
+
+def parse_size(text: str) -> int:
+    """Returns a size in bytes: kB, MB, GB and TB count in thousands, KiB to TiB in 1024s. Raises ValueError."""
+    size = _amount(text, _BYTES_PER_UNIT, 1)
+    if size is None or (parse_number(text) is not None and size != int(size)):
+        raise ValueError(f"{quoted(text)} is not a size; write bytes, or use a unit: 500kB, 64MiB, 2GB")
+    return round(size)
+
+
+def _amount(text: str, units: dict[str, int], plain: int) -> Decimal | None:
+    number = parse_number(text)
+    if number is not None:
+        return number * plain if number >= 0 else None
+    words = text.strip().lower()
+    parts = _WITH_UNIT.findall(words)
+    if not parts or _WITH_UNIT.sub("", words) or any(unit not in units for _, unit in parts):
+        return None
+    return sum((Decimal(count) * units[unit] for count, unit in parts), Decimal(0))
