@@ -14,10 +14,11 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from importlib import import_module
+from importlib.util import find_spec
 from itertools import count
 
 import msgspec
-import uvloop
 
 from falconq_cluster.bench.connection import Connection, Request
 from falconq_cluster.bench.figures import Event, Figures
@@ -179,8 +180,9 @@ def run(load: Load, look: Callable[[Running], None]) -> Figures:
                 working.cancel()
             running.stop()
 
-        for number in (signal.SIGINT, signal.SIGTERM):
-            asyncio.get_running_loop().add_signal_handler(number, stop)
+        with suppress(NotImplementedError):  # On Windows, Ctrl-C cancels the task instead.
+            for number in (signal.SIGINT, signal.SIGTERM):
+                asyncio.get_running_loop().add_signal_handler(number, stop)
         while not working.done():
             look(running)
             await asyncio.wait((working,), timeout=LOOK_S)
@@ -189,5 +191,6 @@ def run(load: Load, look: Callable[[Running], None]) -> Figures:
         look(running)
         return running.figures
 
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+    loops = import_module("uvloop") if find_spec("uvloop") else asyncio  # uvloop is installed only on Linux.
+    with asyncio.Runner(loop_factory=loops.new_event_loop) as runner:
         return runner.run(main())

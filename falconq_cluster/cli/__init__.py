@@ -1,1 +1,4 @@
-"""The `falconq` command line. This file imports nothing, so that `falconq serve` starts fast."""
+"""The `falconq` command.
+
+Commands import the client and the node inside their functions, so that each starts without loading what it doesn't use.
+"""

@@ -1,149 +1,137 @@
-"""`falconq apply`: topics and consumers as a file.
+"""`falconq apply` makes topics and consumers match a file.
 
-Rules:
-- The changes are shown before they are made, and nothing is ever deleted.
-- Only settings that the file names are compared and changed.
+The whole file is validated, and the changes are shown, before anything is changed. Only the settings that the file
+names are compared, and nothing is ever deleted.
 """
 
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
-import msgspec
 import typer
-import yaml
 
-from falconq_cluster.cli.common import (
-    EXIT_NOTHING,
-    EXIT_USAGE,
-    LOCAL,
-    TIMEOUT_S,
-    AsJson,
-    Timeout,
-    Url,
-    asking,
-    line,
-    stop,
-    sure,
-)
+from falconq_cluster.cli.connection import Connection, with_connection
+from falconq_cluster.cli.options import STANDARD_STREAM, AsJson, Yes
+from falconq_cluster.cli.output import EXIT_NOTHING, EXIT_USAGE, as_text, confirm, counted, echo, print_json, stop, warn
+from falconq_cluster.cli.responses import as_dictionary
+from falconq_cluster.errors import FalconQError
+from falconq_cluster.text import decode
 
 if TYPE_CHECKING:
+    from falconq_cluster.cli.topic_file import Wanted
     from falconq_cluster.client import Client
-
-FIELDS = frozenset({"topics"})
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """A topic, or one of its consumers, that is not as the file says."""
+    """A topic or consumer that differs from the file."""
 
-    topic: str
-    consumer: str | None
-    is_new: bool
+    wanted: Wanted
+    before: dict[str, Any] | None
+    """The current settings, or None if it does not exist yet."""
     settings: dict[str, Any]
-    before: dict[str, Any]
+    """The settings that differ."""
 
-    @property
-    def name(self) -> str:
-        return f"topic {self.topic}" if self.consumer is None else f"consumer {self.topic}/{self.consumer}"
+    def lines(self) -> Iterator[str]:
+        yield f"{'+' if self.before is None else '~'} {self.wanted.name}"
+        for name, value in self.settings.items():
+            old = "" if self.before is None else f"{as_text(self.before.get(name))} -> "
+            yield f"    {name}: {old}{as_text(value)}"
 
-    def __str__(self) -> str:
-        rows = [f"{'+' if self.is_new else '~'} {self.name}"]
-        for key, value in self.settings.items():
-            old = "" if self.is_new else f"{msgspec.json.encode(self.before.get(key)).decode()} -> "
-            rows.append(f"    {key}: {old}{msgspec.json.encode(value).decode()}")
-        return "\n".join(rows)
+    def as_json(self) -> dict[str, Any]:
+        names = {"topic": self.wanted.topic, "consumer": self.wanted.consumer}
+        return {**names, "new": self.before is None, "settings": self.settings}
 
 
+@with_connection
 def apply(
-    file: Annotated[Path, typer.Option("--file", "-f", exists=True, dir_okay=False, help="YAML file with topics.")],
+    file: Annotated[
+        Path,
+        typer.Option("--file", "-f", exists=True, dir_okay=False, allow_dash=True, help="YAML file, or - for stdin."),
+    ],
     *,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
+    yes: Yes = False,
     dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Show changes only; exit code 1 if there are any.")
+        bool, typer.Option("--dry-run", help="Only show the changes, and exit with 1 if there are any.")
     ] = False,
-    url: Url = LOCAL,
-    timeout: Timeout = TIMEOUT_S,
     as_json: AsJson = False,
+    connection: Connection,
 ) -> None:
-    """Create and change topics and consumers as a file says, after showing what would change."""
-    wanted = read(file)
-    with asking(url, timeout) as client:
+    """Create and update topics and consumers from a YAML file.
+
+    The file maps each name under 'topics' to its settings, and each name under a topic's 'consumers' to its settings.
+    Settings that the file leaves out stay as they are, and nothing is deleted.
+
+    Examples:
+        falconq apply -f topics.yaml
+        echo 'topics: {jobs: {retention: 7d, consumers: {builder: {leaseMs: 2m}}}}' | falconq apply -f - --yes
+    """
+    from falconq_cluster.cli.topic_file import read_topic_file
+
+    is_stdin = file == STANDARD_STREAM
+    if is_stdin and not (yes or dry_run):
+        raise stop("pass --yes or --dry-run with '-f -', because stdin can't also answer the question", EXIT_USAGE)
+    source = "stdin" if is_stdin else str(file)
+    try:
+        wanted = read_topic_file(decode(sys.stdin.buffer.read() if is_stdin else file.read_bytes(), source), source)
+    except (OSError, ValueError) as error:
+        raise stop(str(error), EXIT_USAGE) from error
+    with connection.client() as client:
         changes = list(_changes(client, wanted))
         if as_json:
-            line([{"topic": each.topic, "consumer": each.consumer, "new": each.is_new, "settings": each.settings}
-                  for each in changes])  # fmt: skip
+            print_json([each.as_json() for each in changes])
         else:
-            typer.echo("\n".join(str(each) for each in changes) or "nothing is to be changed")
-        if dry_run:
+            echo(*[line for each in changes for line in each.lines()] or ["no changes"])
+        if dry_run or not changes:
             raise typer.Exit(EXIT_NOTHING if changes else 0)
-        if changes:
-            sure("Make these changes?", yes=yes)
+        confirm("Apply these changes?", yes=yes)
         _make(client, changes)
+    if not as_json:
+        echo(f"applied {counted(len(changes), 'change')}")
 
 
 def _make(client: Client, changes: list[Change]) -> None:
-    """One after the other; if one fails, says how far it came. Raises: ProblemError."""
-    from falconq_cluster.client.errors import ProblemError  # noqa: PLC0415 (as in `asking`)
-
+    """Makes the changes in order. If one fails, it reports how many were made."""
     for made_count, each in enumerate(changes):
         try:
-            if each.consumer is None:
-                client.put_topic(each.topic, each.settings)
+            if each.wanted.consumer is None:
+                client.put_topic(each.wanted.topic, each.settings)
             else:
-                client.put_consumer(each.topic, each.consumer, each.settings)
-        except ProblemError:
-            typer.echo(f"made {made_count} of {len(changes)} changes, and stopped at {each.name}", err=True)
+                client.put_consumer(each.wanted.topic, each.wanted.consumer, each.settings)
+        except FalconQError:
+            warn(f"applied {made_count} of {counted(len(changes), 'change')}, and stopped at {each.wanted.name}")
             raise
 
 
-def read(file: Path) -> dict[str, dict[str, Any]]:
-    """Topic -> its settings, among them `consumers`. Raises: typer.Exit."""
-    try:
-        found = yaml.safe_load(file.read_text())
-    except yaml.YAMLError as error:
-        raise stop(f"{file} is no YAML: {error}", EXIT_USAGE) from error
-    if not isinstance(found, dict) or found.keys() != FIELDS or not isinstance(found["topics"], dict):
-        raise stop(f"{file} has to have 'topics', with a name and settings for each, and nothing else", EXIT_USAGE)
-    topics = {str(name): settings or {} for name, settings in found["topics"].items()}
-    for name, settings in topics.items():
-        if not isinstance(settings, dict) or not isinstance(settings.get("consumers") or {}, dict):
-            raise stop(f"{file}: the settings of {name} and its consumers are names with values", EXIT_USAGE)
-    return topics
+def _changes(client: Client, wanted: list[Wanted]) -> Iterator[Change]:
+    from falconq_cluster.client.calls import consumers
+    from falconq_cluster.client.errors import ConsumerNotFound, TopicNotFound
 
-
-def _changes(client: Client, wanted: dict[str, dict[str, Any]]) -> Iterator[Change]:
-    from falconq_cluster.client.errors import ConsumerNotFound, TopicNotFound  # noqa: PLC0415 (as in `asking`)
-
-    for name, given in wanted.items():
-        settings = {key: value for key, value in given.items() if key != "consumers"}
+    new_topics = set()
+    for each in wanted:
         before: dict[str, Any] | None = None
-        with contextlib.suppress(TopicNotFound):
-            before = client.topic(name).settings
-        yield from _change(name, None, settings, before)
-        for consumer, values in (given.get("consumers") or {}).items():
-            has: dict[str, Any] | None = None
-            with contextlib.suppress(ConsumerNotFound):
-                has = None if before is None else msgspec.to_builtins(client.consumer(name, str(consumer)))
-            yield from _change(name, str(consumer), values or {}, has)
+        with contextlib.suppress(TopicNotFound, ConsumerNotFound):
+            if each.consumer is None:
+                before = client.topic(each.topic).settings
+            elif each.topic not in new_topics:
+                before = client.ask(as_dictionary(consumers.consumer(each.topic, each.consumer)))
+        if before is None:
+            new_topics.update([] if each.consumer else [each.topic])
+            yield Change(each, None, each.settings)
+        elif other := {name: new for name, new in each.settings.items() if not _is_same(each, name, before.get(name))}:
+            yield Change(each, before, other)
 
 
-def _change(
-    topic: str, consumer: str | None, settings: dict[str, Any], before: dict[str, Any] | None
-) -> Iterator[Change]:
-    """Nothing, if all is as it should be."""
-    old = before or {}
-    other = {key: value for key, value in settings.items() if before is None or not _is_same(key, old.get(key), value)}
-    if other or before is None:
-        yield Change(topic, consumer, before is None, other, old)
+def _is_same(wanted: Wanted, name: str, old: object) -> bool:
+    """Compares values as a node reads them, since the file may leave out the defaults that a node reports."""
+    from falconq_cluster.gateway.parsing.topic_settings import mean_the_same
 
-
-def _is_same(name: str, old: object, new: object) -> bool:
-    """An object may leave out its defaults, so objects are compared as a node reads them."""
-    from falconq_cluster.gateway.parsing.topic_settings import mean_the_same  # noqa: PLC0415 (as in `asking`)
-
+    new = wanted.settings[name]
+    if name == "deadLetterTopic" and new == "":
+        new = f"{wanted.topic}.dead"
     return old == new or (isinstance(new, dict) and mean_the_same(name, old or {}, new))

@@ -1,8 +1,7 @@
-"""`falconq cluster backup`: everything that a cluster holds, as a file or on stdout.
+"""`falconq cluster backup` downloads a backup, and `falconq backup check` verifies one.
 
-Rules:
-- What arrives is checked while it is written: a node that stops ends its answer early, without an error.
-- A file has its name only when it is complete and on the disk.
+The download is verified while it is written, because a node that stops ends its response early without an error. The
+file gets its name only when it is complete and on disk.
 """
 
 from __future__ import annotations
@@ -17,25 +16,18 @@ from typing import IO, Annotated
 
 import typer
 
-from falconq_cluster.cli.common import (
-    EXIT_UNAVAILABLE,
-    EXIT_USAGE,
-    LOCAL,
-    TIMEOUT_S,
-    AsJson,
-    Timeout,
-    Url,
-    asking,
-    line,
-    stop,
-)
-from falconq_cluster.cli.targets import Target
+from falconq_cluster.cli.connection import Connection, with_connection
+from falconq_cluster.cli.help import App
+from falconq_cluster.cli.nodes import on_stored_data
+from falconq_cluster.cli.options import STANDARD_STREAM, AsJson
+from falconq_cluster.cli.output import EXIT_UNAVAILABLE, EXIT_USAGE, echo, print_json, show, stop
 from falconq_cluster.errors import EXIT_DISK, CorruptionError
 from falconq_cluster.storage.files import RealFileSystem
 
-STDOUT = Path("-")
+app = App(help="Check a backup file.")
+
 NAMES = "falconq-????????T??????Z.backup"
-"""Backups in a directory: their order is that of their times."""
+"""Backups in a directory have such names, which sort by time."""
 PART = ".part"
 MODE = 0o600
 """A backup holds every message, so its owner alone may read it."""
@@ -43,7 +35,7 @@ _MEGABYTE = 1_000_000
 
 
 class _Arriving:
-    """What arrives, written on as it is read."""
+    """A download that is written to the output while it is read."""
 
     def __init__(self, parts: Iterator[bytes], output: IO[bytes]) -> None:
         self._parts = parts
@@ -53,7 +45,7 @@ class _Arriving:
         self.size = 0
 
     def read(self, size: int, /) -> bytes:
-        """Fewer bytes only at the end."""
+        """Returns `size` bytes, or fewer at the end."""
         while len(self._unread) < size and (part := next(self._parts, None)) is not None:
             self._output.write(part)
             self._unread += part
@@ -65,64 +57,106 @@ class _Arriving:
         return data
 
     def end(self) -> None:
-        """Leaves the line to what is printed next."""
+        """Moves the cursor back, so that the next output replaces the progress."""
         if self._is_terminal:
             typer.echo("\r", nl=False, err=True)
 
 
+@with_connection
 def backup(
     target: Annotated[
         Path,
         typer.Argument(
-            metavar="FILE", help="A new file, a directory that gets one named by the time, or - for stdout."
+            metavar="FILE", help="A new file, a directory for a file named after the time, or - for stdout."
         ),
     ],
     *,
     keep: Annotated[
-        int, typer.Option(min=0, help="In a directory, delete older backups until this many are left; 0 keeps all.")
+        int, typer.Option(min=0, help="In a directory, keep only this many backups, and delete older ones.")
     ] = 0,
-    url: Url = LOCAL,
-    timeout: Timeout = TIMEOUT_S,
     as_json: AsJson = False,
+    connection: Connection,
 ) -> None:
-    """Write all that the cluster holds to a file, which appears when it is complete and checked."""
+    """Write a verified backup of the whole cluster.
+
+    Examples:
+        falconq cluster backup cluster.backup
+        falconq cluster backup /var/backups/falconq --keep 7
+    """
     if keep and not target.is_dir():
-        raise stop(f"--keep needs a directory, and {target} is none", EXIT_USAGE)
+        raise stop(f"--keep needs a directory, and {target} is not one", EXIT_USAGE)
     file = target / f"falconq-{datetime.now(UTC):%Y%m%dT%H%M%SZ}.backup" if target.is_dir() else target
     if file.exists():
-        raise stop(f"{file} exists; name a new file", EXIT_USAGE)
+        raise stop(f"{file} already exists; choose another name", EXIT_USAGE)
     try:
-        if target == STDOUT:
-            _write(sys.stdout.buffer, url, timeout)
+        if target == STANDARD_STREAM:
+            _write(sys.stdout.buffer, connection)
             return
         if keep:
-            _remove(sorted(target.glob(NAMES + PART)))  # of a process that was killed
+            _remove(sorted(target.glob(NAMES + PART)))  # A killed process leaves such files.
         with _complete(file) as output:
-            index, size = _write(output, url, timeout)
+            index, size = _write(output, connection)
         removed = _remove(sorted(target.glob(NAMES))[:-keep]) if keep else []
-    except BrokenPipeError:  # Who reads the output has left.
+    except BrokenPipeError:  # The reader of stdout has exited.
         raise
     except OSError as error:
         raise stop(f"{file} could not be written: {error}", EXIT_DISK) from error
     if as_json:
-        line({"file": str(file), "bytes": size, "index": index, "removed": removed})
+        print_json({"file": str(file), "bytes": size, "index": index, "removed": removed})
         return
-    typer.echo(f"{file} has {size} bytes, and is whole up to index {index}")
+    echo(f"wrote and verified {file}: {size} bytes, up to index {index}")
     for name in removed:
-        typer.echo(f"{name} is deleted")
+        echo(f"deleted {name}")
 
 
-def _write(output: IO[bytes], url: Target, timeout_s: float) -> tuple[int, int]:
-    """The backup's index and size. Raises: typer.Exit, OSError."""
-    from falconq_cluster.raft.snapshots.backup import check_backup  # noqa: PLC0415 (the other commands start faster)
+@app.command()
+def check(
+    file: Annotated[
+        Path,
+        typer.Argument(
+            metavar="FILE",
+            help="A file from 'falconq cluster backup', or - for stdin.",
+            exists=True,
+            dir_okay=False,
+            allow_dash=True,
+        ),
+    ],
+    *,
+    as_json: AsJson = False,
+) -> None:
+    """Read a whole backup, and report what it contains or where it is damaged.
 
-    with asking(url, timeout_s) as client:
+    Examples:
+        falconq cluster backup - | falconq backup check -
+    """
+    with on_stored_data():
+        from falconq_cluster.node import offline
+
+        checked = offline.check_backup(Path("/dev/stdin") if file == STANDARD_STREAM else file)
+    head = checked.head
+    found = {"clusterID": head.cluster_id, "index": head.index, "node": head.node, "keys": checked.pairs_count}
+    show(
+        found | {"version": checked.version, "digest": checked.digest.hex()},
+        as_json=as_json,
+        text=f"{'the backup' if file == STANDARD_STREAM else file} is intact: cluster {head.cluster_id} up to index "
+        f"{head.index}, written by {head.node}, {checked.pairs_count} keys, cluster version {checked.version}, "
+        f"digest {checked.digest.hex()}",
+    )
+
+
+def _write(output: IO[bytes], connection: Connection) -> tuple[int, int]:
+    """Downloads a backup, and returns its index and size. Raises OSError."""
+    from falconq_cluster.raft.snapshots.backup import check_backup
+
+    with connection.client() as client:
         arriving = _Arriving(client.backup(), output)
         try:
             checked = check_backup(arriving)
-            arriving.read(1)  # The answer ends after the backup.
-        except CorruptionError as error:
-            raise stop(f"{error}; try again, or ask another node", EXIT_UNAVAILABLE) from error
+            arriving.read(1)  # The response ends after the backup.
+        except (CorruptionError, ConnectionError) as error:
+            if isinstance(error, BrokenPipeError):
+                raise
+            raise stop(f"{error}; try again, or choose another node with --url", EXIT_UNAVAILABLE) from error
         finally:
             arriving.end()
     output.flush()
@@ -131,14 +165,15 @@ def _write(output: IO[bytes], url: Target, timeout_s: float) -> tuple[int, int]:
 
 @contextmanager
 def _complete(file: Path) -> Iterator[IO[bytes]]:
-    """A file that gets its name when all is written and durable, and else is removed."""
+    """Yields a temporary file, which is renamed once it is complete and durable, and removed otherwise."""
     part = file.with_name(file.name + PART)
     try:
-        with os.fdopen(os.open(part, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, MODE), "wb") as output:
+        with open(part, "wb", opener=lambda path, flags: os.open(path, flags, MODE)) as output:
             yield output
             os.fsync(output.fileno())
         part.rename(file)
-        RealFileSystem().sync_directory(str(file.parent))
+        if hasattr(os, "O_DIRECTORY"):  # Windows can't sync a directory.
+            RealFileSystem().sync_directory(str(file.parent))
     finally:
         part.unlink(missing_ok=True)
 

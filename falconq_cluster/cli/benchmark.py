@@ -1,19 +1,19 @@
-"""`falconq bench`: measures a cluster under load.
+"""`falconq bench` measures a cluster under load.
 
-Rules:
-- It has a topic of its own, and removes it however it ends.
-- A cluster that is not on this machine is loaded only if the user agrees.
-- Progress goes to stderr, twice a second at most.
+It uses a topic of its own, and deletes it however the run ends. It asks for confirmation before loading a cluster that
+is not on this machine. Progress goes to stderr, at most twice a second.
 """
 
 from __future__ import annotations
 
+import math
 import random
 import secrets
 import signal
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from enum import StrEnum
 from ipaddress import ip_address
 from pathlib import Path
@@ -22,24 +22,13 @@ from urllib.parse import urlsplit
 
 import msgspec
 import typer
-from rich.console import Console
-from rich.progress import BarColumn, Progress, TextColumn
 
-from falconq_cluster.cli.common import (
-    EXIT_UNAVAILABLE,
-    EXIT_USAGE,
-    LOCAL,
-    TIMEOUT_S,
-    AsJson,
-    Timeout,
-    Url,
-    asking,
-    line,
-    stop,
-    sure,
-    table,
-)
-from falconq_cluster.cli.targets import Target
+from falconq_cluster.cli.connection import Connection, with_connection
+from falconq_cluster.cli.options import AsJson, Yes, duration_option, size_option
+from falconq_cluster.cli.output import EXIT_UNAVAILABLE, EXIT_USAGE, confirm, echo, print_json, stop, warn
+from falconq_cluster.cli.serve import require_node
+from falconq_cluster.cli.tables import table
+from falconq_cluster.cli.targets import Target, addresses, without_passwords
 
 if TYPE_CHECKING:
     from falconq_cluster.bench.figures import Figures
@@ -49,11 +38,11 @@ if TYPE_CHECKING:
 
 TOPIC = "falconq-bench-"
 BACKLOG = 20_000
-"""Messages that readers find; at its end they begin again."""
+"""Reading workloads start with this many messages, and seek back when they reach the end."""
 DEV_NODES = 3
 DEV_PORTS = range(20_000, 30_000)
 KILL_SHARE = 1 / 3
-"""Part of the time after which `--dev` ends the leader."""
+"""`--dev` kills the leader after this share of the duration."""
 
 
 class Workload(StrEnum):
@@ -67,51 +56,61 @@ class Workload(StrEnum):
     FAILOVER = "failover"
 
 
+@with_connection
 def bench(
-    workload: Annotated[Workload, typer.Argument(help="What the connections do.")] = Workload.PUBLISH,
+    workload: Annotated[
+        Workload, typer.Argument(metavar="WORKLOAD", help=f"One of {', '.join(Workload)}.")
+    ] = Workload.PUBLISH,
     *,
-    connections: Annotated[int, typer.Option("--connections", "-c", min=1, max=10_000, help="Open connections.")] = 32,
+    connections: Annotated[
+        int, typer.Option("--connections", "-c", min=1, max=10_000, help="Number of connections.")
+    ] = 32,
     rate: Annotated[
-        float | None, typer.Option(min=0.1, help="Requests a second of all connections; default: as fast as they can.")
+        float | None, typer.Option(min=0.1, help="Total requests per second. Defaults to as many as possible.")
     ] = None,
-    size: Annotated[int, typer.Option(min=2, max=10_000_000, help="Bytes of a message.")] = 256,
-    batch: Annotated[int, typer.Option(min=1, max=400, help="Messages in a batch, consume or pull.")] = 100,
-    duration_s: Annotated[float, typer.Option("--duration", min=0.1, help="Seconds that are measured.")] = 10,
-    warm_up_s: Annotated[float, typer.Option("--warm-up", min=0, help="Seconds before them that are not.")] = 2,
-    partitions: Annotated[int, typer.Option(min=1, help="Partitions of the topic.")] = 1,
+    size: Annotated[int, size_option("--size", "Size of a message.", least=2, most=10_000_000)] = 256,
+    batch: Annotated[int, typer.Option(min=1, max=400, help="Messages per batch, consume or pull.")] = 100,
+    duration_s: Annotated[float, duration_option("--duration", "How long to measure.", least=0.1)] = 10,
+    warm_up_s: Annotated[float, duration_option("--warm-up", "How long to run before measuring.")] = 2,
+    partitions: Annotated[int, typer.Option(min=1, help="Number of partitions of the topic.")] = 1,
     picture: Annotated[
-        Path | None, typer.Option(dir_okay=False, help="Write latency over time and events to this SVG file.")
+        Path | None, typer.Option(dir_okay=False, help="Draw latency and events over time into this SVG file.")
     ] = None,
     dev: Annotated[
-        bool, typer.Option("--dev", help="Measure three new nodes of this machine; failover ends their leader.")
+        bool, typer.Option("--dev", help="Measure three temporary local nodes. 'failover' kills their leader.")
     ] = False,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
-    url: Url = LOCAL,
-    timeout: Timeout = TIMEOUT_S,
+    yes: Yes = False,
     as_json: AsJson = False,
+    connection: Connection,
 ) -> None:
-    """Measure rates and latencies of a cluster under load, with a topic that is removed afterwards."""
-    if not (dev or is_local(url.url)):
-        sure(f"Put load on the cluster at {url}?", yes=yes)
-    from falconq_cluster.bench.load import Load, run  # noqa: PLC0415 (the other commands start faster without it)
-    from falconq_cluster.bench.workloads import READING, Plan  # noqa: PLC0415 (as above)
-    from falconq_cluster.client.connections.credentials import Credentials  # noqa: PLC0415 (as above)
-    from falconq_cluster.client.connections.nodes import Nodes  # noqa: PLC0415 (as above)
+    """Measure throughput and latency, using a temporary topic.
+
+    Examples:
+        falconq bench publish --duration 30s --size 1KiB
+        falconq bench failover --dev --picture latency.svg
+    """
+    if rate is not None and not math.isfinite(rate):
+        raise stop("--rate must be a number; leave it out to send as many requests as possible", EXIT_USAGE)
+    if not (dev or is_local(connection.located.url)):
+        confirm(f"Put load on the cluster at {without_passwords(connection.located.url)}?", yes=yes)
+    from falconq_cluster.bench.load import Load, run
+    from falconq_cluster.bench.workloads import READING, Plan
+    from falconq_cluster.client.connections.credentials import Credentials
 
     plan = Plan(
         workload=workload.value, topic=f"{TOPIC}{secrets.token_hex(4)}", message_bytes=size, batch=batch
     )  # fmt: skip
-    with _terminated_as_interrupted(), _nodes(url, is_dev=dev) as (asked, local), asking(asked, timeout) as client:
+    with _terminated_as_interrupted(), _nodes(connection, is_dev=dev) as (used, local), used.client() as client:
         load = Load(
             plan=plan,
-            urls=[node.url for node in Nodes(asked.url, now=float, chance=float).all],
-            credentials=Credentials(asked.token, asked.ca_file),
+            urls=addresses(used.located.url),
+            credentials=Credentials(used.target.token, used.target.ca_file),
             connections=connections,
             rate=rate,
             warm_up_s=warm_up_s,
             seconds=duration_s,
         )
-        client.cluster()  # Where nobody answers, nothing has to be removed.
+        client.cluster()  # If no node responds, fail before there is a topic to delete.
         with _removed(client, plan.topic):
             client.put_topic(plan.topic, {"partitions": partitions})
             if workload in READING:
@@ -122,7 +121,7 @@ def bench(
 
 
 def is_local(url: str) -> bool:
-    """Whether all nodes are on this machine."""
+    """Returns whether all nodes are on this machine."""
 
     def is_loopback(address: str) -> bool:
         host = urlsplit(address if "://" in address else f"//{address}").hostname or ""
@@ -136,7 +135,7 @@ def is_local(url: str) -> bool:
 
 @contextmanager
 def _terminated_as_interrupted() -> Iterator[None]:
-    """SIGTERM ends the command as Ctrl-C does, so that it cleans up."""
+    """Makes SIGTERM end the command as Ctrl-C does, so that it cleans up."""
 
     def interrupt(*_: object) -> None:
         raise KeyboardInterrupt
@@ -150,24 +149,25 @@ def _terminated_as_interrupted() -> Iterator[None]:
 
 @contextmanager
 def _removed(client: Client, topic: str) -> Iterator[None]:
-    """The topic is deleted afterwards, or the user is told that it is not."""
+    """Deletes the topic afterwards, or tells the user that it could not."""
     try:
         yield
     finally:
         try:
             client.delete_topic(topic)
         except BaseException:
-            typer.echo(f"topic {topic} may be left; `falconq topic delete {topic}` removes it", err=True)
+            warn(f"topic {topic} may still exist; delete it with 'falconq topic delete {topic}'")
             raise
 
 
 @contextmanager
-def _nodes(url: Target, *, is_dev: bool) -> Iterator[tuple[Target, LocalCluster | None]]:
-    """The nodes to load: the user's, or new ones that are gone afterwards."""
+def _nodes(connection: Connection, *, is_dev: bool) -> Iterator[tuple[Connection, LocalCluster | None]]:
+    """Yields the user's cluster, or a temporary local one."""
     if not is_dev:
-        yield url, None
+        yield connection, None
         return
-    from falconq_cluster.dev.cluster import LocalCluster  # noqa: PLC0415 (as above)
+    require_node()
+    from falconq_cluster.dev.cluster import LocalCluster
 
     with tempfile.TemporaryDirectory(prefix="falconq-bench-") as directory:
         while True:
@@ -181,13 +181,14 @@ def _nodes(url: Target, *, is_dev: bool) -> Iterator[tuple[Target, LocalCluster 
             failed = local.wait_ready()
             if failed is not None:
                 raise stop(f"{failed.name} did not start: {failed.why_ended()}", EXIT_UNAVAILABLE)
-            yield Target(",".join(f"http://127.0.0.1:{node.http_port}" for node in local.nodes)), local
+            urls = ",".join(f"http://127.0.0.1:{node.http_port}" for node in local.nodes)
+            yield replace(connection, target=Target(urls, source="--dev")), local
         finally:
             local.stop()
 
 
 def _fill(client: Client, topic: str, size: int) -> None:
-    from falconq_cluster.bench.workloads import message  # noqa: PLC0415 (as above)
+    from falconq_cluster.bench.workloads import message
 
     value = message(size)["message"]
     with client.producer(topic, linger_ms=1000, exactly_once=False) as producer:
@@ -197,7 +198,10 @@ def _fill(client: Client, topic: str, size: int) -> None:
 
 @contextmanager
 def _watching(load: Load, local: LocalCluster | None) -> Iterator[Callable[[Running], None]]:
-    """Shows the load on a terminal, and ends the leader of `local` when it is time."""
+    """Shows the load on a terminal, and kills the leader of `local` when it is time."""
+    from rich.console import Console
+    from rich.progress import BarColumn, Progress, TextColumn
+
     console = Console(stderr=True)
     columns = (TextColumn("{task.description}"), BarColumn(), TextColumn("{task.fields[text]}"))
     total_s = load.warm_up_s + load.seconds
@@ -217,19 +221,19 @@ def _watching(load: Load, local: LocalCluster | None) -> Iterator[Callable[[Runn
         text = f"{rate:,.0f} messages/s, p99 {figures.recent(now_s).percentile_ms(99):.1f} ms, leader {running.leader}"
         if figures.errors:
             text += f", {figures.errors.total()} errors"
-        progress.update(shown, completed=now_s + load.warm_up_s, text=text if now_s > 0 else "warms up")
+        progress.update(shown, completed=now_s + load.warm_up_s, text=text if now_s > 0 else "warming up")
         progress.refresh()
 
     with Progress(*columns, console=console, auto_refresh=False, disable=not console.is_terminal) as progress:
         shown = progress.add_task(load.plan.workload, total=total_s, text="")
         if load.plan.workload == Workload.FAILOVER and local is None:
-            typer.echo("end the leader now, and see how long nobody gets an answer", err=True)
+            echo("stop the leader now to measure how long the cluster does not respond", err=True)
         yield look
 
 
 def changes(figures: Figures) -> list[dict[str, Any]]:
-    """Each new leader that was seen, and the longest pause since the one before."""
-    from falconq_cluster.bench.figures import pause_before  # noqa: PLC0415 (as above)
+    """Returns each new leader that was seen, with the longest pause since the previous one."""
+    from falconq_cluster.bench.figures import pause_before
 
     found, after_s = [], 0.0
     for event in figures.events:
@@ -246,15 +250,15 @@ def _show(load: Load, figures: Figures, picture: Path | None, *, as_json: bool) 
     how = f"{load.connections} connections" + (f", {load.rate:g} requests/s" if load.rate else "")
     title = f"{load.plan.workload}: {how}, messages of {load.plan.message_bytes} bytes, {figures.seconds:.3g} s"
     if picture is not None:
-        from falconq_cluster.bench.picture import picture as draw  # noqa: PLC0415 (as above)
+        from falconq_cluster.bench.picture import picture as draw
 
         drawn = draw(title, seconds=figures.seconds, points=figures.points(), events=figures.events)
         try:
-            picture.write_text(drawn)
+            picture.write_text(drawn, encoding="utf-8")
         except OSError as error:
             raise stop(f"{picture} can't be written: {error}", EXIT_USAGE) from error
     if as_json:
-        line(
+        print_json(
             {
                 "workload": load.plan.workload,
                 "connections": load.connections,
@@ -270,13 +274,13 @@ def _show(load: Load, figures: Figures, picture: Path | None, *, as_json: bool) 
             }
         )
         return
-    typer.echo(title)
+    echo(title)
     names = ("", "messages/s", "requests/s", "p50 ms", "p90 ms", "p99 ms", "max ms")
     rows = [msgspec.structs.astuple(each) for each in operations]
     table(names, [(name, f"{requests:,.0f}", *(f"{each:.1f}" for each in rest)) for name, _, requests, *rest in rows])
     if figures.errors:
         table(("error", "requests"), figures.errors.most_common())
     for change in seen:
-        typer.echo(f"{change['leader']} leads since {change['atS']:.2f} s; no answer came for {change['pauseMs']} ms")
+        echo(f"{change['leader']} became the leader at {change['atS']:.2f} s; the pause was {change['pauseMs']} ms")
     if load.plan.workload == Workload.FAILOVER and not seen:
-        typer.echo("no new leader was seen")
+        echo("no new leader was seen")

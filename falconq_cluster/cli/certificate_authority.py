@@ -1,9 +1,8 @@
-"""Certificates for those who have no authority: made, signed and read with the optional library `cryptography`.
+"""Creates, signs and reads certificates with the optional library `cryptography`.
 
-Rules:
-- A key is readable by its owner alone from its first byte on.
-- Nothing that exists is replaced unless that is asked for, and then each file at once.
-- Only the certificate of a node has host names: nodes know each other by them, so a client can't pose as one.
+A key file is readable only by its owner from the moment it is created. Existing files are replaced only on request, and
+then atomically. Only a node's certificate has host names. Nodes identify each other by them, so a client can't pose as
+a node.
 """
 
 from __future__ import annotations
@@ -20,15 +19,17 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from falconq_cluster.text import to_utf8
+
 AUTHORITY = "ca"
 EARLIER = timedelta(hours=1)
-"""Certificates are valid from before they were made: clocks differ."""
+"""Certificates are backdated by this much, because clocks differ."""
 KEY_MODE, CERTIFICATE_MODE = 0o600, 0o644
 
 
 @dataclass(frozen=True, slots=True)
 class Shown:
-    """What a certificate says."""
+    """The fields of a certificate that `falconq certs show` prints."""
 
     subject: str
     names: tuple[str, ...]
@@ -38,7 +39,7 @@ class Shown:
 
 
 def create_authority(directory: Path, *, days: int, replaces: bool) -> Path:
-    """Its certificate, `ca.crt`; the key is beside it. Raises: OSError, FileExistsError for what is there."""
+    """Writes `ca.crt` and `ca.key`, and returns the path of the former. Raises OSError, such as FileExistsError."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "FalconQ authority")])
     builder = _builder(name, name, key.public_key(), key.public_key(), days)
@@ -50,13 +51,16 @@ def create_authority(directory: Path, *, days: int, replaces: bool) -> Path:
 def issue(
     directory: Path, name: str, hosts: Sequence[str], *, is_client: bool, days: int, replaces: bool
 ) -> tuple[Path, datetime]:
-    """A certificate signed by the authority of the directory, and when it expires.
+    """Writes a certificate signed by the directory's authority, and returns its path and expiry.
 
-    It never outlives the authority. Raises: OSError; ValueError if the authority's files are no such thing.
+    It never outlives the authority. Raises OSError, or ValueError if the authority's files are invalid.
     """
-    # There are two while the authority is changed.
-    trusted = x509.load_pem_x509_certificates((directory / f"{AUTHORITY}.crt").read_bytes())
-    signing = serialization.load_pem_private_key((directory / f"{AUTHORITY}.key").read_bytes(), None)
+    # The file holds two certificates while the authority is being rotated.
+    trusted = x509.load_pem_x509_certificates(_read(directory / f"{AUTHORITY}.crt"))
+    try:
+        signing = serialization.load_pem_private_key(_read(directory / f"{AUTHORITY}.key"), None)
+    except (TypeError, ValueError) as error:
+        raise ValueError(f"{directory / AUTHORITY}.key is not an unencrypted PEM key") from error
     authority = next((each for each in trusted if each.public_key() == signing.public_key()), None)
     if not isinstance(signing, ec.EllipticCurvePrivateKey) or authority is None:
         raise ValueError(f"{directory / AUTHORITY}.key is not the key of {AUTHORITY}.crt")
@@ -75,9 +79,9 @@ def issue(
 
 
 def read_certificates(file: Path) -> Iterator[Shown]:
-    """All certificates of a file in PEM form. Raises: OSError, ValueError."""
+    """Yields all certificates of a PEM file. Raises OSError or ValueError."""
     try:
-        found = x509.load_pem_x509_certificates(file.read_bytes())
+        found = x509.load_pem_x509_certificates(_read(file))
     except ValueError as error:
         raise ValueError(f"{file} has no certificate in PEM form") from error
     for each in found:
@@ -88,6 +92,10 @@ def read_certificates(file: Path) -> Iterator[Shown]:
             expires=each.not_valid_after_utc,
             good_for=_good_for(each),
         )
+
+
+def _read(file: Path) -> bytes:
+    return to_utf8(file.read_bytes(), str(file))
 
 
 def _builder(
@@ -152,11 +160,11 @@ def _good_for(certificate: x509.Certificate) -> str:
     try:
         purposes = set(extensions.get_extension_for_class(x509.ExtendedKeyUsage).value)
     except x509.ExtensionNotFound:
-        purposes = {ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH}  # Not limited.
-    serves, asks = ExtendedKeyUsageOID.SERVER_AUTH in purposes, ExtendedKeyUsageOID.CLIENT_AUTH in purposes
-    if serves:
-        return "a node: clients and other nodes" if asks else "serving clients, not for connections between nodes"
-    return "a client" if asks else "neither nodes nor clients"
+        purposes = {ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH}  # Any use is allowed.
+    is_server, is_client = ExtendedKeyUsageOID.SERVER_AUTH in purposes, ExtendedKeyUsageOID.CLIENT_AUTH in purposes
+    if is_server:
+        return "a node: clients and other nodes" if is_client else "serving clients, not for connections between nodes"
+    return "a client" if is_client else "neither nodes nor clients"
 
 
 def _write(
@@ -179,6 +187,6 @@ def _put(file: Path, content: bytes, mode: int, *, replaces: bool) -> None:
     written = file.with_name(f"{file.name}.new") if replaces else file
     if replaces:
         written.unlink(missing_ok=True)
-    with os.fdopen(os.open(written, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as opened:
+    with open(written, "xb", opener=lambda path, flags: os.open(path, flags, mode)) as opened:
         opened.write(content)
     written.replace(file)

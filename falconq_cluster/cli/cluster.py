@@ -1,4 +1,4 @@
-"""`falconq cluster …`: its nodes, its leader, backups."""
+"""`falconq cluster` shows and changes the members and the leader of a cluster."""
 
 from __future__ import annotations
 
@@ -7,82 +7,99 @@ from typing import Annotated
 import typer
 
 from falconq_cluster.cli import backups
-from falconq_cluster.cli.common import (
-    LOCAL,
-    TIMEOUT_S,
-    AsJson,
-    Timeout,
-    Url,
-    asking,
-    line,
-    show,
-    table,
-)
+from falconq_cluster.cli.connection import Connection, with_connection
+from falconq_cluster.cli.help import App
+from falconq_cluster.cli.options import AsJson
+from falconq_cluster.cli.output import EXIT_USAGE, echo, print_json, show, stop
+from falconq_cluster.cli.tables import table
+from falconq_cluster.errors import quoted
 
-app = typer.Typer(help="The cluster: nodes, leader, backup.", no_args_is_help=True)
-app.command()(backups.backup)
+app = App(help="Show the status, change members, or make a backup.")
 
 
 @app.command()
-def status(*, url: Url = LOCAL, timeout: Timeout = TIMEOUT_S, as_json: AsJson = False) -> None:
-    """Show the nodes as one of them sees them."""
-    with asking(url, timeout) as client:
+@with_connection
+def status(*, as_json: AsJson = False, connection: Connection) -> None:
+    """Show the nodes, as one of them sees them.
+
+    Examples:
+        falconq cluster status
+    """
+    with connection.client() as client:
         found = client.cluster()
     if as_json:
-        line(found)
+        print_json(found)
         return
-    typer.echo(
-        f"cluster {found.cluster_id}, leader {found.leader or 'unknown'}, term {found.term}, seen by {found.node}"
-    )
+    echo(f"cluster {found.cluster_id}, leader {found.leader or 'unknown'}, term {found.term}, seen by {found.node}")
     if found.awaited_upgrades:
-        awaited = ", ".join(found.awaited_upgrades)
-        typer.echo(f"cluster version {found.cluster_version}; it rises when {awaited} can read the next")
+        echo(f"cluster version {found.cluster_version}; it rises after upgrading {', '.join(found.awaited_upgrades)}")
     rows = [
         (each.id, each.state, each.version, each.http_address, each.match_index, each.lag_ms) for each in found.nodes
     ]
     table(("node", "state", "release", "address", "index", "lag ms"), rows)
 
 
+app.command()(backups.backup)
+
+
 @app.command()
+@with_connection
 def transfer(
-    to: Annotated[str, typer.Argument(help="Node that shall lead.")],
+    to: Annotated[str, typer.Argument(metavar="NODE", help="Name of the new leader.")],
     *,
-    url: Url = LOCAL,
-    timeout: Timeout = TIMEOUT_S,
     as_json: AsJson = False,
+    connection: Connection,
 ) -> None:
-    """Make another node the leader, before the old one is stopped for long."""
-    with asking(url, timeout) as client:
-        show(client.move_leader(to), as_json=as_json, text=f"{to} leads")
+    """Make another node the leader.
+
+    Examples:
+        falconq cluster transfer n2
+    """
+    with connection.client() as client:
+        show(client.move_leader(to), as_json=as_json, text=f"{to} is now the leader")
 
 
 @app.command()
+@with_connection
 def add(
-    member: Annotated[str, typer.Argument(help="New node and its Raft address: NAME=HOST:PORT.")],
+    member: Annotated[str, typer.Argument(metavar="NAME=HOST:PORT", help="The new node and its Raft address.")],
     *,
-    replaces: Annotated[str | None, typer.Option(help="Member to remove once the new one has all data.")] = None,
-    url: Url = LOCAL,
-    timeout: Timeout = TIMEOUT_S,
+    replaces: Annotated[
+        str | None, typer.Option(metavar="NODE", help="Remove this member once the new one has caught up.")
+    ] = None,
     as_json: AsJson = False,
+    connection: Connection,
 ) -> None:
-    """Add a member while the cluster serves; start its node before or after."""
+    """Add a member to the running cluster.
+
+    The new node can be started before or after this command.
+
+    Examples:
+        falconq cluster add n4=10.0.0.4:7000 --replaces n1
+    """
     name, equals, address = member.partition("=")
     if not equals:
-        raise typer.BadParameter(f"'{member}' is not NAME=HOST:PORT", param_hint="MEMBER")
-    with asking(url, timeout) as client:
+        raise stop(f"{quoted(member)} is not NAME=HOST:PORT, such as n4=10.0.0.4:7000", EXIT_USAGE)
+    with connection.client() as client:
         found = client.add_member(name, address, replaces=replaces)
-    show(found, as_json=as_json, text=f"{name} becomes a member once it has caught up: see 'falconq cluster status'")
+    show(found, as_json=as_json, text=f"{name} becomes a member once it has caught up; see 'falconq cluster status'")
 
 
 @app.command()
+@with_connection
 def remove(
-    member: Annotated[str, typer.Argument(help="Member to remove.")],
+    member: Annotated[str, typer.Argument(metavar="NODE", help="Name of the member.")],
     *,
-    url: Url = LOCAL,
-    timeout: Timeout = TIMEOUT_S,
     as_json: AsJson = False,
+    connection: Connection,
 ) -> None:
-    """Remove a member while the cluster serves; its node ends by itself."""
-    with asking(url, timeout) as client:
+    """Remove a member from the running cluster.
+
+    The removed node exits by itself.
+
+    Examples:
+        falconq cluster remove n4
+    """
+    with connection.client() as client:
         found = client.remove_member(member)
-    show(found, as_json=as_json, text=f"{member} is removed as soon as the others can do without it")
+    show(found, as_json=as_json, text=f"{member} will be removed as soon as the other members can do without it")

@@ -1,7 +1,6 @@
-"""`falconq consume`, `pull`, `ack`, `peek` and `replay`: messages as lines of JSON.
+"""`falconq consume`, `pull`, `ack`, `peek` and `replay` print messages as lines of JSON, and settle them.
 
-Rules:
-- `consume` acknowledges what it has printed, and releases what it has not.
+`consume` acknowledges the messages that it has printed, and releases the others.
 """
 
 from __future__ import annotations
@@ -9,185 +8,253 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 import typer
 
-from falconq_cluster.cli.common import (
-    EXIT_NOTHING,
-    EXIT_REFUSED,
-    EXIT_USAGE,
-    LOCAL,
-    TIMEOUT_S,
-    AsJson,
-    Consumer,
-    Timeout,
-    Topic,
-    Url,
-    asking,
-    line,
-    show,
-    stop,
-)
+from falconq_cluster.cli.connection import Connection, Consumer, Topic, with_connection
+from falconq_cluster.cli.options import AsJson, duration_option, to_ms
+from falconq_cluster.cli.output import EXIT_NOTHING, EXIT_REFUSED, EXIT_USAGE, counted, print_json, show, stop, warn
+from falconq_cluster.cli.responses import as_stored
+from falconq_cluster.cli.values import parse_position
+from falconq_cluster.text import decode
+
+if TYPE_CHECKING:
+    from falconq_cluster.client import Client, Message
 
 PULL_MAX = 100
 WAIT_MS = 5_000
 PAGE = 1_000
 LEASES_MAX = 400
 
-Count = Annotated[int | None, typer.Option("--max", min=1, help="Most messages; default: all that are there.")]
-Full = Annotated[bool, typer.Option("--json", help="Print messages with their ids, priorities and headers.")]
-Partition = Annotated[int | None, typer.Option(help="Number of the partition.")]
+Count = Annotated[int | None, typer.Option("--max", min=1, help="Stop after this many messages.")]
+Full = Annotated[bool, typer.Option("--json", help="Print each message with its id, priority and headers.")]
+Partition = Annotated[int | None, typer.Option(help="Read this partition, counting from 0.")]
 
 
+@with_connection
 def consume(
     topic: Topic,
     consumer: Consumer,
     *,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Wait for more messages; Ctrl-C ends it.")] = False,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep waiting for new messages until Ctrl-C.")] = False,
     count: Count = None,
-    url: Url = LOCAL,
-    timeout: Timeout = TIMEOUT_S,
     as_json: Full = False,
+    connection: Connection,
 ) -> None:
-    """Print a consumer's messages, one a line, and acknowledge them."""
-    printed_count = 0
-    with suppress(KeyboardInterrupt), asking(url, timeout) as client:
+    """Print a consumer's messages and acknowledge them.
+
+    A message is acknowledged once it is written, even if nothing reads it, so 'consume | head' discards messages. Use
+    --max to take only a few, 'peek' to look without taking any, or 'pull' and 'ack' to acknowledge after processing.
+
+    Examples:
+        falconq consume orders billing --max 3
+        falconq consume orders billing --follow --json
+    """
+    printed_count, is_first = 0, True
+    with suppress(KeyboardInterrupt), connection.client() as client:
         while count is None or printed_count < count:
             wanted = PULL_MAX if count is None else min(PULL_MAX, count - printed_count)
-            messages = client.pull(topic, consumer, count=wanted, wait_ms=WAIT_MS if follow else 0)
+            messages = client.pull(topic, consumer, count=wanted, wait_ms=WAIT_MS if follow and not is_first else 0)
+            if is_first and not messages:
+                _warn_if_missing(connection, client, topic)
+            is_first = False
             if not messages and not follow:
                 return
             leases = [message.lease.id for message in messages if message.lease]
             done = 0
             try:
                 for message in messages:
-                    line(message if as_json else message.message)
+                    _print(message, is_full=as_json)
                     done += 1
+            except BrokenPipeError:
+                total = counted(printed_count + done, "message")
+                warn(f"the output was closed after {total}, all acknowledged even if unread; use --max or 'peek'")
+                raise
             finally:
-                if leases:
-                    client.settle(topic, consumer, ack=leases[:done], release=leases[done:])
+                if leases and client.settle(topic, consumer, ack=leases[:done], release=leases[done:]).failed:
+                    warn("some leases ended before they were acknowledged, so those messages may be delivered again")
             printed_count += done
 
 
+@with_connection
 def pull(
     topic: Topic,
     consumer: Consumer,
     *,
-    count: Annotated[int, typer.Option("--max", min=1, max=LEASES_MAX, help="Most messages.")] = 1,
-    wait_s: Annotated[float, typer.Option("--wait", min=0, max=20, help="Seconds to wait for a message.")] = 0,
-    lease_s: Annotated[float | None, typer.Option("--lease", help="Seconds until others get it.")] = None,
-    url: Url = LOCAL,
-    timeout: Timeout = TIMEOUT_S,
-    _as_json: Annotated[bool, typer.Option("--json", help="Changes nothing: the lines are JSON.")] = False,
+    count: Annotated[int, typer.Option("--max", min=1, max=LEASES_MAX, help="Lease up to this many messages.")] = 1,
+    wait_s: Annotated[float, duration_option("--wait", "Wait up to this long for a message.", most=20)] = 0,
+    lease_s: Annotated[
+        float | None, duration_option("--lease", "Deliver the message again unless it is acknowledged in this time.")
+    ] = None,
+    _as_json: Annotated[bool, typer.Option("--json", help="Has no effect: the output is always JSON.")] = False,
+    connection: Connection,
 ) -> None:
-    """Lease messages and print them with their leases, for `ack`; exit code 1 if there are none."""
-    with asking(url, timeout) as client:
-        lease_ms = None if lease_s is None else round(lease_s * 1000)
-        messages = client.pull(topic, consumer, count=count, wait_ms=round(wait_s * 1000), lease_ms=lease_ms)
+    """Lease messages, to acknowledge them later with 'ack'.
+
+    Each message is printed with its lease. The exit code is 1 if there are no messages.
+
+    Examples:
+        falconq pull jobs builder --wait 10s --lease 5m > job.json
+    """
+    with connection.client() as client:
+        messages = client.pull(topic, consumer, count=count, wait_ms=to_ms(wait_s) or 0, lease_ms=to_ms(lease_s))
         for message in messages:
-            line(message)
-    if not messages:
-        raise typer.Exit(EXIT_NOTHING)
+            _print(message, is_full=True)
+        if not messages:
+            _warn_if_missing(connection, client, topic)
+            raise typer.Exit(EXIT_NOTHING)
 
 
+def _print(message: Message, *, is_full: bool) -> None:
+    stored = as_stored(message)
+    print_json(stored if is_full else stored.message)
+
+
+def _warn_if_missing(connection: Connection, client: Client, topic: str) -> None:
+    """A pull from a missing topic succeeds, so that workers can start first, but then a typo looks like no messages."""
+    from falconq_cluster.client.errors import Forbidden, TopicNotFound
+
+    try:
+        with suppress(Forbidden):
+            client.topic(topic)
+    except TopicNotFound as error:
+        warn(connection.explain(error))
+
+
+@with_connection
 def ack(
     topic: Topic,
     consumer: Consumer,
-    leases: Annotated[list[str] | None, typer.Argument(help="Ids of leases; without any, the lines of `pull`.")] = None,
+    leases: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="LEASE", help="A lease id. With none or -, the output of 'pull' is read from stdin."),
+    ] = None,
     *,
-    nack: Annotated[bool, typer.Option("--nack", help="It failed: deliver it again.")] = False,
-    delay_s: Annotated[float | None, typer.Option("--delay", help="With --nack: seconds until then.")] = None,
+    nack: Annotated[bool, typer.Option("--nack", help="Report a failure, so that the messages are retried.")] = False,
+    delay_s: Annotated[float | None, duration_option("--delay", "Retry after this time. Implies --nack.")] = None,
     reject: Annotated[
-        str | None, typer.Option("--reject", help="Move it to the dead letters, for this reason.")
+        str | None, typer.Option("--reject", metavar="REASON", help="Move the messages to the dead letters.")
     ] = None,
-    release: Annotated[bool, typer.Option("--release", help="It was not tried: deliver it at once.")] = False,
-    extend_s: Annotated[
-        float | None, typer.Option("--extend", help="Let the lease end this number of seconds from now.")
-    ] = None,
-    url: Url = LOCAL,
-    timeout: Timeout = TIMEOUT_S,
+    release: Annotated[bool, typer.Option("--release", help="Return the messages without counting a failure.")] = False,
+    extend_s: Annotated[float | None, duration_option("--extend", "Keep the leases for this long from now.")] = None,
     as_json: AsJson = False,
+    connection: Connection,
 ) -> None:
-    """Acknowledge messages, or say what else became of them; exit code 65 if a lease was lost."""
-    from falconq_cluster.client import Extend, Nack, Reject  # noqa: PLC0415 (only commands that ask need it)
+    """Acknowledge, retry or reject pulled messages.
 
-    if (nack or delay_s is not None) + (reject is not None) + release + (extend_s is not None) > 1:
-        raise stop("give one of --nack, --reject, --release and --extend", EXIT_USAGE)
-    ids = leases or list(_leases_of_stdin())
+    The exit code is 65 if a lease has already ended.
+
+    Examples:
+        falconq ack jobs builder < job.json
+        falconq pull jobs builder | falconq ack jobs builder --reject 'no such branch'
+    """
+    from falconq_cluster.client import Extend, Nack, Reject
+
+    nack = nack or delay_s is not None
+    if nack + (reject is not None) + release + (extend_s is not None) > 1:
+        raise stop("pass only one of --nack, --reject, --release and --extend", EXIT_USAGE)
+    with connection.explained():
+        ids = leases if leases and leases != ["-"] else list(_leases_of_stdin())
+    items: list[Any]
+    if nack:
+        verb, group, items = "nacked", "nack", [Nack(each, to_ms(delay_s)) for each in ids]
+    elif reject is not None:
+        verb, group, items = "rejected", "reject", [Reject(each, reject) for each in ids]
+    elif extend_s is not None:
+        verb, group, items = "extended", "extend", [Extend(each, round(extend_s * 1000)) for each in ids]
+    else:
+        verb, group, items = ("released", "release", ids) if release else ("acknowledged", "ack", ids)
     ok, failed = 0, []
-    with asking(url, timeout) as client:
-        for start in range(0, len(ids), LEASES_MAX):
-            part = ids[start : start + LEASES_MAX]
-            groups: dict[str, Any] = {"ack": part}
-            if nack or delay_s is not None:
-                delay_ms = None if delay_s is None else round(delay_s * 1000)
-                groups = {"nack": [Nack(each, delay_ms) for each in part]}
-            elif reject is not None:
-                groups = {"reject": [Reject(each, reject) for each in part]}
-            elif release:
-                groups = {"release": part}
-            elif extend_s is not None:
-                groups = {"extend": [Extend(each, round(extend_s * 1000)) for each in part]}
-            settled = client.settle(topic, consumer, **groups)
+    with connection.client() as client:
+        for start in range(0, len(items), LEASES_MAX):
+            part: dict[str, Any] = {group: items[start : start + LEASES_MAX]}
+            settled = client.settle(topic, consumer, **part)
             ok += settled.ok
             failed += settled.failed
-    show({"ok": ok, "failed": failed}, as_json=as_json, text=f"done: {ok}")
+    show({"ok": ok, "failed": failed}, as_json=as_json, text=f"{verb} {counted(ok, 'message')}")
     if failed:
-        raise stop(f"{len(failed)} of {len(ids)} leases were not changed; the first: {failed[0].detail}", EXIT_REFUSED)
+        share = f"{len(failed)} of {counted(len(ids), 'lease')}"
+        raise stop(f"{share} could not be {verb}: {failed[0].detail}", EXIT_REFUSED)
+
+
+class _Lease(msgspec.Struct):
+    id: str
+
+
+class _Pulled(msgspec.Struct):
+    lease: _Lease
 
 
 def _leases_of_stdin() -> Iterator[str]:
-    """Reads ids, or what `pull` prints."""
-    for number, each in enumerate(sys.stdin, 1):
-        word = each.strip()
-        if not word.startswith("{"):
-            yield from [word] if word else []
-            continue
+    """Yields the lease ids from lines that are ids or the output of `pull`. Raises ValueError."""
+    for number, line in enumerate(decode(sys.stdin.buffer.read(), "stdin").split("\n"), 1):
         try:
-            yield str(msgspec.json.decode(word)["lease"]["id"])
-        except (msgspec.DecodeError, KeyError, TypeError) as error:
-            raise stop(f"line {number} has no lease; give lines that `falconq pull` printed", EXIT_USAGE) from error
+            if word := line.strip():
+                yield msgspec.json.decode(word, type=_Pulled).lease.id if word.startswith("{") else word
+        except (msgspec.DecodeError, RecursionError) as error:
+            raise ValueError(f"stdin:{number} has no lease; pass the lines that 'falconq pull' printed") from error
 
 
+@with_connection
 def peek(
     topic: Topic,
     *,
-    count: Annotated[int, typer.Option("--max", min=1, max=PAGE, help="Most messages.")] = 10,
-    offset: Annotated[int | None, typer.Option(help="First offset; default: the oldest message.")] = None,
+    count: Annotated[int, typer.Option("--max", min=1, max=PAGE, help="Print up to this many messages.")] = 10,
+    offset: Annotated[int | None, typer.Option(help="Start at this offset instead of the oldest message.")] = None,
     partition: Partition = None,
-    url: Url = LOCAL,
-    timeout: Timeout = TIMEOUT_S,
     as_json: Full = False,
+    connection: Connection,
 ) -> None:
-    """Print messages without any consumer noticing."""
-    with asking(url, timeout) as client:
+    """Print a few messages without consuming them.
+
+    Examples:
+        falconq peek orders --max 3
+    """
+    with connection.client() as client:
         for message in client.peek(topic, count=count, offset=offset, partition=partition).messages:
-            line(message if as_json else message.message)
+            _print(message, is_full=as_json)
 
 
+@with_connection
 def replay(
     topic: Topic,
     *,
     start: Annotated[
-        str | None, typer.Option("--from", help="offset:17 or time:2026-01-31T12:00:00Z; default: the oldest message.")
+        str | None,
+        typer.Option(
+            "--from", metavar="POSITION", help="Start at offset:17 or 2026-01-31T12:00:00Z, not at the oldest message."
+        ),
     ] = None,
     count: Count = None,
     partition: Partition = None,
-    url: Url = LOCAL,
-    timeout: Timeout = TIMEOUT_S,
     as_json: Full = False,
+    connection: Connection,
 ) -> None:
-    """Print all that a partition keeps, by offset."""
+    """Print all stored messages of a partition, in order.
+
+    Consumers are not affected.
+
+    Examples:
+        falconq replay orders > orders.jsonl
+        falconq replay orders --partition 2 --from 2026-01-31T12:00:00Z
+    """
     left = count or sys.maxsize
-    with asking(url, timeout) as client:
-        following = start
+    with connection.client() as client:
+        following = _replay_start(start)
         while left:
             page = client.replay(topic, start=following, count=min(PAGE, left), partition=partition)
             for message in page.messages:
-                line(message if as_json else message.message)
+                _print(message, is_full=as_json)
             left -= len(page.messages)
             if page.following is None:
                 return
             following = str(page.following)
+
+
+def _replay_start(typed: str | None) -> str | None:
+    position = "earliest" if typed is None else parse_position(typed)
+    if position == "latest":
+        raise ValueError("a replay can't start at 'latest'; 'falconq consume --follow' waits for new messages")
+    return None if isinstance(position, str) else "".join(f"{kind}:{value}" for kind, value in position.items())

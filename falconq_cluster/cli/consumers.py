@@ -1,129 +1,141 @@
-"""`falconq consumer …`: consumers, their lag and their place."""
+"""`falconq consumer` manages consumers: their lag, position and settings."""
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated
 
-import msgspec
 import typer
 
-from falconq_cluster.cli.common import (
-    LOCAL,
-    TIMEOUT_S,
-    AsJson,
-    Consumer,
-    Timeout,
-    Topic,
-    Url,
-    asking,
-    json_or_text,
-    line,
-    pairs,
-    settings_of,
-    show,
-    sure,
-    table,
-)
-from falconq_cluster.cli.topics import PAGE, Yes
+from falconq_cluster.cli.connection import Connection, Consumer, Topic, with_connection
+from falconq_cluster.cli.help import App
+from falconq_cluster.cli.options import AsJson, Yes
+from falconq_cluster.cli.output import confirm, counted, print_json, show
+from falconq_cluster.cli.responses import as_dictionary, with_verb
+from falconq_cluster.cli.tables import fields, table
+from falconq_cluster.cli.topics import PAGE, Settings
+from falconq_cluster.cli.values import POSITIONS, parse_position, settings_of_arguments
 
-app = typer.Typer(help="Consumers: lag, place, settings.", no_args_is_help=True)
+app = App(help="List, create, move, pause and delete consumers.")
 
 
 @app.command("list")
-def list_consumers(topic: Topic, *, url: Url = LOCAL, timeout: Timeout = TIMEOUT_S, as_json: AsJson = False) -> None:
-    """List a topic's consumers with their lag."""
-    with asking(url, timeout) as client:
+@with_connection
+def list_consumers(topic: Topic, *, as_json: AsJson = False, connection: Connection) -> None:
+    """List a topic's consumers with their lag.
+
+    Examples:
+        falconq consumer list orders
+    """
+    with connection.client() as client:
         found = page = client.consumers(topic, count=PAGE, fresh=True)
         while len(page) == PAGE:
             page = client.consumers(topic, after=page[-1].consumer, count=PAGE, fresh=True)
             found += page
     if as_json:
-        line(found)
+        print_json(found)
         return
-    rows = [(each.consumer, each.lag_count, each.in_flight, each.returned, each.paused or None) for each in found]
-    table(("consumer", "lag", "in flight", "to redeliver", "paused"), rows)
+    rows = [
+        (each.consumer, each.lag_count, each.in_flight, each.returned, "yes" if each.paused else None) for each in found
+    ]
+    table(("consumer", "lag", "in flight", "to redeliver", "paused"), rows, shorten=("consumer",))
 
 
 @app.command("show")
-def show_consumer(
-    topic: Topic, consumer: Consumer, *, url: Url = LOCAL, timeout: Timeout = TIMEOUT_S, as_json: AsJson = False
-) -> None:
-    """Show a consumer's settings and lag."""
-    with asking(url, timeout) as client:
-        found = client.consumer(topic, consumer)
+@with_connection
+def show_consumer(topic: Topic, consumer: Consumer, *, as_json: AsJson = False, connection: Connection) -> None:
+    """Show a consumer's settings and lag.
+
+    Examples:
+        falconq consumer show orders billing
+    """
+    from falconq_cluster.client.calls import consumers
+
+    with connection.client() as client:
+        found = client.ask(as_dictionary(consumers.consumer(topic, consumer)))
     if as_json:
-        line(found)
+        print_json(found)
     else:
-        table(("name", "value"), pairs(msgspec.to_builtins(found)))
+        fields(found)
 
 
 @app.command("set")
+@with_connection
 def set_consumer(
-    topic: Topic,
-    consumer: Consumer,
-    settings: Annotated[
-        list[str] | None, typer.Argument(help="name=value, such as start=latest; names as in docs/consumers.md.")
-    ] = None,
-    *,
-    url: Url = LOCAL,
-    timeout: Timeout = TIMEOUT_S,
-    as_json: AsJson = False,
+    topic: Topic, consumer: Consumer, settings: Settings = None, *, as_json: AsJson = False, connection: Connection
 ) -> None:
-    """Create a consumer, or change the settings that are named."""
-    given = settings_of(settings or [])
-    with asking(url, timeout) as client:
-        found = client.put_consumer(topic, consumer, given)
-        show(found, as_json=as_json, text=f"consumer {found.consumer} is as you said")
+    """Create a consumer, or change some of its settings.
+
+    'falconq consumer show' lists all settings. Durations take units, such as 30s or 7d.
+
+    Examples:
+        falconq consumer create orders billing start=latest
+        falconq consumer set orders billing leaseMs=2m ordering=key
+    """
+    from falconq_cluster.client.calls import consumers
+
+    with connection.client() as client:
+        call = consumers.put_consumer(topic, consumer, settings_of_arguments(settings or []))
+        found, verb = client.ask(with_verb(call))
+    show(found, as_json=as_json, text=f"{verb} consumer {topic}/{consumer}")
 
 
 @app.command("delete")
+@with_connection
 def delete_consumer(
-    topic: Topic,
-    consumer: Consumer,
-    *,
-    yes: Yes = False,
-    url: Url = LOCAL,
-    timeout: Timeout = TIMEOUT_S,
-    as_json: AsJson = False,
+    topic: Topic, consumer: Consumer, *, yes: Yes = False, as_json: AsJson = False, connection: Connection
 ) -> None:
-    """Delete a consumer with its place."""
-    sure(f"Delete consumer {consumer} of {topic}, with its place?", yes=yes)
-    with asking(url, timeout) as client:
+    """Delete a consumer and its position.
+
+    Examples:
+        falconq consumer delete orders billing --yes
+    """
+    with connection.client() as client:
+        confirm(f"Delete consumer {topic}/{consumer} and its position?", yes=yes)
         client.delete_consumer(topic, consumer)
-        show({"deleted": consumer}, as_json=as_json, text=f"consumer {consumer} is deleted")
+    show({"deleted": consumer}, as_json=as_json, text=f"deleted consumer {topic}/{consumer}")
 
 
 @app.command()
+@with_connection
 def seek(
     topic: Topic,
     consumer: Consumer,
-    to: Annotated[str, typer.Argument(help="earliest, latest, offset:17 or time:2026-01-31T12:00:00Z.")],
+    to: Annotated[str, typer.Argument(metavar="POSITION", help=f"One of {POSITIONS}.")],
     *,
-    url: Url = LOCAL,
-    timeout: Timeout = TIMEOUT_S,
     as_json: AsJson = False,
+    connection: Connection,
 ) -> None:
-    """Continue elsewhere; leases end."""
-    kind, colon, value = to.partition(":")
-    place: Any = {kind: json_or_text(value) if kind == "offset" else value} if colon else to
-    with asking(url, timeout) as client:
-        found = client.seek(topic, consumer, place)
-        show(found, as_json=as_json, text=f"{consumer} has {found.lag_count} messages before it")
+    """Move a consumer to another position, and end its leases.
+
+    Examples:
+        falconq consumer seek orders billing earliest
+        falconq consumer seek orders billing 2026-01-31T12:00:00Z
+    """
+    with connection.client() as client:
+        found = client.seek(topic, consumer, parse_position(to))
+    text = f"moved consumer {topic}/{consumer}; its lag is {counted(found.lag_count, 'message')}"
+    show(found, as_json=as_json, text=text)
 
 
 @app.command()
-def pause(
-    topic: Topic, consumer: Consumer, *, url: Url = LOCAL, timeout: Timeout = TIMEOUT_S, as_json: AsJson = False
-) -> None:
-    """Deliver nothing until `resume`."""
-    with asking(url, timeout) as client:
-        show(client.pause(topic, consumer), as_json=as_json, text=f"{consumer} is paused")
+@with_connection
+def pause(topic: Topic, consumer: Consumer, *, as_json: AsJson = False, connection: Connection) -> None:
+    """Stop delivering messages to a consumer.
+
+    Examples:
+        falconq consumer pause orders billing
+    """
+    with connection.client() as client:
+        show(client.pause(topic, consumer), as_json=as_json, text=f"paused consumer {topic}/{consumer}")
 
 
 @app.command()
-def resume(
-    topic: Topic, consumer: Consumer, *, url: Url = LOCAL, timeout: Timeout = TIMEOUT_S, as_json: AsJson = False
-) -> None:
-    """Deliver again."""
-    with asking(url, timeout) as client:
-        show(client.resume(topic, consumer), as_json=as_json, text=f"{consumer} is not paused")
+@with_connection
+def resume(topic: Topic, consumer: Consumer, *, as_json: AsJson = False, connection: Connection) -> None:
+    """Deliver messages to a paused consumer again.
+
+    Examples:
+        falconq consumer resume orders billing
+    """
+    with connection.client() as client:
+        show(client.resume(topic, consumer), as_json=as_json, text=f"resumed consumer {topic}/{consumer}")

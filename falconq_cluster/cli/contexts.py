@@ -1,12 +1,10 @@
-"""`falconq context …`: names for clusters, so that no command needs addresses and tokens.
+"""`falconq context` saves clusters under names, so that commands need no addresses or tokens.
 
-Rules:
-- A token is never shown, and never taken from an option: other users can read command lines.
+A token is never printed. It is never taken from a flag either, because other users can read command lines.
 """
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -15,27 +13,23 @@ from typing import Annotated
 import typer
 
 from falconq_cluster.cli import targets
-from falconq_cluster.cli.common import EXIT_USAGE, AsJson, line, show, stop, table
+from falconq_cluster.cli.help import App
+from falconq_cluster.cli.options import AsJson
+from falconq_cluster.cli.output import EXIT_USAGE, print_json, show, stop, warn
+from falconq_cluster.cli.tables import table
 
-app = typer.Typer(help="Names for clusters, with their nodes and tokens.", no_args_is_help=True)
+app = App(help="Save clusters under names, and switch between them.")
 
-
-def names(incomplete: str = "") -> list[str]:
-    """For completion in a shell, where nobody reads errors."""
-    try:
-        return sorted(name for name in targets.read().contexts if name.startswith(incomplete))
-    except ValueError:
-        return []
-
-
-Name = Annotated[str, typer.Argument(help="Name of the context.", autocompletion=names)]
+Name = Annotated[str, typer.Argument(metavar="NAME", help="Name of the context.", autocompletion=targets.names)]
 
 
 @app.command()
 def add(
-    name: Annotated[str, typer.Argument(help="A name for the cluster.")],
+    name: Annotated[str, typer.Argument(metavar="NAME", help="A name for the cluster.")],
     *,
-    url: Annotated[str, typer.Option("--url", envvar=targets.URL, help="Nodes of the cluster, with commas.")],
+    url: Annotated[
+        str, typer.Option("--url", envvar=targets.URL, metavar="URLS", help="Comma-separated addresses of nodes.")
+    ],
     token_file: Annotated[
         Path | None,
         typer.Option(
@@ -43,7 +37,7 @@ def add(
             exists=True,
             dir_okay=False,
             resolve_path=True,
-            help=f"File with the token, which stays there. Without it, the token in {targets.TOKEN} is stored.",
+            help=f"Read the token from this file each time. Without it, {targets.TOKEN} is saved.",
         ),
     ] = None,
     ca_file: Annotated[
@@ -53,46 +47,64 @@ def add(
             exists=True,
             dir_okay=False,
             resolve_path=True,
-            help="Certificates of the authority behind https addresses.",
+            help="CA certificates for https addresses.",
         ),
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Name a cluster, or change what a name stands for; `use` makes it the one that commands ask."""
-    from falconq_cluster.client.connections.credentials import Credentials  # noqa: PLC0415 (the other commands start faster)
-    from falconq_cluster.client.connections.nodes import Nodes  # noqa: PLC0415 (as above)
+    """Save a cluster under a name, or replace a context.
 
-    token = None if token_file else os.environ.get(targets.TOKEN)
+    Examples:
+        falconq context add prod --url https://n1.example:8080,https://n2.example:8080
+    """
+    from falconq_cluster.client.connections.credentials import Credentials
+
+    token = None if token_file else targets.variable(targets.TOKEN)
     with _explained():
         if not targets.NAME.fullmatch(name):
-            raise ValueError(f"{name!r} is no name; use letters, digits, '.', '_' and '-'")
-        Nodes(url, now=float, chance=float)
+            raise ValueError(f"{name!r} is not a valid name; use letters, digits, '.', '_' and '-'")
+        targets.addresses(url)
         _ = Credentials(token_file or token).headers
         known = targets.read()
         known.contexts[name] = targets.Context(url, token, _text(token_file), _text(ca_file))
         targets.write(known)
-    show({"name": name, "url": url}, as_json=as_json, text=f"{name} is {url}; token: {_token(known.contexts[name])}")
+    text = f"saved context {name} for {targets.without_passwords(url)} (token: {_token(known.contexts[name])})"
+    show({"name": name, "url": url}, as_json=as_json, text=text)
 
 
 @app.command()
 def use(name: Name, *, as_json: AsJson = False) -> None:
-    """Make this the context of all commands for which no other one is named."""
+    """Make a context the default for all commands.
+
+    Examples:
+        falconq context use prod
+    """
     with _explained():
         known = targets.read()
         url = known.get(name).url
         known.current = name
         targets.write(known)
-    show({"name": name, "url": url}, as_json=as_json, text=f"commands ask {name} now: {url}")
+    show(
+        {"name": name, "url": url},
+        as_json=as_json,
+        text=f"switched to context {name} ({targets.without_passwords(url)})",
+    )
+    if overriding := next(filter(targets.variable, (targets.URL, targets.CONTEXT)), None):
+        warn(f"{overriding} is set and takes precedence; unset it to use this context")
 
 
 @app.command("list")
 def list_contexts(*, as_json: AsJson = False) -> None:
-    """List all contexts; a star marks the one in use."""
+    """List all contexts. A star marks the current one.
+
+    Examples:
+        falconq context list
+    """
     with _explained():
         known = targets.read()
     rows = sorted(known.contexts.items())
     if as_json:
-        line(
+        print_json(
             [
                 {
                     "name": name,
@@ -106,21 +118,26 @@ def list_contexts(*, as_json: AsJson = False) -> None:
         )
         return
     marked = (
-        (("*" if name == known.current else ""), name, each.url, _token(each), each.ca_file) for name, each in rows
+        (("*" if name == known.current else ""), name, targets.without_passwords(each.url), _token(each), each.ca_file)
+        for name, each in rows
     )
-    table(("", "context", "nodes", "token", "authority"), marked)
+    table(("", "context", "nodes", "token", "CA file"), marked)
 
 
 @app.command()
 def remove(name: Name, *, as_json: AsJson = False) -> None:
-    """Forget a context, and the token that is stored with it."""
+    """Remove a context and its saved token.
+
+    Examples:
+        falconq context remove prod
+    """
     with _explained():
         known = targets.read()
         known.get(name)
         del known.contexts[name]
         known.current = None if known.current == name else known.current
         targets.write(known)
-    show({"deleted": name}, as_json=as_json, text=f"{name} is removed")
+    show({"deleted": name}, as_json=as_json, text=f"removed context {name}")
 
 
 @contextmanager
@@ -136,7 +153,7 @@ def _text(path: Path | None) -> str | None:
 
 
 def _token(context: targets.Context) -> str:
-    """Where it is, never what it is."""
+    """Returns where the token is kept, never the token itself."""
     if context.token_file:
         return context.token_file
     return "stored" if context.token else "none"

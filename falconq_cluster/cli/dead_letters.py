@@ -1,4 +1,4 @@
-"""`falconq dlq …`: messages that could not be processed."""
+"""`falconq dlq` inspects and redrives messages that could not be processed."""
 
 from __future__ import annotations
 
@@ -9,103 +9,105 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 import typer
 
-from falconq_cluster.cli.common import (
-    EXIT_REFUSED,
-    LOCAL,
-    TIMEOUT_S,
-    AsJson,
-    Timeout,
-    Topic,
-    Url,
-    asking,
-    line,
-    pairs,
-    show,
-    stop,
-    table,
-)
+from falconq_cluster.cli.connection import Connection, Topic, with_connection
+from falconq_cluster.cli.help import App
+from falconq_cluster.cli.options import AsJson
+from falconq_cluster.cli.output import EXIT_REFUSED, as_text, counted, print_json, show, stop
+from falconq_cluster.cli.responses import as_stored
+from falconq_cluster.cli.tables import fields, table
 
 if TYPE_CHECKING:
     from falconq_cluster.client import Client, DeadLetter
 
-app = typer.Typer(help="Dead letters: messages that could not be processed.", no_args_is_help=True)
+app = App(help="Inspect and redrive dead letters.")
 PAGE = 1_000
 
 
 @app.command("list")
+@with_connection
 def list_dead_letters(
     topic: Topic,
     *,
-    count: Annotated[int, typer.Option("--max", min=1, help="Most dead letters.")] = 100,
-    url: Url = LOCAL,
-    timeout: Timeout = TIMEOUT_S,
-    as_json: AsJson = False,
+    count: Annotated[int, typer.Option("--max", min=1, help="List up to this many dead letters.")] = 100,
+    as_json: Annotated[bool, typer.Option("--json", help="Print each dead letter as a line of JSON.")] = False,
+    connection: Connection,
 ) -> None:
-    """List a topic's dead letters with their reasons, the oldest first; with --json one a line."""
-    with asking(url, timeout) as client:
+    """List a topic's dead letters with their reasons, oldest first.
+
+    Examples:
+        falconq dlq list jobs
+    """
+    with connection.client() as client:
         found = list(islice(_oldest_first(client, topic, min(PAGE, count)), count))
-        if as_json:
-            for each in found:
-                line(each)
-            return
+    if as_json:
+        for each in found:
+            print_json(each)
+        return
     rows = [
-        (each.id, each.died_at, each.consumer, each.delivery_count, each.reason, _json(each.message)) for each in found
+        (each.id, each.died_at, each.consumer, each.delivery_count, each.reason, as_text(each.message))
+        for each in found
     ]
-    table(("id", "died at", "consumer", "deliveries", "reason", "message"), rows)
+    columns = ("id", "failed at", "consumer", "deliveries", "reason", "message")
+    table(columns, rows, shorten=("consumer", "reason", "message"))
 
 
 @app.command("show")
+@with_connection
 def show_dead_letter(
     topic: Topic,
     wanted: Annotated[
         str | None,
-        typer.Argument(metavar="[ID]", help="Its id, or that of the message that died; default: the oldest."),
+        typer.Argument(metavar="ID", help="Id of the dead letter or of the original message. Defaults to the oldest."),
     ] = None,
     *,
-    url: Url = LOCAL,
-    timeout: Timeout = TIMEOUT_S,
     as_json: AsJson = False,
+    connection: Connection,
 ) -> None:
-    """Show one dead letter in full: message, headers, reason and origin."""
-    with asking(url, timeout) as client:
+    """Show a dead letter's message, headers, reason and origin.
+
+    Examples:
+        falconq dlq show jobs
+    """
+    with connection.client() as client:
         letters = _oldest_first(client, topic, PAGE if wanted else 1)
         found = next((each for each in letters if wanted in (None, each.id, each.origin and each.origin.id)), None)
     if found is None:
-        missing = f"no dead letter {wanted}; `falconq dlq list {topic}` shows the ids" if wanted else "no dead letters"
-        raise stop(f"{topic} has {missing}", EXIT_REFUSED)
+        missing = f"no dead letter {wanted}; 'falconq dlq list {topic}' shows the ids" if wanted else "no dead letters"
+        raise stop(f"topic {topic} has {missing}", EXIT_REFUSED)
     if as_json:
-        line(found)
-        return
-    for name, value in pairs(msgspec.to_builtins(found)):  # A table would cut long messages.
-        typer.echo(f"{name:<14} {value}")
+        print_json(found)
+    else:
+        fields(msgspec.json.decode(as_text(msgspec.structs.replace(found, message=None))) | {"message": found.message})
 
 
 @app.command()
+@with_connection
 def redrive(
     topic: Topic,
     *,
-    count: Annotated[int | None, typer.Option("--max", min=0, help="Most messages; 0 ends a redrive.")] = None,
-    rate: Annotated[int | None, typer.Option(min=1, help="Messages a second.")] = None,
-    url: Url = LOCAL,
-    timeout: Timeout = TIMEOUT_S,
+    count: Annotated[
+        int | None, typer.Option("--max", min=0, help="Move up to this many messages. 0 stops a running redrive.")
+    ] = None,
+    rate: Annotated[int | None, typer.Option(min=1, help="Move up to this many messages per second.")] = None,
     as_json: AsJson = False,
+    connection: Connection,
 ) -> None:
-    """Move dead letters back to their topic, where every consumer gets them."""
-    with asking(url, timeout) as client:
+    """Move dead letters back to their topic, for all its consumers.
+
+    Examples:
+        falconq dlq redrive jobs --max 100 --rate 50
+    """
+    with connection.client() as client:
         moved = client.redrive(topic, count=count, rate=rate)
-    what = "1 message goes" if moved.count == 1 else f"{moved.count} messages go"
-    show(moved, as_json=as_json, text=f"{what} back to {moved.topic}")
-
-
-def _json(message: object) -> str:
-    return msgspec.json.encode(message).decode()
+    text = "stopped the redrive" if count == 0 else f"redriving {counted(moved.count, 'message')}"
+    show(moved, as_json=as_json, text=f"{text} to topic {moved.topic}")
 
 
 def _oldest_first(client: Client, topic: str, page_count: int) -> Iterator[DeadLetter]:
     after = None
     while True:
         page = client.dead_letters(topic, after=after, count=page_count)
-        yield from page.dead_letters
+        yield from map(as_stored, page.dead_letters)
         after = page.following
         if after is None:
             return

@@ -1,8 +1,7 @@
-"""What `falconq top` shows: nodes, topics and consumers, as their answers say.
+"""Collects the nodes, topics and consumers that `falconq top` shows.
 
-Rules:
-- Rates come from two successive answers; the first one has none.
-- Each node is asked on its own, so one that is silent is seen as such and hides nothing of the others.
+Rates are computed from two successive samples, so the first sample has none. Each node is queried separately, so a
+silent node is shown as such and does not hide the others.
 """
 
 from __future__ import annotations
@@ -17,9 +16,9 @@ from falconq_cluster.client.connections.credentials import Credentials
 from falconq_cluster.client.connections.nodes import Nodes
 
 NODE_S = 1.0
-"""How long one node may take; a frame waits for it."""
-TOPICS_ASKED_MAX = 50
-"""Topics whose consumers are asked for: the busiest and fullest."""
+"""A frame waits this long for each node."""
+TOPICS_MAX = 50
+"""Consumers are fetched for this many topics, starting with the busiest and largest."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,27 +38,27 @@ class TopicRow:
 
     topic: Topic
     rate: float | None
-    """Messages a second, less those that retention removed; None in the first answer."""
+    """Messages per second, minus those that retention removed. It is None in the first sample."""
 
 
 @dataclass(frozen=True, slots=True)
 class Overview:
-    """One frame."""
+    """One sample of the cluster."""
 
     at_s: float
     cluster: Cluster
     nodes: Sequence[NodeRow]
     topics: Sequence[TopicRow]
-    """The fastest first."""
+    """The fastest topics come first."""
     consumers: Sequence[Consumer]
-    """Those with the most lag first, then the oldest."""
+    """Consumers are sorted by lag, and then by the age of their oldest message."""
 
 
 class Watch:
-    """Asks again and again."""
+    """Takes repeated samples of a cluster."""
 
     def __init__(self, urls: str, credentials: Credentials, *, timeout_s: float) -> None:
-        """Raises: ValueError for a wrong address."""
+        """Raises ValueError for an invalid address."""
         known = Nodes(urls, now=float, chance=float)
         self._all = self._client([node.url for node in known.all], credentials, timeout_s)
         self._each = [self._client([node.url], credentials, NODE_S) for node in known.all]
@@ -70,20 +69,20 @@ class Watch:
         return AsyncClient(urls, token=credentials.token, ca_file=credentials.ca_file, timeout_s=timeout_s)
 
     async def look(self) -> Overview:
-        """Raises: ProblemError if no node answers."""
+        """Takes a sample. Raises ProblemError if no node responds."""
         cluster, topics, *views = await asyncio.gather(
             self._all.cluster(), self._all.topics(), *(_view(client) for client in self._each)
         )
         at_s = asyncio.get_running_loop().time()
-        answered = {view.node: view for view in views if view is not None}
+        views_by_node = {view.node: view for view in views if view is not None}
         rows = topic_rows(topics, at_s, self._before)
-        asked = [row.topic.name for row in rows[:TOPICS_ASKED_MAX]]
-        found = await asyncio.gather(*(self._consumers(topic) for topic in asked))
+        names = [row.topic.name for row in rows[:TOPICS_MAX]]
+        found = await asyncio.gather(*(self._consumers(topic) for topic in names))
         consumers = sorted(
             (each for some in found for each in some), key=lambda each: (-each.lag_count, -(each.oldest_ms or 0))
         )
-        best = answered.get(cluster.leader or "", cluster)
-        self._before = Overview(at_s, best, node_rows(best, answered), rows, consumers)
+        best = views_by_node.get(cluster.leader or "", cluster)
+        self._before = Overview(at_s, best, node_rows(best, views_by_node), rows, consumers)
         return self._before
 
     async def close(self) -> None:
@@ -106,17 +105,17 @@ async def _view(client: AsyncClient) -> Cluster | None:
         return None
 
 
-def node_rows(best: Cluster, answered: Mapping[str, Cluster]) -> list[NodeRow]:
-    """All members, as `best` sees them and as they see themselves."""
+def node_rows(best: Cluster, views_by_node: Mapping[str, Cluster]) -> list[NodeRow]:
+    """Returns all members, combining the view in `best` with what each reports about itself."""
     rows = []
     for member in best.nodes:
-        own = answered.get(member.id)
+        own = views_by_node.get(member.id)
         is_here = own is not None or member.connected
         state = (own.state if own else member.state) or "follower"
         rows.append(
             NodeRow(
                 member.id,
-                state if is_here else "no answer",
+                state if is_here else "unreachable",
                 None if own is None else own.term,
                 member.lag_ms if is_here else None,
                 None if own is None else own.disk,
@@ -126,7 +125,7 @@ def node_rows(best: Cluster, answered: Mapping[str, Cluster]) -> list[NodeRow]:
 
 
 def topic_rows(topics: Sequence[Topic], at_s: float, before: Overview | None) -> list[TopicRow]:
-    """The topics with their rates, the fastest and then the fullest first."""
+    """Returns the topics with their rates, sorted by rate and then by size."""
     counts = {} if before is None else {row.topic.name: row.topic.stored_count for row in before.topics}
     rows = []
     for topic in topics:

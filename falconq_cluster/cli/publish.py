@@ -1,180 +1,267 @@
-"""`falconq publish`: messages from arguments, files or stdin.
+"""`falconq publish` publishes arguments, files or stdin.
 
-Rules:
-- A line that is no JSON is refused with its number, unless `--text` is given; what stood before it is published.
-- What comes slowly, as from `tail -f`, is published as it comes.
+Arguments and files are validated completely before anything is published, so a corrected command can be run again
+without duplicates. A pipe is published as it arrives, and a mistake in it is reported with the number published so far.
 """
 
 from __future__ import annotations
 
-import os
-import select
+import io
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, cast
 
 import msgspec
 import typer
 
-from falconq_cluster.cli.common import (
-    EXIT_UNKNOWN,
-    EXIT_USAGE,
-    LOCAL,
-    TIMEOUT_S,
-    AsJson,
-    Timeout,
-    Topic,
-    Url,
-    asking,
-    exit_code_of,
-    json_or_text,
-    line,
-    show,
-    stop,
-)
-from falconq_cluster.errors import FalconQError
+from falconq_cluster.cli.connection import Connection, Topic, exit_code_of, with_connection
+from falconq_cluster.cli.message_input import Entry, read_argument, read_entries
+from falconq_cluster.cli.options import STANDARD_STREAM, AsJson, duration_option, to_ms
+from falconq_cluster.cli.output import EXIT_UNKNOWN, EXIT_USAGE, as_text, counted, show, stop, warn
+from falconq_cluster.errors import FalconQError, quoted
 
 if TYPE_CHECKING:
-    from falconq_cluster.client.calls.messages import Beside, NewMessage
+    from falconq_cluster.client import Client, NewMessage
 
-PART_BYTES = 1024 * 1024
-QUIET_S = 0.02
-"""When nothing comes for so long, what is there is published."""
 PROGRESS_S = 0.5
 SHOWN_FAILURES_MAX = 10
-
-
-def lines_of(descriptor: int) -> Iterator[tuple[int, bytes | None]]:
-    """Yields number and text of lines that are not empty; the text is None when no more are there yet."""
-    rest, first = b"", 1
-    while part := os.read(descriptor, PART_BYTES):
-        *lines, rest = (rest + part).split(b"\n")
-        yield from ((number, each) for number, each in enumerate(lines, first) if each.strip())
-        first += len(lines)
-        if not select.select([descriptor], [], [], QUIET_S)[0]:
-            yield first, None
-    if rest.strip():
-        yield first, rest
+SHOWN_CHARS_MAX = 80
 
 
 class Progress:
-    """Counts deliveries, and shows them on a terminal."""
+    """Counts published and failed messages, and shows the count on a terminal."""
 
-    def __init__(self) -> None:
+    def __init__(self, connection: Connection) -> None:
         self.published_count = 0
         self.failed_count = 0
         self.exit_code = 0
+        self._connection = connection
+        self._explained: tuple[FalconQError | None, str] = (None, "")
         self._shown_at = time.monotonic()
         self._is_shown = sys.stderr.isatty()
 
     def report(self, new: NewMessage, error: FalconQError | None) -> None:
-        """Says what became of a message."""
+        """Records the outcome of one message."""
         if error is None:
             self.published_count += 1
         else:
             self.failed_count += 1
             self.exit_code = max(self.exit_code, code := exit_code_of(error))
             if self.failed_count <= SHOWN_FAILURES_MAX:
-                message = msgspec.json.encode(new.message).decode()
-                typer.echo(f"falconq: {_fate(code)}: {message[:80]}: {error}", err=True)
+                if error is not self._explained[0]:  # A whole batch fails with one error, and explaining may probe.
+                    self._explained = error, self._connection.explain(error)
+                self.clear()
+                warn(f"{as_text(new.message)[:SHOWN_CHARS_MAX]} {_fate(code, 'was')}: {self._explained[1]}")
         if self._is_shown and time.monotonic() - self._shown_at >= PROGRESS_S:
             self._shown_at = time.monotonic()
             typer.echo(f"\r{self.published_count} published ", nl=False, err=True)
 
-    def end(self) -> None:
+    def clear(self) -> None:
         if self._is_shown:
-            typer.echo("\r", nl=False, err=True)
+            typer.echo("\r\x1b[K", nl=False, err=True)
 
 
+@dataclass(frozen=True, slots=True)
+class Reader:
+    """Turns input into messages, according to the flags."""
+
+    is_text: bool
+    is_batch: bool
+
+    def check(self, path: Path) -> None:
+        """Validates input that can be read twice, and leaves a pipe unread. Raises ValueError or OSError."""
+        if path != STANDARD_STREAM and not path.is_file():
+            return
+        with _opened(path) as file:
+            if file.seekable() and not file.isatty():
+                start = file.tell()
+                for _ in self._read(file, path):
+                    pass
+                file.seek(start)
+
+    def read(self, path: Path) -> Iterator[dict[str, Any] | None]:
+        """Yields the arguments of a `NewMessage` for each message, and None when a pipe has nothing more for now."""
+        with _opened(path) as file:
+            yield from self._read(file, path)
+
+    def _read(self, file: io.BufferedIOBase, path: Path) -> Iterator[dict[str, Any] | None]:
+        for entry in read_entries(file, "stdin" if path == STANDARD_STREAM else str(path), is_text=self.is_text):
+            if entry is None:
+                yield None
+            elif self.is_batch:
+                yield from _batch_entries(entry)
+            else:
+                yield {"message": entry.value}
+
+
+@with_connection
 def publish(
     topic: Topic,
     messages: Annotated[
-        list[str] | None, typer.Argument(help="Messages; what is no JSON is text. Without any, lines of stdin.")
+        list[str] | None,
+        typer.Argument(metavar="MESSAGE", help="A JSON value, or any other text. With none or -, stdin is read."),
     ] = None,
     *,
     file: Annotated[
-        list[Path] | None, typer.Option("--file", "-f", exists=True, dir_okay=False, help="Publish the file's lines.")
+        list[Path] | None,
+        typer.Option(
+            "--file",
+            "-f",
+            exists=True,
+            dir_okay=False,
+            allow_dash=True,
+            help="Publish each JSON value in this file, or - for stdin. Can be repeated.",
+        ),
     ] = None,
     text: Annotated[
-        bool, typer.Option("--text", help="Lines and messages are text, also if they look like JSON.")
+        bool, typer.Option("--text", help="Publish each line or argument as text. CSV is not parsed.")
     ] = False,
-    priority: Annotated[str | None, typer.Option(help="Name or number of the priority level.")] = None,
-    key: Annotated[str | None, typer.Option(help="Partition key: equal keys keep their order.")] = None,
-    header: Annotated[list[str] | None, typer.Option("--header", "-H", help="name=value; can be repeated.")] = None,
-    delay_s: Annotated[float | None, typer.Option("--delay", help="Seconds until it can be delivered.")] = None,
-    ttl_s: Annotated[float | None, typer.Option("--ttl", help="Seconds for which it can be delivered.")] = None,
-    idempotency_key: Annotated[
-        str | None, typer.Option(help="Repeating the command with this key stores the message once.")
+    batch: Annotated[
+        bool, typer.Option("--batch", help='Read the entries of an HTTP batch: {"message": …, "priority": …}.')
+    ] = False,
+    priority: Annotated[
+        str | None, typer.Option(metavar="LEVEL", help="Name or number of the priority level. Defaults to the lowest.")
     ] = None,
-    url: Url = LOCAL,
-    timeout: Timeout = TIMEOUT_S,
+    key: Annotated[
+        str | None, typer.Option(help="Partition key. Messages with the same key go to the same partition.")
+    ] = None,
+    header: Annotated[
+        list[str] | None, typer.Option("--header", "-H", metavar="NAME=VALUE", help="Add a header. Can be repeated.")
+    ] = None,
+    delay_s: Annotated[float | None, duration_option("--delay", "Deliver only after this time, such as 5m.")] = None,
+    ttl_s: Annotated[float | None, duration_option("--ttl", "Drop the message if it is undelivered by then.")] = None,
+    idempotency_key: Annotated[
+        str | None, typer.Option(help="Store the message only once, even if the command is run again with this key.")
+    ] = None,
     as_json: AsJson = False,
+    connection: Connection,
 ) -> None:
-    """Publish messages: arguments, or the lines of files or stdin (NDJSON)."""
-    beside: Beside = {
-        "priority": None if priority is None else json_or_text(priority),
-        "partition_key": key,
-        "headers": _headers(header or []),
-        "delay_ms": None if delay_s is None else round(delay_s * 1000),
-        "ttl_ms": None if ttl_s is None else round(ttl_s * 1000),
-    }
+    """Publish messages from arguments, files or stdin.
+
+    Files and stdin hold one JSON value per line, or indented JSON. A file is checked completely before anything is
+    published. Lines from a pipe are published as they arrive.
+
+    Examples:
+        falconq publish orders '{"order": 17}' --priority high
+        falconq publish orders -f orders.jsonl --delay 5m
+        tail -f app.log | falconq publish logs --text
+    """
+    if messages == ["-"] and not file:
+        messages = None
     if idempotency_key is not None and len(messages or []) != 1:
-        raise stop("--idempotency-key is for one message, given as an argument", EXIT_USAGE)
+        raise stop("--idempotency-key needs exactly one message, given as an argument", EXIT_USAGE)
     if messages and file:
-        raise stop("give messages or --file; repeat --file for each file", EXIT_USAGE)
-    with asking(url, timeout) as client:
-        if messages:
-            for message in messages:
-                content = message if text else json_or_text(message)
-                published = client.publish(topic, content, **beside, idempotency_key=idempotency_key)
-                show(published, as_json=as_json, text=f"published {published.id}")
-            return
-        progress = Progress()
-        with client.producer(topic, linger_ms=1000, delivery_s=timeout, on_delivery=progress.report) as producer:
-            for name, number, each in _numbered(file or []):
-                if each is None:
-                    producer.flush()
-                    continue
-                producer.publish(_read(each, f"{name}:{number}", is_text=text), **beside)
-        progress.end()
-        counts = {"published": progress.published_count, "failed": progress.failed_count}
-        if as_json:
-            line(counts)
-        else:
-            typer.echo(f"published {progress.published_count} messages")
-        if progress.failed_count:
-            share = f"{progress.failed_count} of {sum(counts.values())} messages"
-            raise stop(f"{share} were {_fate(progress.exit_code)}", progress.exit_code)
-
-
-def _fate(exit_code: int) -> str:
-    return "perhaps not published" if exit_code == EXIT_UNKNOWN else "not published"
-
-
-def _numbered(files: list[Path]) -> Iterator[tuple[str, int, bytes | None]]:
-    """Name of the source, number of the line, and the line."""
-    if not files:
-        for number, each in lines_of(sys.stdin.fileno()):
-            yield "stdin", number, each
-    for path in files:
-        with path.open("rb") as opened:
-            for number, each in enumerate(opened, 1):
-                if each.strip():
-                    yield str(path), number, each
-
-
-def _read(each: bytes, place: str, *, is_text: bool) -> Any:
-    """The line's message. Raises: typer.Exit."""
+        raise stop("pass either messages or --file; repeat --file for each file", EXIT_USAGE)
+    if batch and (text or messages):
+        raise stop("--batch reads JSON from files or stdin, so it can't be used with --text or messages", EXIT_USAGE)
+    reader, paths = Reader(is_text=text, is_batch=batch), [] if messages else file or [STANDARD_STREAM]
     try:
-        return each.decode().rstrip("\r\n") if is_text else msgspec.Raw(msgspec.json.encode(msgspec.json.decode(each)))
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise stop(f"{place} is no JSON ({error}); use --text if its lines are text", EXIT_USAGE) from error
+        values = [read_argument(each, is_text=text) for each in messages or []]
+        for path in paths:
+            reader.check(path)
+    except (OSError, ValueError) as error:
+        raise stop(f"{error}. Nothing was published", EXIT_USAGE) from error
+    headers = _headers(header or [])
+    with connection.client() as client:
+        shared: dict[str, Any] = {
+            "priority": _priority(client, topic, priority),
+            "partition_key": key,
+            "headers": headers,
+            "delay_ms": to_ms(delay_s),
+            "ttl_ms": to_ms(ttl_s),
+        }
+        for value in values:
+            published = client.publish(topic, value, **shared, idempotency_key=idempotency_key)
+            note = " earlier, with the same idempotency key" if idempotency_key and published.duplicate else ""
+            show(published, as_json=as_json, text=f"published {published.id}{note}")
+        if paths:
+            if paths == [STANDARD_STREAM] and sys.stdin.isatty():
+                typer.echo("Type one message per line, and finish with Ctrl-D.", err=True)
+            entries = (entry for path in paths for entry in reader.read(path))
+            _publish_all(connection, client, topic, entries, shared, as_json=as_json)
+
+
+def _publish_all(
+    connection: Connection,
+    client: Client,
+    topic: str,
+    entries: Iterator[dict[str, Any] | None],
+    shared: Mapping[str, Any],
+    *,
+    as_json: bool,
+) -> None:
+    from falconq_cluster.client import NewMessage
+
+    progress = Progress(connection)
+    producer = client.producer(topic, linger_ms=1000, delivery_s=connection.timeout_s, on_delivery=progress.report)
+    mistake: Exception | None = None
+    try:
+        with producer:
+            for entry in entries:
+                if entry is None:
+                    producer.flush()
+                else:
+                    producer.publish(NewMessage(**{**shared, **entry}))
+    except (OSError, ValueError, TypeError) as error:
+        mistake = error
+    finally:
+        progress.clear()
+        counts = {"published": progress.published_count, "failed": progress.failed_count}
+        show(counts, as_json=as_json, text=f"published {counted(progress.published_count, 'message')}")
+    if progress.failed_count:
+        fate = _fate(progress.exit_code, "was" if progress.failed_count == 1 else "were")
+        warn(f"{progress.failed_count} of {counted(sum(counts.values()), 'message')} {fate}")
+    if mistake is not None:
+        warn(f"{mistake}. Stopped there, after publishing {counted(progress.published_count, 'message')}")
+    if mistake is not None or progress.failed_count:
+        raise typer.Exit(progress.exit_code or EXIT_USAGE)
+
+
+def _fate(exit_code: int, verb: str) -> str:
+    return "may not have been published" if exit_code == EXIT_UNKNOWN else f"{verb} not published"
+
+
+def _opened(path: Path) -> AbstractContextManager[io.BufferedIOBase]:
+    return nullcontext(cast(io.BufferedIOBase, sys.stdin.buffer)) if path == STANDARD_STREAM else path.open("rb")
+
+
+def _batch_entries(entry: Entry) -> Iterator[dict[str, Any]]:
+    """Yields the fields of a batch entry, or of each entry in an array. They take precedence over the flags."""
+    from falconq_cluster.client import NewMessage
+
+    attributes = dict(zip(NewMessage.__struct_encode_fields__, NewMessage.__struct_fields__, strict=True))
+    expected = f'{entry.where} is not a batch entry such as {{"message": 1, "priority": "high"}}'
+    try:
+        found = msgspec.json.decode(entry.value, type=dict[str, msgspec.Raw] | list[dict[str, msgspec.Raw]])
+    except msgspec.ValidationError as error:
+        raise ValueError(expected) from error
+    for fields in found if isinstance(found, list) else [found]:
+        if "message" not in fields:
+            raise ValueError(expected)
+        if unknown := fields.keys() - attributes.keys():
+            raise ValueError(f"{entry.where} has the field {quoted(min(unknown))}; use only {', '.join(attributes)}")
+        message = fields.pop("message")
+        yield {"message": message} | {attributes[name]: msgspec.json.decode(value) for name, value in fields.items()}
+
+
+def _priority(client: Client, topic: str, typed: str | None) -> str | int | None:
+    """Digits are the number of a level, unless the topic has a level with that name."""
+    from falconq_cluster.client.errors import Forbidden, TopicNotFound
+
+    if typed is None or not (typed.isascii() and typed.isdigit()):
+        return typed and typed.strip('"')
+    with suppress(TopicNotFound, Forbidden):
+        if typed in client.topic(topic, fresh=False).settings["levels"]:
+            return typed
+    return int(typed)
 
 
 def _headers(words: list[str]) -> dict[str, str] | None:
     for word in words:
         if "=" not in word:
-            raise stop(f"{word!r} is no header; write name=value", EXIT_USAGE)
+            raise stop(f"{quoted(word)} is not a header; write --header name=value", EXIT_USAGE)
     return {name: value for name, _, value in (word.partition("=") for word in words)} or None

@@ -1,8 +1,7 @@
-"""`falconq serve`, which starts without the other commands.
+"""`falconq serve` runs a node. It starts without importing the other commands.
 
-Rules:
-- Every setting is a flag, generated from its declaration. Secrets are not: other users can read command lines.
-- An error is a log line unless a person is watching.
+Every setting is a flag, generated from its declaration. Secrets are not, because other users can read command lines. A
+failed start is reported as a log line, unless a person is watching.
 """
 
 from __future__ import annotations
@@ -11,52 +10,52 @@ import inspect
 import os
 import sys
 from collections.abc import Callable
-from typing import Annotated, Any
+from pathlib import Path
+from typing import Annotated, Any, get_args
 
 import typer
 from pydantic.fields import FieldInfo
 
-from falconq_cluster.config.problems import SECRETS, expected_value
+from falconq_cluster.cli.help import App
+from falconq_cluster.cli.output import EXIT_USAGE, stop
+from falconq_cluster.config.platform import why_no_node
+from falconq_cluster.config.problems import SECRETS
 from falconq_cluster.config.settings import Settings, load_settings
-from falconq_cluster.config.sources import ENVIRONMENT_PREFIX
+from falconq_cluster.config.sources import ENVIRONMENT_PREFIX, unit_of
 from falconq_cluster.errors import EXIT_CONFIGURATION, ConfigurationError
 
-EXIT_USAGE = 2
-NODE_PANEL_END = "log_format"
-"""Last setting of the "Node" help panel; those after it are limits."""
+LAST_BASIC_SETTING = "log_format"
+"""The settings after this one are limits, which only `--help-all` lists."""
 
 
-def refuse(error: Exception) -> typer.Exit:
-    """Prints the reason on stderr."""
-    from rich.console import Console  # noqa: PLC0415 (a node starts faster without it)
-    from rich.markup import escape  # noqa: PLC0415
-
-    Console(stderr=True, soft_wrap=True).print(f"[red]falconq:[/] {escape(str(error))}", highlight=False)
-    return typer.Exit(EXIT_CONFIGURATION)
+def require_node() -> None:
+    """Ends the command if this machine can't run a node or open its data."""
+    if reason := why_no_node():
+        raise stop(reason, EXIT_CONFIGURATION)
 
 
 def _refuse_start(reason: str, *, node: str, code: int = EXIT_CONFIGURATION) -> typer.Exit:
     """Writes the reason as a log line."""
-    from falconq_cluster.telemetry import json_log  # noqa: PLC0415 (the other commands start faster without it)
+    from falconq_cluster.telemetry import json_log
 
     json_log(sys.stderr).error("start_refused", reason=reason, node=node)
     return typer.Exit(code)
 
 
 def _raw_setting(name: str, flag: object) -> str | None:
-    """One setting's value, before all settings are validated."""
+    """Returns a setting's value before the settings are validated."""
     return str(flag) if flag else os.environ.get(f"{ENVIRONMENT_PREFIX}{name.upper()}")
 
 
 def _is_read_by_programs(log_format: object = None) -> bool:
-    """Whether a failed start reports as JSON, for programs, or as text for a person at a terminal."""
-    chosen = _raw_setting("log_format", log_format) or "auto"
+    """Returns whether a failed start is reported as JSON, rather than as text for a person at a terminal."""
+    chosen = (_raw_setting("log_format", log_format) or "auto").strip().lower()
     return chosen == "json" or (chosen == "auto" and not sys.stderr.isatty())
 
 
 def main() -> None:
     """Runs `falconq serve …`; an unknown flag is reported like other start errors."""
-    app = typer.Typer(name="falconq", callback=lambda: None, add_completion=False)
+    app = App(name="falconq", callback=lambda: None, add_completion=False)
     app.command()(serve)
     if not _is_read_by_programs():
         app()
@@ -69,29 +68,48 @@ def main() -> None:
         sys.exit(exited.exit_code)
 
 
-def _flag(name: str, field: FieldInfo, *, panel: str) -> inspect.Parameter:
-    """A setting as a parameter of `serve`; Settings validates the values, alike for all sources."""
+def _flag(name: str, field: FieldInfo, *, is_limit: bool) -> inspect.Parameter:
+    """Returns the parameter for a setting. It takes any text, so that `Settings` validates all sources alike."""
     flag = "--" + name.replace("_", "-")
     default = field.get_default(call_default_factory=True, validated_data={})
-    shown = "" if default in (None, {}, ()) else f" (default: {default})"
-    expected = expected_value(field) if field.annotation is int else ""
-    text = f"{field.description}{f' Write {expected}.' if expected else ''}{shown}"
-    option = typer.Option(help=text, rich_help_panel=panel, show_default=False)
-    kind: Any = str | None
-    if field.annotation is bool:
-        option = typer.Option(f"{flag}/--no-{flag[2:]}", help=text, rich_help_panel=panel, show_default=False)
-        kind = bool | None
+    is_switch = field.annotation is bool
+    option = typer.Option(
+        f"{flag}/--no-{flag[2:]}" if is_switch else flag,
+        help=f"{field.description}{'' if default in (None, '', {}, ()) else f' (default: {default})'}",
+        metavar=_placeholder(name, field),
+        rich_help_panel="Limits and timeouts" if is_limit else "Node options",
+        hidden=is_limit,
+    )
+    kind: Any = bool | None if is_switch else str | None
     return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=Annotated[kind, option])
 
 
+def _placeholder(name: str, field: FieldInfo) -> str:
+    if field.annotation in (int, float):
+        return (unit_of(name) or "n").upper()
+    if Path in (field.annotation, *get_args(field.annotation)):
+        return "DIR" if name.endswith("_dir") else "FILE"
+    return "HOST:PORT" if name.endswith(("_address", "_advertise")) else "TEXT"
+
+
+def _show_all(ctx: typer.Context, is_wanted: bool) -> None:  # noqa: FBT001 (Typer passes it by position)
+    if is_wanted:
+        ctx.meta["help_all"] = True
+        typer.echo(ctx.get_help())
+        raise typer.Exit
+
+
 def _with_settings_as_flags(command: Callable[..., None]) -> Callable[..., None]:
-    """The command with a flag for each setting."""
-    panel, parameters = "Node", []
+    """Gives the command a flag for each setting."""
+    is_limit, parameters = False, []
     for name, field in Settings.model_fields.items():
         if name not in SECRETS:
-            parameters.append(_flag(name, field, panel=panel))
-        if name == NODE_PANEL_END:
-            panel = "Limits and times"
+            parameters.append(_flag(name, field, is_limit=is_limit))
+        is_limit = is_limit or name == LAST_BASIC_SETTING
+    option = typer.Option("--help-all", callback=_show_all, is_eager=True, help="Also list all limits and timeouts.")
+    parameters.append(
+        inspect.Parameter("help_all", inspect.Parameter.KEYWORD_ONLY, default=False, annotation=Annotated[bool, option])
+    )
     command.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
     command.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
     return command
@@ -99,14 +117,24 @@ def _with_settings_as_flags(command: Callable[..., None]) -> Callable[..., None]
 
 @_with_settings_as_flags
 def serve(**flags: object) -> None:
-    """Run a node. Each flag is also FALCONQ_… in the environment and a key of the --config file."""
+    """Run a node.
+
+    Each flag, such as --data-dir, can also be set as a variable (FALCONQ_DATA_DIR) or in the --config file (data_dir).
+    Durations and sizes take units, such as 30s or 64MiB.
+
+    Examples:
+        falconq serve
+        falconq serve --config /etc/falconq/falconq.toml --log-level debug
+    """
+    del flags["help_all"]
+    require_node()
     try:
         settings = load_settings(flags)
     except ConfigurationError as error:
         if _is_read_by_programs(flags["log_format"]):
             node = _raw_setting("node_id", flags["node_id"]) or "n1"
             raise _refuse_start(str(error), node=node) from error
-        raise refuse(error) from error
-    from falconq_cluster.app import run  # noqa: PLC0415 (the other commands start faster without the whole node)
+        raise stop(str(error), EXIT_CONFIGURATION) from error
+    from falconq_cluster.app import run
 
     raise typer.Exit(run(settings))

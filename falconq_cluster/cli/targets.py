@@ -1,8 +1,7 @@
-"""The clusters that a user has given names, in a file of the user's own.
+"""Chooses the cluster that a command uses, and stores the contexts that name clusters.
 
-Rules:
-- A context is taken as a whole: no token is ever sent to the nodes of another cluster.
-- The file may hold tokens: it is written for its owner alone, and refused where others can read it.
+A context is used as a whole, so its token is never sent to another cluster's nodes, nor another token to its nodes. The
+contexts file may hold tokens: it is written for its owner alone, and refused if others can read it.
 """
 
 from __future__ import annotations
@@ -17,8 +16,10 @@ from pathlib import Path
 import msgspec
 import typer
 
-URL, TOKEN, TOKEN_FILE, CA_FILE = "FALCONQ_URL", "FALCONQ_TOKEN", "FALCONQ_TOKEN_FILE", "FALCONQ_CA_FILE"
-"""Variables of all commands that ask a cluster."""
+from falconq_cluster.text import decode
+
+URL, CONTEXT = "FALCONQ_URL", "FALCONQ_CONTEXT"
+TOKEN, TOKEN_FILE, CA_FILE = "FALCONQ_TOKEN", "FALCONQ_TOKEN_FILE", "FALCONQ_CA_FILE"
 FILE = "contexts.json"
 NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,99}")
 FOR_OTHERS = stat.S_IRWXG | stat.S_IRWXO
@@ -26,36 +27,75 @@ FOR_OTHERS = stat.S_IRWXG | stat.S_IRWXO
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """Which nodes a command asks, and what it shows to them."""
+    """The nodes that a command uses, and its credentials for them."""
 
     url: str
-    """With commas."""
+    """The comma-separated addresses. An empty string stands for a cluster on this machine."""
     token: str | Path | None = field(default=None, repr=False)
-    """Itself, or the file that has it."""
+    """The token, or the file that holds it."""
     ca_file: str | None = None
-    why: str = f"--url or {URL} name the nodes"
-    """For errors: what to correct when the nodes are wrong."""
+    source: str = "the default"
+    """Where the addresses came from, for error messages."""
+    context: str | None = None
 
-    def __str__(self) -> str:
-        return self.url
+    def why_unauthenticated(self) -> str:
+        """Explains a refused or missing token, and where to put a valid one."""
+        if self.token is None:
+            where = f"set {TOKEN} or {TOKEN_FILE}"
+            if self.context:
+                where = f"add one with 'falconq context add {self.context} --url URLS --token-file FILE'"
+            return f"the cluster requires a token; {where}"
+        source = f"context {self.context}" if self.context else TOKEN_FILE if isinstance(self.token, Path) else TOKEN
+        return f"the cluster refused the token from {source}: it is unknown, revoked or expired"
 
 
-def of_environment(url: str | Target) -> Target:
-    """These nodes, with the token of the environment: options are shown to other users of the machine."""
-    file = os.environ.get(TOKEN_FILE)
-    token = Path(file) if file else os.environ.get(TOKEN)
-    return Target(str(url), token, os.environ.get(CA_FILE))
+def variable(name: str) -> str | None:
+    """Returns a variable without surrounding white space, such as a carriage return, or None if it is empty."""
+    return os.environ.get(name, "").strip() or None
 
 
-def of_context(name: str | None) -> Target | None:
-    """The context of this name, or else the one in use; None if neither is named. Raises: ValueError."""
+def choose(*, url: str | None, context: str | None) -> Target:
+    """Returns the first of these that is set: a flag, FALCONQ_URL, FALCONQ_CONTEXT, the current context.
+
+    Raises ValueError.
+    """
+    if url is not None and context is not None:
+        raise ValueError("pass either --url or --context, because a context has its own addresses")
+    if url is not None:
+        addresses(url)  # An empty --url, as from an unset variable, must not fall back to a local cluster.
+        return _from_environment(url, "--url")
+    if context is None and (from_variable := variable(URL)):
+        return _from_environment(from_variable, URL)
     known = read()
-    chosen = name or known.current
-    return known.get(chosen).target(chosen) if chosen else None
+    name = context if context is not None else variable(CONTEXT) or known.current
+    return _from_environment("", "the default") if name is None else known.get(name).target(name)
+
+
+def addresses(url: str) -> list[str]:
+    """Returns the complete URL of each node in a comma-separated list. Raises ValueError."""
+    from falconq_cluster.client.connections.nodes import Nodes
+
+    return [node.url for node in Nodes(url, now=float, chance=float).all]
+
+
+def without_passwords(url: str) -> str:
+    """Returns the addresses for display. They may contain the password of a proxy."""
+    return re.sub(r"[^/,]*@", "", url)
+
+
+def _from_environment(url: str, source: str) -> Target:
+    token, token_file, ca_file = variable(TOKEN), variable(TOKEN_FILE), variable(CA_FILE)
+    if token and token_file:
+        raise ValueError(f"{TOKEN} and {TOKEN_FILE} are both set; unset one of them")
+    return Target(url, Path(_at_home(token_file)) if token_file else token, ca_file and _at_home(ca_file), source)
+
+
+def _at_home(path: str) -> str:
+    return os.path.expanduser(path)  # noqa: PTH111 (Path.expanduser raises for an unknown user)
 
 
 class Context(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True, forbid_unknown_fields=True):
-    """A cluster, as the file has it."""
+    """A cluster as the contexts file stores it."""
 
     url: str
     token: str | None = None
@@ -63,49 +103,58 @@ class Context(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True, f
     ca_file: str | None = None
 
     def target(self, name: str) -> Target:
+        addresses(self.url)
         token = self.token if self.token_file is None else Path(self.token_file)
-        return Target(self.url, token, self.ca_file, why=f"the context {name} names the nodes")
+        return Target(self.url, token, self.ca_file, source=f"context {name}", context=name)
 
 
 class Contexts(msgspec.Struct, rename="camel", forbid_unknown_fields=True):
-    """All contexts by name, and the one that is used where nothing else is said."""
+    """All contexts by name, and the one that commands use by default."""
 
     current: str | None = None
     contexts: dict[str, Context] = {}
 
     def get(self, name: str) -> Context:
-        """Raises: ValueError that names those that there are."""
+        """Returns a context. Raises ValueError, which lists the known names."""
         if name not in self.contexts:
-            known = f"there are {', '.join(sorted(self.contexts))}" if self.contexts else "there is none yet"
-            raise ValueError(f"there is no context {name!r}; {known} (falconq context add)")
+            known = f"choose from {', '.join(sorted(self.contexts))}, or add" if self.contexts else "add"
+            raise ValueError(f"there is no context {name!r}; {known} it with 'falconq context add'")
         return self.contexts[name]
 
 
-def place() -> Path:
-    """The file."""
+def contexts_file() -> Path:
     return Path(typer.get_app_dir("falconq")) / FILE
 
 
 def read() -> Contexts:
-    """What the user has named; nothing if there is no file. Raises: ValueError."""
-    path = place()
+    """Returns the saved contexts, which are empty if the file does not exist. Raises ValueError."""
+    path = contexts_file()
     try:
         with path.open("rb") as file:
-            if os.fstat(file.fileno()).st_mode & FOR_OTHERS:
-                raise ValueError(f"others can read {path}, which may hold tokens; chmod 600 {path}")
-            return msgspec.json.decode(file.read(), type=Contexts)
+            # Windows reports these bits for every file, and protects the user's folder by other means.
+            if os.name == "posix" and os.fstat(file.fileno()).st_mode & FOR_OTHERS:
+                raise ValueError(f"other users can read {path}, which may hold tokens; run: chmod 600 {path}")
+            return msgspec.json.decode(decode(file.read(), str(path)), type=Contexts)
     except FileNotFoundError:
         return Contexts()
     except (OSError, msgspec.DecodeError) as error:
         raise ValueError(f"{path} can't be read: {error}") from error
 
 
+def names(incomplete: str) -> list[str]:
+    """Returns the names of contexts for shell completion, where an error would garble the prompt."""
+    try:
+        return sorted(name for name in read().contexts if name.startswith(incomplete))
+    except ValueError:
+        return []
+
+
 def write(contexts: Contexts) -> None:
-    """Replaces the file as a whole. Raises: ValueError."""
-    path = place()
+    """Replaces the file atomically. Raises ValueError."""
+    path = contexts_file()
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        # From its first moment on, only its owner can read it.
+        # mkstemp creates a file that only its owner can read.
         descriptor, unfinished = tempfile.mkstemp(dir=path.parent, prefix=FILE)
         with os.fdopen(descriptor, "wb") as file:
             file.write(msgspec.json.format(msgspec.json.encode(contexts)) + b"\n")

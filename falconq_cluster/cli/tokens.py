@@ -1,39 +1,66 @@
-"""`falconq token …`: who may use the cluster."""
+"""`falconq token` manages access tokens."""
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
-from falconq_cluster.cli.common import LOCAL, TIMEOUT_S, AsJson, Timeout, Url, asking, line, show, table
+from falconq_cluster.cli.connection import Connection, with_connection
+from falconq_cluster.cli.help import App
+from falconq_cluster.cli.options import AsJson, duration_option, size_option, to_ms
+from falconq_cluster.cli.output import EXIT_USAGE, print_json, show, stop
+from falconq_cluster.cli.tables import table
+from falconq_cluster.config.units import DAY_MS
 
-app = typer.Typer(help="Access tokens: who may use the cluster.", no_args_is_help=True)
+app = App(help="Create, list and revoke access tokens.")
+QUOTAS = "Quotas"
 
-Name = Annotated[str, typer.Argument(help="Name of the token.")]
-Quota = Annotated[int | None, typer.Option(min=1, help="Quota; see docs/quotas.md.")]
+Name = Annotated[str, typer.Argument(metavar="NAME", help="Name of the token.")]
+
+
+def _quota(text: str) -> Any:
+    return typer.Option(min=1, help=text, rich_help_panel=QUOTAS)
 
 
 @app.command("create")
+@with_connection
 def create(
     name: Name,
     *,
     role: Annotated[
         list[str],
-        typer.Option(help="publish, consume or manage, with topics if you like (consume:orders.*); metrics; admin."),
+        typer.Option(
+            "--role",
+            metavar="ROLE",
+            help="publish, consume, manage, metrics or admin. The first three can be limited to topics, as in "
+            "consume:orders.*. Can be repeated.",
+        ),
     ],
-    days: Annotated[float | None, typer.Option(min=0.0001, max=3660, help="Days until it expires.")] = None,
-    publishes_per_second: Quota = None,
-    bytes_per_second: Quota = None,
-    requests: Quota = None,
-    stored_bytes: Quota = None,
-    remembered_keys: Quota = None,
-    in_flight: Quota = None,
-    url: Url = LOCAL,
-    timeout: Timeout = TIMEOUT_S,
+    ttl_s: Annotated[float | None, duration_option("--ttl", "Expire after this time, such as 12h or 90d.")] = None,
+    days: Annotated[float | None, typer.Option(min=0.0001, max=3660, help="Expire after this many days.")] = None,
+    publishes_per_second: Annotated[int | None, _quota("Messages published per second, at each node.")] = None,
+    bytes_per_second: Annotated[
+        int | None,
+        size_option("--bytes-per-second", "Bytes published per second, at each node.", least=1, rich_help_panel=QUOTAS),
+    ] = None,
+    requests: Annotated[int | None, _quota("Requests in progress, at each node.")] = None,
+    stored_bytes: Annotated[
+        int | None,
+        size_option("--stored-bytes", "Bytes in the topics that it may publish to.", least=1, rich_help_panel=QUOTAS),
+    ] = None,
+    remembered_keys: Annotated[int | None, _quota("Idempotency keys remembered in those topics.")] = None,
+    in_flight: Annotated[int | None, _quota("Messages in flight in the topics that it may consume.")] = None,
     as_json: AsJson = False,
+    connection: Connection,
 ) -> None:
-    """Create a token and print it. It is shown only once."""
+    """Create a token and print it. It can't be shown again.
+
+    Examples:
+        falconq token create billing --role consume:orders --role publish:invoices --ttl 90d
+    """
+    if ttl_s is not None and days is not None:
+        raise stop("pass either --ttl or --days", EXIT_USAGE)
     quotas = {
         "publishesPerSecond": publishes_per_second,
         "bytesPerSecond": bytes_per_second,
@@ -43,20 +70,24 @@ def create(
         "inFlight": in_flight,
     }
     given = {quota: most for quota, most in quotas.items() if most is not None}
-    with asking(url, timeout) as client:
-        made = client.create_token(
-            name, role, ttl_ms=None if days is None else int(days * 86_400_000), quotas=given or None
-        )
+    with connection.client() as client:
+        ttl_ms = to_ms(ttl_s) if days is None else int(days * DAY_MS)
+        made = client.create_token(name, role, ttl_ms=ttl_ms, quotas=given or None)
     show(made, as_json=as_json, text=made.token)
 
 
 @app.command("list")
-def listed(*, url: Url = LOCAL, timeout: Timeout = TIMEOUT_S, as_json: AsJson = False) -> None:
-    """List all tokens, without their secrets."""
-    with asking(url, timeout) as client:
+@with_connection
+def list_tokens(*, as_json: AsJson = False, connection: Connection) -> None:
+    """List all tokens, without their secrets.
+
+    Examples:
+        falconq token list
+    """
+    with connection.client() as client:
         found = client.tokens()
     if as_json:
-        line(found)
+        print_json(found)
         return
     rows = [
         (
@@ -68,12 +99,17 @@ def listed(*, url: Url = LOCAL, timeout: Timeout = TIMEOUT_S, as_json: AsJson = 
         )
         for each in found
     ]
-    table(("token", "roles", "created", "expires", "quotas"), rows)
+    table(("token", "roles", "created", "expires", "quotas"), rows, shorten=("token", "roles"))
 
 
 @app.command()
-def revoke(name: Name, *, url: Url = LOCAL, timeout: Timeout = TIMEOUT_S, as_json: AsJson = False) -> None:
-    """Let nobody in with the token any more."""
-    with asking(url, timeout) as client:
+@with_connection
+def revoke(name: Name, *, as_json: AsJson = False, connection: Connection) -> None:
+    """Revoke a token, so that it no longer grants access.
+
+    Examples:
+        falconq token revoke billing
+    """
+    with connection.client() as client:
         client.revoke_token(name)
-    show({"name": name}, as_json=as_json, text=f"{name} is revoked")
+    show({"name": name}, as_json=as_json, text=f"revoked token {name}")

@@ -1,8 +1,6 @@
-"""`falconq top`: a cluster at a glance, again and again.
+"""`falconq top` shows a live view of a cluster.
 
-Rules:
-- It goes on while nodes fail, and says so; what was seen last stays.
-- `--once` prints one frame as text and ends; it has rates too.
+It keeps running while nodes fail: the error appears above the last sample. `--once` prints a single frame, with rates.
 """
 
 from __future__ import annotations
@@ -10,164 +8,177 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-import termios
-import tty
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Annotated
 
 import typer
-from rich.console import Console, Group
-from rich.live import Live
-from rich.markup import escape
-from rich.table import Table
 
-from falconq_cluster.cli.common import (
-    EXIT_USAGE,
-    LOCAL,
-    TIMEOUT_S,
-    Timeout,
-    Url,
-    explained,
-    stop,
-)
-from falconq_cluster.cli.targets import Target
+from falconq_cluster.cli.connection import Connection, with_connection
+from falconq_cluster.cli.options import duration_option
+from falconq_cluster.cli.output import EXIT_USAGE, echo, stop
+from falconq_cluster.cli.tables import layout, terminal_width
+from falconq_cluster.errors import FalconQError
+from falconq_cluster.text import printable
 
 if TYPE_CHECKING:
     from falconq_cluster.cli.overview import Overview, Watch
 
 ONCE_ROWS = 20
 FRAME_ROWS = 8
-"""Lines of a frame that are no rows."""
+"""A frame has this many lines besides the rows of its tables."""
 GIB = 1 << 30
-LEAVE = b"qQ\x1b"
+QUIT_KEYS = (b"q", b"Q", b"\x1b", b"")
+"""An empty read means that the terminal was closed."""
 
 
+@with_connection
 def top(
     *,
-    every_s: Annotated[float, typer.Option("--every", min=0.2, help="Seconds between two frames.")] = 2,
-    once: Annotated[bool, typer.Option("--once", help="Print one frame and end.")] = False,
-    url: Url = LOCAL,
-    timeout: Timeout = TIMEOUT_S,
+    every_s: Annotated[float, duration_option("--every", "Time between updates.", least=0.2)] = 2,
+    once: Annotated[bool, typer.Option("--once", help="Print one frame and exit.")] = False,
+    connection: Connection,
 ) -> None:
-    """Watch nodes, topics and consumers; q leaves."""
+    """Watch nodes, topics and consumers live.
+
+    Press q or Ctrl-C to quit.
+
+    Examples:
+        falconq top
+        falconq top --once --every 500ms
+    """
     if not once and not (sys.stdin.isatty() and sys.stdout.isatty()):
-        raise stop("top needs a terminal; --once prints a single frame", EXIT_USAGE)
-    with explained(url):
-        asyncio.run(_top(url, timeout, every_s, is_once=once))
+        raise stop("top needs a terminal; pass --once to print a single frame", EXIT_USAGE)
+    with connection.explained():
+        asyncio.run(_top(connection, every_s, is_once=once))
 
 
-async def _top(url: Target, timeout_s: float, every_s: float, *, is_once: bool) -> None:
-    from falconq_cluster.cli.overview import Watch  # noqa: PLC0415 (as above)
-    from falconq_cluster.client.connections.credentials import Credentials  # noqa: PLC0415 (the other commands start faster)
+async def _top(connection: Connection, every_s: float, *, is_once: bool) -> None:
+    from falconq_cluster.cli.overview import Watch
+    from falconq_cluster.client.connections.credentials import Credentials
 
-    watch = Watch(url.url, Credentials(url.token, url.ca_file), timeout_s=timeout_s if is_once else every_s)
+    target = connection.located
+    timeout_s = connection.timeout_s if is_once else every_s
+    watch = Watch(target.url, Credentials(target.token, target.ca_file), timeout_s=timeout_s)
     try:
         if is_once:
             await watch.look()
             await asyncio.sleep(every_s)
-            Console(soft_wrap=True).print(frame(await watch.look(), row_count=ONCE_ROWS))
+            echo(*(line for line, _ in frame(await watch.look(), row_count=ONCE_ROWS, width=terminal_width())))
         else:
-            await _show(watch, every_s)
+            await _show(connection, watch, every_s)
     finally:
         await watch.close()
 
 
-async def _show(watch: Watch, every_s: float) -> None:
-    """Draws frames until q is pressed."""
-    from falconq_cluster.client import ProblemError  # noqa: PLC0415 (as above)
+async def _show(connection: Connection, watch: Watch, every_s: float) -> None:
+    """Draws frames until the user quits."""
+    from rich.console import Console, Group
+    from rich.live import Live
+    from rich.text import Text
 
     console = Console()
     seen: Overview | None = None
-    with _keys() as is_left, Live(console=console, screen=True, auto_refresh=False) as live:
-        while not is_left.is_set():
-            trouble = None
+    with _quit_key() as has_quit, Live(console=console, screen=True, auto_refresh=False) as live:
+        while not has_quit.is_set():
+            lines = []
             looking = asyncio.create_task(watch.look())
-            leaving = asyncio.create_task(is_left.wait())
-            await asyncio.wait((looking, leaving), return_when=asyncio.FIRST_COMPLETED)
-            leaving.cancel()
+            quitting = asyncio.create_task(has_quit.wait())
+            await asyncio.wait((looking, quitting), return_when=asyncio.FIRST_COMPLETED)
+            quitting.cancel()
             if not looking.done():
                 looking.cancel()
                 break
             try:
                 seen = looking.result()
-            except ProblemError as error:
-                trouble = f"no node answers: {error}"
-            rows = (console.height - FRAME_ROWS - (len(seen.nodes) if seen else 0)) // 2
-            live.update(frame(seen, row_count=max(rows, 1), trouble=trouble), refresh=True)
+            except FalconQError as error:
+                lines.append((await asyncio.to_thread(connection.explain, error), "red"))
+            if seen is not None:
+                rows = (console.height - FRAME_ROWS - len(seen.nodes)) // 2
+                lines += frame(seen, row_count=max(rows, 1), width=console.width)
+            live.update(Group(*(Text(printable(line), style) for line, style in lines)), refresh=True)
             try:
                 async with asyncio.timeout(every_s):
-                    await is_left.wait()
+                    await has_quit.wait()
             except TimeoutError:
                 continue
 
 
 @contextmanager
-def _keys() -> Iterator[asyncio.Event]:
-    """An event that is set when the user wants to leave. Keys are neither shown nor wait for a new line."""
-    is_left = asyncio.Event()
+def _quit_key() -> Iterator[asyncio.Event]:
+    """Yields an event that is set when a quit key is pressed. Keys are not echoed, and need no Enter."""
+    has_quit = asyncio.Event()
+    try:
+        import termios
+        import tty
+    except ImportError:  # Windows has no terminal modes, so only Ctrl-C quits there.
+        yield has_quit
+        return
     descriptor = sys.stdin.fileno()
     before = termios.tcgetattr(descriptor)
     loop = asyncio.get_running_loop()
 
     def read() -> None:
-        keys = os.read(descriptor, 64)
-        if not keys or keys[0] in LEAVE:
-            is_left.set()
+        if os.read(descriptor, 64) in QUIT_KEYS:
+            has_quit.set()
 
     tty.setcbreak(descriptor)
     loop.add_reader(descriptor, read)
     try:
-        yield is_left
+        yield has_quit
     finally:
         loop.remove_reader(descriptor)
         termios.tcsetattr(descriptor, termios.TCSADRAIN, before)
 
 
-def frame(seen: Overview | None, *, row_count: int, trouble: str | None = None) -> Group:
-    """What was seen last, and what is wrong now."""
-    parts: list[Table | str] = [] if trouble is None else [f"[red]{escape(trouble)}[/]"]
-    if seen is None:
-        return Group(*parts)
+def frame(seen: Overview, *, row_count: int, width: int | None) -> list[tuple[str, str]]:
+    """Returns the lines of one frame, each with its style."""
     cluster = seen.cluster
-    parts.append(
-        f"cluster {cluster.cluster_id}, leader {cluster.leader or 'unknown'}, term {cluster.term}, "
-        f"index {cluster.commit_index}"
-    )
-    nodes = _table("node", "state", "term", "lag ms", "disk free")
-    for node in seen.nodes:
-        disk = (
-            "" if node.disk is None else f"{node.disk.free_bytes / GIB:,.1f} of {node.disk.size_bytes / GIB:,.1f} GiB"
+    nodes = [
+        (
+            node.name,
+            node.state,
+            node.term,
+            node.lag_ms,
+            node.disk and f"{node.disk.free_bytes / GIB:,.1f} of {node.disk.size_bytes / GIB:,.1f} GiB",
         )
-        style = "red" if node.state == "no answer" else "bold" if node.name == cluster.leader else ""
-        nodes.add_row(node.name, node.state, _text(node.term), _text(node.lag_ms), disk, style=style)
-    topics = _table("topic", "messages/s", "messages", "MiB", "dead letters")
-    for row in seen.topics[:row_count]:
-        topic = row.topic
-        size = f"{topic.stored_bytes / (1 << 20):,.1f}"
-        rate = "" if row.rate is None else f"{row.rate:,.0f}"
-        topics.add_row(topic.name, rate, f"{topic.stored_count:,}", size, f"{topic.dead_letter_count:,}")
-    consumers = _table("consumer", "lag", "in flight", "oldest")
-    for each in seen.consumers[:row_count]:
-        name = f"{each.topic}/{each.consumer}" + (" (paused)" if each.paused else "")
-        consumers.add_row(escape(name), f"{each.lag_count:,}", f"{each.in_flight:,}", age(each.oldest_ms))
-    return Group(*parts, nodes, "", topics, "", consumers)
-
-
-def _table(first: str, *others: str) -> Table:
-    table = Table(box=None, pad_edge=False, header_style="bold")
-    table.add_column(first, no_wrap=True, min_width=24)
-    for name in others:
-        table.add_column(name, justify="right", no_wrap=True)
-    return table
-
-
-def _text(value: object) -> str:
-    return "" if value is None else str(value)
+        for node in seen.nodes
+    ]
+    topics = [
+        (
+            row.topic.name,
+            None if row.rate is None else f"{row.rate:,.0f}",
+            f"{row.topic.stored_count:,}",
+            f"{row.topic.stored_bytes / (1 << 20):,.1f}",
+            f"{row.topic.dead_letter_count:,}",
+        )
+        for row in seen.topics[:row_count]
+    ]
+    consumers = [
+        (
+            f"{each.topic}/{each.consumer}",
+            f"{each.lag_count:,}",
+            f"{each.in_flight:,}",
+            age(each.oldest_ms),
+            "paused" if each.paused else None,
+        )
+        for each in seen.consumers[:row_count]
+    ]
+    leader = cluster.leader or "unknown"
+    lines = [(f"cluster {cluster.cluster_id}, leader {leader}, term {cluster.term}, index {cluster.commit_index}", "")]
+    for columns, rows in (
+        (("node", "state", "term", "lag ms", "disk free"), nodes),
+        (("topic", "messages/s", "messages", "MiB", "dead letters"), topics),
+        (("consumer", "lag", "in flight", "oldest", ""), consumers),
+    ):
+        header, *body = layout(columns, rows, width=width, shorten=columns[:1])
+        lines += [("", ""), (header, "bold")]
+        lines += [(line, "red" if row[1] == "unreachable" else "") for line, row in zip(body, rows, strict=True)]
+    return lines
 
 
 def age(ms: int | None) -> str:
-    """In the largest unit that fits."""
+    """Returns a duration in the largest unit that fits."""
     if ms is None:
         return ""
     for unit, size in (("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1000)):

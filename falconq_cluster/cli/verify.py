@@ -1,4 +1,4 @@
-"""`falconq node verify`: reads the data of a stopped node, and lists what is wrong with it."""
+"""`falconq node verify` reads the data of a stopped node, and lists what is wrong with it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from falconq_cluster.cli.common import AsJson, line, stop
+from falconq_cluster.cli.options import AsJson
+from falconq_cluster.cli.output import counted, echo, print_json, stop
+from falconq_cluster.cli.serve import require_node
 from falconq_cluster.errors import EXIT_CONFIGURATION, EXIT_DISK, ConfigurationError
 
 if TYPE_CHECKING:
@@ -19,7 +21,7 @@ STEP_PERCENT = 10
 
 
 class Progress:
-    """Shows on stderr how much is read."""
+    """Shows on stderr how much has been read."""
 
     def __init__(self) -> None:
         self._shown: tuple[str, int] = ("", 0)
@@ -34,7 +36,7 @@ class Progress:
             typer.echo(f"\r{text} " if self._is_terminal else text, nl=not self._is_terminal, err=True)
 
     def end(self) -> None:
-        """Leaves the line to what is printed next."""
+        """Clears the progress line."""
         if self._is_terminal:
             typer.echo("\r\x1b[K", nl=False, err=True)
 
@@ -46,8 +48,15 @@ def verify(
     *,
     as_json: AsJson = False,
 ) -> None:
-    """Read all data of a stopped node, change nothing, and say what is damaged: exit code 0, or 74 if anything is."""
-    from falconq_cluster.node import verification  # noqa: PLC0415 (the other commands start faster without the node)
+    """Check all data of a stopped node, without changing it.
+
+    The exit code is 74 if anything is damaged.
+
+    Examples:
+        falconq node verify /var/lib/falconq
+    """
+    require_node()
+    from falconq_cluster.node import verification
 
     progress = Progress()
     try:
@@ -57,19 +66,21 @@ def verify(
     finally:
         progress.end()
     if as_json:
-        line(found)
+        print_json(found)
     else:
-        typer.echo("\n".join(_sentences(data_dir, found)))
+        echo(*_sentences(data_dir, found))
     raise typer.Exit(EXIT_DISK if found.problems_count else 0)
 
 
 def _sentences(data_dir: Path, found: Verified) -> list[str]:
-    """The result for people: one problem a line, and the whole last."""
+    """Returns one line per problem, followed by a summary."""
     sentences = list(found.problems)
     if found.torn_end:
-        sentences.append(f"{found.torn_end}: the journal ends in a torn group, as after a kill; the next start cuts it")
+        sentences.append(
+            f"{found.torn_end}: the journal ends in a torn write, as after a kill; the next start removes it"
+        )
     journal = f"entries {found.first_index} to {found.last_index}" if found.last_index else "no entries"
-    store = f"a store of {found.pairs_count} pairs up to entry {found.applied_index}"
+    store = f"a store of {found.pairs_count} keys up to entry {found.applied_index}"
     held = f"node {found.node or 'that never ran'}, a journal with {journal}, {store}"
-    problems = f"{found.problems_count} problems" if found.problems_count else "no problems"
+    problems = counted(found.problems_count, "problem") if found.problems_count else "no problems"
     return [*sentences, f"{data_dir}: {problems}; {held}"]

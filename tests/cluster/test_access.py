@@ -165,7 +165,7 @@ def test_commands_take_their_token_from_the_environment(
     assert {"app", "rememberedKeys=2", "inFlight=3"} <= set(run("token", "list", **admin_token).stdout.split())
     assert run("token", "revoke", "app", **admin_token).returncode == 0
     assert "unauthenticated" not in run("topic", "list", **admin_token).stderr
-    assert "wants a token" in run("topic", "list").stderr
+    assert "requires a token; set FALCONQ_TOKEN" in run("topic", "list").stderr
 
 
 async def test_a_node_without_a_certificate_of_the_cluster_does_not_get_in(

@@ -84,7 +84,7 @@ async def test_the_commands_of_the_guide_are_answered_as_it_says(cluster: Cluste
     assert lines[2:7] == ["published 1000 messages", '{"published":2,"failed":0}', '{"order":17}', '"hello"', "1"]
     assert json.loads(lines[7])["message"] == 2
     assert lines[8] == '"text"'
-    assert lines[11:15] == ["done: 1", "done: 1", '{"order":17}', '"hello"']
+    assert lines[11:15] == ["acknowledged 1 message", "rejected 1 message", '{"order":17}', '"hello"']
     assert [json.loads(line)["offset"] for line in takewhile(lambda line: line[0] == "{", lines[15:])] == [
         *range(1000, 1004)
     ]
@@ -96,9 +96,9 @@ async def test_the_commands_of_the_guide_are_answered_as_it_says(cluster: Cluste
         "n3 +(follower|leader)",
         'builder +1 +no such branch +{"build":2}',
         "reason +no such branch",
-        "1 message goes back to jobs",
+        "redriving 1 message to topic jobs",
         r"~ topic jobs\n    partitions: 2 -> 4\n~ consumer jobs/builder\n    leaseMs: 60000 -> 120000\n\+ topic mail",
-        "nothing is to be changed\nn2 leads",
-        "cluster.backup is whole",
+        "no changes\nn2 is now the leader",
+        "cluster.backup is intact",
     ):
         assert re.search(words, text), f"{words!r} is not in\n{text}"

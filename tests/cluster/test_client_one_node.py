@@ -237,12 +237,6 @@ async def test_lines_that_come_slowly_are_published_as_they_come(client: AsyncCl
     assert [message.message for message in second.messages] == ["second"]
 
 
-def test_a_wrong_line_of_stdin_is_named_by_its_number(url: str) -> None:
-    command = [sys.executable, "-m", "falconq_cluster", "publish", "numbered", "--url", url]
-    done = subprocess.run(command, input="1\n\n\nno json\n", capture_output=True, text=True, check=False)
-    assert "stdin:4 is no JSON" in done.stderr
-
-
 FORKING = """
 import os, sys
 from falconq_cluster.client import Client
@@ -258,47 +252,6 @@ print("parent" if is_parent else "child")
 def test_a_forked_process_leaves_the_connections_to_its_parent(url: str) -> None:
     printed = subprocess.check_output([sys.executable, "-c", FORKING, url], text=True)
     assert printed.split() == ["connects", "child", "parent"]
-
-
-def test_commands_end_with_a_sentence_and_the_documented_code(url: str, tmp_path: Path) -> None:
-    lines = tmp_path / "lines"
-    lines.write_text('{"a": 1}\nno json\n')
-    one = tmp_path / "one"
-    one.write_text("1\n")
-    partial = tmp_path / "partial.yaml"
-    partial.write_text("topics: {partly: {retry: {minMs: 500}, retention: {ms: 600000, acked: false}}}\n")
-    wrong = tmp_path / "wrong.yaml"
-    wrong.write_text("topic: {}\n")
-    for words, code, said in (
-        (["topic", "show", "nowhere"], 65, "there is no topic 'nowhere'"),
-        (["publish", "words", "x", "--priority", "none"], 65, "priority 'none' is not a level"),
-        (["topic", "list", "--timeout", "0.1", "--url", "localhost:1"], 69, "--url or FALCONQ_URL name the nodes"),
-        (["topic", "list", "--url", "ftp://x"], 2, "is not the address of a node"),
-        (["topic", "set", "words", "partitions"], 2, "write name=value"),
-        (["publish", "words", "--file", str(lines)], 2, f"{lines}:2 is no JSON"),
-        (["publish", "words", "--file", str(lines), "--text"], 0, ""),
-        (["publish", "words", "x", "--file", str(lines)], 2, "give messages or --file"),
-        (["publish", "words", "--file", str(one), "--priority", "none"], 65, "priority 'none' is not a level"),
-        (["publish", "words", "--file", str(one), "--timeout", "0.1", "--url", "localhost:1"], 69, "1 of 1"),
-        (["apply", "-f", str(partial), "--yes"], 0, ""),
-        (["apply", "-f", str(partial), "--dry-run"], 0, ""),
-        (["pull", "words", "reader", "--max", "9"], 0, ""),
-        (["pull", "words", "reader"], 1, ""),
-        (["ack", "words", "reader", "0.0.00000000000000000000000000000000"], 65, "1 of 1 leases were not changed"),
-        (["ack", "words", "reader", "x", "--nack", "--release"], 2, "give one of --nack"),
-        (["topic", "delete", "words"], 1, "nothing was changed"),
-        (["apply", "-f", str(wrong)], 2, "has to have 'topics'"),
-        (["topic", "delete", "words", "--yes"], 0, ""),
-    ):
-        done = CliRunner().invoke(app, words, env={"FALCONQ_URL": url}, input="n\n")
-        assert (done.exit_code, said in done.stderr) == (code, True), (words, done.output)
-        if words[0] == "pull" and code == 0:
-            # The line before the wrong one was published, and the text is not the JSON that it looks like.
-            assert [json.loads(line)["message"] for line in done.stdout.splitlines()] == [
-                {"a": 1},
-                '{"a": 1}',
-                "no json",
-            ]
 
 
 def test_a_stream_delivers_text_with_the_line_breaks_of_unicode(url: str) -> None:

@@ -69,7 +69,7 @@ ONLY_IN: dict[str, tuple[str, ...]] = {
     "pydantic": ("config", "cli/serve"),
     "pydantic_settings": ("config",),
     "uvloop": ("app", "bench/load"),
-    "yaml": ("cli/apply",),
+    "yaml": ("cli/topic_file",),
     "cryptography": ("cli/certificate_authority",),
     "opentelemetry": ("gateway/telemetry/tracing", "client/tracing"),
     "dramatiq": ("tasks/dramatiq",),

@@ -91,11 +91,11 @@ def test_a_key_is_for_its_owner_alone_and_nothing_is_replaced_unless_asked_for()
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (["issue", "n1"], "certs init makes an authority"),
+        (["issue", "n1"], "certs init' creates an authority"),
         (["issue", "../n1"], "can't be the name of a certificate"),
         (["issue", "ca"], "can't be the name of a certificate"),
-        (["issue", "n1", "--client", "--host", "a"], "a client has no --host"),
-        (["show", "missing.crt"], "missing.crt is not there"),
+        (["issue", "n1", "--client", "--host", "a"], "--host is only for nodes"),
+        (["show", "missing.crt"], "missing.crt does not exist"),
         (["show", "text"], "has no certificate"),
     ],
 )

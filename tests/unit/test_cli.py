@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import socket
 import subprocess
 import sys
@@ -22,11 +23,11 @@ NARROW = {"COLUMNS": "200", "NO_COLOR": "1", "TERM": "dumb"}
 
 
 def test_every_setting_but_the_secrets_is_a_flag_of_serve() -> None:
-    shown = CliRunner().invoke(app, ["serve", "--help"], env=NARROW)
+    shown = CliRunner().invoke(app, ["serve", "--help-all"], env=NARROW)
     assert shown.exit_code == 0
     for name in Settings.model_fields:
         flag = "--" + name.replace("_", "-")
-        assert (f"{flag} " in shown.output) is (name not in SECRETS), flag
+        assert bool(re.search(rf"{flag}[ ,]", shown.output)) is (name not in SECRETS), flag
 
 
 def test_a_setting_that_cannot_work_ends_the_start_with_78_and_a_sentence() -> None:

@@ -29,6 +29,7 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         assert self.path == "/v1/cluster/backup?consistency=linearizable"
         self.send_response(200)
+        self.send_header("FalconQ-Node", "n1")
         self.send_header("Content-Length", str(len(self.server.backup)))
         self.end_headers()
         self.wfile.write(self.server.backup)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import socket
 import stat
 import threading
 from collections.abc import Callable, Iterator
@@ -12,6 +13,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner, Result
 
+from falconq_cluster.cli import discovery
 from falconq_cluster.cli.main import app
 
 Falconq = Callable[..., Result]
@@ -23,6 +25,7 @@ class Node(HTTPServer):
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
+        self.header = "FalconQ-Node"
         self.shown: list[str | None] = []
 
     @property
@@ -37,6 +40,7 @@ class Handler(BaseHTTPRequestHandler):
         self.server.shown.append(self.headers["Authorization"])
         body = json.dumps({"topics": [], "next": None}).encode()
         self.send_response(200)
+        self.send_header(self.server.header, "n1")
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
@@ -53,6 +57,14 @@ def node() -> Iterator[Node]:
         yield server
         server.shutdown()
         thread.join()
+
+
+@pytest.fixture
+def closed_url() -> Iterator[str]:
+    """An address that this test owns, and on which nothing listens."""
+    with socket.socket() as bound:
+        bound.bind(("127.0.0.1", 0))
+        yield f"http://127.0.0.1:{bound.getsockname()[1]}"
 
 
 @pytest.fixture
@@ -110,30 +122,63 @@ def test_the_token_of_a_file_stays_there(falconq: Falconq, node: Node, file: Pat
 
 
 @pytest.mark.parametrize(
-    ("words", "variables", "asked"),
+    ("words", "variables", "source"),
     [
-        ((), {}, "the context used names the nodes, now used:1"),
-        ((), {"context": "named"}, "the context named names the nodes, now named:1"),
-        ((), {"context": "named", "url": "variable:1"}, "--url or FALCONQ_URL name the nodes, now variable:1"),
-        (("--context", "named"), {"url": "variable:1"}, "the context named names the nodes, now named:1"),
-        (("--context", "unknown"), {}, "there is no context 'unknown'; there are named, used"),
+        ("topic list", {}, "context used"),
+        ("topic list", {"context": "named"}, "context named"),
+        ("topic list", {"context": "named", "url": "{url}\r"}, "FALCONQ_URL"),
+        ("--context named topic list", {"url": "{url}"}, "context named"),
+        ("topic list --context named", {"url": "{url}"}, "context named"),
+        ("--url {url} topic list", {"url": "{url}"}, "--url"),
+        ("topic list --url {url}", {"context": "named"}, "--url"),
     ],
 )
-def test_what_is_named_more_clearly_is_asked(
-    falconq: Falconq, words: tuple[str, ...], variables: dict[str, str], asked: str
-) -> None:
+def test_flags_win_over_variables_and_those_over_the_current_context(falconq, closed_url, words, variables, source):
     for name in ("used", "named"):
-        falconq("context", "add", name, "--url", f"{name}:1")
+        falconq("context", "add", name, "--url", closed_url)
     falconq("context", "use", "used")
-    assert asked in falconq(*words, "topic", "list", "--timeout", "0.1", **variables).stderr
+    given = {name: value.format(url=closed_url) for name, value in variables.items()}
+    done = falconq(*words.format(url=closed_url).split(), "--timeout", "0.1", **given)
+    assert done.stderr == f"falconq: can't connect to {closed_url} (from {source}): connection refused\n"
+    assert done.exit_code == 69
+
+
+def test_without_an_address_the_first_local_cluster_is_used(falconq, node, closed_url, monkeypatch):
+    with Node() as other:
+        other.header = "Server-Name"
+        thread = threading.Thread(target=other.handle_request)
+        thread.start()
+        monkeypatch.setattr(discovery, "LOCAL_CLUSTERS", [[other.url], [closed_url, node.url]])
+        assert falconq("topic", "list", token=SECRET).exit_code == 0
+        thread.join()
+    assert other.shown == [None], "another program on a default port gets no token"
+    assert node.shown == [None, f"Bearer {SECRET}"]
+    assert falconq("topic", "list", "--url", "").exit_code == 2, "an unset shell variable selects no cluster"
+
+
+def test_without_an_address_and_a_local_cluster_the_command_does_not_retry(falconq, closed_url, monkeypatch):
+    monkeypatch.setattr(discovery, "LOCAL_CLUSTERS", [[closed_url]])
+    done = falconq("topic", "list", "--timeout", "1h")
+    assert done.exit_code == 69
+    assert f"(tried ports {closed_url.rpartition(':')[2]}); start one with 'make run'" in done.stderr
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_contexts_and_token_files_may_be_saved_by_windows_tools(falconq, node, file, encoding):
+    token = Path(__file__).parents[1] / "inputs/token-bom.txt"
+    falconq("context", "add", "prod", "--url", node.url, "--token-file", str(token))
+    file.write_text(file.read_text(), encoding=encoding)
+    assert falconq("topic", "list", context="prod").exit_code == 0
+    assert falconq("topic", "list", url=node.url, token_file=f"{token}\r").exit_code == 0
+    assert node.shown == ["Bearer example-token-not-a-secret"] * 2
 
 
 def test_mistakes_are_named(falconq: Falconq, file: Path) -> None:
     for words, says in (
-        (("context", "add", "a/b", "--url", "a:1"), "'a/b' is no name"),
+        (("context", "add", "a/b", "--url", "a:1"), "'a/b' is not a valid name"),
         (("context", "add", "a", "--url", "ftp://a"), "'ftp://a' is not the address of a node"),
-        (("context", "use", "a"), "there is no context 'a'; there is none yet"),
-        (("--context", "a", "topic", "list", "--url", "a:1"), "give --url or --context"),
+        (("context", "use", "a"), "there is no context 'a'; add it"),
+        (("--context", "a", "topic", "list", "--url", "a:1"), "either --url or --context"),
     ):
         refused = falconq(*words)
         assert (refused.exit_code, says in refused.stderr) == (2, True), refused.output

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from rich.console import Console
 from typer.testing import CliRunner
 
 from falconq_cluster.cli.main import app
@@ -46,7 +45,7 @@ def test_a_node_that_no_longer_answers_is_shown_as_such_and_one_that_was_not_ask
     best = view("n1", down="n2")
     rows = {row.name: row for row in node_rows(best, {"n1": best})}
     assert (rows["n1"].state, rows["n1"].term, rows["n1"].lag_ms) == ("leader", 7, 3)
-    assert (rows["n2"].state, rows["n2"].lag_ms, rows["n2"].disk) == ("no answer", None, None)
+    assert (rows["n2"].state, rows["n2"].lag_ms, rows["n2"].disk) == ("unreachable", None, None)
     assert (rows["n3"].state, rows["n3"].term) == ("follower", None)
 
 
@@ -59,17 +58,17 @@ def test_rates_are_those_between_two_answers_and_the_fastest_topic_is_first() ->
     assert [(row.topic.name, row.rate) for row in second] == [("fast", 100), ("new", 3), ("slow", 0)]
 
 
-def test_a_frame_has_all_parts_and_what_is_wrong_above_what_was_seen_last() -> None:
-    rows = topic_rows([topic("fast", 1_000), topic("slow", 10)], 10.0, None)
+def test_a_frame_has_all_parts_and_shortens_names_before_numbers() -> None:
+    rows = topic_rows([topic("fast" * 47, 1_000), topic("slow", 10)], 10.0, None)
     best = view("n1")
     seen = Overview(10.0, best, node_rows(best, {"n1": best}), rows, [consumer("builder", 41)])
-    console = Console(width=100)
-    with console.capture() as captured:
-        console.print(frame(seen, row_count=1, trouble="no node answers: [n1]"))
-    text = " ".join(captured.get().split())
-    assert text.startswith("no node answers: [n1] cluster None, leader n1, term 7, index 9")
+    assert any("fast" * 47 in line for line, _ in frame(seen, row_count=1, width=None))
+    lines = [line for line, _ in frame(seen, row_count=1, width=80)]
+    assert max(map(len, lines)) == 80
+    text = " ".join(" ".join(lines).split())
+    assert text.startswith("cluster None, leader n1, term 7, index 9")
     assert "n1 leader 7 3 1.0 of 4.0 GiB" in text
-    assert "fast 1,000 0.0 0" in text
+    assert "… 1,000 0.0 0" in text
     assert "slow" not in text
     assert text.endswith("[jobs]/builder 42 0 1 min")
 

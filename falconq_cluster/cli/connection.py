@@ -1,0 +1,228 @@
+"""Connects a command to its cluster, and explains failures in terms of flags and variables.
+
+A command that is decorated with `with_connection` gets `--url`, `--context` and `--timeout`, and receives them as one
+`Connection`. Errors are recognized by their code and details, never by the wording of a node.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import re
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from falconq_cluster.cli import targets
+from falconq_cluster.cli.options import duration_option
+from falconq_cluster.cli.output import EXIT_REFUSED, EXIT_UNAVAILABLE, EXIT_UNKNOWN, EXIT_USAGE, stop, warn
+from falconq_cluster.cli.targets import Target
+from falconq_cluster.errors import FalconQError, quoted
+
+if TYPE_CHECKING:
+    from falconq_cluster.client import Client
+
+TIMEOUT_S = 30.0
+TIMEOUT_S_MAX = 365 * 86_400
+COMPLETION_TIMEOUT_S = 1.0
+REFUSALS = range(400, 429)
+PANEL = "Connection options"
+URL_HELP = f"Comma-separated addresses of nodes. Defaults to {targets.URL}, the current context, or a local cluster."
+CONTEXT_HELP = "Use the cluster that was saved under this name with 'falconq context add'."
+FLAGS = {
+    "partitionID": "--partition",
+    "partitionKey": "--key",
+    "headers": "--header",
+    "priority": "--priority",
+    "delayMs": "--delay",
+    "ttlMs": "--ttl",
+    "leaseMs": "--lease --extend",
+    "waitMs": "--wait",
+    "Idempotency-Key": "--idempotency-key",
+    "max": "--max",
+    "offset": "--offset",
+    "from": "--from",
+    "rate": "--rate",
+    "reason": "--reject",
+    "roles": "--role",
+    "replaces": "--replaces",
+}
+"""Maps a field of the HTTP API to the flags that can set it."""
+
+
+@dataclass(frozen=True)
+class Connection:
+    """The cluster that a command uses, and the command's own words for error messages."""
+
+    target: Target
+    timeout_s: float
+    arguments: Mapping[str, Any]
+    flags: frozenset[str]
+
+    @functools.cached_property
+    def located(self) -> Target:
+        """The target with its addresses. If none were given, a local cluster is looked for, or the command ends."""
+        if self.target.url:
+            return self.target
+        from falconq_cluster.cli import discovery
+
+        url = discovery.find_local_cluster()
+        if url is None:
+            raise stop(discovery.nothing_local(), EXIT_UNAVAILABLE)
+        return replace(self.target, url=url)
+
+    @contextmanager
+    def client(self) -> Iterator[Client]:
+        """Yields a client whose errors end the command with a message and an exit code."""
+        with self.explained(), _client(self.located, self.timeout_s) as client:
+            # Retries go on in case the cluster is restarting, but a person should know why nothing happens.
+            if self.target.url and sys.stderr.isatty() and (reason := self._why_no_connection()):
+                warn(f"{reason}; retrying for up to {self.timeout_s:g}s")
+            yield client
+
+    @contextmanager
+    def explained(self) -> Iterator[None]:
+        """Turns the errors of any client into a message and an exit code."""
+        try:
+            yield
+        except FalconQError as error:
+            raise stop(self.explain(error), exit_code_of(error)) from error
+        except ValueError as error:
+            raise stop(str(error), EXIT_USAGE) from error
+
+    def explain(self, error: FalconQError) -> str:
+        """Returns the message for an error, naming flags, variables and commands instead of HTTP fields."""
+        topic, consumer = self.arguments.get("topic"), self.arguments.get("consumer")
+        match error.code.code:
+            case "unreachable":
+                return self._why_no_connection() or f"{error} (the address comes from {self.target.source})"
+            case "unauthenticated":
+                return self.target.why_unauthenticated()
+            case "topic_not_found" if topic:
+                return f"there is no topic {quoted(topic)}; 'falconq topic list' shows the topics"
+            case "consumer_not_found" if consumer:
+                return (
+                    f"topic {quoted(topic or '')} has no consumer {quoted(consumer)}; "
+                    f"'falconq consumer list {topic}' shows its consumers"
+                )
+            case "token_not_found":
+                return "there is no token with that name; 'falconq token list' shows the names"
+            case "bad_request" if error.details.get("field") == "partitionID" and self._is_partition_missing():
+                return f"topic {quoted(topic or '')} has several partitions; choose one with --partition, starting at 0"
+            case _:
+                return self._with_flags(error.message)
+
+    def _is_partition_missing(self) -> bool:
+        return "--partition" in self.flags and self.arguments.get("partition") is None
+
+    def _with_flags(self, message: str) -> str:
+        for field, flags in FLAGS.items():
+            for flag in self.flags.intersection(flags.split()):
+                shown = f"{flag} (in milliseconds)" if field.endswith("Ms") else flag
+                message = re.sub(rf"(?:(?:field|parameter|header) )?'(?:\w+(?:\[\d+\])?\.)*{field}'", shown, message)
+        return message
+
+    def _why_no_connection(self) -> str | None:
+        from falconq_cluster.cli.discovery import why_no_connection
+
+        reason = why_no_connection(targets.addresses(self.located.url))
+        return (
+            reason
+            and f"can't connect to {targets.without_passwords(self.located.url)} (from {self.target.source}): {reason}"
+        )
+
+
+def exit_code_of(error: FalconQError) -> int:
+    """Returns the exit code for an error. The less that is known about the outcome, the higher it is."""
+    if error.code.code == "unknown_outcome":
+        return EXIT_UNKNOWN
+    return EXIT_REFUSED if error.code.status in REFUSALS else EXIT_UNAVAILABLE
+
+
+def _client(target: Target, timeout_s: float) -> Client:
+    from falconq_cluster.client import Client
+
+    return Client(target.url, token=target.token, ca_file=target.ca_file, timeout_s=timeout_s)
+
+
+def _target_of(ctx: typer.Context) -> Target:
+    """Chooses the cluster. `--url` and `--context` may come before or after the command. Raises ValueError."""
+
+    def given(name: str) -> str | None:
+        for each in (ctx, ctx.find_root()):
+            if getattr(each.get_parameter_source(name), "name", None) == "COMMANDLINE":
+                return str(each.params[name])
+        return None
+
+    return targets.choose(url=given("url"), context=given("context"))
+
+
+Url = Annotated[str | None, typer.Option(envvar=targets.URL, metavar="URLS", help=URL_HELP, rich_help_panel=PANEL)]
+ContextName = Annotated[
+    str | None,
+    typer.Option(
+        envvar=targets.CONTEXT, metavar="NAME", help=CONTEXT_HELP, autocompletion=targets.names, rich_help_panel=PANEL
+    ),
+]
+Timeout = Annotated[
+    float,
+    duration_option("--timeout", "How long to retry a request.", least=0.1, rich_help_panel=PANEL),
+]
+
+
+def with_connection(command: Callable[..., None]) -> Callable[..., None]:
+    """Replaces the command's `connection` parameter with the options that choose a cluster."""
+
+    @functools.wraps(command)
+    def run(*, ctx: typer.Context, timeout: float, **arguments: Any) -> None:
+        del arguments["url"], arguments["context"]  # Their precedence depends on their source, which `ctx` knows.
+        try:
+            target = _target_of(ctx)
+        except ValueError as error:
+            raise stop(str(error), EXIT_USAGE) from error
+        flags = frozenset(flag for each in ctx.command.params for flag in each.opts)
+        command(connection=Connection(target, min(timeout, TIMEOUT_S_MAX), arguments, flags), **arguments)
+
+    keyword = inspect.Parameter.KEYWORD_ONLY
+    parameters = [
+        *(each for each in inspect.signature(command, eval_str=True).parameters.values() if each.name != "connection"),
+        inspect.Parameter("ctx", keyword, annotation=typer.Context),
+        inspect.Parameter("url", keyword, default=None, annotation=Url),
+        inspect.Parameter("context", keyword, default=None, annotation=ContextName),
+        inspect.Parameter("timeout", keyword, default=TIMEOUT_S, annotation=Timeout),
+    ]
+    run.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
+    run.__annotations__ = {each.name: each.annotation for each in parameters}
+    return run
+
+
+def _completions(ctx: typer.Context, incomplete: str, fetch: Callable[[Client, str | None], list[str]]) -> list[str]:
+    """Returns the names that start with `incomplete`. Errors are dropped: they would garble the shell's prompt."""
+    from falconq_cluster.cli.discovery import find_local_cluster
+
+    try:
+        target = _target_of(ctx)
+        with _client(replace(target, url=target.url or find_local_cluster() or ""), COMPLETION_TIMEOUT_S) as client:
+            # Starting just before the prefix finds names beyond the first page.
+            return [name for name in fetch(client, incomplete[:-1] or None) if name.startswith(incomplete)]
+    except (FalconQError, ValueError):
+        return []
+
+
+def _topics(ctx: typer.Context, incomplete: str) -> list[str]:
+    return _completions(ctx, incomplete, lambda client, after: [each.name for each in client.topics(after=after)])
+
+
+def _consumers(ctx: typer.Context, incomplete: str) -> list[str]:
+    topic = ctx.params.get("topic") or ""
+    return _completions(
+        ctx, incomplete, lambda client, after: [each.consumer for each in client.consumers(topic, after=after)]
+    )
+
+
+Topic = Annotated[str, typer.Argument(metavar="TOPIC", help="Name of the topic.", autocompletion=_topics)]
+Consumer = Annotated[str, typer.Argument(metavar="CONSUMER", help="Name of the consumer.", autocompletion=_consumers)]

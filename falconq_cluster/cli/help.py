@@ -1,0 +1,151 @@
+"""Formats help in the style of `gh` and `kubectl`, and resolves aliases of commands.
+
+A command's docstring is its help. The first line appears in the list of commands, and the lines after `Examples:` are
+printed as they are. Typer's own format shows Python types as placeholders, and differs between its releases.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any, TypeVar
+
+import typer
+from typer.core import TyperCommand, TyperGroup
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+EXAMPLES = "Examples:"
+ALIASES = {
+    "ls": ("list",),
+    "get": ("show",),
+    "info": ("show", "status"),
+    "describe": ("show",),
+    "create": ("set", "add"),
+    "add": ("set", "create"),
+    "update": ("set",),
+    "rm": ("delete", "remove", "revoke"),
+    "delete": ("remove", "revoke"),
+    "remove": ("delete", "revoke"),
+    "pub": ("publish",),
+    "topics": ("topic",),
+    "consumers": ("consumer",),
+    "tokens": ("token",),
+    "contexts": ("context",),
+    "dead-letters": ("dlq",),
+}
+"""An alias stands for the first of its commands that the group has."""
+_PLACEHOLDERS = {"int": "N", "float": "N", "path": "PATH", "file": "FILE", "directory": "DIR"}
+_COLUMN_MAX = 34
+
+
+class Command(TyperCommand):
+    """A command with plain help."""
+
+    def collect_usage_pieces(self, ctx: Any) -> list[str]:  # noqa: ARG002 (it overrides a method)
+        return [*(_usage(each) for each in self.params if each.param_type_name == "argument"), "[OPTIONS]"]
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        _write_help(self, ctx, formatter)
+
+
+class Group(TyperGroup):
+    """A group of commands with plain help and aliases."""
+
+    def get_command(self, ctx: Any, cmd_name: str) -> Any:  # noqa: ARG002 (it overrides a method)
+        return self.commands.get(self.resolve(cmd_name))
+
+    def resolve(self, word: str) -> str:
+        """Returns the name of the command that a word stands for."""
+        return next((name for name in (word, *ALIASES.get(word, ())) if name in self.commands), word)
+
+    def collect_usage_pieces(self, ctx: Any) -> list[str]:  # noqa: ARG002 (it overrides a method)
+        return ["COMMAND", "[OPTIONS]"]
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        _write_help(self, ctx, formatter)
+
+
+class App(typer.Typer):
+    """A Typer application whose commands have plain help and accept `-h`."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(
+            cls=Group,
+            no_args_is_help=True,
+            rich_markup_mode=None,
+            pretty_exceptions_enable=False,  # Older releases of Typer print local variables, which may hold a token.
+            context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 120},
+            **options,
+        )
+
+    def command(self, name: str | None = None, **options: Any) -> Callable[[F], F]:
+        return super().command(name, cls=Command, **options)
+
+
+def _write_help(command: Any, ctx: Any, formatter: Any) -> None:
+    description, _, examples = (command.help or "").partition(EXAMPLES)
+    formatter.write_text(description.strip())
+    formatter.write_paragraph()
+    command.format_usage(ctx, formatter)
+    group = ctx.parent.command if ctx.parent else None
+    if isinstance(group, Group):
+        aliases = [alias for alias in ALIASES if alias != command.name and group.resolve(alias) == command.name]
+        if aliases:
+            formatter.write_text(f"Aliases: {', '.join(aliases)}")
+    for title, rows in _sections(command, ctx).items():
+        with formatter.section(title):
+            formatter.write_dl(rows, col_max=_COLUMN_MAX)
+    if examples:
+        with formatter.section(EXAMPLES.removesuffix(":")):
+            formatter.write("".join(f"  {line.strip()}\n" for line in examples.strip().splitlines()))
+    if isinstance(command, Group):
+        formatter.write_paragraph()
+        formatter.write_text(f"Run '{ctx.command_path} COMMAND --help' for the options and examples of a command.")
+
+
+def _sections(command: Any, ctx: Any) -> dict[str, list[tuple[str, str]]]:
+    sections: dict[str, list[tuple[str, str]]] = {}
+    for name, each in getattr(command, "commands", {}).items():
+        sections.setdefault(_panel(each, "Commands"), []).append((name, each.help.partition("\n")[0]))
+    for each in _visible(command, ctx):
+        if each.param_type_name == "argument":
+            sections.setdefault("Arguments", []).append((_placeholder(each), _description(each)))
+        else:
+            sections.setdefault(_panel(each, "Options"), []).append((_spelling(each), _description(each)))
+    return sections
+
+
+def _visible(command: Any, ctx: Any) -> Iterable[Any]:
+    """Returns the parameters to list. `--help-all` includes the hidden ones."""
+    return (each for each in command.get_params(ctx) if ctx.meta.get("help_all") or not getattr(each, "hidden", False))
+
+
+def _panel(item: Any, default: str) -> str:
+    panel = getattr(item, "rich_help_panel", None)
+    return panel if isinstance(panel, str) else default
+
+
+def _placeholder(parameter: Any) -> str:
+    if parameter.metavar or parameter.param_type_name == "argument":
+        return str(parameter.metavar or parameter.name.upper())
+    return next((word for kind, word in _PLACEHOLDERS.items() if parameter.type.name.startswith(kind)), "TEXT")
+
+
+def _usage(argument: Any) -> str:
+    word = _placeholder(argument) + ("..." if argument.nargs == -1 else "")
+    return word if argument.required else f"[{word}]"
+
+
+def _spelling(option: Any) -> str:
+    names = ", ".join(sorted(option.opts, key=len) + option.secondary_opts)
+    indented = f"    {names}" if names.startswith("--") else names
+    return indented if option.is_flag else f"{indented} {_placeholder(option)}"
+
+
+def _description(parameter: Any) -> str:
+    text, default = parameter.help or "", parameter.default
+    if parameter.required and parameter.param_type_name == "option":
+        return f"{text} (required)"
+    if not default or getattr(parameter, "is_flag", False):
+        return text
+    return f"{text} (default: {default:g}s)" if parameter.metavar == "DURATION" else f"{text} (default: {default})"

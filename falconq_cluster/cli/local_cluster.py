@@ -1,0 +1,44 @@
+"""`falconq dev` runs a cluster on this machine."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from falconq_cluster.cli.help import App
+from falconq_cluster.cli.output import stop
+from falconq_cluster.cli.serve import require_node
+from falconq_cluster.errors import EXIT_CONFIGURATION
+
+app = App(help="Run a local cluster for development.")
+
+
+@app.command()
+def up(
+    *,
+    nodes: Annotated[int, typer.Option(min=1, max=7, help="Number of nodes.")] = 3,
+    data_dir: Annotated[Path, typer.Option(metavar="DIR", help="Directory for data and logs.")] = Path(
+        "falconq-data/dev"
+    ),
+    http_port: Annotated[int, typer.Option(min=1024, max=65000, help="HTTP port of the first node.")] = 8081,
+    raft_port: Annotated[int, typer.Option(min=1024, max=65000, help="Raft port of the first node.")] = 7001,
+    demo: Annotated[bool, typer.Option("--demo", help="Publish and consume a few messages first.")] = False,
+    restart: Annotated[bool, typer.Option("--restart", help="Restart a node that was killed.")] = False,
+) -> None:
+    """Run a local cluster in the foreground until Ctrl-C.
+
+    Examples:
+        falconq dev up --demo
+    """
+    require_node()
+    from rich.console import Console
+
+    from falconq_cluster.dev import cluster, up
+
+    local = cluster.LocalCluster(count=nodes, data_dir=data_dir, http_port=http_port, raft_port=raft_port)
+    try:
+        raise typer.Exit(up.up(local, Console(), demo=demo, restart=restart))
+    except (FileExistsError, NotADirectoryError, PermissionError) as error:
+        raise stop(f"--data-dir {data_dir} can't be used: {error.strerror}", EXIT_CONFIGURATION) from error

@@ -1,0 +1,110 @@
+"""Reads the messages of `falconq publish` from arguments, files and stdin.
+
+JSON is validated and then passed on as the bytes that were written, so numbers keep every digit. Input is read as a
+stream, and may be larger than memory.
+"""
+
+from __future__ import annotations
+
+import io
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import partial
+
+import msgspec
+
+from falconq_cluster.errors import quoted
+from falconq_cluster.text import decode, utf8_chunks
+
+CHUNK_BYTES = 1024 * 1024
+INDENTED_BYTES_MAX = 16 * 1024 * 1024
+"""No node accepts a larger message, so an indented value that is still open at this size is broken."""
+_STRING = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"')
+_STARTS_LIKE_JSON = re.compile(r'\s*(?:[{"]|\[\s*(?:[-\d"\'{\[]|true|false|null|$))')
+"""An argument such as `[INFO] started` does not match, and is published as text."""
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """A message, and where it was read."""
+
+    where: str
+    value: str | msgspec.Raw
+
+
+def read_argument(argument: str, *, is_text: bool) -> str | msgspec.Raw:
+    """Returns an argument as JSON if it is valid JSON, and as text otherwise. Raises ValueError for broken JSON."""
+    data = argument.encode(errors="surrogateescape")
+    text = decode(data, f"the message {quoted(argument)}")
+    if is_text:
+        return text
+    try:
+        return _json(text.encode(), quoted(text))
+    except ValueError:
+        if _STARTS_LIKE_JSON.match(text):
+            raise
+        return text
+
+
+def read_entries(file: io.BufferedIOBase, source: str, *, is_text: bool) -> Iterator[Entry | None]:
+    """Yields a message for each line that is not blank, and None whenever the next read may have to wait.
+
+    If the first JSON value spans several lines, as in the output of `jq`, then any value may. Otherwise an unfinished
+    line is refused at once. Raises ValueError, which names the line.
+    """
+    pending: list[bytes] = []
+    where, depth, size = source, 0, 0
+    is_indented: bool | None = None
+    for number, line in _lines(file, source):
+        if line is None:
+            yield None
+            continue
+        if not line.strip():
+            continue
+        if not pending:
+            where = f"{source}:{number}"
+        # Decoding each line also drops the byte order marks in the middle of concatenated files.
+        text = decode(line, f"{source}:{number}")
+        if is_text:
+            yield Entry(where, text.rstrip("\r"))
+            continue
+        data = text.encode()
+        if is_indented is None:
+            is_indented = data.lstrip().startswith((b"{", b"[")) and _depth(data) > 0
+        pending.append(data)
+        depth, size = depth + _depth(data) if is_indented else 0, size + len(data)
+        if depth <= 0 or size > INDENTED_BYTES_MAX:
+            yield Entry(where, _json(b"\n".join(pending), where))
+            pending, depth, size = [], 0, 0
+    if pending:
+        yield Entry(where, _json(b"\n".join(pending), where))
+
+
+def _lines(file: io.BufferedIOBase, source: str) -> Iterator[tuple[int, bytes | None]]:
+    """Yields the number and content of each line, and None for the content after each chunk."""
+    rest, first = b"", 1
+    for chunk in utf8_chunks(iter(partial(file.read1, CHUNK_BYTES), b""), source):
+        *lines, rest = (rest + chunk).split(b"\n")
+        yield from enumerate(lines, first)
+        first += len(lines)
+        yield first, None
+    yield first, rest
+
+
+def _depth(line: bytes) -> int:
+    """Returns how many more brackets the line opens than it closes."""
+    bare = _STRING.sub(b"", line)
+    return bare.count(b"{") + bare.count(b"[") - bare.count(b"}") - bare.count(b"]")
+
+
+def _json(data: bytes, where: str) -> msgspec.Raw:
+    """Returns the validated JSON on a single line."""
+    try:
+        value = msgspec.json.decode(data, type=msgspec.Raw)
+        return msgspec.Raw(msgspec.json.format(value, indent=0)) if b"\n" in data else value
+    except RecursionError as error:
+        raise ValueError(f"{where} is nested too deeply") from error
+    except msgspec.DecodeError as error:
+        reason = str(error).removeprefix("JSON is malformed: ").replace("Input data was truncated", "it is incomplete")
+        raise ValueError(f"{where} is not valid JSON: {reason}; pass --text to publish it as text") from error

@@ -1,0 +1,128 @@
+"""`falconq node` works on the data of a stopped node.
+
+A change to the cluster's members or identity must be confirmed by typing the node's name.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from falconq_cluster.cli import verify
+from falconq_cluster.cli.help import App
+from falconq_cluster.cli.output import EXIT_NOTHING, echo, stop
+from falconq_cluster.cli.serve import require_node
+from falconq_cluster.errors import EXIT_CONFIGURATION, ConfigurationError, CorruptionError
+
+app = App(help="Verify, restore or repair the data of a stopped node.")
+app.command()(verify.verify)
+
+DATA_DIR = Path("falconq-data")
+DataDir = Annotated[Path, typer.Option("--data-dir", metavar="DIR", help="Data directory of the stopped node.")]
+
+
+@contextmanager
+def on_stored_data() -> Iterator[None]:
+    """Ends the command with exit code 78 if this machine can't open the data, or the data is unusable."""
+    require_node()
+    try:
+        yield
+    except (ConfigurationError, CorruptionError, OSError) as error:
+        raise stop(str(error), EXIT_CONFIGURATION) from error
+
+
+@app.command()
+def restore(
+    file: Annotated[
+        Path,
+        typer.Argument(metavar="FILE", help="A file from 'falconq cluster backup'.", exists=True, dir_okay=False),
+    ],
+    *,
+    data_dir: Annotated[Path, typer.Option(metavar="DIR", help="An empty data directory.")] = DATA_DIR,
+) -> None:
+    """Restore a backup into an empty data directory, to start a new cluster.
+
+    Examples:
+        falconq node restore cluster.backup --data-dir /var/lib/falconq
+    """
+    with on_stored_data():
+        from falconq_cluster.node import offline
+
+        head = offline.restore_backup(file, data_dir).head
+    echo(
+        f"Restored cluster {head.cluster_id} up to index {head.index} into {data_dir}.",
+        "Start all members, the others empty or restored from the same file. They will form a new cluster.",
+        "Tokens that were revoked after the backup are valid again.",
+    )
+
+
+@app.command()
+def reconfigure(
+    *,
+    members: Annotated[str, typer.Option(metavar="NAMES", help="Comma-separated names of all old and new members.")],
+    data_dir: DataDir = DATA_DIR,
+) -> None:
+    """Add members to a stopped cluster.
+
+    Stop all nodes, run this on each existing one, and then start all members with the new --peers.
+
+    Examples:
+        falconq node reconfigure --members n1,n2,n3,n4,n5 --data-dir /var/lib/falconq
+    """
+    names = tuple(part.partition("=")[0].strip() for part in members.split(",") if part.strip())
+    with on_stored_data():
+        from falconq_cluster.node import offline
+
+        with offline.stopped_node(data_dir) as node:
+            echo(
+                f"{data_dir} holds node {node.node_id}. The members of its cluster will be {', '.join(names)}.",
+                "All nodes must be stopped, and this command must be run on every node that holds data.",
+            )
+            _confirm(node.node_id)
+            report = node.reconfigure(names)
+    echo(f"Node {report.node_id} of cluster {report.cluster_id} now has the members {', '.join(report.members)}.")
+
+
+@app.command()
+def recover(
+    *,
+    sole_survivor: Annotated[
+        bool, typer.Option("--sole-survivor", help="Confirm that no other node's data is left.")
+    ] = False,
+    data_dir: DataDir = DATA_DIR,
+) -> None:
+    """Start a new cluster from this node's data, after a majority lost its disks.
+
+    Examples:
+        falconq node recover --sole-survivor --data-dir /var/lib/falconq
+    """
+    if not sole_survivor:
+        text = "pass --sole-survivor if no other node's data is left; otherwise start that node instead"
+        raise stop(text, EXIT_CONFIGURATION)
+    with on_stored_data():
+        from falconq_cluster.node import offline
+
+        with offline.stopped_node(data_dir) as node:
+            echo(
+                f"{data_dir} holds node {node.node_id}. A new cluster will start from its data.",
+                "Messages that the other nodes acknowledged, but that had not reached this node, are lost.",
+                "Never start another node of the old cluster with its old data. Wipe it first.",
+            )
+            _confirm(node.node_id)
+            report = node.recover(secrets.token_hex(16))
+    echo(
+        f"Kept everything up to index {report.applied_index}, including {report.replayed_count} entries that may not "
+        "have been acknowledged.",
+        "Start all members, the others empty. They will form a new cluster.",
+    )
+
+
+def _confirm(node_id: str) -> None:
+    if typer.prompt(f"Type {node_id} to continue", default="", show_default=False).strip() != node_id:
+        echo("Nothing was changed.")
+        raise typer.Exit(EXIT_NOTHING)

@@ -1,0 +1,54 @@
+"""Options that several commands share."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from falconq_cluster.config.units import SECOND_MS, parse_duration_ms, parse_size
+
+STANDARD_STREAM = Path("-")
+"""This file name stands for stdin or stdout."""
+
+AsJson = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
+Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
+
+
+def duration_option(flag: str, text: str, *, least: float = 0, most: float | None = None, **options: Any) -> Any:
+    """Returns an option that takes a duration such as `5m`. Its value is in seconds, as are `least` and `most`."""
+
+    def parse(value: object) -> float:
+        try:
+            seconds = parse_duration_ms(str(value), unit_ms=SECOND_MS) / SECOND_MS
+        except ValueError as error:
+            raise typer.BadParameter(str(error)) from error
+        return _within(seconds, least, most, "s")
+
+    return typer.Option(flag, help=text, parser=parse, metavar="DURATION", **options)
+
+
+def size_option(flag: str, text: str, *, least: int, most: int | None = None, **options: Any) -> Any:
+    """Returns an option that takes a size such as `64MiB`. Its value is in bytes."""
+
+    def parse(value: object) -> int:
+        try:
+            size = parse_size(str(value))
+        except ValueError as error:
+            raise typer.BadParameter(str(error)) from error
+        return int(_within(size, least, most, " bytes"))
+
+    return typer.Option(flag, help=text, parser=parse, metavar="SIZE", **options)
+
+
+def to_ms(seconds: float | None) -> int | None:
+    return None if seconds is None else round(seconds * SECOND_MS)
+
+
+def _within(value: float, least: float, most: float | None, unit: str) -> float:
+    if value < least:
+        raise typer.BadParameter(f"it must be at least {least}{unit}")
+    if most is not None and value > most:
+        raise typer.BadParameter(f"it must be at most {most}{unit}")
+    return value

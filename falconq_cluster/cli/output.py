@@ -1,0 +1,80 @@
+"""Prints results and errors, and defines the exit codes.
+
+Results go to stdout and everything else goes to stderr. All commands print through this module, which escapes control
+characters: any client can put an escape sequence into a message or a reason, and a terminal would execute it.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+
+import msgspec
+import typer
+
+from falconq_cluster.text import printable
+
+EXIT_NOTHING = 1
+"""There was nothing to deliver, a dry run found changes, or the user declined."""
+EXIT_USAGE = 2
+EXIT_REFUSED = 65
+"""The cluster refused the request, and will refuse it again."""
+EXIT_UNAVAILABLE = 69
+"""No node handled the request in time, and nothing was changed."""
+EXIT_UNKNOWN = 75
+"""The request may have been carried out, or may still be."""
+
+_CONTROL_IN_JSON = re.compile(rb"\x7f|\xc2[\x80-\x9f]")
+"""JSON allows these control characters in strings without an escape."""
+
+
+def echo(*lines: str, err: bool = False) -> None:
+    """Prints each argument as one line."""
+    typer.echo("\n".join(map(printable, lines)), err=err)
+
+
+def warn(text: str) -> None:
+    """Prints an error or a warning on stderr."""
+    typer.echo(f"{typer.style('falconq:', fg='red')} {printable(text)}", err=True)
+
+
+def stop(reason: str, code: int) -> typer.Exit:
+    """Prints why the command fails, and returns the exception that ends it."""
+    warn(reason)
+    return typer.Exit(code)
+
+
+def as_text(value: object) -> str:
+    """Returns a value as compact JSON."""
+    return msgspec.json.encode(value).decode()
+
+
+def print_json(value: object) -> None:
+    """Prints one line of JSON and flushes it, because another program may be waiting for it."""
+    data = _CONTROL_IN_JSON.sub(lambda found: b"\\u%04x" % found[0][-1], msgspec.json.encode(value))
+    sys.stdout.buffer.write(data + b"\n")
+    sys.stdout.buffer.flush()
+
+
+def show(value: object, *, as_json: bool, text: str) -> None:
+    """Prints a result as JSON for a program, or as text for a person."""
+    if as_json:
+        print_json(value)
+    else:
+        echo(text)
+
+
+def counted(count: int, noun: str) -> str:
+    """Returns "1 message" or "2 messages"."""
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
+
+
+def confirm(question: str, *, yes: bool) -> None:
+    """Ends the command unless the user agrees or has passed --yes."""
+    try:
+        is_confirmed = yes or typer.confirm(printable(question), err=True)
+    except typer.Abort:
+        typer.echo(err=True)
+        raise stop("nothing was changed; pass --yes to skip the question", EXIT_NOTHING) from None
+    if not is_confirmed:
+        raise stop("nothing was changed", EXIT_NOTHING)

@@ -1,0 +1,62 @@
+"""Lays out tables as plain text, with one line per row.
+
+Output to a pipe or a file is never cut. On a terminal, only the columns that the caller marks are shortened to fit, so
+numbers, times and ids stay complete.
+"""
+
+from __future__ import annotations
+
+import shutil
+import sys
+from collections.abc import Collection, Iterable, Mapping, Sequence
+
+import typer
+from rich.cells import cell_len, set_cell_size
+
+from falconq_cluster.cli.output import as_text, echo
+from falconq_cluster.text import printable
+
+GAP = "  "
+WIDTH_MIN = 12
+"""A column is not shortened below this width. If the row still doesn't fit, the terminal wraps it."""
+
+
+def terminal_width() -> int | None:
+    """Returns the width of the terminal, or None if stdout is not a terminal."""
+    return shutil.get_terminal_size().columns if sys.stdout.isatty() else None
+
+
+def layout(
+    columns: Sequence[str], rows: Iterable[Sequence[object]], *, width: int | None, shorten: Collection[str] = ()
+) -> list[str]:
+    """Returns the header and the rows. The columns in `shorten` give way, widest first, until lines fit `width`."""
+    cells = [[printable("" if cell is None else str(cell)) for cell in row] for row in (columns, *rows)]
+    widths = [max(map(cell_len, column)) for column in zip(*cells, strict=True)]
+    if width is not None and shorten:
+        flexible = [index for index, name in enumerate(columns) if name in shorten]
+        for index in flexible:
+            widths[index] = min(widths[index], width)
+        for _ in range(sum(widths) + len(GAP) * (len(widths) - 1) - width):
+            widest = max(flexible, key=widths.__getitem__)
+            if widths[widest] > WIDTH_MIN:
+                widths[widest] -= 1
+    return [GAP.join(map(_fit, row, widths)).rstrip() for row in cells]
+
+
+def _fit(cell: str, width: int) -> str:
+    return set_cell_size(cell, width) if cell_len(cell) <= width else set_cell_size(cell, width - 1) + "…"
+
+
+def table(columns: Sequence[str], rows: Iterable[Sequence[object]], *, shorten: Collection[str] = ()) -> None:
+    """Prints a table."""
+    header, *lines = layout(columns, rows, width=terminal_width(), shorten=shorten)
+    typer.secho(header, bold=True)
+    if lines:
+        echo(*lines)
+
+
+def fields(values: Mapping[str, object]) -> None:
+    """Prints one name and its complete value per line."""
+    width = max(map(len, values), default=0)
+    for name, value in values.items():
+        echo(f"{name:<{width}}{GAP}{value if isinstance(value, str) else as_text(value)}")

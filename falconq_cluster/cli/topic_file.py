@@ -1,0 +1,122 @@
+"""Reads and validates the YAML file of `falconq apply`.
+
+The file is read as a tree of nodes, not with `yaml.safe_load`, which would turn the names `010` and `on` into 8 and
+True, read `5:00` as 300, and keep only the last of two equal keys. Settings are validated by the code that a node uses.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+import yaml
+
+from falconq_cluster.cli.values import converted
+from falconq_cluster.config.addresses import check_name
+from falconq_cluster.config.problems import suggestion
+from falconq_cluster.errors import FalconQError, quoted
+from falconq_cluster.gateway.parsing.bodies import read_body
+from falconq_cluster.gateway.parsing.topic_settings import SETTINGS, read_settings
+from falconq_cluster.gateway.routes.consuming.consumer_shapes import ConsumerBody, read_consumer_settings
+
+DEPTH_MAX = 64
+_TAG = "tag:yaml.org,2002:"
+_CONSUMER_EXAMPLE = "{start: latest, leaseMs: 1m}"
+
+
+@dataclass(frozen=True, slots=True)
+class Wanted:
+    """The settings that the file gives to a topic, or to one of its consumers."""
+
+    topic: str
+    consumer: str | None
+    settings: dict[str, Any]
+
+    @property
+    def name(self) -> str:
+        return f"topic {self.topic}" if self.consumer is None else f"consumer {self.topic}/{self.consumer}"
+
+
+def read_topic_file(text: str, source: str) -> list[Wanted]:
+    """Returns each topic followed by its consumers. Raises ValueError, which names `source` and the mistake."""
+    try:
+        documents = [value for node in yaml.compose_all(text, yaml.SafeLoader) if (value := _value(node)) is not None]
+        if len(documents) > 1:
+            raise ValueError("the file has several YAML documents; put all topics into one")
+        return _wanted(documents[0] if documents else None)
+    except yaml.MarkedYAMLError as error:
+        where = f"line {error.problem_mark.line + 1}: " if error.problem_mark else ""
+        raise ValueError(f"{source} is not valid YAML: {where}{error.problem}") from error
+    except yaml.YAMLError as error:
+        raise ValueError(f"{source} is not valid YAML: {' '.join(str(error).split())}") from error
+    except RecursionError as error:
+        raise ValueError(f"{source} is nested too deeply, or has an alias that contains itself") from error
+    except ValueError as error:
+        raise ValueError(f"{source}: {error}") from error
+
+
+def _value(node: yaml.Node) -> Any:
+    """Returns dictionaries, lists, None, and scalars as the text that was typed."""
+    if not node.tag.startswith(_TAG):
+        raise ValueError(f"line {node.start_mark.line + 1} has the tag {quoted(node.tag)}, which is not supported")
+    if isinstance(node, yaml.ScalarNode):
+        return None if node.tag == f"{_TAG}null" else node.value
+    if isinstance(node, yaml.SequenceNode):
+        return [each.value if isinstance(each, yaml.ScalarNode) else _value(each) for each in node.value]
+    merged: dict[str, Any] = {}
+    own, lines = {}, dict[str, int]()
+    for key, child in node.value:
+        line, value = key.start_mark.line + 1, _value(child)
+        if key.tag == f"{_TAG}merge":
+            for each in value if isinstance(value, list) else [value]:
+                merged = _mapping(each, f"the value of << on line {line}") | merged
+        elif not isinstance(key, yaml.ScalarNode):
+            raise ValueError(f"the key on line {line} is not a name")
+        elif key.value in lines:
+            raise ValueError(f"{quoted(key.value)} is on lines {lines[key.value]} and {line}; keep one of them")
+        else:
+            own[key.value], lines[key.value] = value, line
+    return merged | own
+
+
+def _mapping(value: object, what: str, example: str = "{name: value}") -> dict[str, Any]:
+    if value is None or isinstance(value, dict):
+        return dict(value or {})
+    found = quoted(value) if isinstance(value, str) else "a list"
+    raise ValueError(f"{what} must be a mapping such as {example}, not {found}")
+
+
+def _wanted(document: object) -> list[Wanted]:
+    if not isinstance(document, dict) or document.keys() != {"topics"}:
+        raise ValueError("the file must have exactly one top-level key, 'topics'")
+    found = []
+    for topic, given in _mapping(document["topics"], "'topics'", "{orders: {partitions: 4}}").items():
+        settings = _mapping(given, f"topic {topic}", "{partitions: 4}")
+        consumers = _mapping(settings.pop("consumers", None), f"'consumers' of topic {topic}", "{billing: {}}")
+        found.append(_validated(Wanted(topic, None, settings)))
+        for consumer, values in consumers.items():
+            settings = _mapping(values, f"consumer {topic}/{consumer}", _CONSUMER_EXAMPLE)
+            found.append(_validated(Wanted(topic, consumer, settings)))
+    return found
+
+
+def _validated(typed: Wanted) -> Wanted:
+    """Converts the values, and checks everything that does not depend on the state of the cluster."""
+    try:
+        check_name(typed.topic if typed.consumer is None else typed.consumer)
+        settings = converted(typed.settings)
+        body = msgspec.json.encode(settings)
+        if typed.consumer is None:
+            read_settings(body, depth_max=DEPTH_MAX)
+        else:
+            read_consumer_settings(read_body(body, ConsumerBody, depth_max=DEPTH_MAX, example=_CONSUMER_EXAMPLE))
+    except ValueError as error:
+        raise ValueError(f"{typed.name}: {error}") from error
+    except FalconQError as error:
+        reason, name = error.message, str(error.details.get("field"))
+        known = ConsumerBody.__struct_encode_fields__ if typed.consumer else (*SETTINGS, "consumers")
+        if name in typed.settings and name not in known and (hint := suggestion(name, known)):
+            reason = f"{quoted(name)} is not a setting{hint}"
+        raise ValueError(f"{typed.name}: {reason}") from error
+    return Wanted(typed.topic, typed.consumer, settings)

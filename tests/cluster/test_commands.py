@@ -1,0 +1,257 @@
+"""The command line on one real node: files as people save them, values as they type them, and errors in their terms."""
+
+import json
+import os
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from falconq_cluster.cli.main import app
+from falconq_cluster.client import Client
+from tests.cluster.single import single_node
+
+INPUTS = Path(__file__).parents[1] / "inputs"
+TOKEN = "example-token-not-a-secret"
+ORDERS = ['{"order":17}', '{"order":18}']
+NUMBERS = '{"amount":19.90,"rate":0.1234567890123456789012,"count":1e3}'
+
+
+@pytest.fixture(scope="module")
+def url(tmp_path_factory):
+    with single_node(tmp_path_factory.mktemp("node"), token=TOKEN, admin_token_file=INPUTS / "token-bom.txt") as node:
+        yield node.url
+
+
+@pytest.fixture
+def client(url):
+    with Client(url, token=TOKEN) as made:
+        yield made
+
+
+@pytest.fixture
+def falconq(url, monkeypatch):
+    """Runs a command line in the folder of the input files, and checks its exit code."""
+    monkeypatch.chdir(INPUTS)
+    monkeypatch.setenv("FALCONQ_URL", url)
+    monkeypatch.setenv("FALCONQ_TOKEN", TOKEN)
+
+    def run(line, *, code=0, stdin=None, **variables):
+        done = CliRunner().invoke(app, shlex.split(line), input=stdin, env=variables, catch_exceptions=False)
+        assert done.exit_code == code, done.output
+        return done
+
+    return run
+
+
+def piped(line, **options):
+    command = [sys.executable, "-m", "falconq_cluster", *shlex.split(line)]
+    return subprocess.run(command, stderr=subprocess.PIPE, check=False, cwd=INPUTS.parents[1], timeout=60, **options)
+
+
+@pytest.mark.parametrize(
+    ("file", "stored"),
+    [
+        ("numbers.jsonl", [NUMBERS]),
+        ("orders-bom.jsonl", ORDERS),
+        ("orders-utf16.jsonl", ORDERS),
+        ("orders-bom.csv --text", ['"order,name"', '"17,Zoë"']),
+        ("order-indented.json", ORDERS[:1]),
+        ("batch-bom.ndjson --batch", ['"first"', '"second"']),
+    ],
+)
+def test_a_file_is_published_as_it_was_written(falconq, file, stored):
+    topic = file.split()[0]
+    falconq(f"publish {topic} -f {file}")
+    assert falconq(f"replay {topic}").stdout.splitlines() == stored
+
+
+def test_every_command_prints_numbers_as_they_were_typed(falconq):
+    falconq(f"publish digits '{NUMBERS}' '{{\n\"indented\": 1e400\n}}'")
+    for line in ("peek digits", "replay digits", "consume digits a"):
+        assert falconq(line).stdout.splitlines() == [NUMBERS, '{"indented":1e400}']
+    pulled = falconq("pull digits b --lease 2m").stdout
+    assert falconq("ack digits b --reject why", stdin=pulled.encode("utf-16")).stdout == "rejected 1 message\n"
+    assert NUMBERS in pulled
+    for line in ("peek digits --json", "dlq list digits", "dlq list digits --json", "dlq show digits"):
+        assert NUMBERS in falconq(line).stdout
+
+
+def test_a_mistake_in_a_file_or_an_argument_publishes_nothing(falconq):
+    refused = falconq("publish whole -f orders-bom.jsonl -f orders-bad-line.jsonl", code=2)
+    assert "orders-bad-line.jsonl:3 is not valid JSON" in refused.stderr
+    assert "--text" in falconq("""publish whole 1 '{"order": 17'""", code=2).stderr
+    assert "stdin:2 is not UTF-8" in falconq("publish whole --text", stdin=b"a\nZo\xeb\n", code=2).stderr
+    assert (
+        "stdin:1 has the field 'prio'"
+        in falconq("publish whole --batch", stdin='{"message":1,"prio":1}', code=2).stderr
+    )
+    falconq("peek whole", code=65)
+
+
+def test_a_mistake_in_a_pipe_is_reported_with_the_number_that_was_published(falconq):
+    done = piped("publish piped", input=b'1\n\n2\n{"cut": \n3\n', stdout=subprocess.PIPE)
+    assert (done.returncode, done.stdout) == (2, b"published 2 messages\n")
+    assert b"stdin:4 is not valid JSON" in done.stderr
+    assert falconq("replay piped").stdout == "1\n2\n"
+
+
+def test_a_dash_reads_stdin(falconq):
+    assert falconq("publish dash -", stdin='"hi"\n').stdout == "published 1 message\n"
+    falconq("publish dash -f -", stdin='{\n  "a": "}"\n}\n[\n  1\n]\n')
+    falconq("publish dash '[INFO] started' 007")
+    assert falconq("replay dash").stdout.splitlines() == ['"hi"', '{"a":"}"}', "[1]", '"[INFO] started"', '"007"']
+    falconq("apply -f - --dry-run", stdin="topics: {dash: {}}")
+    done = piped("backup check -", input=falconq("cluster backup -").stdout_bytes, stdout=subprocess.PIPE)
+    assert done.stdout.startswith(b"the backup is intact")
+
+
+def test_batch_entries_keep_their_own_options_and_take_the_others_from_flags(falconq, client):
+    falconq("publish entries --batch -H from=flag", stdin='{"message": 1.0, "priority": "high"}\n[{"message": 2}]\n')
+    found = [(each.raw, each.priority, each.headers) for each in client.replay("entries").messages]
+    assert found == [(b"1.0", "high", {"from": "flag"}), (b"2", "low", {"from": "flag"})]
+
+
+def test_apply_keeps_names_as_typed_and_finds_no_changes_afterwards(falconq, client):
+    for file in ("names", "levels", "start", "utf16"):
+        falconq(f"apply -f topics-{file}.yaml --dry-run", code=1)
+        falconq(f"apply -f topics-{file}.yaml --yes")
+        assert falconq(f"apply -f topics-{file}.yaml --dry-run").stdout == "no changes\n"
+    assert {"2026.10", "010", "on", "wide"} <= {each.name for each in client.topics(fresh=True)}
+    assert client.topic("tasks").settings["levels"] == ["0", "1", "2"]
+
+
+def test_apply_takes_units_anchors_and_times_in_any_zone(falconq, client):
+    text = """
+    topics:
+      "null": &shared {leaseMs: 2m, retention: 70d, autoCreateConsumers: no, deadLetterTopic: ""}
+      merged:
+        <<: *shared
+        leaseMs: 600000.0
+        levels: [off, 010]
+        scheduler: {policy: Aged, overdueAfterMs: {off: 1h}}
+        consumers: {1.10: {start: 2026-01-31 13:00:00+01:00}}
+    """
+    falconq("apply -f - --yes", stdin=text)
+    falconq("apply -f - --dry-run", stdin=text)
+    found = client.topic("merged").settings
+    assert (found["leaseMs"], found["retention"]["ms"], found["autoCreateConsumers"]) == (600_000, 6_048_000_000, False)
+    assert found["scheduler"]["overdueAfterMs"] == {"off": 3_600_000}
+    assert client.consumer("merged", "1.10").start == {"time": "2026-01-31T12:00:00.000Z"}
+    assert json.loads(falconq("publish merged x --priority 010 --json").stdout)["priority"] == "010"
+
+
+@pytest.mark.parametrize(
+    ("given", "reason"),
+    [
+        ("topics-twice.yaml", "'jobs' is on lines 2 and 5"),
+        ("topics-minutes.yaml", "leaseMs: '5:00' is not a duration; write milliseconds"),
+        ("topics-typo.yaml", "'partitons' is not a setting; did you mean partitions?"),
+        ("topics-scalar.yaml", "consumer news/reader must be a mapping"),
+        (b"topics: {valid: {}, zero: {partitions: 0}}", "topic zero: "),
+        (b"topics: {valid: {consumers: {c: {leasMs: 1s}}}}", "did you mean leaseMs?"),
+        (b"topics: {valid: {consumers: {c: {start: 2026-01-31 12:00:00}}}}", "with a time zone"),
+        (b"topics: {valid: {}, a b: {}}", "'a b' is not a name"),
+        (b"topics: {valid: {}}\n---\ntopics: {}", "several YAML documents"),
+        (b"topics: &a {valid: *a}", "contains itself"),
+        (b"topics:\n\tvalid: {}", "not valid YAML: line 2"),
+        (b"topics: {valid: {}} # Zo\xeb", "is not UTF-8"),
+        (b"topic: {}", "one top-level key, 'topics'"),
+    ],
+)
+def test_apply_refuses_a_wrong_file_before_it_changes_anything(falconq, client, given, reason):
+    before = client.topics(fresh=True)
+    line, stdin = (f"apply -f {given}", None) if isinstance(given, str) else ("apply -f -", given)
+    for flag in ("--yes", "--dry-run"):
+        assert reason in falconq(f"{line} {flag}", stdin=stdin, code=2).stderr
+    assert client.topics(fresh=True) == before
+
+
+def test_settings_and_flags_take_units_and_lists(falconq, client):
+    created = falconq("topic create units leaseMs=30s retention=7d,2MiB levels=low,mid,high deadLetterTopic=1.10")
+    assert created.stdout == "created topic units\n"
+    assert falconq("""topic set units 'retry={"minMs": "2s", "factor": 1.5}'""").stdout == "updated topic units\n"
+    found = client.topic("units").settings
+    assert (found["leaseMs"], found["levels"], found["deadLetterTopic"]) == (30_000, ["low", "mid", "high"], "1.10")
+    assert (found["retention"]["ms"], found["retention"]["bytes"]) == (604_800_000, 2 << 20)
+    assert (found["retry"]["minMs"], found["retry"]["factor"]) == (2000, 1.5)
+    falconq("publish units now --priority 1")
+    falconq("publish units later --delay 5m --ttl 1h")
+    falconq("consumer create units c start=latest")
+    assert "lag is 1 message\n" in falconq("consumer seek units c 2020-01-31T12:00:00+0100").stdout
+    assert falconq("replay units --from '2020-01-31 12:00:00+00:00'").stdout == '"now"\n'
+    assert falconq("topic purge units --delayed --yes").stdout == "purged 2 messages from topic units\n"
+
+
+@pytest.mark.parametrize(
+    ("line", "code", "reason"),
+    [
+        ("peek nowhere", 65, "there is no topic 'nowhere'; 'falconq topic list'"),
+        ("consume nowhere c", 0, "there is no topic 'nowhere'"),
+        ("pull nowhere c", 1, "there is no topic 'nowhere'"),
+        ("consumer show four nobody", 65, "'falconq consumer list four'"),
+        ("replay four", 65, "choose one with --partition"),
+        ("pull four c --lease 1ms", 65, "--lease (in milliseconds)"),
+        ("publish four x --key ''", 65, "--key"),
+        ("publish four x --priority none", 65, "'none'"),
+        ("publish four -f numbers.jsonl --priority none", 65, "1 of 1 message was not published"),
+        ("publish four x --delay inf", 2, "'inf' is not a duration"),
+        ("publish four x -f numbers.jsonl", 2, "either messages or --file"),
+        ("consumer seek four c yesterday", 2, "write earliest, latest"),
+        ("topic list --url ftp://x", 2, "'ftp://x'"),
+        ("topic set four partitions", 2, "write name=value"),
+        ("topic set four leaseMs=1s leaseMs=2s", 2, "given twice"),
+        ("topic set four retention=7", 2, "needs a unit"),
+        ("ack four c 0.0.00000000000000000000000000000000", 65, "1 of 1 lease could not be acknowledged"),
+        ("ack four c x --nack --release", 2, "only one of --nack"),
+        ("topic delete four", 1, "nothing was changed; pass --yes"),
+        ("token revoke nobody", 65, "'falconq token list'"),
+    ],
+)
+def test_an_error_names_flags_and_commands_and_has_its_exit_code(falconq, client, line, code, reason):
+    client.put_topic("four", {"partitions": 4})
+    assert reason in falconq(line, code=code).stderr
+
+
+def test_a_missing_or_refused_token_is_explained_with_its_variable(falconq):
+    assert "set FALCONQ_TOKEN or" in falconq("topic list", code=65, FALCONQ_TOKEN="").stderr
+    assert "the token from FALCONQ_TOKEN:" in falconq("publish t -f numbers.jsonl", code=65, FALCONQ_TOKEN="x").stderr
+    falconq("topic list", FALCONQ_TOKEN="", FALCONQ_TOKEN_FILE="token-bom.txt")
+
+
+def test_consume_warns_when_its_reader_has_left_and_keeps_what_it_could_not_write(falconq):
+    falconq("publish head 1 2")
+    reading, writing = os.pipe()
+    os.close(reading)
+    with os.fdopen(writing, "wb") as closed:
+        done = piped("consume head c", stdout=closed)
+    assert (done.returncode, b"use --max or 'peek'" in done.stderr) == (1, True), done.stderr
+    assert falconq("consume head c").stdout == "1\n2\n"
+
+
+def test_no_command_prints_control_characters_from_other_clients(falconq, client):
+    hostile = "\x1b]0;title\x07\x9b2J\n"
+    client.publish("hostile", hostile, headers={"note": "\x9b2J"}, partition_key=hostile)
+    client.pull("hostile", "c")[0].reject(hostile)
+    for line in ("dlq list hostile", "dlq show hostile", "dlq show hostile --json", "peek hostile"):
+        printed = falconq(line).stdout
+        assert "title" in printed
+        assert all(each.isprintable() for each in printed.split("\n"))
+    assert json.loads(printed) == hostile
+
+
+def test_a_table_in_a_pipe_has_complete_values(falconq):
+    falconq(f"topic create {'long' * 47}")
+    assert "long" * 47 in falconq("topic ls", COLUMNS="40").stdout.split()
+
+
+def test_a_shell_completes_topics_and_consumers(falconq, client):
+    client.put_topic("completed")
+    client.put_consumer("completed", "billing")
+    for typed, offered in (("peek compl", "completed"), ("consumer pause completed b", "billing")):
+        variables = {"COMP_WORDS": f"falconq {typed}", "COMP_CWORD": str(len(typed.split()))}
+        assert falconq("", _FALCONQ_COMPLETE="complete_bash", **variables).stdout.split() == [offered]
+    assert falconq("", _FALCONQ_COMPLETE="complete_bash", FALCONQ_TOKEN="wrong", **variables).output.split() == []
