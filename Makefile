@@ -10,8 +10,8 @@ JOBS ?= $(shell expr $$(nproc) + 1)
 QUICK := tests/unit/machine tests/unit/broker tests/unit/test_architecture.py tests/sim/test_stories.py
 
 .DEFAULT_GOAL := help
-.PHONY: help run test quick prove fuzz chaos power-loss soak stress overload bench bench-compare growth costs lint format site audit clean
-.PHONY: interpreters celery-suites celery-kills bench-client
+.PHONY: help run test quick prove fuzz chaos power-loss soak stress bench bench-compare lint format site audit clean
+.PHONY: interpreters celery-suites celery-kills
 
 help: ## What can be made
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST)
@@ -60,9 +60,6 @@ celery-suites: $(VENV)/.installed ## The integration tests that kombu and Celery
 celery-kills: $(VENV)/.installed ## 10,000 Celery tasks while a worker and two leaders are killed
 	TASKS=10000 $(BIN)/python -m pytest -q -s tests/cluster/test_celery_kills.py
 
-bench-client: $(VENV)/.installed ## The Python client beside wrk; a minute
-	$(BIN)/python -m bench.client $(ARGS)
-
 prove: $(VENV)/.installed ## The simulation for SECONDS (default an hour): the kept seeds, then those from FROM on
 	$(BIN)/python -m tests.sim --kept --seeds $(or $(FROM),5000000)-$$(( $(or $(FROM),5000000) + 1000000 )) --jobs 2 --seconds $(or $(SECONDS),3600)
 
@@ -84,25 +81,11 @@ soak: $(VENV)/.installed ## A mixed load of all features for SECONDS (default 60
 stress: $(VENV)/.installed ## 80 % of the highest rate for SECONDS (default an hour) while leaders are killed, into build/stress
 	$(BIN)/python -m tests.stress --seconds $(or $(SECONDS),3600) $(ARGS)
 
-overload: $(VENV)/.installed ## Four times the saturating load beside 3,000 slow clients, for docs/quotas.md; four minutes
-	$(BIN)/python -m bench.overload batches --limits 0 16 16 16 --write $(ARGS)
-	$(BIN)/python -m bench.overload singles --write $(ARGS)
+bench: $(VENV)/.installed ## Speed beside NATS and RabbitMQ, if installed; ARGS=growth or ARGS=overload for the others; needs wrk
+	$(BIN)/python -m bench $(ARGS)
 
-bench: $(VENV)/.installed ## Three nodes in turns with other servers, if installed, into docs/performance.md; ten minutes, needs wrk
-	$(BIN)/python -m bench.peers --write $(ARGS)
-
-bench-compare: $(VENV)/.installed ## Processor time per message of the commit REV and of this tree, in pairs; needs wrk
-	$(BIN)/python -m bench.compare $(REV) $(ARGS)
-
-growth: $(VENV)/.installed ## How cost grows and what overload does, before and after, into docs/performance.md; ten minutes
-	$(BIN)/python -m bench.growth --write $(ARGS)
-
-costs: $(VENV)/.installed ## What a node needs to start, when idle and for each message, into docs/costs.md; needs wrk
-	$(BIN)/python -m bench.costs --write $(ARGS)
-
-.PHONY: bench-watching
-bench-watching: $(VENV)/.installed ## What metrics, traces, dashboards and large scrapes cost; five minutes, needs wrk and chromium
-	$(BIN)/python -m bench.watching $(ARGS)
+bench-compare: $(VENV)/.installed ## Speed of this tree and of the revision REV, in turns; needs wrk
+	$(BIN)/python -m bench --against $(REV) --peers $(ARGS)
 
 lint: $(VENV)/.installed ## Style and types
 	$(BIN)/ruff check .

@@ -1,72 +1,91 @@
-"""Processor time per message of two commits, measured in pairs: `make bench-compare REV=COMMIT`.
+"""Measures servers in turns, and shows their medians side by side.
 
-Rules:
-- Both run on the same machine, in turns, with the same load; what else runs there slows both.
-- The figure is processor time of all threads of a node for each message, from `/proc`: waiting is not counted.
+Each turn starts new servers in a new directory, which then have the machine to themselves.
 """
 
 from __future__ import annotations
 
-import argparse
+import os
+import platform
+import re
 import statistics
-import subprocess
 import sys
 import tempfile
 from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
+from typing import TypeVar
 
-from bench.peers.falconq import CONSUME, FOLLOWER, ROOT, FalconQ
-from bench.peers.servers import BATCHES, PUBLISH, PULL
+from bench.servers import BATCHES, FAILOVER, PUBLISH, SEQUENTIAL, Figures, Servers
 
-WARM_UP_S = 1
+S = TypeVar("S", bound=Servers)
+Results = dict[str, dict[str, list[Figures]]]
+"""Server -> work -> the figures of each turn."""
 
-Figures = dict[tuple[str, str], list[float]]
-"""(load, role of the node that was asked or not) -> microseconds per message, by run."""
+WARM_UP_S = 1.0
+LATENCIES = ((SEQUENTIAL, "p50"), (PUBLISH, "p50"), (PUBLISH, "p99"), (BATCHES, "p50"), (BATCHES, "p99"))
 
 
-def measure(tree: Path, seconds: int, figures: Figures) -> None:
-    with tempfile.TemporaryDirectory() as folder:
-        nodes = FalconQ(Path(folder), tree)
+@contextmanager
+def running(make: Callable[[Path], S]) -> Iterator[S]:
+    with tempfile.TemporaryDirectory(prefix="falconq-bench-", ignore_cleanup_errors=True) as directory:
+        servers = make(Path(directory))
         try:
-            nodes.start()
-            works = nodes.works()
-            for what in (PUBLISH, BATCHES, PULL, CONSUME):
+            servers.start()
+            yield servers
+        finally:
+            servers.stop()
+
+
+def measure(kinds: Mapping[str, Callable[[Path], Servers]], rounds: int, seconds: float, only: str) -> Results:
+    """Runs the works whose titles match the regular expression `only`."""
+    results: Results = defaultdict(lambda: defaultdict(list))
+    for number in range(1, rounds + 1):
+        for name, make in kinds.items():
+            with running(make) as servers:
+                found = results[f"{name} {servers.release()}"]
+                works = servers.works()
                 works[PUBLISH](WARM_UP_S)
-                for member, through in ((nodes.leader, ""), (nodes.follower, FOLLOWER)):
-                    before = {name: nodes.busy_s(name) for name in nodes.processes}
-                    count = works[what + through](seconds).count
-                    each_us = {name: 1e6 * (nodes.busy_s(name) - spent) / count for name, spent in before.items()}
-                    work = f"{what}{through or ', through the leader'}"
-                    figures[work, "that node"].append(each_us[str(member)])
-                    figures[work, "all three"].append(sum(each_us.values()))
-        finally:
-            nodes.stop()
+                for title, work in works.items():
+                    if re.search(only, title):
+                        found[title].append(servers.measure(work, seconds))
+                        figures = " ".join(f"{key} {shown(value)}" for key, value in found[title][-1].items())
+                        print(f"{number}/{rounds} {name}: {title}: {figures}", file=sys.stderr, flush=True)
+                if re.search(only, FAILOVER):
+                    found[FAILOVER].append({"pause": servers.fail_over()})
+    return results
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
-    parser.add_argument("revision")
-    parser.add_argument("--runs", type=int, default=3)
-    parser.add_argument("--seconds", type=int, default=4)
-    arguments = parser.parse_args()
-    with tempfile.TemporaryDirectory() as folder:
-        other = Path(folder) / "tree"
-        worktree = ["git", "worktree"]
-        subprocess.run([*worktree, "add", "--detach", "-q", str(other), arguments.revision], cwd=ROOT, check=True)
-        try:
-            figures: dict[str, Figures] = {"then": defaultdict(list), "now": defaultdict(list)}
-            for run in range(arguments.runs):
-                for name, tree in (("then", other), ("now", ROOT)):
-                    print(f"run {run + 1} of {arguments.runs}: {name}", file=sys.stderr, flush=True)
-                    measure(tree, arguments.seconds, figures[name])
-        finally:
-            subprocess.run([*worktree, "remove", "--force", str(other)], cwd=ROOT, check=True)
-    print(f"| processor time per message, median of {arguments.runs} | {arguments.revision} | now | ratio |")
-    print("|---|---:|---:|---:|")
-    for key, now in figures["now"].items():
-        before, after = statistics.median(figures["then"][key]), statistics.median(now)
-        print(f"| {key[0]}: {key[1]} | {before:.1f} µs | {after:.1f} µs | {before / after:.1f} |")
+def shown(value: float) -> str:
+    """Formats a figure with three digits, or with all that stand before the point."""
+    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
 
 
-if __name__ == "__main__":
-    main()
+def table(title: str, results: Results, rows: Sequence[tuple[str, str, str]]) -> str:
+    """Returns Markdown with a column per server. A row is (label, work, figure); what a server lacks stays empty."""
+    lines = [f"| {title} | {' | '.join(results)} |", f"|---|{'---:|' * len(results)}"]
+    for label, work, key in rows:
+        turns = [[figures[key] for figures in found.get(work, ())] for found in results.values()]
+        if any(turns):
+            lines.append(
+                f"| {label} | {' | '.join(shown(statistics.median(each)) if each else '' for each in turns)} |"
+            )
+    return "\n".join(lines)
+
+
+def report(results: Results) -> str:
+    works = [work for work in next(iter(results.values())) if work != FAILOVER]
+    latencies = [(f"{work}, {key}", work, key) for work, key in LATENCIES]
+    tables = (
+        table("messages per second", results, [(work, work, "rate") for work in works]),
+        table("CPU of all servers per message, µs", results, [(work, work, "cost") for work in works]),
+        table("milliseconds", results, [*latencies, (FAILOVER, FAILOVER, "pause")]),
+    )
+    return "\n\n".join(tables)
+
+
+def machine() -> str:
+    model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
+    cores = f"{os.cpu_count()} cores" + (f" ({model[1]})" if model else "")
+    return f"{cores}, Python {platform.python_version()}, load average {os.getloadavg()[0]:.1f}"

@@ -9,8 +9,8 @@ import socket
 from collections.abc import Sequence
 from typing import Any
 
-from bench.peers.servers import MEMBERS, TAKEN
-from bench.peers.wires import Taker, Wired, dial
+from bench.servers import MEMBERS, TAKEN
+from bench.wires import Taker, Wired, dial
 from tests.cluster.processes import free_ports
 
 REPLY = re.compile(rb" (\$JS\.ACK\.\S+) \d+\r\n")
@@ -77,8 +77,7 @@ class NatsWire(Taker):
 class Nats(Wired):
     """Three servers with JetStream."""
 
-    title, program, version = "NATS JetStream R3", "nats-server", ("-v",)
-    acknowledged = "written by a majority, in the page cache; synced by a timer"
+    program, version = "nats-server", ("-v",)
 
     def start(self) -> None:
         ports = free_ports(2 * len(MEMBERS))

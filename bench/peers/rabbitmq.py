@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import socket
 import struct
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from bench.peers.servers import MEMBERS, MESSAGE_BYTES, TAKEN
-from bench.peers.wires import Taker, Wired, dial, received
+from bench.load import celery_works
+from bench.servers import MEMBERS, MESSAGE_BYTES, TAKEN, Load
+from bench.wires import Taker, Wired, dial, received
 from tests.cluster.processes import free_ports
 
-HOME = Path("/usr/lib/rabbitmq")
-"""As Debian has it. The commands on the path would change the user."""
 QUEUE = b"\x05bench"
 METHOD, HEADER, BODY = 1, 2, 3
 ACK = 60 << 16 | 80
@@ -101,13 +101,21 @@ class RabbitWire(Taker):
 class Rabbit(Wired):
     """Three nodes that find each other, with a port mapper of their own."""
 
-    title, program = "RabbitMQ quorum queue", str(HOME / "bin" / "rabbitmq-server")
-    acknowledged = "synced on a majority"
+    program = "rabbitmq-server"
 
-    @classmethod
-    def release(cls) -> str | None:
-        """By the name of its folder: its own commands would leave a port mapper behind."""
-        return next((folder.name.partition("-")[2] for folder in HOME.glob("lib/rabbitmq_server-*")), None)
+    @property
+    def _scripts(self) -> Path:
+        """The folder of the real scripts. Those on the path are wrappers, and Debian's change the user."""
+        wrapper = Path(shutil.which(self.program) or "").resolve()
+        debian = Path("/usr/lib/rabbitmq/bin")
+        return (debian / self.program).resolve().parent if wrapper.is_relative_to("/usr") else wrapper.parent
+
+    def release(self) -> str:
+        """Reads the version from a file name, because RabbitMQ's commands would leave a port mapper behind."""
+        return next(self._scripts.parent.glob("plugins/rabbit-*")).name.removeprefix("rabbit-").removesuffix(".ez")
+
+    def works(self) -> Mapping[str, Callable[[float], Load]]:
+        return {**super().works(), **celery_works(f"amqp://127.0.0.1:{self._ports[self.leader]}//", self.directory)}
 
     def start(self) -> None:
         mapper, *ports = free_ports(1 + 2 * len(MEMBERS))
@@ -148,13 +156,13 @@ class Rabbit(Wired):
             "SERVER_START_ARGS": "-noinput",
         }
         named = {f"RABBITMQ_{name}": value for name, value in settings.items()}
-        self.spawn(str(member), self.program, **self._environment, **named)
+        self.spawn(str(member), str(self._scripts / self.program), **self._environment, **named)
 
     def connect(self, member: int) -> RabbitWire:
         return RabbitWire(dial(self._ports[member]))
 
     def _control(self, *words: str) -> str:
-        command = [str(HOME / "bin" / "rabbitmqctl"), "--node", "r0@localhost", "--quiet", *words]
+        command = [str(self._scripts / "rabbitmqctl"), "--node", "r0@localhost", "--quiet", *words]
         done = subprocess.run(command, env=os.environ | self._environment, capture_output=True, text=True, check=False)
         if done.returncode:
             raise OSError(done.stdout + done.stderr)

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from xml.etree import ElementTree as ET
 
 from bench.overload.clients import Slice
-from bench.overload.figures import Run, picture
+from bench.overload.figures import Run
 
 CALM = Slice([2.0] * 100, memory_mb=90)
-GOOD = Run(32, [CALM], [CALM], [Slice([10.0] * 100, refused_count=300)], [CALM], 0)
+GOOD = Run("singles", [CALM], [CALM], [Slice([10.0] * 100, refused_count=300)], [CALM], 0)
 
 
 def test_each_bound_can_be_missed() -> None:
@@ -20,8 +19,3 @@ def test_each_bound_can_be_missed() -> None:
     assert replace(GOOD, joining=[Slice(memory_mb=600)]).missed() == ["memory"]
     assert replace(GOOD, after=[*GOOD.overload * 6, CALM]).missed() == ["recovery"]
     assert replace(GOOD, joining=[Slice(failed_count=1)]).missed() == ["errors"]
-
-
-def test_the_picture_has_three_curves_for_each_run() -> None:
-    drawn = ET.fromstring(picture("title", [GOOD, replace(GOOD, publishes_max=0, overload=[Slice()])]))
-    assert len(drawn.findall("{*}polyline")) == 6

@@ -5,56 +5,14 @@ from __future__ import annotations
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
-from xml.etree import ElementTree as ET
 
 import pytest
 
-from bench.peers.figures import COLUMNS, beside, by_role, clients, medians, picture
+from bench.compare import report
 from bench.peers.nats import NatsWire
 from bench.peers.rabbitmq import PROPERTIES, RabbitWire, frame, method
-from bench.peers.redis import RedisWire
-from bench.peers.servers import BATCHES, FAILOVER, PUBLISH, PULL, TAKEN, Figures
-from bench.peers.wires import Taker
-
-RATES = (9000.0, 25000.0, 24000.0)
-OURS = {
-    PUBLISH: [
-        {"rate": rate, "p50": 5.0, "p99": 12.34, "cost": 55.5, "client": 8.0} for rate in (9000.0, 25000.0, 24000.0)
-    ],
-    BATCHES: [{"rate": 150000.0, "p50": 9.0, "p99": 20.0, "cost": 6.0, "client": 1.0}],
-    PULL: [{"rate": 110000.0, "p50": 9.0, "p99": 20.0, "cost": 9.0, "client": 1.0}],
-    FAILOVER: [{"pause": 79.4}],
-}
-WITHOUT_A_QUEUE = {name: figures for name, figures in OURS.items() if name != PULL}
-
-
-@pytest.fixture
-def servers() -> dict[str, dict[str, Figures]]:
-    return {"ours": medians(OURS), "other": medians(WITHOUT_A_QUEUE)}
-
-
-def test_the_table_has_the_median_of_each_figure_and_an_empty_cell_for_what_a_server_can_not_do(
-    servers: dict[str, dict[str, Figures]],
-) -> None:
-    lines = beside(servers).splitlines()
-    assert lines[2] == "| ours | 24,000 | 5 | 12.3 | 55.5 | 150,000 | 6 | 110,000 | 9 | 79.4 |"
-    assert lines[3] == "| other | 24,000 | 5 | 12.3 | 55.5 | 150,000 | 6 |  |  | 79.4 |"
-    assert len({line.count("|") for line in lines}) == 1
-    assert clients(servers).endswith("ours 8, other 8.")
-
-
-def test_a_follower_stands_beside_the_leader() -> None:
-    found = medians({"publish": OURS[PUBLISH], "publish, too": OURS[PULL]})
-    lines = by_role(found, {"publish": "one each"}, ", too").splitlines()
-    assert lines[2] == "| one each | 24,000 | 110,000 | 5 | 9 | 12.3 | 20 | 55.5 | 9 |  |  |"
-    assert len({line.count("|") for line in lines}) == 1
-
-
-def test_the_picture_has_a_bar_for_each_figure_that_a_server_has(servers: dict[str, dict[str, Figures]]) -> None:
-    drawn = ET.fromstring(picture(servers, ours="ours"))
-    bars = drawn.findall("{*}rect")[1:]
-    assert len(bars) == 2 * sum(bool(column.drawn) for column in COLUMNS) - 1
-    assert max(float(bar.attrib["width"]) for bar in bars) < float(drawn.attrib["viewBox"].split()[2])
+from bench.servers import PUBLISH, PULL, TAKEN
+from bench.wires import Taker
 
 
 @contextmanager
@@ -78,13 +36,11 @@ def in_pieces(data: bytes, size: int) -> Iterator[bytes]:
     return (data[start : start + size] for start in range(0, len(data), size))
 
 
-GREETINGS = {NatsWire: b"INFO {}\r\nPONG\r\n", RabbitWire: 5 * method(0, 10, 30, bytes(8)), RedisWire: b""}
+GREETINGS = {NatsWire: b"INFO {}\r\nPONG\r\n", RabbitWire: 5 * method(0, 10, 30, bytes(8))}
 SIX_ACKNOWLEDGEMENTS = {
     NatsWire: 6 * b'MSG i 1 26\r\n{"stream":"bench","seq":7}\r\n',
     # The second one stands for the messages 2 to 5.
     RabbitWire: b"".join(method(1, 60, 80, bytes((0, 0, 0, 0, 0, 0, 0, tag, tag == 5))) for tag in (1, 5, 6)),
-    # A zero says that no replica has it in time.
-    RedisWire: 5 * b"$15\r\n1700000000000-0\r\n:1\r\n" + b":0\r\n:2\r\n",
 }
 DELIVERIES = {
     # What delivers a message, and what the acknowledgement of a hundred begins with.
@@ -93,7 +49,6 @@ DELIVERIES = {
         method(1, 60, 60, b"\3tag") + frame(2, 1, PROPERTIES) + frame(3, 1, b"text"),
         method(1, 60, 80, bytes((0, 0, 0, 0, 0, 0, 0, TAKEN, 1))),
     ),
-    RedisWire: (b"*2\r\n$15\r\n1700000000000-0\r\n*2\r\n$1\r\nm\r\n$4\r\ntext\r\n", b"XACK"),
 }
 SIZES = (1, 7, 64, 100_000)
 
@@ -114,3 +69,9 @@ def test_deliveries_are_counted_and_a_hundred_of_them_acknowledged(kind: type[Ta
         assert acknowledgement not in said(server)
         assert wire.take(delivery) == 1
         assert acknowledgement in said(server)
+
+
+def test_a_table_has_the_median_of_each_figure_and_an_empty_cell_for_what_a_server_lacks():
+    turns = [{"rate": rate, "cost": 55.55, "p50": 5, "p99": 12} for rate in (9000, 25000, 24000)]
+    lines = report({"ours": {PUBLISH: turns, PULL: turns[:1]}, "other": {PUBLISH: turns[1:2]}}).splitlines()
+    assert lines[2:4] == [f"| {PUBLISH} | 24,000 | 25,000 |", f"| {PULL} | 9,000 |  |"]

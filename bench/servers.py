@@ -1,16 +1,10 @@
-"""Servers of one kind on this machine, and what they are measured by.
-
-What lives here: how any of them are started, ended and accounted for, and the names of the measurements.
-Rules: each process is started here, in a session of its own, and ended by its id; none outlives the run. Processor time
-is that of all servers and their children.
-"""
+"""Starts, measures and stops three servers of one kind. No process outlives the run."""
 
 from __future__ import annotations
 
 import os
 import random
 import re
-import shutil
 import signal
 import string
 import subprocess
@@ -23,17 +17,20 @@ from typing import ClassVar, TypeVar
 
 T = TypeVar("T")
 
-PUBLISH, BATCHES, PULL, FAILOVER = "publish", "batches", "pull", "failover"
+PUBLISH, SEQUENTIAL = "single publishes, 64 connections", "one publish after the other"
+BATCHES, PULL = "batches of 500", "pull 100 and acknowledge"
+CELERY_SEND, CELERY_WORK = "Celery `delay()`", "Celery tasks at prefetch 1"
+FAILOVER = "from a killed leader to the next publish"
 CONNECTIONS, BATCH_CONNECTIONS = 64, 4
 MESSAGE_BYTES, BATCH, TAKEN = 256, 500, 100
 """Size of a message, messages in a batch, and messages that are taken and acknowledged together."""
 MEMBERS = (0, 1, 2)
 READY_S = 90.0
 PAUSE_S = 0.05
+QUIET_S, LOOK_S, QUIET_SHARE = 3.0, 0.2, 0.2
 
 Figures = dict[str, float]
-"""`rate`: messages a second. `p50`, `p99`: ms of a request. `cost`, `client`: us of processor time that all servers and
-the client needed for a message. `pause`: ms."""
+"""`rate`: messages per second. `p50`, `p99`: ms per request. `cost`: µs of all servers per message. `pause`: ms."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,23 +47,17 @@ class Load:
 class Servers(ABC):
     """Three members, numbered from 0."""
 
-    title: ClassVar[str]
     program: ClassVar[str]
     """What is on the path if it is installed; with `version`, it says which one it is."""
     version: ClassVar[Sequence[str]] = ("--version",)
-    acknowledged: ClassVar[str]
-    """Where a message is when its publisher has its answer."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
 
-    @classmethod
-    def release(cls) -> str | None:
-        """The installed version; None if there is none."""
-        if shutil.which(cls.program) is None:
-            return None
-        said = subprocess.run([cls.program, *cls.version], capture_output=True, text=True, check=False)
+    def release(self) -> str:
+        """Returns the installed version."""
+        said = subprocess.run([self.program, *self.version], capture_output=True, text=True, check=False)
         found = re.search(r"\d+\.\d+\.\d+", said.stdout + said.stderr)
         return found[0] if found else "?"
 
@@ -83,11 +74,14 @@ class Servers(ABC):
         """Kills the leader. Milliseconds until a publish that began after it is acknowledged."""
 
     def measure(self, work: Callable[[float], Load], seconds: float) -> Figures:
-        before, before_us = self.busy_s(), sum(os.times()[:4])
+        """Runs the work once the servers have finished compacting, so that it does not pay for the previous one."""
+        deadline, before = time.monotonic() + QUIET_S, -1.0
+        while (busy := self.busy_s()) - before > QUIET_SHARE * LOOK_S and time.monotonic() < deadline:
+            before = busy
+            time.sleep(LOOK_S)
         load = work(seconds)
-        costs = {"cost": self.busy_s() - before, "client": sum(os.times()[:4]) - before_us}
-        each_us = {name: 1e6 * spent / load.count for name, spent in costs.items()}
-        return {"rate": load.count / load.seconds, "p50": load.p50_ms, "p99": load.p99_ms} | each_us
+        cost_us = 1e6 * (self.busy_s() - busy) / load.count
+        return {"rate": load.count / load.seconds, "p50": load.p50_ms, "p99": load.p99_ms, "cost": cost_us}
 
     # Processes.
 
@@ -113,9 +107,9 @@ class Servers(ABC):
             process.wait()
         self.processes.clear()
 
-    def busy_s(self, *names: str) -> float:
-        """Processor time of these servers, or of all, so far."""
-        sessions = {self.processes[name].pid for name in names or self.processes}
+    def busy_s(self) -> float:
+        """Returns the CPU time of all servers and their children so far."""
+        sessions = {process.pid for process in self.processes.values()}
         ticks = 0
         for file in Path("/proc").glob("[0-9]*/stat"):
             try:
@@ -139,7 +133,7 @@ class Servers(ABC):
             if found is not None and found is not False:
                 return found
             if time.monotonic() > deadline:
-                raise TimeoutError(f"{self.title}: waited {READY_S:.0f} s for {what}: {last}")
+                raise TimeoutError(f"{type(self).__name__}: waited {READY_S:.0f} s for {what}: {last}")
             time.sleep(PAUSE_S)
 
 

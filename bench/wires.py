@@ -1,9 +1,4 @@
-"""Clients that cost so little that they do not measure themselves.
-
-What lives here: connections whose frames are made by hand before the clock runs, and three loads over them.
-Rules: nothing is decoded beyond what tells how many messages were acknowledged or delivered. A load without any answer
-for ten seconds fails.
-"""
+"""Minimal clients for other brokers. They send prepared frames and decode only counts, so that they cost little."""
 
 from __future__ import annotations
 
@@ -16,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import ClassVar
 
-from bench.peers.servers import (
+from bench.servers import (
     BATCH,
     BATCH_CONNECTIONS,
     BATCHES,
@@ -24,6 +19,7 @@ from bench.peers.servers import (
     MEMBERS,
     PUBLISH,
     PULL,
+    SEQUENTIAL,
     Load,
     Servers,
     texts,
@@ -50,8 +46,6 @@ class Wire(ABC):
 
     acknowledgement: ClassVar[tuple[bytes, ...]]
     """What stands once in the answer for each acknowledged publish; all of one length."""
-    is_answered_once: ClassVar[bool] = False
-    """Whether publishes that are sent together are acknowledged by one answer."""
 
     def __init__(self, connection: socket.socket) -> None:
         self.socket = connection
@@ -93,7 +87,7 @@ class _Turn:
     def __init__(self, wire: Wire, messages: Sequence[str]) -> None:
         self.wire = wire
         self._frames = wire.publishes(messages)
-        self._answers = 1 if wire.is_answered_once else len(messages)
+        self._answers = len(messages)
         self.left = 0
         self.sent = 0.0
 
@@ -215,6 +209,7 @@ class Wired(Servers):
     def works(self) -> Mapping[str, Callable[[float], Load]]:
         return {
             PUBLISH: lambda seconds: self._publish(CONNECTIONS, 1, seconds),
+            SEQUENTIAL: lambda seconds: self._publish(1, 1, seconds),
             BATCHES: lambda seconds: self._publish(BATCH_CONNECTIONS, BATCH, seconds),
             PULL: lambda seconds: take([self.connect(self.leader)], self.stored, seconds),
         }

@@ -1,0 +1,70 @@
+"""The project's benchmarks: `python -m bench --help`. Reports go to stdout and to build/bench/."""
+
+from __future__ import annotations
+
+import argparse
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+from bench import compare, growth
+from bench.falconq import ROOT, FalconQ
+from bench.overload import run as overload
+from bench.peers.nats import Nats
+from bench.peers.rabbitmq import Rabbit
+from bench.servers import Servers
+from falconq_cluster.node.open_files import raise_limit
+
+PEERS = {"NATS": Nats, "RabbitMQ": Rabbit}
+
+
+def speed(options: argparse.Namespace) -> str:
+    kinds: dict[str, Callable[[Path], Servers]] = {"FalconQ": FalconQ}
+    with tempfile.TemporaryDirectory() as tree:
+        if options.against:
+            archive = subprocess.check_output(["git", "archive", options.against, "falconq_cluster"], cwd=ROOT)
+            subprocess.run(["tar", "-xC", tree], input=archive, check=True)
+            kinds["earlier"] = partial(FalconQ, tree=Path(tree))
+        for name in options.peers:
+            if shutil.which(PEERS[name].program):
+                kinds[name] = PEERS[name]
+            else:
+                print(f"{name} is left out, because {PEERS[name].program} is not on the path.", file=sys.stderr)
+        return compare.report(compare.measure(kinds, options.rounds, options.seconds, options.only))
+
+
+BENCHMARKS: dict[str, Callable[[argparse.Namespace], str]] = {
+    "speed": speed,
+    "growth": lambda options: "\n".join(growth.measure(options.rounds, options.seconds)),
+    "overload": lambda options: "\n".join(overload.measure(4 * options.seconds)),
+}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m bench", description="Measures three nodes on this machine.")
+    parser.add_argument("benchmark", nargs="?", choices=BENCHMARKS, default="speed")
+    parser.add_argument("--against", metavar="REVISION", help="also measure this revision of the repository")
+    parser.add_argument("--peers", nargs="*", choices=PEERS, default=list(PEERS), help="other brokers, if installed")
+    parser.add_argument("--only", default="", metavar="PATTERN", help="only the works whose titles match")
+    parser.add_argument("--seconds", type=int, default=2, help="length of each measurement")
+    parser.add_argument("--rounds", type=int, default=3)
+    options = parser.parse_args()
+    if shutil.which("wrk") is None:
+        parser.error("wrk is needed to generate the load.")
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    raise_limit()
+    head = f"{compare.machine()}; {options.rounds} turns of {options.seconds} s."
+    text = f"{head}\n\n{BENCHMARKS[options.benchmark](options)}\n"
+    print(text)
+    target = ROOT / "build" / "bench"
+    target.mkdir(parents=True, exist_ok=True)
+    (target / f"{options.benchmark}.md").write_text(text)
+
+
+if __name__ == "__main__":
+    main()

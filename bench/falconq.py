@@ -1,0 +1,134 @@
+"""Three nodes of FalconQ Cluster, from this tree or an earlier one, and the loads that they are measured under."""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from urllib.request import urlopen
+from uuid import uuid4
+
+from bench.load import HttpWire, celery_works, post, request, wrk
+from bench.servers import (
+    BATCH,
+    BATCH_CONNECTIONS,
+    BATCHES,
+    CONNECTIONS,
+    MEMBERS,
+    PUBLISH,
+    PULL,
+    SEQUENTIAL,
+    TAKEN,
+    Load,
+    Servers,
+    texts,
+)
+from bench.wires import dial, fail_over
+from tests.cluster.processes import free_ports, node_environment
+
+ROOT = Path(__file__).parents[1]
+MESSAGES = "/v1/topics/bench/messages"
+DELIVERED = re.compile(r"^falconq_delivered_messages_total\S* (\S+)$", re.MULTILINE)
+TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00"
+PLAIN, PULL_ONE = "everyday publish: plain", "pull one and acknowledge, 32 workers"
+SHAPES = {
+    PLAIN: ("plain", 1),
+    "behind a proxy": ("proxied", 1),
+    "with message headers": ("headers", 1),
+    "with `traceparent`": ("traced", 1),
+    "with `Idempotency-Key`": ("keyed", 1),
+    "with all four": ("all", 1),
+    "delayed": ("delayed", 1),
+    "to 50 topics in turn": ("plain", 50),
+}
+"""Title -> the shape of wrk/shapes.lua, and the number of topics."""
+
+
+class FalconQ(Servers):
+    """The nodes of one tree of this repository."""
+
+    def __init__(self, directory: Path, tree: Path = ROOT) -> None:
+        super().__init__(directory)
+        self._tree = tree
+
+    def release(self) -> str:
+        return re.findall(r'__version__ = "(.*)"', (self._tree / "falconq_cluster/__init__.py").read_text())[0]
+
+    def start(self) -> None:
+        ports = free_ports(2 * len(MEMBERS))
+        self._ports = ports[: len(MEMBERS)]
+        peers = ",".join(f"n{each}=127.0.0.1:{ports[len(MEMBERS) + each]}" for each in MEMBERS)
+        for member in MEMBERS:
+            settings = {
+                "node_id": f"n{member}",
+                "data_dir": self.directory / str(member),
+                "http_address": f"127.0.0.1:{self._ports[member]}",
+                "peers": peers,
+            }
+            environment = node_environment(settings) | {"PYTHONPATH": str(self._tree)}
+            self.spawn(str(member), sys.executable, "-m", "falconq_cluster", "serve", **environment)
+        for port in self._ports:
+            self.until("each node", partial(request, port, "/readyz"))
+        self.leader = self.until("the leader", lambda: int(request(self._ports[0], "/v1/cluster")["leader"][1:]))
+        self._port = self._ports[self.leader]
+        self._url = f"http://127.0.0.1:{self._port}"
+
+    def works(self) -> Mapping[str, Callable[[float], Load]]:
+        follower = self._ports[(self.leader + 1) % len(MEMBERS)]
+        address = "falconq://" + ",".join(f"127.0.0.1:{port}" for port in self._ports) + "//"
+        return {
+            PUBLISH: self.singles,
+            "the same through a follower": partial(self._publish, follower, CONNECTIONS),
+            SEQUENTIAL: partial(self._publish, self._port, 1),
+            **{title: partial(self.shaped, shape, topics, CONNECTIONS) for title, (shape, topics) in SHAPES.items()},
+            PULL_ONE: partial(self.pull, 1, 32),
+            **celery_works(address, self._tree),
+            BATCHES: self.batches,
+            "the same with one `ttlMs`": partial(self.batches, first={"ttlMs": 3_600_000}),
+            "the same with `traceparent`": partial(self.batches, headers={"traceparent": TRACEPARENT}),
+            PULL: partial(self.pull, TAKEN, 8),
+        }
+
+    def fail_over(self) -> float:
+        return fail_over(self, self.leader, lambda member: HttpWire(dial(self._ports[member]), MESSAGES))
+
+    def singles(self, seconds: float) -> Load:
+        return self._publish(self._port, CONNECTIONS, seconds)
+
+    def _publish(self, port: int, connections: int, seconds: float) -> Load:
+        bodies = [json.dumps({"message": text}) for text in texts(CONNECTIONS)]
+        return post(f"http://127.0.0.1:{port}{MESSAGES}", bodies, {}, self.directory, seconds, connections=connections)
+
+    def shaped(self, shape: str, topics: int, connections: int, seconds: float) -> Load:
+        arguments = (shape, str(topics), uuid4().hex, *texts(1))
+        return wrk(self._url, seconds, "shapes.lua", *arguments, connections=connections)
+
+    def batches(
+        self, seconds: float, *, first: Mapping[str, int] | None = None, headers: Mapping[str, str] | None = None
+    ) -> Load:
+        """Publishes batches whose first message has the fields of `first`."""
+        messages = [{"message": text} for text in texts(BATCH)]
+        body = json.dumps([{**messages[0], **(first or {})}, *messages[1:]])
+        headers = {"Prefer": "return=minimal", **(headers or {})}
+        url = f"{self._url}{MESSAGES}:batch"
+        done = post(url, [body], headers, self.directory, seconds, connections=BATCH_CONNECTIONS)
+        return replace(done, count=BATCH * done.count)
+
+    def pull(self, count: int, connections: int, seconds: float) -> Load:
+        """Counts the messages that the leader delivers."""
+        before = self._delivered()
+        arguments = (uuid4().hex, str(self.backlog() // count), str(count))
+        done = wrk(self._url, seconds, "pull.lua", *arguments, connections=connections)
+        return replace(done, count=self._delivered() - before)
+
+    def backlog(self) -> int:
+        [partition] = request(self._port, "/topics/bench/partitions?consistency=linearizable")["partitions"]
+        return int(partition["nextOffset"])
+
+    def _delivered(self) -> int:
+        with urlopen(f"{self._url}/metrics") as response:
+            return int(sum(float(value) for value in DELIVERED.findall(response.read().decode())))

@@ -1,0 +1,76 @@
+"""Load from other programs: wrk for HTTP, and a Celery application."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from itertools import chain
+from pathlib import Path
+from typing import Any
+from urllib.request import urlopen
+
+from bench.servers import CELERY_SEND, CELERY_WORK, Load
+from bench.wires import Wire
+
+HERE = Path(__file__).parent
+REQUEST_S = 5.0
+TASKS_PER_SECOND = 500
+"""Celery is measured over a number of tasks: so many for each second of the other measurements."""
+
+
+def request(port: int, path: str) -> Any:
+    """Returns the JSON of a GET. Raises: OSError, also for an error response."""
+    with urlopen(f"http://127.0.0.1:{port}{path}", timeout=REQUEST_S) as response:
+        return json.load(response)
+
+
+class HttpWire(Wire):
+    """A connection that publishes one message."""
+
+    acknowledgement = (b"HTTP/1.1 201",)
+
+    def __init__(self, connection: socket.socket, path: str) -> None:
+        super().__init__(connection)
+        self._path = path
+
+    def publishes(self, messages: Sequence[str]) -> bytes:
+        [message] = messages
+        body = json.dumps({"message": message})
+        head = f"POST {self._path} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n"
+        return f"{head}Content-Length: {len(body)}\r\n\r\n{body}".encode()
+
+
+def post(
+    url: str, bodies: Sequence[str], headers: Mapping[str, str], directory: Path, seconds: float, *, connections: int
+) -> Load:
+    """Posts the JSON bodies in turn, and counts the requests."""
+    file = directory / "bodies"
+    file.write_text("\n".join(bodies))
+    return wrk(url, seconds, "post.lua", str(file), *chain(*headers.items()), connections=connections)
+
+
+def wrk(url: str, seconds: float, script: str, *arguments: str, connections: int) -> Load:
+    """Runs wrk, and counts the requests. Raises: RuntimeError if any of them failed."""
+    command = ["wrk", "-t", "1", "-c", str(connections), "-d", f"{seconds:.0f}s", "--timeout", "10s", "--latency"]
+    command += ["-s", script, url, "--", *arguments]
+    output = subprocess.run(command, cwd=HERE / "wrk", capture_output=True, text=True, check=True).stdout
+    result = json.loads(output.splitlines()[-1])
+    if result["errors"]:
+        raise RuntimeError(f"{' '.join(command)}: {output}")
+    return Load(result["requests"], result["seconds"], result["p50_ms"], result["p99_ms"])
+
+
+def celery_works(broker: str, tree: Path) -> dict[str, Callable[[float], Load]]:
+    """Returns two measurements with the transport of `tree`: the second runs the tasks that the first has sent."""
+
+    def run(action: str, seconds: float) -> Load:
+        count = int(TASKS_PER_SECOND * seconds)
+        command = [sys.executable, str(HERE / "celery_app.py"), action, str(count)]
+        output = subprocess.check_output(command, env=os.environ | {"BENCH_BROKER": broker, "PYTHONPATH": str(tree)})
+        return Load(count, float(output.splitlines()[-1]), 0, 0)
+
+    return {CELERY_SEND: lambda seconds: run("send", seconds), CELERY_WORK: lambda seconds: run("work", seconds)}
