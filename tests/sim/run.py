@@ -24,6 +24,7 @@ from tests.sim.clients.dedupe_windows import Windows
 from tests.sim.clients.keyed_batches import KeyedBatches
 from tests.sim.clients.ordered import Ordered, has_left, short_expiry
 from tests.sim.clients.pipelines import Pipelines
+from tests.sim.clients.pollers import Pollers
 from tests.sim.clients.publishers import DONE, REFUSED, UNKNOWN, Asked, Clients
 from tests.sim.clients.reads import SHOWN, Read, Reads
 from tests.sim.clients.retention import KEPT_TOPICS, Keepers
@@ -67,6 +68,8 @@ class Report:
     acknowledged: int = 0
     reads: int = 0
     leases: int = 0
+    polled: int = 0
+    """Messages that were delivered through a dispatcher."""
     batches: int = 0
     forwarded: int = 0
     """Messages that were acknowledged together with their results."""
@@ -106,6 +109,7 @@ class Run:
         self.clients = Clients(self.cluster, self._acknowledged, has_admin=seed % 2 == 0)
         self.reads = Reads(self.cluster, Random(f"{seed}/{node_count}/reads"))
         self.workers = Workers(self.cluster, self.clients, Random(f"{seed}/{node_count}/workers"))
+        self.pollers = Pollers(self.cluster, self.clients, Random(f"{seed}/{node_count}/pollers"))
         self.batches = Batches(self.cluster, Random(f"{seed}/{node_count}/batches"))
         self.windows = Windows(self.cluster, self.clients, Random(f"{seed}/{node_count}/windows"))
         self.keepers = Keepers(self.cluster, self.clients, Random(f"{seed}/{node_count}/keepers"))
@@ -145,6 +149,8 @@ class Run:
         self.reads.start(self.profile.readers)
         if self.profile.has_workers:
             self.workers.start()
+        if self.profile.has_pollers:
+            self.pollers.start()
         if self.profile.has_keepers:
             self.keepers.start()
         if self.profile.has_orders:
@@ -179,6 +185,7 @@ class Run:
         self.clients.stop()
         self.reads.stop()
         self.workers.stop()
+        self.pollers.stop()
         self.keepers.stop()
         self.ordered.stop()
         self.timed.stop()
@@ -263,6 +270,7 @@ class Run:
             reference.check_store(host.name, node.node.store.pairs())
         reference.check_ledger(self.clients.ledger, self.invariants.committed)
         reference.check_deliveries()
+        self.report.polled = self.pollers.check(self.invariants.committed)
         self.batches.check(reference.machine, reference.store)
         self.report.forwarded = self.pipelines.check(reference.machine, reference.store)
         self.report.keyed = self.keyed_batches.check(reference.machine, reference.store)

@@ -29,6 +29,8 @@ PIPELINES_FROM, PIPELINES_IN = 1000, (0, 8, 16, 25)
 """Seeds from the first number on with one of these rests by 29 have pipelines; none that was kept before is one."""
 KEYED_BATCHES_FROM, KEYED_BATCHES_IN = 1000, (2, 13, 22)
 """The same by 31, for publishers of batches with a key."""
+POLLER_SEEDS, POLLERS_FROM = range(7000, 8000), 10_000_000
+"""These seeds have workers that go through the dispatcher, and so has every fifth seed from that number on."""
 OF_ABLATIONS = range(5000, 6000)
 """These seeds catch removed guards, and stay as they are."""
 MISTAKES_BY = 23
@@ -104,6 +106,7 @@ def _with_clients(profile: Profile, seed: int) -> Profile:
     profile = replace(profile, has_workers=seed % 13 in WORKERS_IN, has_keepers=seed % 17 in KEEPERS_IN)
     has_pipelines = seed >= PIPELINES_FROM and seed % 29 in PIPELINES_IN
     profile = replace(profile, has_orders=seed % 19 in ORDERS_IN, has_pipelines=has_pipelines)
+    profile = replace(profile, has_pollers=seed in POLLER_SEEDS or (seed >= POLLERS_FROM and seed % 5 == 1))
     has_keyed_batches = seed >= KEYED_BATCHES_FROM and seed % 31 in KEYED_BATCHES_IN and seed not in OF_ABLATIONS
     return replace(profile, has_keyed_batches=has_keyed_batches)
 

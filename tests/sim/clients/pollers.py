@@ -1,0 +1,206 @@
+"""Simulated workers that go through each node's real dispatcher.
+
+They consume, pull, and pull from two topics at once, with and without waiting. Some give up early, and an operator
+deletes their consumers. Each request carries a unique number that the dispatcher copies into its operations, so at the
+end every response can be compared with what the log did for that request.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from random import Random
+
+from falconq_cluster.broker.api.messages import Deliveries, PullRequest, TopicsPullRequest
+from falconq_cluster.broker.delivery.dispatcher import Dispatcher
+from falconq_cluster.broker.delivery.polls import ranges_of
+from falconq_cluster.broker.delivery.topic_pulls import TopicsPull
+from falconq_cluster.errors import FalconQError
+from falconq_cluster.machine.commands.append import Append
+from falconq_cluster.machine.commands.codec import decode_command, decode_entry
+from falconq_cluster.machine.commands.consumers import DeleteConsumer
+from falconq_cluster.machine.commands.deliver import Leased, LeasePull, Pull, Pulled, Settle, SettleItem, SettleKind
+from falconq_cluster.machine.format.records import pack_record
+from falconq_cluster.machine.machine import Machine
+from falconq_cluster.machine.versions import EXISTING_CONSUMER_VERSION
+from falconq_cluster.machine.views.topics import Views
+from tests.memory_store import MemoryStore
+from tests.sim.clients.crowd import DEADLINES_MS, Asks, Crowd, ignore
+from tests.sim.models.invariants import Committed
+from tests.sim.world.cluster import Host, SimCluster
+from tests.sim.world.nodes import MACHINE_LIMITS, RunningNode
+from tests.sim.world.time import US_PER_MS, Violation
+
+POLLED = ("polled-a", "polled-b")
+READER, WORKER = "reader", "worker"
+"""The consumer of consumes, and that of pulls."""
+CONSUME, PULL, TOPICS = "consume", "pull", "topics"
+FIRST_NUMBER = 500
+"""A request's number is its `lease_ms`, or the `bytes_max` of a consume, so it must be valid as both."""
+GIVES_UP = 0.1
+DELETE_MS = 700
+SILENCE_MS = 500
+
+Taken = list[tuple[str, str, bytes]]
+"""The (topic, id, body) of each message."""
+
+
+@dataclass(slots=True)
+class _Request:
+    kind: str
+    number: int
+    is_over: bool = False
+    taken: Taken | None = None
+    """What the client was told that it took. None means that the outcome is unknown."""
+    logged: Taken = field(default_factory=list)
+    """What the log delivered for it."""
+    consumers: set[tuple[str, str]] = field(default_factory=set)
+    """The consumers from which it has pulled."""
+
+
+class Pollers(Crowd):
+    """All such workers of one run."""
+
+    pace_ms_min = 30
+
+    def __init__(self, cluster: SimCluster, clients: Asks, random: Random) -> None:
+        super().__init__(cluster, clients, random)
+        self._dispatchers: dict[RunningNode, Dispatcher] = {}
+        self._requests: dict[int, _Request] = {}
+
+    def start(self) -> None:
+        for topic in POLLED:
+            self._soon(partial(self._publish, topic), 10)
+        for kind in (CONSUME, PULL, TOPICS) * 2:
+            self._soon(partial(self._poll, kind), 50)
+        self._soon(self._delete, DELETE_MS)
+
+    def _publish(self, topic: str) -> None:
+        token = self._clients.next_token("m")
+        operation = Append(0, topic, 0, self._random.randrange(2), 1, pack_record(b'"%b"' % token), may_create=True)
+        self._ask(operation, lambda _asked: self._soon(partial(self._publish, topic), 4 * self._pace_ms), token)
+
+    def _delete(self) -> None:
+        operation = DeleteConsumer(0, self._random.choice(POLLED), self._random.choice((READER, WORKER)))
+        self._ask(operation, lambda _asked: self._soon(self._delete, DELETE_MS))
+
+    def _poll(self, kind: str) -> None:
+        if self._is_over:
+            return
+        host, number = self._any_host(), FIRST_NUMBER + len(self._requests)
+        request = self._requests[number] = _Request(kind, number)
+        wait_ms = self._random.choice((0, 300, 2000))
+        within_ms = wait_ms + self._random.choice(DEADLINES_MS)
+        if self._cluster.run_as(host, partial(self._begin, host, request, wait_ms, within_ms)):
+            self._world.at((within_ms + SILENCE_MS) * US_PER_MS, partial(self._end, request))
+        else:
+            self._end(request)
+
+    def _begin(self, host: Host, request: _Request, wait_ms: int, within_ms: int) -> None:
+        node, random = host.node, self._random
+        assert isinstance(node, RunningNode)
+        proposals = node.node.proposals
+        if node not in self._dispatchers:
+            self._dispatchers[node] = Dispatcher(proposals)
+            self._dispatchers[node].responses.bytes_max = random.choice((1, 1 << 28))  # 1 lets one pull run at a time.
+        dispatcher, is_consume = self._dispatchers[node], request.kind == CONSUME
+        options = PullRequest(
+            topic=random.choice(POLLED),
+            consumer=READER if is_consume else WORKER,
+            count=random.choice((1, 3, 50)),
+            wait_ms=wait_ms,
+            is_consume=is_consume,
+            bytes_max=request.number if is_consume else None,
+            lease_ms=request.number,
+            deadline_ms=proposals.clock.monotonic_ms() + within_ms,
+        )
+        done = partial(self._done, request, dispatcher)
+        if request.kind == TOPICS:
+            consumers = [(topic, WORKER) for topic in POLLED]
+            both = TopicsPullRequest(consumers=consumers, is_fair=True, options=options)
+            cancel = TopicsPull(dispatcher, proposals, both, done).cancel
+        else:
+            cancel = dispatcher.pull(options, done).cancel
+        if random.random() < GIVES_UP:
+            proposals.clock.call_later(random.randrange(wait_ms + 20), cancel)
+
+    def _done(
+        self, request: _Request, dispatcher: Dispatcher, result: Deliveries | Sequence[Deliveries] | FalconQError
+    ) -> None:
+        self._world.note("poller", request.kind, f"{request.number} gets {type(result).__name__}")
+        if isinstance(result, FalconQError):
+            request.taken = None if result.code.status == 504 else []
+        else:
+            parts = [result] if isinstance(result, Deliveries) else result
+            request.taken = [(part.topic, each.id, each.message) for part in parts for each in part.messages]
+            for part in parts:
+                self._acknowledge(part)
+            if request.kind == CONSUME and not request.taken:
+                _check_not_overlooked(dispatcher, parts[0])
+        self._end(request)
+
+    def _end(self, request: _Request) -> None:
+        if not request.is_over:
+            request.is_over = True
+            self._soon(partial(self._poll, request.kind), self._pace_ms)
+
+    def _acknowledge(self, part: Deliveries) -> None:
+        items = [
+            SettleItem(SettleKind.ACK, 0, each.stored.offset + index, each.nonce)
+            for each in part.slices
+            for index in range(each.stored.count if each.expires_ms else 0)
+        ]
+        if items:
+            self._soon(partial(self._ask, Settle(0, part.topic, WORKER, items), ignore), 20)
+
+    def check(self, committed: Committed) -> int:
+        """Compares every response with the log, and returns the number of delivered messages. Raises: Violation."""
+        if self._requests:
+            self._replay(committed)
+        for request in self._requests.values():
+            taken, logged = request.taken, request.logged
+            # The outcome for one of several topics may be unknown, while the messages of another one are returned.
+            if taken is not None and taken != logged and not (request.kind == TOPICS and set(taken) <= set(logged)):
+                raise Violation(f"{request.kind} {request.number} got {taken}, and the log delivered {logged} for it")
+        for host in self._cluster.hosts.values():
+            dispatcher = self._dispatchers.get(host.node) if isinstance(host.node, RunningNode) else None
+            if dispatcher is not None and not dispatcher._outstanding:
+                held = dispatcher.responses.reserved_bytes, dispatcher.responses.unread_bytes, dispatcher._read_count
+                if any(held):
+                    raise Violation(f"{host.name} has no pull outstanding, and still holds room: {held}")
+        return sum(len(request.taken or ()) for request in self._requests.values())
+
+    def _replay(self, committed: Committed) -> None:
+        store = MemoryStore()
+        machine = Machine.load(store, MACHINE_LIMITS)
+        views = Views(machine, store)
+        for index, (entry, term) in enumerate(zip(committed.entries, committed.terms, strict=True), start=1):
+            existing = {
+                (topic, name) for topic in POLLED for name in (READER, WORKER) if views.consumer_exists(topic, name)
+            }
+            applied = machine.apply(index, term, entry)
+            store.write(applied.changes)
+            operations = decode_command(decode_entry(entry)[2]).operations if applied.results else []
+            for operation, result in zip(operations, applied.results, strict=True):
+                if not isinstance(operation, Pull | LeasePull) or operation.topic not in POLLED:
+                    continue
+                request = self._requests[
+                    operation.lease_ms if isinstance(operation, LeasePull) else operation.bytes_max
+                ]
+                consumer = operation.topic, operation.consumer
+                if type(operation) in (Pull, LeasePull) and consumer not in existing and consumer in request.consumers:
+                    raise Violation(f"entry {index} creates {consumer} again for {request.kind} {request.number}")
+                if isinstance(result, Pulled | Leased):
+                    messages = views.read_ranges(operation.topic, ranges_of(result))
+                    request.logged += [(operation.topic, each.id, each.message) for each in messages]
+                    if views.version >= EXISTING_CONSUMER_VERSION:
+                        request.consumers.add(consumer)
+
+
+def _check_not_overlooked(dispatcher: Dispatcher, empty: Deliveries) -> None:
+    """A consume must not come back empty while its node has messages for it that no pull is about to take."""
+    consumer = empty.topic, READER
+    is_due = consumer in dispatcher._outstanding or consumer in dispatcher._to_wake
+    if any((empty.pending or {}).values()) and not is_due and dispatcher._proposals.views().consumer_exists(*consumer):
+        raise Violation(f"a consume of {empty.topic} came back empty, with {empty.pending} waiting on its node")
