@@ -1,10 +1,8 @@
-"""The node process: settings in, a running node, an exit code out.
+"""The node process: it takes settings, runs a node, and returns an exit code.
 
-Rules:
-- Only one process can use a data directory (it is locked).
-- SIGTERM or SIGINT: transfer leadership, finish clients' requests, stop, flush, exit 0.
-- Fatal errors end the process at once, with code 70 (bug, divergence) or 74 (disk); a start that can't work ends with
-  78 and a sentence.
+The data directory is locked, so only one process can use it. On SIGTERM or SIGINT the node transfers leadership,
+finishes its clients' requests, flushes, and exits with 0. A fatal error ends the process at once, with 70 for a bug or
+divergence and 74 for a disk failure. A start that can't work ends with 78 and an explanation.
 """
 
 from __future__ import annotations
@@ -73,7 +71,7 @@ from falconq_cluster.telemetry import Metrics, configure_logging
 log = structlog.get_logger(__name__)
 
 SWITCH_INTERVAL_S = 0.0005
-"""Otherwise the sync thread would wait 5 ms for the interpreter's lock (docs/pysyncobj.md section 3)."""
+"""With Python's default, the sync thread would wait 5 ms for the interpreter's lock."""
 TRANSFER_TIMEOUT_S = 2.0
 CLOSE_TIMEOUT_S = 5.0
 TRACES_TIMEOUT_S = 1.0
@@ -102,7 +100,7 @@ def run(settings: Settings) -> int:
 
 
 def _make_data_dir(settings: Settings) -> None:
-    """Raises: ConfigurationError for a path that can't be a directory of this user; OSError when the disk fails."""
+    """Raises: ConfigurationError if the path can't be this user's directory, or OSError if the disk fails."""
     try:
         RealFileSystem().make_directory(str(settings.data_dir))
         if not os.access(settings.data_dir, os.W_OK | os.X_OK):
@@ -127,7 +125,7 @@ class _Process:
         self._damage = DamageGuard(RealFileSystem(), str(settings.data_dir), _end_process)
 
     async def run(self) -> None:
-        """Starts, serves until a signal comes, stops."""
+        """Starts the node, serves until a signal arrives, and stops the node."""
         settings = self._settings
         self._damage.check()
         loop = asyncio.get_running_loop()
@@ -200,7 +198,7 @@ class _Process:
         return self._node.machine.applied_index, self._node.machine.log_time_ms
 
     async def _watch_until(self, stop: asyncio.Event, report: NodeReport) -> None:
-        """Runs what observes the node while it serves."""
+        """Runs the node's monitors until `stop` is set."""
         readiness = ReadinessLog(report.ready, self._clock, self._history.log)
         pauses = PauseWatch(self._clock, self._metrics)
         readiness.start()
@@ -333,7 +331,7 @@ def _same_names(settings: Settings, limits: type) -> dict[str, Any]:
 
 
 async def listening(setting: str, address: Address, start: Callable[[Address], Awaitable[Address]]) -> Address:
-    """Where the gateway listens now. Raises: ConfigurationError."""
+    """Starts to listen, and returns the bound address. Raises: ConfigurationError."""
     try:
         return await start(address)
     except OSError as error:
@@ -355,7 +353,7 @@ def _loop_failed(_loop: asyncio.AbstractEventLoop, context: dict[str, object]) -
 
 
 def _end_process(reason: StopProcess) -> None:
-    """Ends the process at once: no drain, no flush, no further answer."""
+    """Ends the process at once, without draining, flushing or responding."""
     log.error("process_ended", reason=reason.reason, exit_code=reason.exit_code)
     sys.stderr.flush()
     os._exit(reason.exit_code)

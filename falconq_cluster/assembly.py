@@ -1,7 +1,6 @@
-"""Parts of a node as its settings want them.
+"""Builds the optional parts of a node from its settings.
 
-Rules:
-- What a setting needs and the machine lacks is a ConfigurationError that names both.
+If a setting needs something that this machine lacks, the ConfigurationError names both.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from falconq_cluster.tls import Tls, TlsFiles
 
 
 def open_tls(what: str, files: TlsFiles, now_ms: Callable[[], int]) -> Tls:
-    """Certificates of the settings that begin with `what`. Raises: ConfigurationError."""
+    """Loads the certificates of the settings that begin with `what`. Raises: ConfigurationError."""
     try:
         return Tls(files, now_ms)
     except OSError as error:
@@ -33,7 +32,7 @@ def open_tls(what: str, files: TlsFiles, now_ms: Callable[[], int]) -> Tls:
 
 
 def open_web_tokens(settings: WebTokenSettings | None, clock: Clock) -> WebTokenVerifier | None:
-    """What accepts the tokens of another issuer. Raises: ConfigurationError."""
+    """Creates the verifier of JSON Web Tokens, if an issuer is configured. Raises: ConfigurationError."""
     if settings is None:
         return None
     try:
@@ -45,7 +44,7 @@ def open_web_tokens(settings: WebTokenSettings | None, clock: Clock) -> WebToken
 
 
 def open_tracing(settings: Settings, clock: Clock) -> RequestTracing | None:
-    """What traces requests. Raises: ConfigurationError."""
+    """Creates the request tracer, if `traces_url` is set. Raises: ConfigurationError."""
     if not settings.traces_url:
         return None
     try:
@@ -65,7 +64,7 @@ def open_tracing(settings: Settings, clock: Clock) -> RequestTracing | None:
 def store_opener(
     settings: Settings, on_trouble: Callable[[CorruptionError | OSError], None]
 ) -> Callable[[str], LevelStore]:
-    """What opens the store in a directory."""
+    """Returns a function that opens the store in a directory."""
     return partial(
         LevelStore.open,
         is_compressed=settings.store_compression,
@@ -75,7 +74,7 @@ def store_opener(
 
 
 def advertised_admin(settings: Settings) -> str | None:
-    """Where operators reach the node, if they have an address of their own."""
+    """Returns the address at which operators reach the node, if `admin_address` is set."""
     address = settings.admin_address
     if address is None:
         return None
@@ -83,7 +82,7 @@ def advertised_admin(settings: Settings) -> str | None:
 
 
 def page_rules(settings: Settings) -> PageRules:
-    """The browser pages that may send requests, and the host names that the node answers to."""
+    """Returns the origins that may send requests, and the host names that the node accepts."""
     served = [settings.http_address, *([] if settings.admin_address is None else [settings.admin_address])]
     addresses = (*served, settings.advertised_http, settings.raft_bind, *settings.peers.values())
     names = (settings.node_id, *settings.peers, *(address.host for address in addresses))
@@ -96,5 +95,5 @@ def page_rules(settings: Settings) -> PageRules:
 
 
 def capacity_from(settings: Settings) -> Capacity:
-    """The capacity limits that the node's commands carry."""
+    """Returns the capacity limits that the node's commands carry."""
     return capacity_of({name: getattr(settings, name) for name in Capacity.__struct_fields__}, MachineLimits())

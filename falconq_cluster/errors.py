@@ -1,10 +1,8 @@
-"""Errors and error codes: the one tree of exceptions, and the codes that clients see.
+"""The exceptions of FalconQ, and the error codes that clients see.
 
-Rules:
-- A code is an API and is never renamed or reused.
-- A message names what was refused, the value, and what to do.
-- Kinds: a *refusal* is a value that the machine returned; *trouble* is a missing leader or a passed deadline, where
-  "unknown outcome" is said plainly; a *bug* stops the process with exit code 70.
+A code is part of the API and is never renamed or reused. A message names what was refused, the value, and what to do.
+There are three kinds of failure. A refusal is a value that the state machine returns. A missing leader or a passed
+deadline is an error that says whether the outcome is known. A bug stops the process with exit code 70.
 """
 
 from __future__ import annotations
@@ -16,7 +14,7 @@ EXIT_BUG = 70
 EXIT_DISK = 74
 """The disk failed or is full; starting again may help."""
 EXIT_CONFIGURATION = 78
-"""The settings or the data directory are wrong; only a person can help."""
+"""The settings or the data directory are wrong, and an operator has to fix them."""
 QUOTED_CHARS_MAX = 80
 """How many characters of a refused value an error repeats."""
 
@@ -124,9 +122,10 @@ class CorruptionError(Exception):
 
 
 class StopProcess(BaseException):
-    """The node must not go on: after a failed sync, a divergence or a bug.
+    """Stops the node after a failed sync, a divergence or a bug.
 
-    Not an `Exception`, so that no door swallows it. `exit_code`: 70 for a bug or divergence, 74 for disk errors.
+    It is not an `Exception`, so that no handler of ordinary errors catches it. `exit_code` is 70 for a bug or
+    divergence, and 74 for a disk error.
     """
 
     def __init__(self, reason: str, exit_code: int = 70) -> None:

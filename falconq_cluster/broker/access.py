@@ -1,8 +1,4 @@
-"""The cluster's access tokens: replicated, and read on every node.
-
-Rules:
-- A token that is created or revoked through one node is known to all others once they have applied the change.
-"""
+"""The cluster's access tokens. They are replicated, so a change is known to each node once it has applied it."""
 
 from __future__ import annotations
 
@@ -17,7 +13,7 @@ from falconq_cluster.machine.format.rows import TokenRow
 from falconq_cluster.machine.settings import NO_QUOTAS
 
 READING_MS = 100
-"""How old a reading of the cluster's clock may be: it costs more than all else in the check of a token."""
+"""A reading of the cluster's clock is reused for this long, because it costs more than the rest of a token check."""
 
 
 class AccessTokens(AwaitedProposals):
@@ -30,7 +26,7 @@ class AccessTokens(AwaitedProposals):
     """When `_now_ms` was read."""
 
     def tokens(self) -> Mapping[str, Token]:
-        """All tokens by name, as this node knows them: the same mapping until one is created or revoked."""
+        """Returns all tokens by name. The result is the same object until a token is created or revoked."""
         rows = self._proposals.views().tokens
         if rows is not self._rows:
             self._tokens = {
@@ -48,14 +44,14 @@ class AccessTokens(AwaitedProposals):
         return self._tokens
 
     def now_ms(self) -> int:
-        """The cluster's clock, by which tokens expire; up to 100 ms late, and 0 when unknown."""
+        """Returns the cluster's time, by which tokens expire. It may be 100 ms old, and is 0 if unknown."""
         monotonic_ms = self._proposals.clock.monotonic_ms()
         if not self._now_ms or monotonic_ms - self._read_ms >= READING_MS:
             self._now_ms, self._read_ms = self._proposals.raft.log_time_ms(), monotonic_ms
         return self._now_ms
 
     async def create_token(self, request: TokenRequest) -> tuple[Token, int]:
-        """The new token, and the log index from which on it is valid. Raises: already_exists, overloaded."""
+        """Creates a token, and returns it with the log index of its creation. Raises: already_exists, overloaded."""
         now_ms = self.now_ms() or self._proposals.clock.wall_ms()
         expires_ms = now_ms + request.ttl_ms if request.ttl_ms else 0
         operation = CreateToken(NO_DEADLINE, request.name, request.digest, request.roles, expires_ms)
@@ -74,7 +70,7 @@ class AccessTokens(AwaitedProposals):
         return self.tokens().get(request.name, token), outcome.index
 
     async def revoke_token(self, name: str, *, deadline_ms: int) -> int:
-        """The log index from which on the token is refused. Raises: token_not_found."""
+        """Revokes a token, and returns the log index of the revocation. Raises: token_not_found."""
         outcome = await self.outcome(RevokeToken(NO_DEADLINE, name), deadline_ms)
         accepted(outcome, Done)
         return outcome.index

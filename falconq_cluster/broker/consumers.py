@@ -1,8 +1,7 @@
-"""Consumer requests as log operations, and consumers as answers.
+"""Turns requests about consumers into log operations, and reads consumers for responses.
 
-Rules:
-- A time is resolved to offsets in this node's store before the operation is proposed, so that no node has to search
-  while it applies. Messages published later have higher offsets in any case.
+A time is resolved to offsets in this node's store before the operation is proposed, so that no node has to search while
+it applies the entry. Messages that are published later have higher offsets in any case.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ def seek_operation(request: SeekRequest, offsets: tuple[int, ...]) -> Seek:
 def consumer_info(
     views: Views, topic: str, consumer: str, *, log_time_ms: int, index: int, is_new: bool = False
 ) -> ConsumerInfo:
-    """Reads the consumer from this node's state. Raises: FalconQError (topic_not_found, consumer_not_found)."""
+    """Reads the consumer from this node's state. Raises: topic_not_found, consumer_not_found."""
     levels = known_topic(views, topic).config.levels
     view = views.consumers.consumer(topic, consumer)
     if view is None:
@@ -41,7 +40,7 @@ def consumer_info(
 def consumers_page(
     views: Views, topic: str, after: str, limit: int, *, log_time_ms: int, index: int
 ) -> list[ConsumerInfo]:
-    """Consumers whose names follow `after`. Raises: FalconQError (topic_not_found)."""
+    """Returns consumers whose names follow `after`. Raises: topic_not_found."""
     levels = known_topic(views, topic).config.levels
     return [
         ConsumerInfo(topic=topic, levels=levels, view=view, log_time_ms=log_time_ms, index=index)
@@ -50,7 +49,7 @@ def consumers_page(
 
 
 async def offsets_at(views: Callable[[], Views], topic: str, start: Start | None) -> tuple[int, ...]:
-    """The offset of a time in each partition; empty when `start` is not a time.
+    """Returns the offset of a time in each partition; empty when `start` is not a time.
 
     Each partition is searched in its own loop iteration, since there may be hundreds of them with many levels. That is
     safe: messages published after a time stay after it. If the topic is replaced by another of the same name meanwhile,

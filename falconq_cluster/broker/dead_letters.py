@@ -1,7 +1,6 @@
-"""Dead letters as answers, and redrives as log operations.
+"""Reads pages of dead letters, and turns redrives into log operations.
 
-Rules:
-- A message that somebody published to the dead-letter topic is shown too, without a reason.
+A message that was published directly to a dead-letter topic is listed too, without a reason.
 """
 
 from __future__ import annotations
@@ -25,18 +24,16 @@ _DIGITS_MAX = 19
 
 
 def redrive_operation(request: RedriveRequest) -> Redrive:
-    """The operation for the log."""
     count_max = 0 if request.count_max is None else request.count_max or NOTHING
     return Redrive(NO_DEADLINE, request.topic, count_max, request.rate)
 
 
 def redrive_info(moved: Redriven, index: int) -> RedriveInfo:
-    """The answer to a redrive that was applied at this log index."""
     return RedriveInfo(topic=moved.topic, dead_letter_topic=moved.dead_letter_topic, count=moved.count, index=index)
 
 
 def dead_letter_page(views: Views, request: DeadLettersRequest, *, bytes_max: int, index: int) -> DeadLetterPage:
-    """One page of the topic's dead letters on this node. Raises: FalconQError (topic_not_found)."""
+    """Returns one page of the topic's dead letters on this node. Raises: topic_not_found."""
     topic = known_topic(views, request.topic)
     name = dead_letter_topic(topic.name, topic.config)
     dead_topic = views.topic(name)
@@ -81,6 +78,6 @@ def _letter(message: DeliveredMessage, levels: tuple[str, ...]) -> DeadLetter:
 
 
 def _number(text: str | None) -> int | None:
-    """The number, or None: a publisher may have written anything."""
+    """Parses a header as a number. Returns None if it is not one, because a publisher may have written anything."""
     is_number = text is not None and text.isascii() and text.isdigit() and len(text) < _DIGITS_MAX
     return int(text) if text is not None and is_number else None

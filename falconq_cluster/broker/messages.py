@@ -1,10 +1,8 @@
-"""Single messages by id: explaining, updating and cancelling them.
+"""Finds a single message by its id, to explain, change or cancel it.
 
-Rules:
-- A search runs in steps, so that other work can run in between. One search runs at a time; the number of waiting ones
-  is bounded.
-- A message is read in the same loop iteration in which it was found, so an answer shows one log index.
-- An update names the position that this node's store shows. If the message has moved, the machine finds it by its id.
+A search runs in steps, so that other work can run in between. One search runs at a time, and the number of waiting ones
+is bounded. The message is read in the loop iteration in which it was found, so a response shows one log index. A change
+names the position that this node's store shows; if the message has moved, the machine finds it by its id.
 """
 
 from __future__ import annotations
@@ -45,19 +43,19 @@ from falconq_cluster.machine.views.messages import MessageView
 T = TypeVar("T")
 
 STALE = frozenset(("topic_not_found", "consumer_not_found", "message_not_found", "unknown_priority"))
-"""Refusals that may be wrong on a node that lags behind."""
+"""These refusals may be wrong on a node that lags behind."""
 
 
 class Messages:
-    """Requests about single messages."""
+    """Handles requests about single messages."""
 
     def __init__(
-        self, proposals: Proposals, service: AwaitedProposals, turn: AbstractAsyncContextManager[None]
+        self, proposals: Proposals, service: AwaitedProposals, lock: AbstractAsyncContextManager[None]
     ) -> None:
         self._proposals = proposals
         self._service = service
-        self._turn = turn
-        """Held by the search that is running."""
+        self._lock = lock
+        """The running search holds this lock."""
         self._searching_count = 0
 
     async def explain(self, request: ExplainRequest) -> ExplainedMessage:
@@ -67,15 +65,15 @@ class Messages:
     async def change(self, request: ChangeRequest) -> ExplainedMessage:
         """Updates the message and returns it as updated. Raises: FalconQError."""
 
-        def operation(place: MessagePosition) -> ChangeMessage:
+        def operation(position: MessagePosition) -> ChangeMessage:
             levels = known_topic(self._proposals.views(), request.topic).config.levels
             return ChangeMessage(
                 not_after_ms=NO_DEADLINE,
                 topic=request.topic,
                 log_index=request.id.log_index,
                 number=request.id.number,
-                partition=place.partition,
-                offset=place.offset,
+                partition=position.partition,
+                offset=position.offset,
                 level=-1 if request.priority is None else level_of(request.priority, levels),
                 due_ms=-1 if request.due_ms is None else request.due_ms,
                 delay_ms=-1 if request.delay_ms is None else request.delay_ms,
@@ -84,23 +82,23 @@ class Messages:
         def changed(outcome: Outcome) -> ExplainedMessage:
             result = accepted(outcome, MessageChanged)
             self._proposals.metrics.changed_count += 1
-            place = MessagePosition(result.partition, result.level, result.offset)
+            position = MessagePosition(result.partition, result.level, result.offset)
             shown = ExplainRequest(topic=request.topic, id=request.id, deadline_ms=request.deadline_ms)
-            return self._shown(shown, place, index=outcome.index)
+            return self._shown(shown, position, index=outcome.index)
 
         return await self._edit(request.topic, request.id, operation, changed, request.deadline_ms)
 
     async def cancel(self, topic: str, message: MessageId, *, deadline_ms: int) -> int:
         """Cancels the message; returns the log index from which on it is never delivered. Raises: FalconQError."""
 
-        def operation(place: MessagePosition) -> CancelMessage:
+        def operation(position: MessagePosition) -> CancelMessage:
             return CancelMessage(
                 not_after_ms=NO_DEADLINE,
                 topic=topic,
                 log_index=message.log_index,
                 number=message.number,
-                partition=place.partition,
-                offset=place.offset,
+                partition=position.partition,
+                offset=position.offset,
             )
 
         def cancelled(outcome: Outcome) -> int:
@@ -158,7 +156,7 @@ class Messages:
 
         async def propose() -> T | FalconQError:
             """Returns the machine's refusals instead of raising them: a stale state is not their cause."""
-            proposed = operation(await self._place(topic, message, deadline_ms))
+            proposed = operation(await self._find(topic, message, deadline_ms))
 
             def result_of(outcome: Outcome) -> T | FalconQError:
                 try:
@@ -189,31 +187,34 @@ class Messages:
         return await ask()
 
     async def _explained(self, request: ExplainRequest) -> ExplainedMessage:
-        place = await self._place(request.topic, request.id, request.deadline_ms)
-        return self._shown(request, place, index=self._proposals.raft.applied_index)
+        position = await self._find(request.topic, request.id, request.deadline_ms)
+        return self._shown(request, position, index=self._proposals.raft.applied_index)
 
-    async def _place(self, topic: str, message: MessageId, deadline_ms: int) -> MessagePosition:
-        """Finds the message; valid in this loop iteration. Raises: topic_not_found, message_not_found, overloaded."""
+    async def _find(self, topic: str, message: MessageId, deadline_ms: int) -> MessagePosition:
+        """Finds the message's position, which is valid in this loop iteration only.
+
+        Raises: topic_not_found, message_not_found, overloaded.
+        """
         if self._searching_count >= self._proposals.limits.searches_max:
             text = f"{self._searching_count} requests already search for a message by its id; retry a little later"
             raise FalconQError("overloaded", text)
         self._searching_count += 1
         try:
-            async with self._turn:
-                place = await self._search(topic, message, deadline_ms)
+            async with self._lock:
+                position = await self._search(topic, message, deadline_ms)
         finally:
             self._searching_count -= 1
-        if place is None:
+        if position is None:
             raise _not_found(topic, message)
-        return place
+        return position
 
     async def _search(self, topic: str, message: MessageId, deadline_ms: int) -> MessagePosition | None:
         while True:
             views = self._proposals.views()
             known_topic(views, topic)
-            for place in views.messages.locate(topic, message.log_index, message.number):
-                if place is not None:
-                    return place
+            for position in views.messages.locate(topic, message.log_index, message.number):
+                if position is not None:
+                    return position
                 await self._service.rest(0)
                 if self._proposals.clock.monotonic_ms() >= deadline_ms:
                     text = f"message {message} was not found before the deadline; retry a little later"
@@ -223,7 +224,7 @@ class Messages:
             else:
                 return None
 
-    def _shown(self, request: ExplainRequest, place: MessagePosition, *, index: int) -> ExplainedMessage:
+    def _shown(self, request: ExplainRequest, position: MessagePosition, *, index: int) -> ExplainedMessage:
         """Explains the message at a position. Raises: topic_not_found, consumer_not_found, message_not_found."""
         views = self._proposals.views()
         levels = known_topic(views, request.topic).config.levels
@@ -234,7 +235,7 @@ class Messages:
             request.topic,
             request.id.log_index,
             request.id.number,
-            place,
+            position,
             log_time_ms=self._proposals.raft.log_time_ms(),
             elapsed_ms=self._proposals.raft.elapsed_ms(),
             consumer=request.consumer,
@@ -252,7 +253,7 @@ def _not_found(topic: str, message: MessageId) -> FalconQError:
 
 
 def explained_message(topic: str, view: MessageView, levels: Sequence[str], index: int) -> ExplainedMessage:
-    """Converts a view of a message and its consumers to an answer."""
+    """Converts a view of a message and its consumers to a response."""
     message, together = view.message, _state(view.together)
     return ExplainedMessage(
         topic=topic,

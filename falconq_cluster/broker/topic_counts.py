@@ -1,8 +1,7 @@
-"""Messages that a node counts by topic and by priority.
+"""Counts a node's messages by topic and by priority, for metrics.
 
-Rules:
-- Users choose the names, and each is a time series in Prometheus: a bounded number is counted apart, the rest together,
-  so that sums stay true.
+Users choose the names, and each name becomes a time series in Prometheus. So only a bounded number of names is counted
+separately. The rest are counted together, which keeps the sums right.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ from dataclasses import dataclass, field
 from falconq_cluster.machine.settings import TopicConfig
 
 PRIORITIES_MAX = 100
-"""Names of priorities that are counted apart."""
+"""The number of priority names that are counted separately."""
 OTHER_PRIORITIES = "other"
 OTHER_TOPICS = "(other)"
 """No topic can have this name."""
@@ -21,14 +20,14 @@ TOPICS_MAX = 500
 
 
 def add_to(counts: dict[str, int], priority: str, count: int) -> None:
-    """Adds messages to the count of their priority, or to `OTHER_PRIORITIES` when there are too many names."""
+    """Returns adds messages to the count of their priority, or to `OTHER_PRIORITIES` when there are too many names."""
     if priority not in counts and len(counts) >= PRIORITIES_MAX:
         priority = OTHER_PRIORITIES
     counts[priority] = counts.get(priority, 0) + count
 
 
 def name_of(config: TopicConfig | None, level: int) -> str:
-    """The priority's name; the topic of None is deleted already."""
+    """Returns the name of a priority level. `config` is None if the topic has been deleted."""
     return OTHER_PRIORITIES if config is None else config.levels[level]
 
 
@@ -38,12 +37,12 @@ class TopicCount:
 
     published: dict[str, int] = field(default_factory=dict)
     delivered: dict[str, int] = field(default_factory=dict)
-    """Both by priority, and for clients of this node."""
+    """`published` and `delivered` count by priority, for this node's clients."""
     redelivered: int = 0
-    """Those among the delivered ones that had been delivered before."""
+    """The delivered messages that had been delivered before."""
     acked: int = 0
     dead_lettered: int = 0
-    """On the leader."""
+    """Only the leader counts dead letters."""
 
 
 class TopicCounts:
@@ -55,17 +54,17 @@ class TopicCounts:
         self.other = TopicCount()
         self.consumers_max = TOPICS_MAX
         self.redelivered: dict[tuple[str, str], dict[str, int]] = {}
-        """(topic, consumer) -> priority -> messages that this node delivered again."""
+        """For each (topic, consumer), the messages that this node redelivered, by priority."""
         self.other_redelivered: dict[str, int] = {}
 
     def redelivered_to(self, consumer: tuple[str, str]) -> dict[str, int]:
-        """The consumer's own counts, or those of all others when there are too many."""
+        """Returns the consumer's own counts, or the shared ones if too many consumers are counted."""
         if consumer not in self.redelivered and len(self.redelivered) >= self.consumers_max:
             return self.other_redelivered
         return self.redelivered.setdefault(consumer, {})
 
     def of(self, topic: str) -> TopicCount:
-        """The topic's own count, or that of all others when there are too many."""
+        """Returns the topic's own count, or the shared one if too many topics are counted."""
         count = self.named.get(topic)
         if count is not None:
             return count
@@ -75,6 +74,6 @@ class TopicCounts:
         return count
 
     def keep(self, topics: Container[str]) -> None:
-        """Forgets the counts of topics that are gone: others take their places."""
+        """Forgets the counts of deleted topics, which makes room for other topics."""
         for topic in [topic for topic in self.named if topic not in topics]:
             del self.named[topic]

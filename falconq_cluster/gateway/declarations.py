@@ -1,9 +1,8 @@
 """Route declarations: the parameters, headers, bodies and replies of each HTTP operation.
 
-Rules:
 - One declaration both validates requests and describes them in the OpenAPI document.
 - `Query` refuses undeclared parameters; an undeclared header cannot be read.
-- Every status and error code that a route answers is declared.
+- Every status and error code that a route can return is declared.
 - A new route declares one `HttpOperation` per method beside its handler and passes it to `Route`; HEAD uses GET's.
 """
 
@@ -34,7 +33,7 @@ def describe(text: str, **schema: object) -> msgspec.Meta:
 
 
 def reference(struct: type) -> dict[str, object]:
-    """A `$ref` to the struct's own schema."""
+    """Returns a `$ref` to the struct's own schema."""
     return {"$ref": f"#/components/schemas/{struct.__name__}"}
 
 
@@ -107,21 +106,21 @@ class Body:
     """A request body."""
 
     content: Mapping[str, type | Schema]
-    """Media type -> struct or schema."""
+    """The struct or schema for each media type."""
     text: str = ""
     is_required: bool = True
     examples: Mapping[str, object] = field(default_factory=dict)
-    """Media type -> a working body."""
+    """A working example for each media type."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HttpReply:
-    """One successful answer, or a probe's negative one: any answer but problem+json."""
+    """One possible response other than a problem: a success, or the negative result of a probe."""
 
     text: str
     status: int = 200
     body: type | Schema | None = None
-    """Struct or schema; None for an answer without a body."""
+    """Struct or schema; None for a response without a body."""
     content_type: str = JSON
     headers: tuple[str, ...] = ()
     """Names from `ANSWER_HEADERS` that it may carry."""
@@ -129,14 +128,14 @@ class HttpReply:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HttpOperation:
-    """The requests that one method of a route accepts, and its answers."""
+    """The requests that one method of a route accepts, and the responses that it gives."""
 
     id: str
     """Operation id for generated clients; never changes."""
     summary: str
     tag: str
     role: Role
-    """What a token must allow, for the path's topic if there is one."""
+    """The role that a token needs, for the path's topic if there is one."""
     text: str = ""
     parameters: tuple[Parameter, ...] = ()
     """Query parameters; path variables are in `VARIABLES`."""
@@ -146,28 +145,28 @@ class HttpOperation:
     header_prefix: str = ""
     """Lower-case prefix of further readable headers; `text` describes them."""
     body: Body | None = None
-    """None: a body is refused or ignored."""
+    """Without a declared body, a request's body is refused or ignored."""
     replies: tuple[HttpReply, ...]
     problems: tuple[str, ...] = ()
     """Error codes beyond those that `all_problems` adds."""
     is_probe: bool = False
-    """Whether it is answered even when the node is overloaded."""
+    """Whether the node serves it even when overloaded."""
     has_large_answers: bool = False
-    """Whether it is refused while too many bytes of other answers are unread."""
+    """Whether it is refused while unread responses use up `unread_bytes_max`."""
     is_hot: bool = False
-    """Asked for so often that the lane answers it (gateway/http/lane.py)."""
+    """Whether it is frequent enough for the fast lane (gateway/http/lane.py)."""
     is_open: bool = False
-    """Whether it is answered under any host name, and for pages of other sites too."""
+    """Whether it is served under any host name, and to pages of other sites."""
     is_page: bool = False
     """Whether it is a page for people, which other sites may link to."""
     is_dashboard: bool = False
-    """Whether it is a part of the page for operators."""
+    """Whether it is part of the dashboard."""
     changes: bool = field(init=False, repr=False)
     """Whether it proposes something to the log."""
     readable_headers: frozenset[str] = field(init=False, repr=False)
     """Headers that a handler may read."""
     own_headers: frozenset[str] = field(init=False, repr=False)
-    """The `FalconQ-` headers among them, in lower case; others are refused."""
+    """The readable `FalconQ-` headers, in lower case. Other `FalconQ-` headers are refused."""
 
     def __post_init__(self) -> None:
         names = [*(header.name for header in self.headers), *self.refused_headers]
@@ -180,11 +179,11 @@ class HttpOperation:
 
     @property
     def is_for_operators(self) -> bool:
-        """Whether the operators' address alone serves it, where there is one."""
+        """Whether only `admin_address` serves it, if that is set."""
         return self.is_dashboard or self.role in (Role.MANAGE, Role.ADMIN, Role.METRICS)
 
     def refuse_unknown(self, headers: Iterable[str]) -> None:
-        """Raises: unknown_field for a misspelt or misplaced `FalconQ-` header, which would be ignored in silence."""
+        """Raises: unknown_field for a misspelled or misplaced `FalconQ-` header, which would otherwise be ignored."""
         for name in headers:
             if name[:8].lower() == "falconq-" and name.lower() not in self.own_headers:
                 text = name[:80]
@@ -193,7 +192,7 @@ class HttpOperation:
                 raise FalconQError("unknown_field", f"header '{text}' is not known; {allowed}", details={"field": text})
 
     def all_problems(self) -> tuple[str, ...]:
-        """Every error code that may be answered, without repeats."""
+        """Returns each error code that the operation can respond with, once."""
         codes = [*PROBLEMS_OF_ALL, *self.problems]
         if self.role != Role.EVERYBODY:
             codes += PROBLEMS_OF_ACCESS
@@ -207,7 +206,7 @@ class HttpOperation:
 
 
 MESSAGE_ID_PATTERN = r"(0|[1-9][0-9]{0,18})\.(0|[1-9][0-9]{0,18})"
-"""Log index of the publish and the message's number in it; without leading zeros, so each message has one id."""
+"""An id is the log index of the publish and the message's number in it. Leading zeros would allow several spellings."""
 NAME_SCHEMA: dict[str, object] = {"type": "string", "pattern": f"^{NAME_PATTERN.pattern}$"}
 
 VARIABLES: Mapping[str, Parameter] = {
@@ -242,14 +241,14 @@ MIN_INDEX = Number(
 )
 IDEMPOTENCY_KEY = Text(
     name="Idempotency-Key",
-    text="Deduplication key: repeats with the same key, through any node, append the message once.",
+    text="Deduplication key: retries with the same key, through any node, append the message once.",
     pattern="^[!-~]{1,256}$",
     example="9e1d0d5c-0c54-4b6b-9b52-5a4f0ef2a0f7",
 )
 
 PROBLEMS_OF_ALL = ("bad_request", "unknown_field", "internal")
 PROBLEMS_OF_WORK = ("overloaded", "too_many_connections")
-"""For all routes except probes, which are answered even under overload."""
+"""Every route except a probe can respond with these codes."""
 PROBLEMS_OF_ACCESS = ("unauthenticated", "forbidden", "quota_exceeded", "not_ready")
 PROBLEMS_OF_PAGES = ("foreign_page", "unknown_host")
 PROBLEMS_OF_BODIES = ("request_timeout", "body_too_large", "unsupported_media_type", "unsupported_transfer_coding")
@@ -264,31 +263,31 @@ PROBLEMS_OF_WRITES = (
     "overloaded",
     "operation_unknown",
 )
-"""For every operation that is proposed to the log."""
+"""Every operation that is proposed to the log can respond with these codes."""
 
 ANSWER_HEADERS: Mapping[str, tuple[str, Schema]] = {
     "FalconQ-Index": (
-        "Log index that the answer reflects; after a write, the index of the write.",
+        "Log index that the response reflects; after a write, the index of the write.",
         {"type": "integer"},
     ),
-    "FalconQ-Node": ("The node that answered.", {"type": "string"}),
+    "FalconQ-Node": ("The node that responded.", {"type": "string"}),
     "FalconQ-Leader": ("Leader known to that node; absent if none.", {"type": "string"}),
     "Retry-After": ("Delay before a retry, in seconds.", {"type": "integer"}),
-    "WWW-Authenticate": ("With 401: how to say who asks.", {"type": "string", "const": "Bearer"}),
-    "Cache-Control": ("`no-store` for answers that must not be cached.", {"type": "string"}),
+    "WWW-Authenticate": ("The authentication scheme, sent with 401.", {"type": "string", "const": "Bearer"}),
+    "Cache-Control": ("`no-store` for responses that must not be cached.", {"type": "string"}),
     "Idempotency-Replayed": (
-        "`true` if the publish was a repeat; absent otherwise.",
+        "`true` if the publish was a duplicate; absent otherwise.",
         {"type": "string", "const": "true"},
     ),
-    "FalconQ-Id": ("Raw answers: id of the message.", {"type": "string"}),
-    "FalconQ-Priority": ("Raw answers: priority level of the message.", {"type": "string"}),
-    "FalconQ-Partition": ("Raw answers: partition of the message.", {"type": "integer"}),
-    "FalconQ-Offset": ("Raw answers: offset of the message.", {"type": "integer"}),
-    "FalconQ-Timestamp": ("Raw answers: when the message was appended.", {"type": "string", "format": "date-time"}),
-    "FalconQ-Delivery-Count": ("Raw answers: number of deliveries, including this one.", {"type": "integer"}),
-    "FalconQ-Key": ("Raw answers: partition key of the message, percent-encoded.", {"type": "string"}),
-    "FalconQ-Lease": ("Raw answers: lease id, used to settle or extend the lease.", {"type": "string"}),
-    "FalconQ-Lease-Expires-At": ("Raw answers: end of the lease.", {"type": "string", "format": "date-time"}),
+    "FalconQ-Id": ("Raw responses: id of the message.", {"type": "string"}),
+    "FalconQ-Priority": ("Raw responses: priority level of the message.", {"type": "string"}),
+    "FalconQ-Partition": ("Raw responses: partition of the message.", {"type": "integer"}),
+    "FalconQ-Offset": ("Raw responses: offset of the message.", {"type": "integer"}),
+    "FalconQ-Timestamp": ("Raw responses: when the message was appended.", {"type": "string", "format": "date-time"}),
+    "FalconQ-Delivery-Count": ("Raw responses: number of deliveries, including this one.", {"type": "integer"}),
+    "FalconQ-Key": ("Raw responses: partition key of the message, percent-encoded.", {"type": "string"}),
+    "FalconQ-Lease": ("Raw responses: lease id, used to settle or extend the lease.", {"type": "string"}),
+    "FalconQ-Lease-Expires-At": ("Raw responses: end of the lease.", {"type": "string", "format": "date-time"}),
     "FalconQ-Reason": (
         "Why there are no messages: `empty`, `paused`, or `in_flight_full` if the consumer has `maxInFlight` of them.",
         {"type": "string", "enum": ["empty", "paused", "in_flight_full"]},
@@ -296,23 +295,23 @@ ANSWER_HEADERS: Mapping[str, tuple[str, Schema]] = {
     "Link": ('Next page, as `<…>; rel="next"`; absent on the last page.', {"type": "string"}),
     "ETag": ("Version of the resource.", {"type": "string"}),
     "Content-Security-Policy": ("Sources that the page may load from: this node only.", {"type": "string"}),
-    "Preference-Applied": ("The preference of the request that the answer follows.", {"type": "string"}),
+    "Preference-Applied": ("The preference of the request that the response follows.", {"type": "string"}),
     "Location": ("Path of the created resource, or of the page to go to.", {"type": "string"}),
-    "Vary": ("Request headers that the answer depends on.", {"type": "string"}),
+    "Vary": ("Request headers that the response depends on.", {"type": "string"}),
 }
-"""Header name -> (description, schema)."""
+"""The description and schema of each response header."""
 HEADERS_OF_ALL = ("FalconQ-Index", "FalconQ-Node", "FalconQ-Leader")
 RETRY_STATUSES = (429, 503)
 """Statuses with a `Retry-After` header."""
 
 
 def schema_of(shape: type | Schema) -> dict[str, object]:
-    """A reference to the struct's schema, or a copy of the schema itself."""
+    """Returns a reference to the struct's schema, or a copy of the schema itself."""
     return reference(shape) if isinstance(shape, type) else dict(shape)
 
 
 def structs_of(operations: Sequence[HttpOperation]) -> list[type]:
-    """The structs used in bodies and replies, without repeats."""
+    """Returns each struct that a body or reply uses, once."""
     shapes = [
         shape
         for operation in operations

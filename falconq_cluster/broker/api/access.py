@@ -1,4 +1,4 @@
-"""Access tokens, as data between gateway and broker."""
+"""Access tokens, as the gateway and the broker exchange them."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ class Token(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     roles: tuple[str, ...]
     created_ms: int
     expires_ms: int
-    """Log time from which on it is refused; 0 for never."""
+    """The log time at which the token expires, or 0 if it never does."""
     quotas: Quotas = NO_QUOTAS
 
 
 class TokenRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """Asks for a token."""
+    """A request to create a token."""
 
     name: str
     digest: bytes
     roles: tuple[str, ...]
     ttl_ms: int
-    """0: it never expires."""
+    """The token's lifetime, or 0 if it never expires."""
     quotas: Quotas = NO_QUOTAS
     deadline_ms: int

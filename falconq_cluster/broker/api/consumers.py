@@ -1,4 +1,4 @@
-"""Requests and answers about consumers."""
+"""Requests and responses about consumers."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from falconq_cluster.machine.views.consumers import ConsumerView
 
 
 class ConsumerRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """Some settings of a consumer; it keeps the others, or takes their defaults when it is created."""
+    """Changes some settings of a consumer. The others keep their values, or take their defaults in a new consumer."""
 
     topic: str
     consumer: str
@@ -31,7 +31,7 @@ class SeekRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 class ConsumerInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """The answer to requests about a consumer."""
+    """A consumer's settings and progress."""
 
     topic: str
     levels: Sequence[str]

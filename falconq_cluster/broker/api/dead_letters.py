@@ -1,4 +1,4 @@
-"""Requests and answers about dead letters."""
+"""Requests and responses about dead letters."""
 
 from __future__ import annotations
 
@@ -8,27 +8,27 @@ import msgspec
 
 
 class DeadLettersRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """One page of a topic's dead letters."""
+    """A request for one page of a topic's dead letters."""
 
     topic: str
     after: tuple[int, int]
-    """(offset, partition) of the last message on the page before; (0, -1) to begin."""
+    """The (offset, partition) of the last message on the previous page, or (0, -1) for the first page."""
     limit: int
 
 
 class RedriveRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """Dead letters that are to move back."""
+    """A request to move dead letters back to their topic."""
 
     topic: str
     count_max: int | None
-    """None for all; 0 ends a redrive in progress."""
+    """None moves all dead letters, and 0 stops a redrive in progress."""
     rate: int
-    """Messages a second at most; 0 for no limit."""
+    """The maximum number of messages per second, or 0 for no limit."""
     deadline_ms: int
 
 
 class RedriveInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """Dead letters are being moved back to their topic."""
+    """The result of starting a redrive."""
 
     topic: str
     dead_letter_topic: str
@@ -37,14 +37,14 @@ class RedriveInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 class DeadLetter(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """A message in a dead-letter topic. What is None is unknown: the message was published there."""
+    """A message in a dead-letter topic. If it was published there directly, the fields about its origin are None."""
 
     id: str
     message: bytes
     priority: str
     partition_key: str | None
     headers: bytes | None
-    """Those that the message had in its topic."""
+    """The headers that the message had in its original topic."""
     died_ms: int
     reason: str | None
     consumer: str | None
@@ -56,12 +56,12 @@ class DeadLetter(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 class DeadLetterPage(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """Dead letters, the oldest first."""
+    """One page of dead letters, oldest first."""
 
     topic: str
     dead_letter_topic: str
     letters: Sequence[DeadLetter]
     following: tuple[int, int] | None
-    """`after` of the next page; None on the last one."""
+    """The `after` of the next page, or None on the last page."""
     index: int
     """Log index of the state shown."""

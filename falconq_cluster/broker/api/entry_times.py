@@ -1,8 +1,4 @@
-"""Times of a log entry that carried requests of this node's clients.
-
-Rules:
-- All are readings of `Clock.monotonic_ns` on this node.
-"""
+"""The timeline of a log entry that carried requests of this node's clients, in readings of `Clock.monotonic_ns`."""
 
 from __future__ import annotations
 
@@ -10,14 +6,14 @@ import msgspec
 
 
 class EntryTimes(msgspec.Struct, frozen=True, gc=False):
-    """When one entry moved on, as the node saw it that accepted its requests."""
+    """When an entry reached each stage, as seen by the node that accepted its requests."""
 
     index: int
     made_ns: int
-    """Its operations had waited until then, and became a command."""
+    """When the waiting operations became a command."""
     sync_began_ns: int
     sync_ended_ns: int
-    """This node's own sync, one of those that a majority needs; both are 0 if it is not known."""
+    """When this node's own sync began and ended. Both are 0 if unknown."""
     apply_began_ns: int
-    """It was committed before, and this node knew."""
+    """When this node, having learned of the commit, began to apply the entry."""
     applied_ns: int

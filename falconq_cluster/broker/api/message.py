@@ -1,8 +1,4 @@
-"""Requests and answers about a single message.
-
-Rules:
-- An answer shows one log index, however long the search for the message took.
-"""
+"""Requests and results about a single message. A result shows one log index, however long the search took."""
 
 from __future__ import annotations
 
@@ -27,16 +23,16 @@ class MessageId(msgspec.Struct, frozen=True, gc=False):
 
 
 class ExplainRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """Asks for a message and its delivery state."""
+    """A request for a message and its delivery state."""
 
     topic: str
     id: MessageId
     consumer: str | None = None
-    """Only this consumer's state; None for all consumers, in pages."""
+    """Shows only this consumer's state. None shows all consumers, in pages."""
     after: str = ""
-    """Only consumers whose names follow this one."""
+    """Shows only consumers whose names sort after this one."""
     limit: int = CONSUMERS_SHOWN
-    """Most consumers in the answer."""
+    """The maximum number of consumers in the result."""
     deadline_ms: int
 
 
@@ -60,13 +56,13 @@ class MessageDeliveryState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     consumer: str
     state: MessageState
     ahead: int | None
-    """Messages that would be delivered before it; None unless it is ready, or when there are too many to count."""
+    """The number of messages ahead of this one. It is None unless the message is ready and they could be counted."""
     deliveries: int | None
     """Number of deliveries; None when it was settled and the number is forgotten."""
     due_ms: int | None
     """Log time of the redelivery; None unless it is delayed."""
     lease_ends_ms: int | None
-    """Log time; None unless it is leased."""
+    """The log time at which the lease ends, or None if the message is not leased."""
 
 
 class ExplainedMessage(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -88,11 +84,11 @@ class ExplainedMessage(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     state: MessageState
     ahead: int | None
     deliveries: int | None
-    """`state`, `ahead` and `deliveries` are of the requested consumer, else overall."""
+    """`state`, `ahead` and `deliveries` describe the requested consumer, or else all consumers together."""
     due_ms: int | None
     """Log time at which it enters its level or is redelivered; None unless it is delayed."""
     expires_ms: int | None
-    """Log time from which on it is not delivered; None for never, or not known yet."""
+    """The log time at which the message expires. None means never, or not known yet."""
     consumers: Sequence[MessageDeliveryState]
     """The requested consumer, or a page sorted by name; empty before the message has entered its level."""
     has_more: bool

@@ -1,8 +1,4 @@
-"""Event streams between gateway and broker: the request, and the parts that follow.
-
-Rules:
-- Those of `messages`: valid names, deadlines in `Clock.monotonic_ms`, errors raised.
-"""
+"""The request that opens an event stream, and the parts that the broker then yields."""
 
 from __future__ import annotations
 
@@ -17,7 +13,7 @@ class SeenDelivery(msgspec.Struct, frozen=True, gc=False):
 
     number: int
     stream: bytes
-    """`Deliveries.stream` of the delivery; empty resumes whatever exclusive stream was the last."""
+    """The `Deliveries.stream` of that delivery. If it is empty, the most recent exclusive stream is resumed."""
 
 
 class StreamRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -32,10 +28,10 @@ class StreamRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     lease_ms: int | None = None
     """Time after which messages of a broken stream are redelivered; None uses the consumer's setting."""
     is_auto_acked: bool = False
-    """Whether the stream ends now and then, so that its client resumes it and thereby acknowledges what it has seen."""
+    """Whether the stream ends periodically, so that its client acknowledges what it has seen by resuming."""
     level_min: str | int | None = None
     share: Share | None = None
-    """Both as in `PullRequest`."""
+    """`level_min` and `share` mean what they do in `PullRequest`."""
     deadline_ms: int
     """Deadline for opening the stream."""
 
@@ -47,7 +43,7 @@ class StreamEnd(msgspec.Struct, frozen=True, gc=False):
     """`draining`: the node stops, reconnect to another one; `replaced`: another stream took over, or the consumer was
     deleted; `deleted`: the topic was deleted; `resume`: reconnect, which acknowledges what was delivered."""
     last: SeenDelivery | None = None
-    """With `replaced`: the last delivery, by which the client is known again."""
+    """For `replaced`, the last delivery. The node recognizes the client by it if it reconnects."""
 
 
 class StreamFull(msgspec.Struct, frozen=True, gc=False):
@@ -56,7 +52,7 @@ class StreamFull(msgspec.Struct, frozen=True, gc=False):
     leased_count: int
     in_flight_max: int
     is_new: bool
-    """False while this goes on."""
+    """Whether the stream has only just become full."""
 
 
 StreamPart = Deliveries | StreamFull | StreamEnd

@@ -1,10 +1,8 @@
-"""Read freshness: waits for an applied index, and the leader's commit index.
+"""Lets a request wait until this node has applied a given log index, or everything that the leader has committed.
 
-Rules:
-- One query is outstanding at a time. It answers every request that came before it was sent; later requests share the
-  next one.
-- The answer proves no leadership (that is P17): it makes a node show what was acknowledged elsewhere.
-- Every wait has a deadline.
+One query to the leader is outstanding at a time. It serves every request that arrived before it was sent, and later
+requests share the next one. The reply does not prove that its sender still leads; linearizable.py does that (P17).
+Every wait has a deadline.
 """
 
 from __future__ import annotations
@@ -21,7 +19,7 @@ from falconq_cluster.raft.ports import RaftView
 
 
 class IndexWait(Pending[bool]):
-    """A wait until an index is applied here; the answer is whether that happened in time."""
+    """A wait until this node has applied an index. Its result says whether that happened in time."""
 
     __slots__ = ("_waits", "deadline_ms", "index")
 
@@ -49,7 +47,7 @@ class IndexWaits:
     def wait(self, index: int, deadline_ms: int, done: Callable[[bool], None]) -> IndexWait | None:
         """Calls `done(True)` once the index is applied, `done(False)` at the deadline.
 
-        Returns None when it is applied already; `done` was called then. Raises: FalconQError (overloaded).
+        Returns None when it is applied already; `done` was called then. Raises: overloaded.
         """
         if index <= self._raft.applied_index:
             done(True)
@@ -119,12 +117,12 @@ class Freshness:
         self._ask()
 
     def answer(self, peer: str, query: FreshIndexQuery) -> None:
-        """Leader: sends a member the commit index."""
+        """Sends the commit index to a member, if this node leads."""
         if self._raft.is_leader:
             self._raft.send(peer, FreshIndex(query.round, self._raft.term, self._raft.commit_index))
 
     def answered(self, peer: str, answer: FreshIndex) -> None:
-        """Handles the leader's answer."""
+        """Handles the leader's reply."""
         if answer.round != self._round or not self._asking or peer != self._raft.leader:
             return
         asking, self._asking = self._asking, []
@@ -134,7 +132,7 @@ class Freshness:
         self._ask()
 
     def leadership_changed(self) -> None:
-        """Repeats the query, which may be lost, to the new leader."""
+        """Sends the query to the new leader, because the earlier one may be lost."""
         if self._asking:
             self._next = self._asking + self._next
             self._asking = []
@@ -167,7 +165,7 @@ class Freshness:
             self._raft.send(leader, FreshIndexQuery(self._round))
 
     def _give_up(self) -> None:
-        """Lets requests past their deadline go on without an answer; the others are asked for again."""
+        """Lets requests past their deadline continue without a reply, and queries again for the others."""
         self._timer = None
         now_ms = self._clock.monotonic_ms()
         asking, self._asking = self._asking, []
@@ -181,7 +179,7 @@ class Freshness:
         try:
             self._waits.wait(index, give_up_ms, done)
         except FalconQError:
-            # Too many waits: an answer that may be stale is better than none.
+            # There are too many waits, and a response that may be stale is better than none.
             done(False)
 
     def _cancel_timer(self) -> None:
@@ -191,5 +189,5 @@ class Freshness:
 
 
 def unconfirmed(error: FalconQError) -> FalconQError:
-    """In place of a refusal by a state that may be stale: clients would not repeat that one."""
+    """Replaces a refusal that may come from stale state with an error that clients retry."""
     return FalconQError("not_ready", f"this node may be behind; ask another one. As far as it knows, {error}")

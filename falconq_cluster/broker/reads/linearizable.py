@@ -1,10 +1,8 @@
-"""Linearizable reads: a read sees everything acknowledged before it began, or is refused (P17).
+"""Linearizable reads: a read sees everything that was acknowledged before it began, or it is refused (P17).
 
-Rules:
-- One query to the leader for its confirmed commit index is outstanding at a time. It answers every read that began
-  before it was sent; later reads share the next one.
-- The query is repeated after a change of leader or connection, and when no answer comes.
-- A read that is not confirmed in time is refused, never answered.
+One query for the leader's confirmed commit index is outstanding at a time. It serves every read that began before it
+was sent, and later reads share the next one. The query is sent again after a change of leader or connection, and when
+no reply comes. A read that is not confirmed in time is refused.
 """
 
 from __future__ import annotations
@@ -20,11 +18,11 @@ from falconq_cluster.raft.frames import ReadIndex, ReadIndexQuery
 from falconq_cluster.raft.ports import RaftView
 
 NONCE_BYTES = 6
-"""Round numbers start at a random 48-bit number, so that a late answer to this node's previous process matches none."""
+"""Round numbers start at a random 48-bit number, so that a late reply to this node's previous process matches none."""
 
 
 class Read(Pending[FalconQError | None]):
-    """A wait until this node may be read; the answer is the reason why it may not, or None."""
+    """A wait until this node may be read. Its result is None, or the error that refuses the read."""
 
     __slots__ = ("_reads", "deadline_ms", "wait")
 
@@ -65,11 +63,10 @@ class LinearizableReads:
         self._timer: Timer | None = None
 
     def confirm(self, deadline_ms: int, done: Callable[[FalconQError | None], None]) -> Read:
-        """Calls `done(None)` once this read is linearizable, else `done(refusal)`.
+        """Calls `done(None)` once this node has applied all that was acknowledged before, or else `done(error)`.
 
-        It is once this node has applied everything acknowledged anywhere before this call. `done` is called once,
-        possibly within this call. A read waits for a leader no longer than a write does. Raises: FalconQError
-        (overloaded).
+        `done` is called once, possibly within this call. A read waits for a leader no longer than a write does. Raises:
+        overloaded.
         """
         count = len(self._asking) + len(self._next)
         if count >= self._limits.index_waits_max:
@@ -83,7 +80,7 @@ class LinearizableReads:
         return read
 
     def answer(self, peer: str, query: ReadIndexQuery) -> None:
-        """Leader: sends a member the read index once it is confirmed; without a quorum, nothing."""
+        """Sends the read index to a member once a quorum has confirmed that this node leads."""
 
         def confirmed(index: int | None) -> None:
             if index is not None:
@@ -93,11 +90,11 @@ class LinearizableReads:
             self._raft.ask_read_index(confirmed)
 
     def answered(self, answer: ReadIndex) -> None:
-        """Handles an answer; its sender was the leader after the query was sent."""
+        """Handles a reply, whose sender was the leader after the query was sent."""
         self._confirmed(answer.round, answer.index)
 
     def leadership_changed(self) -> None:
-        """Repeats the query, which may be lost, to the new leader."""
+        """Sends the query to the new leader, because the earlier one may be lost."""
         self._retry()
 
     def forget(self, read: Read) -> None:
@@ -176,7 +173,7 @@ class LinearizableReads:
         if not self._asking and not self._next:
             self._cancel_timer()
         elif was_asking:
-            self._ask()  # If it was the last of its round, that round's answer starts no next one.
+            self._ask()  # If it was the last read of its round, that round's reply won't start the next one.
 
     def _expired(self, read: Read) -> None:
         self._leave(read)

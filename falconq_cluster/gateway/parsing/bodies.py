@@ -1,6 +1,5 @@
 """Validation of JSON bodies that decode into a struct.
 
-Rules:
 - Unknown and repeated fields are refused by name, at any depth.
 - Bodies with parts that are kept byte for byte have their own readers.
 """

@@ -1,6 +1,5 @@
 """Query string validation against the parameters that a route declares.
 
-Rules:
 - An undeclared or repeated parameter is refused by name.
 - A handler can read only declared parameters.
 - Bounds and choices come from the declaration; headers with numbers use the same reader.
@@ -26,7 +25,7 @@ _SPACE_FOR_PLUS = re.compile(r" (?=\d\d:?\d\d$)", re.ASCII)
 
 
 class Query:
-    """The parameters of one query string, each at most once and all of them known."""
+    """The parameters of one query string. Unknown and repeated parameters are refused."""
 
     def __init__(self, text: str, known: Sequence[Parameter]) -> None:
         self._known = known
@@ -54,11 +53,11 @@ class Query:
         return self._values.get(parameter.name)
 
     def text(self, parameter: Parameter) -> str | None:
-        """The raw value, None if it is absent."""
+        """Returns the raw value, or None if it is absent."""
         return self._value(parameter)
 
     def required_name(self, parameter: Name) -> str:
-        """A valid name. Raises: bad_request if it is absent or invalid."""
+        """Returns a valid name. Raises: bad_request if it is absent or invalid."""
         value = self.name(parameter)
         if value is None:
             name = parameter.name
@@ -67,23 +66,23 @@ class Query:
         return value
 
     def name(self, parameter: Name) -> str | None:
-        """A valid name, None if it is absent. Raises: bad_request."""
+        """Returns a valid name, or None if it is absent. Raises: bad_request."""
         value = self._value(parameter)
         return None if value is None else read_name(value, parameter.name)
 
     def number(self, parameter: Number) -> int | None:
-        """A whole number within bounds, None if it is absent. Raises: bad_request."""
+        """Returns a whole number within bounds, or None if it is absent. Raises: bad_request."""
         value = self._value(parameter)
         return None if value is None else read_number(value, parameter)
 
     def number_or_default(self, parameter: Number) -> int:
-        """A whole number within bounds, the default if it is absent. Raises: bad_request."""
+        """Returns a whole number within bounds, or the default if it is absent. Raises: bad_request."""
         assert parameter.default is not None, f"parameter '{parameter.name}' has no default"
         number = self.number(parameter)
         return parameter.default if number is None else number
 
     def choice(self, parameter: Choice) -> str:
-        """One of the choices, the first if it is absent. Raises: bad_request."""
+        """Returns the given choice, or the first choice if it is absent. Raises: bad_request."""
         choices = parameter.choices
         value = self._value(parameter)
         if value is None:
@@ -96,7 +95,7 @@ class Query:
         return value
 
     def time_ms(self, parameter: Time) -> int | None:
-        """An RFC 3339 time as milliseconds since 1970, None if it is absent. Raises: bad_request."""
+        """Returns an RFC 3339 time in milliseconds since 1970, or None if it is absent. Raises: bad_request."""
         name, value = parameter.name, self._value(parameter)
         if value is None:
             return None
@@ -109,7 +108,7 @@ def read_query_time_ms(value: str, name: str) -> int:
 
 
 def read_time_ms(text: str, name: str, *, shown_value: str | None = None) -> int:
-    """An RFC 3339 time as milliseconds since 1970. Raises: bad_request."""
+    """Converts an RFC 3339 time to milliseconds since 1970. Raises: bad_request."""
     if _RFC3339.fullmatch(text):
         try:
             return max(0, round(datetime.fromisoformat(text.upper()).timestamp() * 1000))
@@ -120,7 +119,7 @@ def read_time_ms(text: str, name: str, *, shown_value: str | None = None) -> int
 
 
 def read_number(value: str, parameter: Number) -> int:
-    """A whole number within the parameter's bounds. Raises: bad_request."""
+    """Returns a whole number within the parameter's bounds. Raises: bad_request."""
     name, least, most = parameter.name, parameter.least, parameter.most
     if _DIGITS.fullmatch(value) is None or not least <= int(value) <= most:
         limits = f"from {least} to {most}" if most < NUMBER_MAX else f"from {least} on"

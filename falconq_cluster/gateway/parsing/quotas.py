@@ -1,4 +1,4 @@
-"""Quotas of topics and access tokens, in requests and answers."""
+"""Quotas of topics and access tokens, in requests and responses."""
 
 from __future__ import annotations
 
@@ -15,29 +15,25 @@ Most = Annotated[int, msgspec.Meta(ge=1, le=QUOTA_MAX)] | msgspec.UnsetType
 
 
 class TopicQuotas(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
-    """What a topic may use; a missing quota means no limit."""
+    """The quotas of a topic. A missing quota means no limit."""
 
-    publishes_per_second: Annotated[Most, describe("Messages published to it in a second, at each node.")] = (
-        msgspec.UNSET
-    )
-    bytes_per_second: Annotated[Most, describe("Their size, in bytes.")] = msgspec.UNSET
-    stored_bytes: Annotated[Most, describe("Bytes that it holds; then nothing is published to it.")] = msgspec.UNSET
+    publishes_per_second: Annotated[Most, describe("Messages published per second, at each node.")] = msgspec.UNSET
+    bytes_per_second: Annotated[Most, describe("Bytes published per second, at each node.")] = msgspec.UNSET
+    stored_bytes: Annotated[Most, describe("Stored bytes beyond which publishes are refused.")] = msgspec.UNSET
     remembered_keys: Annotated[Most, describe("Idempotency keys and producers that it remembers.")] = msgspec.UNSET
     in_flight: Annotated[Most, describe("Messages in flight of all its consumers together.")] = msgspec.UNSET
 
 
 class TokenQuotas(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
-    """What a token may use; a missing quota means the node's default."""
+    """The quotas of a token. A missing quota means the node's default."""
 
-    publishes_per_second: Annotated[Most, describe("Messages published with it in a second, at each node.")] = (
-        msgspec.UNSET
-    )
-    bytes_per_second: Annotated[Most, describe("Their size, in bytes.")] = msgspec.UNSET
-    requests: Annotated[Most, describe("Requests in progress at each node, also long polls and event streams.")] = (
-        msgspec.UNSET
-    )
+    publishes_per_second: Annotated[Most, describe("Messages published per second, at each node.")] = msgspec.UNSET
+    bytes_per_second: Annotated[Most, describe("Bytes published per second, at each node.")] = msgspec.UNSET
+    requests: Annotated[
+        Most, describe("Requests in progress at each node, including long polls and event streams.")
+    ] = msgspec.UNSET
     stored_bytes: Annotated[
-        Most, describe("Bytes in all topics to which it may publish; then it publishes nothing.")
+        Most, describe("Stored bytes, in all topics to which it may publish, beyond which its publishes are refused.")
     ] = msgspec.UNSET
     remembered_keys: Annotated[
         Most, describe("Idempotency keys and producers in all topics to which it may publish.")
@@ -49,11 +45,11 @@ QuotasT = TypeVar("QuotasT", TopicQuotas, TokenQuotas)
 
 
 def quotas_in(shown: TopicQuotas | TokenQuotas) -> Quotas:
-    """The quotas as the cluster keeps them."""
+    """Converts quotas from a request to their stored form."""
     given = {name: most for name, most in msgspec.structs.asdict(shown).items() if most is not msgspec.UNSET}
     return Quotas(**given)
 
 
 def shown_quotas(quotas: Quotas, shape: type[QuotasT]) -> QuotasT:
-    """The quotas as people see them."""
+    """Converts stored quotas to their JSON form."""
     return shape(**{name: getattr(quotas, name) or msgspec.UNSET for name in shape.__struct_fields__})

@@ -1,7 +1,6 @@
-"""Bodies of answers about members and events.
+"""The response bodies that describe members and cluster events.
 
-Rules:
-- Field names are the HTTP contract. Members also send each other their reports, so a new field of those has a default.
+Members also send each other their reports, so a new field of `ReportAnswer` needs a default.
 """
 
 from __future__ import annotations
@@ -21,9 +20,9 @@ class DiskAnswer(msgspec.Struct, frozen=True):
 
 
 class ReportAnswer(msgspec.Struct, frozen=True, rename="camel"):
-    """What a member says of itself, once a second."""
+    """The report that a member sends about itself once a second."""
 
-    age_ms: Annotated[int, describe("Time since the answering node received this, in ms.")]
+    age_ms: Annotated[int, describe("Time since the responding node received this, in ms.")]
     started_at: Annotated[str, describe("When the member started.", format="date-time")]
     reasons: Annotated[list[str], describe("Why it accepts no requests; empty if it does.")]
     term: Annotated[int, describe("Its Raft term.")]
@@ -31,7 +30,7 @@ class ReportAnswer(msgspec.Struct, frozen=True, rename="camel"):
     last_index: Annotated[int, describe("Last entry in its journal.")]
     commit_index: Annotated[int, describe("Highest log index that it knows to be committed.")]
     applied_index: Annotated[int, describe("Last log index that it has applied.")]
-    lags_ms: Annotated[dict[str, int], describe("Member -> replication lag in ms; empty unless it leads.")]
+    lags_ms: Annotated[dict[str, int], describe("Each member's replication lag in ms; empty unless it leads.")]
     sync_us: Annotated[int, describe("Mean time of its latest syncs, in microseconds.")]
     loop_delay_us: Annotated[int, describe("Mean delay of its event loop, in microseconds.")]
     waiting_operations: Annotated[int, describe("Operations of its clients that wait to be sent.")]
@@ -45,14 +44,14 @@ class EventAnswer(msgspec.Struct, frozen=True):
 
     id: Annotated[str, describe("Id of the event, the same on all nodes.")]
     at: Annotated[str, describe("When it happened, by the clock of `node` or of the log.", format="date-time")]
-    node: Annotated[str | None, describe("Member that saw it; null: all did, in the log.")]
+    node: Annotated[str | None, describe("Member that saw it; null for an event in the log.")]
     event: Annotated[str, describe("Stable name, such as `leader_changed`.")]
     text: Annotated[str, describe("What happened, as a sentence.")]
-    topic: Annotated[str | None, describe("Topic that it is about; null: none.")]
+    topic: Annotated[str | None, describe("Topic that it is about; null if there is none.")]
 
 
 class EventsAnswer(msgspec.Struct, frozen=True):
     """The latest events of the cluster, the newest first."""
 
-    node: Annotated[str, describe("Id of the answering node.")]
-    events: Annotated[list[EventAnswer], describe("The same on all members that reach each other; at most 500.")]
+    node: Annotated[str, describe("Id of the responding node.")]
+    events: Annotated[list[EventAnswer], describe("Up to 500 events, the same on all connected members.")]

@@ -1,7 +1,6 @@
-"""Errors as answers (problem+json, RFC 9457).
+"""Renders errors as problem+json responses (RFC 9457).
 
-Rules:
-- `Retry-After` is the time until what the request waits for, if the error knows it, and 1 second otherwise.
+`Retry-After` is the time until a retry can succeed if the error knows it, and 1 second otherwise.
 """
 
 from __future__ import annotations
@@ -20,12 +19,12 @@ log = structlog.get_logger(__name__)
 NO_ROUTE = "none"
 """Label of requests to unknown routes."""
 RETRY_AFTER_MS = "retryAfterMs"
-"""Member of an error's details: how long a repeat is useless."""
+"""The member of an error's details that says how long to wait before a retry."""
 RETRY_MS_DEFAULT = 1000
 
 
 def defect(method: str, route: Route | None, error: Exception) -> Response:
-    """The answer to an exception that no route foresaw."""
+    """Returns the response to an unexpected exception."""
     if isinstance(error, StoreClosedError):
         reason = "the node's store is being replaced by a snapshot, or the node stops"
         if route is not None and route.operation(method).changes:
@@ -52,7 +51,7 @@ def problem(error: FalconQError) -> Response:
 
 
 def retry_seconds(error: FalconQError) -> int:
-    """Whole seconds until a repeat may succeed, at least 1."""
+    """Returns the whole seconds until a retry may succeed, at least 1."""
     wait_ms = error.details.get(RETRY_AFTER_MS, RETRY_MS_DEFAULT)
     assert isinstance(wait_ms, int)
     return max(1, -(-wait_ms // 1000))

@@ -1,4 +1,4 @@
-"""Answers that clients keep and ask for again: an `ETag`, and 304 while it is still current."""
+"""Responses that clients cache and revalidate: they have an `ETag`, and get 304 while it is current."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ import msgspec
 from falconq_cluster.gateway.declarations import Text
 from falconq_cluster.gateway.http.routing import NO_HEADERS, Request, Response
 
-IF_NONE_MATCH = Text(name="If-None-Match", text="Known `ETag`; the answer is 304 if it is still current.")
+IF_NONE_MATCH = Text(name="If-None-Match", text="Known `ETag`; the response is 304 if it is still current.")
 REVALIDATE = {"Cache-Control": "no-cache"}
-"""Caches store the answer but revalidate it on each use, because a new version changes it."""
+"""Caches store the response but revalidate it on each use, because a new version changes it."""
 
 
 class Tagged(msgspec.Struct, frozen=True):
-    """A body, and the hash of its bytes: nodes with the same version and configuration agree on it."""
+    """A body with the hash of its bytes. Nodes with the same release and settings compute the same hash."""
 
     body: bytes
     content_type: str
@@ -28,7 +28,7 @@ def tagged(body: bytes, content_type: str) -> Tagged:
 
 
 def revalidated(call: Request, known: Tagged, more: Mapping[str, str] = NO_HEADERS) -> Response:
-    """The body, or 304 if the client already has it (RFC 9110 section 13.1.2)."""
+    """Returns the body, or 304 if the client already has it (RFC 9110 section 13.1.2)."""
     headers = {"ETag": known.tag, **REVALIDATE, **more}
     tags = [part.strip().removeprefix("W/") for part in (call.header(IF_NONE_MATCH.name) or "").split(",")]
     if known.tag.removeprefix("W/") in tags or tags == ["*"]:

@@ -1,9 +1,7 @@
-"""Response bodies: one struct for each JSON answer.
+"""Response bodies: one struct for each JSON response.
 
-Rules:
 - Field names are the HTTP contract: fields are added, never renamed or removed.
 - Every struct and field has a description, which /v1/openapi.json shows.
-- answers.py encodes only these structs.
 """
 
 from __future__ import annotations
@@ -36,13 +34,13 @@ class PublishAnswer(msgspec.Struct, frozen=True):
     offset: Annotated[int | None, describe("Offset in its partition; null while the message is scheduled.")]
     priority: Annotated[str | None, describe("Name of its priority level.")]
     id: Annotated[str | None, describe("Permanent message id.")]
-    index: Annotated[
-        int, describe("Log index of the append; for a repeat without a position, log index of the repeat.")
-    ]
+    index: Annotated[int, describe("Log index of the append; for a duplicate without a position, that of the retry.")]
     timestamp: Annotated[str | None, describe("Time of the append, by the cluster's clock.", format="date-time")]
     duplicate: Annotated[
         bool,
-        describe("Whether this was a repeat: an earlier publish with the same key or sequence appended the message."),
+        describe(
+            "Whether this was a duplicate: an earlier publish with the same key or sequence appended the message."
+        ),
     ]
     due_at: Annotated[
         str | None,
@@ -90,9 +88,11 @@ class BatchAnswer(msgspec.Struct, frozen=True):
         int | None, describe("Lowest offset still undelivered; in a peek, first offset of the next page.")
     ] = msgspec.field(name="nextOffset")
     cursor: Annotated[
-        dict[str, int] | None, describe("Level -> offset after its last delivered message; null in a peek.")
+        dict[str, int] | None, describe("For each level, the offset after its last delivered message; null in a peek.")
     ]
-    pending: Annotated[dict[str, int] | None, describe("Level -> number of undelivered messages; null in a peek.")]
+    pending: Annotated[
+        dict[str, int] | None, describe("For each level, the number of undelivered messages; null in a peek.")
+    ]
     following: Annotated[
         int | None, describe("In a peek, value of `offset` for the next page; null on the last page.")
     ] = msgspec.field(name="next")
@@ -125,7 +125,7 @@ class PartitionAnswer(msgspec.Struct, frozen=True):
         int, describe("Oldest retained offset; equal to `nextOffset` if the partition is empty.")
     ] = msgspec.field(name="firstOffset")
     next_offset: Annotated[int, describe("The offset of the next message.")] = msgspec.field(name="nextOffset")
-    depth: Annotated[dict[str, int], describe("Level -> number of retained messages.")]
+    depth: Annotated[dict[str, int], describe("For each level, the number of retained messages.")]
     bytes: Annotated[int, describe("Size of the retained messages, in bytes.")]
 
 
@@ -143,7 +143,7 @@ class TopicNamesAnswer(msgspec.Struct, frozen=True):
 
 
 class StoredAnswer(msgspec.Struct, frozen=True):
-    """What a topic keeps now, in all partitions together."""
+    """The messages that a topic stores, in all partitions together."""
 
     messages: Annotated[int, describe("Number of messages.")]
     bytes: Annotated[int, describe("Their size, in bytes.")]
@@ -173,14 +173,14 @@ class TopicPageAnswer(msgspec.Struct, frozen=True):
 
 
 class TopicDeletedAnswer(msgspec.Struct, frozen=True):
-    """The topic is deleted on every node from the answer's `FalconQ-Index` on."""
+    """The topic is deleted on every node from the response's `FalconQ-Index` on."""
 
     status: Annotated[str, describe("Outcome of the request.", const=DELETED)]
     topic: Annotated[str, describe("Deleted name, free for reuse.")]
 
 
 class TopicPurgedAnswer(msgspec.Struct, frozen=True):
-    """The topic is empty, on every node from the answer's `FalconQ-Index` on."""
+    """The topic is empty, on every node from the response's `FalconQ-Index` on."""
 
     status: Annotated[str, describe("Outcome of the request.", const=PURGED)]
     topic: Annotated[str, describe("Topic name.")]
@@ -195,7 +195,7 @@ class Problem(msgspec.Struct, frozen=True):
     status: Annotated[int, describe("The HTTP status.")]
     detail: Annotated[str, describe("Explanation for people: what was refused, its value, and what to do.")]
     code: Annotated[str, describe("Error code for programs; never renamed.")]
-    retryable: Annotated[bool, describe("Whether the request was not applied and may succeed if repeated.")]
+    retryable: Annotated[bool, describe("Whether the request was not applied and may succeed if retried.")]
     message: Annotated[str, describe("The same as `detail`.")]
     details: Annotated[
         dict[str, Any],
@@ -210,15 +210,15 @@ class RangeAnswer(msgspec.Struct, frozen=True):
     priority: Annotated[str, describe("Name of their priority level.")]
     offset: Annotated[int, describe("Offset of the first message; the others follow it.")]
     count: Annotated[int, describe("Number of messages.")]
-    id: Annotated[str, describe("Id of the first message; the number after the dot grows by one for each other.")]
+    id: Annotated[str, describe("Id of the first message; the number after the dot rises by one for each next.")]
 
 
 class BatchResultsAnswer(msgspec.Struct, frozen=True):
-    """What became of a batch: one result per message, or with `Prefer: return=minimal` ranges of positions."""
+    """The outcome of a batch: one result per message or, with `Prefer: return=minimal`, ranges of positions."""
 
     results: Annotated[
         list[Annotated[Any, describe("", anyOf=[reference(PublishAnswer), reference(Problem)])]] | msgspec.UnsetType,
-        describe("One result per message, in their order: a publish answer or a problem."),
+        describe("One result per message, in their order: a publish response or a problem."),
     ] = msgspec.UNSET
     count: Annotated[int | msgspec.UnsetType, describe("Number of messages; all are stored.")] = msgspec.UNSET
     ranges: Annotated[list[RangeAnswer] | msgspec.UnsetType, describe("Positions of the messages.")] = msgspec.UNSET
@@ -245,7 +245,7 @@ class QuorumAnswer(msgspec.Struct, frozen=True):
 
 
 class MemberAnswer(msgspec.Struct, frozen=True):
-    """A cluster member as seen by the answering node."""
+    """A cluster member as seen by the responding node."""
 
     id: Annotated[str, describe("Node id.")]
     raft_address: Annotated[str | None, describe("Address for other members.")] = msgspec.field(name="raftAddress")
@@ -253,28 +253,28 @@ class MemberAnswer(msgspec.Struct, frozen=True):
         name="httpAddress"
     )
     state: Annotated[str | None, describe(STATES)]
-    connected: Annotated[bool, describe("Whether the answering node is connected to it.")]
+    connected: Annotated[bool, describe("Whether the responding node is connected to it.")]
     match_index: Annotated[
-        int | None, describe("Last log index known to match the leader's log; null unless the leader answers.")
+        int | None, describe("Last log index known to match the leader's log; null unless the leader responds.")
     ] = msgspec.field(name="matchIndex")
-    lag_ms: Annotated[int | None, describe("Replication lag in ms; null unless the leader answers.")] = msgspec.field(
+    lag_ms: Annotated[int | None, describe("Replication lag in ms; null unless the leader responds.")] = msgspec.field(
         name="lagMs"
     )
     version: Annotated[str | None, describe("Its release; null while it is not connected.")] = None
     has_low_disk: Annotated[
         bool | None, describe("Whether it has no room for new messages; null while it is not connected.")
     ] = msgspec.field(name="diskLow", default=None)
-    leaving: Annotated[bool, describe("Whether it is to be removed.")] = False
-    report: Annotated[ReportAnswer | None, describe("What it last said of itself; null if it has said nothing.")] = None
+    leaving: Annotated[bool, describe("Whether it is being removed.")] = False
+    report: Annotated[ReportAnswer | None, describe("Its latest report; null if it has sent none.")] = None
 
 
 class ClusterAnswer(msgspec.Struct, frozen=True):
-    """The cluster as seen by the answering node."""
+    """The cluster as seen by the responding node."""
 
     cluster_id: Annotated[str | None, describe("Permanent id of the cluster; null until it is formed.")] = (
         msgspec.field(name="clusterID")
     )
-    node: Annotated[str, describe("Id of the answering node.")]
+    node: Annotated[str, describe("Id of the responding node.")]
     state: Annotated[str, describe(STATES)]
     leader: Annotated[str | None, describe("Id of the leader; null if unknown.")]
     term: Annotated[int, describe("Raft term known to this node.")]
@@ -285,16 +285,16 @@ class ClusterAnswer(msgspec.Struct, frozen=True):
         name="appliedIndex"
     )
     nodes: Annotated[list[MemberAnswer], describe("All members, including this one.")]
-    version: Annotated[str, describe("Release of the answering node's program.")]
+    version: Annotated[str, describe("Release of the responding node's program.")]
     cluster_version: Annotated[
-        int, describe("What all members can read. Operations of a later version are refused until then.")
+        int, describe("Data format version that all members support. Operations of a later one are refused.")
     ] = msgspec.field(name="clusterVersion")
     awaited_upgrades: Annotated[
         list[str], describe("Members that need a newer release, or a connection, before the cluster's version rises.")
     ] = msgspec.field(name="awaitedUpgrades")
-    started_at: Annotated[str, describe("When the answering node started.", format="date-time")] = msgspec.field(
+    started_at: Annotated[str, describe("When the responding node started.", format="date-time")] = msgspec.field(
         name="startedAt"
     )
-    ready: Annotated[bool, describe("Whether the answering node accepts requests.")]
+    ready: Annotated[bool, describe("Whether the responding node accepts requests.")]
     reasons: Annotated[list[str], describe("Reasons why not, one sentence each.")]
     disk: Annotated[DiskAnswer, describe("File system of the node's data.")]

@@ -1,4 +1,4 @@
-"""Times as answers show them."""
+"""Formats times for responses."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from functools import lru_cache
 
 @lru_cache(maxsize=4096)
 def rfc3339(time_ms: int) -> str:
-    """The time in UTC, such as 2026-01-31T12:00:00.000Z; cached, since messages of one answer share few times."""
+    """Formats a time in UTC, such as 2026-01-31T12:00:00.000Z. The messages of one response share few times."""
     return f"{_second(time_ms // 1000)}.{time_ms % 1000:03d}Z"
 
 
 @lru_cache(maxsize=4096)
 def _second(seconds: int) -> str:
-    """Cached, because messages of one answer share few seconds and formatting one takes 1 us."""
+    """Formats the seconds. The result is cached, because formatting takes a microsecond."""
     return datetime.fromtimestamp(seconds, UTC).isoformat()[:19]

@@ -1,9 +1,4 @@
-"""Single-message routes: /v1/topics/{topic}/messages/{id}, with their request and response bodies.
-
-Rules:
-- Field names are the HTTP contract: fields are added, never renamed or removed.
-- Every field has a description, which /v1/openapi.json shows.
-"""
+"""The routes that explain, change and cancel a single message: /v1/topics/{topic}/messages/{id}."""
 
 from __future__ import annotations
 
@@ -64,7 +59,7 @@ class MessageChangeBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True)
     ] = None
     delay_ms: Annotated[
         Annotated[int, msgspec.Meta(ge=0, le=DELAY_MS_MAX)] | None,
-        describe("New delay from now, in ms; 0: no delay; not allowed with `dueAt`."),
+        describe("New delay from now, in ms; 0 means no delay; not allowed with `dueAt`."),
     ] = msgspec.field(name="delayMs", default=None)
     due_at: Annotated[
         str | None,
@@ -119,8 +114,8 @@ class ExplainedMessageAnswer(msgspec.Struct, frozen=True):
         str | None,
         describe("When it enters its level or is redelivered; null unless `delayed`.", format="date-time"),
     ] = msgspec.field(name="dueAt")
-    expires_at: Annotated[str | None, describe("When it expires; null: never.", format="date-time")] = msgspec.field(
-        name="expiresAt"
+    expires_at: Annotated[str | None, describe("When it expires; null means never.", format="date-time")] = (
+        msgspec.field(name="expiresAt")
     )
     consumers: Annotated[
         list[ConsumerStateAnswer],
@@ -148,7 +143,7 @@ def read_message_id(value: str) -> MessageId:
 
 
 def shown_message(message: ExplainedMessage) -> ExplainedMessageAnswer:
-    """The JSON form of a message and its delivery state."""
+    """Converts a message and its delivery state to their JSON form."""
     return ExplainedMessageAnswer(
         topic=message.topic,
         id=message.id,
@@ -181,7 +176,7 @@ def _time(time_ms: int | None) -> str | None:
 COUNT_MAX = 1000
 CONSUMER = Name(name="consumer", text="Consumer whose delivery state is shown; default: all consumers, page by page.")
 MAX = Number(
-    name="max", text="Maximum number of consumers in the answer.", least=1, most=COUNT_MAX, default=CONSUMERS_SHOWN
+    name="max", text="Maximum number of consumers in the response.", least=1, most=COUNT_MAX, default=CONSUMERS_SHOWN
 )
 AFTER = Name(name="after", text="Last consumer on the previous page; not allowed with `consumer`.")
 CHANGE_EXAMPLE = '{"priority": "high"}'
@@ -191,7 +186,7 @@ _PROBLEMS_OF_CHANGES = (*_PROBLEMS, "already_delivered", *PROBLEMS_OF_WRITES)
 MESSAGE: dict[str, HttpOperation] = {
     "GET": HttpOperation(
         id="getMessage",
-        summary="A message with its delivery state",
+        summary="Get a message and its delivery state",
         tag="Messages",
         role=Role.CONSUME,
         has_large_answers=True,
@@ -207,7 +202,7 @@ MESSAGE: dict[str, HttpOperation] = {
         summary="Change the priority or due time of a message that was never delivered",
         tag="Messages",
         role=Role.PUBLISH,
-        text="Omitted fields stay unchanged. Safe to repeat. Content and consumers are shown to the role `consume`.",
+        text="Omitted fields stay unchanged. It is safe to retry. Only the role `consume` sees content and consumers.",
         headers=(MIN_INDEX,),
         body=Body(content={JSON: MessageChangeBody}, examples={JSON: {"priority": "high"}}),
         replies=(HttpReply(text="The changed message.", body=ExplainedMessageAnswer),),
@@ -218,7 +213,7 @@ MESSAGE: dict[str, HttpOperation] = {
         summary="Cancel a message that was never delivered",
         tag="Messages",
         role=Role.PUBLISH,
-        text="It is never delivered afterwards. Safe to repeat: 404 means that it is already gone.",
+        text="The message is never delivered afterwards. It is safe to retry: 404 means that it is already gone.",
         headers=(MIN_INDEX,),
         replies=(HttpReply(text="The message is cancelled.", body=MessageCancelledAnswer),),
         problems=("request_timeout", "body_too_large", *_PROBLEMS_OF_CHANGES),
@@ -227,7 +222,7 @@ MESSAGE: dict[str, HttpOperation] = {
 
 
 class SingleMessageRoutes:
-    """Handlers that call one broker service."""
+    """Handles the routes of a single message."""
 
     def __init__(self, service: Service, *, json_depth_max: int) -> None:
         self._service = service

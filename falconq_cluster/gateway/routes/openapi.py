@@ -1,9 +1,7 @@
-"""OpenAPI 3.1 document of all routes.
+"""Generates the OpenAPI 3.1 document from the declarations and structs that validate requests and build responses.
 
-Rules:
-- Everything in it comes from the declarations and structs that validate requests and build answers.
-- The same routes give the same bytes on every node.
-- Common generators of clients build working ones from it (tests/clients).
+The same routes give the same bytes on every node. tests/clients checks that common generators build working clients
+from the document.
 """
 
 from __future__ import annotations
@@ -35,17 +33,17 @@ from falconq_cluster.gateway.rendering.answers import PROBLEM_JSON
 from falconq_cluster.gateway.rendering.shapes import Problem, PublishAnswer
 
 TEXT = (
-    "A replicated message broker with priority levels. Any node answers every route. Bodies and answers are JSON in "
-    "UTF-8. Unknown fields and parameters are refused by name, never ignored. Whole numbers are written without a "
-    "fraction. Errors are RFC 9457 problems: programs should check `code` and `retryable`. 503 means not applied; 504 "
+    "A replicated message broker with priority levels. Any node serves every route. Bodies and responses are JSON in "
+    "UTF-8. Unknown fields and parameters are refused by name, never ignored. "
+    "Errors are RFC 9457 problems: programs should check `code` and `retryable`. 503 means not applied; 504 "
     "means that the outcome is unknown."
 )
 MENTIONED = (Problem, ProducerBody, PublishAnswer)
 """Structs that only other schemas refer to."""
 ALSO_HEAD = "x-also-head"
-"""Marks a GET whose path answers HEAD too: an operation of its own would be one more method in each client."""
+"""Marks a GET whose path also accepts HEAD. A separate operation would add a method to every generated client."""
 ROLE = "x-role"
-"""What a token must allow."""
+"""Names the role that a token needs for an operation."""
 LICENSE = {"name": "Apache License 2.0", "identifier": "Apache-2.0"}
 CONTACT = {"name": "The FalconQ Cluster authors"}
 TOKENS = "An access token. None is needed while access control is off."
@@ -55,14 +53,14 @@ TAGS = {
     "Consumers": "Create, change, move, pause and delete consumers.",
     "Queues": "Receive messages under leases, and settle each of them.",
     "Access": "Tokens, and what they allow.",
-    "Operations": "Health, metrics, the cluster, and this contract.",
+    "Operations": "Health, metrics, the cluster, and this API reference.",
 }
-"""Tag -> its description, in the order of the document."""
+"""The description of each tag, in the order of the document."""
 PROPERTY_COUNTS: Mapping[str, Mapping[str, int]] = {
     "MessageChangeBody": {"minProperties": 1},
     "PlaceBody": {"minProperties": 1, "maxProperties": 1},
 }
-"""Schema -> how many of its optional fields a request has, which a struct can't say."""
+"""How many optional fields a request must have, which a struct can't express."""
 
 
 def document(routes: Sequence[Route]) -> dict[str, object]:
@@ -102,7 +100,7 @@ def document(routes: Sequence[Route]) -> dict[str, object]:
 
 
 def _describe_defaults(schema: dict[str, Any]) -> None:
-    """Move the defaults of the fields into their descriptions.
+    """Moves the defaults of the fields into their descriptions.
 
     openapi-typescript requires each field that has a `default`, so a client would have to send them all.
     """
@@ -113,7 +111,7 @@ def _describe_defaults(schema: dict[str, Any]) -> None:
 
 
 def each_operation(routes: Sequence[Route]) -> Iterator[tuple[Route, str, HttpOperation]]:
-    """(route, method, operation) for every method of every route."""
+    """Yields (route, method, operation) for every method of every route."""
     for route in routes:
         for method in route.methods:
             yield route, method, route.operation(method)
@@ -146,10 +144,10 @@ def _operation(route: Route, method: str, operation: HttpOperation) -> dict[str,
     return described
 
 
-def _parameter(parameter: Parameter, place: str) -> dict[str, object]:
+def _parameter(parameter: Parameter, location: str) -> dict[str, object]:
     described = {
         "name": parameter.name,
-        "in": place,
+        "in": location,
         "description": parameter.text,
         "required": parameter.is_required,
         "schema": parameter.schema(),
@@ -167,7 +165,7 @@ def _body(body: Body) -> dict[str, object]:
 
 
 def _responses(operation: HttpOperation) -> dict[str, object]:
-    """Status -> description; a status with both replies and problems describes both."""
+    """Describes each status of an operation, with both its replies and its problems."""
     replies: dict[int, list[HttpReply]] = {}
     for reply in operation.replies:
         replies.setdefault(reply.status, []).append(reply)

@@ -1,4 +1,4 @@
-"""All routes of a node, in the order of the contract's page."""
+"""Lists all routes of a node, in the order of the API reference."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def all_routes(
     limits: GatewayLimits,
     is_draining: Callable[[], bool],
 ) -> list[Route]:
-    """Each route with its handler, over these services."""
+    """Creates each route with its handler."""
     routes: list[Route] = []
     gate = LoadGate(clock, units=limits.heavy_requests_max)
     basic = BasicRoutes(service, gate, json_depth_max=limits.json_depth_max)

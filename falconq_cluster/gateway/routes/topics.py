@@ -1,6 +1,5 @@
 """Topic routes: /v1/topics, /v1/topics/{topic} and its purge.
 
-Rules:
 - An ETag names one version of a topic's settings forever, even after the topic is deleted and created again.
 - A condition is checked where the change is applied, so only one of two clients that saw the same version succeeds.
 - Unknown settings are refused.
@@ -46,7 +45,9 @@ READ = ("GET", "HEAD")
 COUNT_DEFAULT = 100
 COUNT_MAX = 1000
 
-MAX = Number(name="max", text="Maximum number of topics in the answer.", least=1, most=COUNT_MAX, default=COUNT_DEFAULT)
+MAX = Number(
+    name="max", text="Maximum number of topics in the response.", least=1, most=COUNT_MAX, default=COUNT_DEFAULT
+)
 AFTER = Name(name="after", text="Last name on the previous page.")
 IF_MATCH = Text(
     name="If-Match",
@@ -63,7 +64,7 @@ PROBLEMS_OF_CHANGES = ("precondition_failed", *PROBLEMS_OF_WRITES)
 
 LIST = HttpOperation(
     id="listTopics",
-    summary="Topics with their settings, page by page",
+    summary="List topics",
     tag="Topics",
     role=Role.ANY,
     has_large_answers=True,
@@ -75,7 +76,7 @@ LIST = HttpOperation(
 TOPIC: dict[str, HttpOperation] = {
     "GET": HttpOperation(
         id="getTopic",
-        summary="A topic's settings",
+        summary="Get a topic",
         tag="Topics",
         role=Role.ANY,
         parameters=(CONSISTENCY,),
@@ -141,7 +142,7 @@ _ETAG = re.compile(r'"([1-9a-f][0-9a-f]{0,15})"')
 
 
 class TopicRoutes:
-    """Handlers that call one broker service."""
+    """Handles the topic routes."""
 
     def __init__(self, service: Service, gate: LoadGate, *, json_depth_max: int) -> None:
         self._service = service
@@ -149,7 +150,6 @@ class TopicRoutes:
         self._json_depth_max = json_depth_max
 
     def routes(self) -> list[Route]:
-        """Methods, path, handler and operation of each route."""
         return [
             Route(READ, "/v1/topics", self.listed, LIST),
             Route((*READ, "PUT", "PATCH", "DELETE"), "/v1/topics/{topic}", self.topic, TOPIC),
@@ -220,10 +220,10 @@ class TopicRoutes:
         return _shown(info)
 
     async def _may_name(self, call: Request, topic: str, name: str) -> bool:
-        """Whether the caller may send the topic's dead letters there; False if not, but they go there already.
+        """Checks that the caller may send the topic's dead letters to `name`. Raises: forbidden.
 
-        Messages then move between the two, so each role that the token has anywhere must hold for both.
-        Raises: forbidden.
+        Messages then move between the two topics, so each role that the token has anywhere must hold for both. Returns
+        False if the caller lacks a role but the dead letters already go there.
         """
         caller = call.caller
         roles = [role for role in (Role.MANAGE, Role.CONSUME, Role.PUBLISH) if caller.topics(role)]
@@ -236,9 +236,10 @@ class TopicRoutes:
         raise forbidden(caller, *lacking[0])
 
     async def _changes(self, call: Request, topic: str, quotas: Quotas) -> bool:
-        """Whether the topic has other quotas now; who puts back what a GET shows needs no role for it.
+        """Returns whether the quotas differ from the topic's. Sending back what a GET shows needs no extra role.
 
-        Raises: forbidden, if the caller is no administrator: quotas bind those who manage a topic.
+        Raises: forbidden if they differ and the caller is not an administrator, because quotas limit a topic's
+        managers.
         """
         try:
             current = (await self._service.topic(topic)).quotas
@@ -269,7 +270,7 @@ def _shown(topic: TopicInfo) -> Response:
 
 
 def read_condition(if_match: str | None, if_none_match: str | None, *, may_create: bool) -> int:
-    """The required version, or one of `*_VERSION`. Raises: bad_request, precondition_failed."""
+    """Returns the required version, or one of `*_VERSION`. Raises: bad_request, precondition_failed."""
     if if_none_match is not None:
         if not may_create or if_none_match.strip() != "*" or if_match is not None:
             text = "header 'If-None-Match' must be '*', in a PUT without If-Match that only creates; else use If-Match"

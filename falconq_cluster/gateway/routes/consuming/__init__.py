@@ -1,1 +1,1 @@
-"""Routes of consumers: pulls, leases, event streams, dead letters."""
+"""The routes that manage consumers, list their leases and dead letters, and stream events."""

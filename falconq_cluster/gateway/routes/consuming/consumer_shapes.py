@@ -1,9 +1,4 @@
-"""Request and response bodies of the consumer routes.
-
-Rules:
-- Field names are the HTTP contract: fields are added, never renamed or removed.
-- Every field has a description, which /v1/openapi.json shows.
-"""
+"""The request and response bodies of the consumer routes."""
 
 from __future__ import annotations
 
@@ -50,7 +45,7 @@ Place = Annotated[PlaceBody, msgspec.Meta(extra_json_schema={"minProperties": 1,
 
 
 class ConsumerBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """All or some settings of a consumer. Those left out keep their values, or take their defaults on creation."""
+    """Some or all settings of a consumer. Omitted settings keep their values, or take their defaults on creation."""
 
     start: Annotated[
         Word | Place | msgspec.UnsetType,
@@ -60,11 +55,11 @@ class ConsumerBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     ] = msgspec.UNSET
     lease_ms: Annotated[
         Annotated[int, msgspec.Meta(ge=LEASE_MS_MIN, le=LEASE_MS_MAX)] | msgspec.UnsetType | None,
-        describe("Lease duration unless a pull sets one, in ms; null (default): the topic's `leaseMs`."),
+        describe("Lease duration unless a pull sets one, in ms; by default, the topic's `leaseMs`."),
     ] = msgspec.field(name="leaseMs", default=msgspec.UNSET)
     in_flight_max: Annotated[
         Annotated[int, msgspec.Meta(ge=1, le=IN_FLIGHT_MAX)] | msgspec.UnsetType | None,
-        describe("Maximum of messages in flight; null (default): the topic's `maxInFlight`."),
+        describe("Maximum number of messages in flight; by default, the topic's `maxInFlight`."),
     ] = msgspec.field(name="maxInFlight", default=msgspec.UNSET)
     ordering: Annotated[
         Literal["none", "key", "partition"] | msgspec.UnsetType,
@@ -73,7 +68,7 @@ class ConsumerBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     expire_after_ms: Annotated[
         Annotated[int, msgspec.Meta(ge=0, le=EXPIRE_AFTER_MS_MAX)] | msgspec.UnsetType,
         describe(
-            f"Idle time after which it is deleted, in ms; 0 (default): never, else at least {EXPIRE_AFTER_MS_MIN}."
+            f"Idle ms after which it is deleted; 0, the default, means never. Otherwise at least {EXPIRE_AFTER_MS_MIN}."
         ),
     ] = msgspec.field(name="expireAfterMs", default=msgspec.UNSET)
 
@@ -97,26 +92,27 @@ class ConsumerAnswer(msgspec.Struct, frozen=True):
     topic: Annotated[str, describe("Topic name.")]
     consumer: Annotated[str, describe("Consumer name.")]
     start: Annotated[str | PlaceAnswer, describe("Start position: `earliest`, `latest`, an offset or a time.")]
-    lease_ms: Annotated[int | None, describe("Lease duration in ms; null: the topic's `leaseMs`.")] = msgspec.field(
-        name="leaseMs"
+    lease_ms: Annotated[int | None, describe("Lease duration in ms; null means the topic's `leaseMs`.")] = (
+        msgspec.field(name="leaseMs")
     )
     in_flight_max: Annotated[
-        int | None, describe("Maximum of messages in flight; null: the topic's `maxInFlight`.")
+        int | None, describe("Maximum number of messages in flight; null means the topic's `maxInFlight`.")
     ] = msgspec.field(name="maxInFlight")
     ordering: Annotated[
         Literal["none", "key", "partition"], describe("Scope in which messages are delivered one at a time.")
     ]
-    expire_after_ms: Annotated[int, describe("Idle time after which it is deleted, in ms; 0: never.")] = msgspec.field(
-        name="expireAfterMs"
+    expire_after_ms: Annotated[int, describe("Idle time after which it is deleted, in ms; 0 means never.")] = (
+        msgspec.field(name="expireAfterMs")
     )
     paused: Annotated[bool, describe("Whether deliveries are paused.")]
     created_at: Annotated[str, describe("Time of creation.", format="date-time")] = msgspec.field(name="createdAt")
     used_at: Annotated[str, describe("Time of last use, to the minute or an eighth of `expireAfterMs`.")] = (
         msgspec.field(name="usedAt")
     )
-    lag: Annotated[dict[str, int], describe("Level -> number of undelivered messages.")]
+    lag: Annotated[dict[str, int], describe("For each level, the number of undelivered messages.")]
     oldest_age_ms: Annotated[
-        dict[str, int | None], describe("Level -> age of the oldest undelivered message, in ms; null if none.")
+        dict[str, int | None],
+        describe("For each level, the age of the oldest undelivered message, in ms; null if none."),
     ] = msgspec.field(name="oldestAgeMs")
     leased_count: Annotated[int, describe("Number of leased messages at the last delivery or settlement.")] = (
         msgspec.field(name="inFlight")
@@ -126,7 +122,7 @@ class ConsumerAnswer(msgspec.Struct, frozen=True):
     )
     lost: Annotated[
         dict[str, int],
-        describe("Level -> number of messages removed by retention before the consumer settled them."),
+        describe("For each level, the number of messages removed by retention before the consumer settled them."),
     ]
 
 
@@ -142,7 +138,7 @@ class ConsumerPageAnswer(msgspec.Struct, frozen=True):
 
 
 class ConsumerDeletedAnswer(msgspec.Struct, frozen=True):
-    """The consumer is deleted on every node from the answer's `FalconQ-Index` on."""
+    """The consumer is deleted on every node from the response's `FalconQ-Index` on."""
 
     status: Annotated[str, describe("Outcome of the request.", const=DELETED)]
     topic: Annotated[str, describe("Topic name.")]
@@ -150,13 +146,13 @@ class ConsumerDeletedAnswer(msgspec.Struct, frozen=True):
 
 
 def read_consumer_settings(body: ConsumerBody) -> ConsumerSettings:
-    """The settings that a body names. Raises: bad_request."""
+    """Returns the settings that a body names. Raises: bad_request."""
     after_ms = _given(body.expire_after_ms, 0)
     if after_ms is not None and 0 < after_ms < EXPIRE_AFTER_MS_MIN:
         text = f"field 'expireAfterMs' is {after_ms}; it is 0 for never, or from {EXPIRE_AFTER_MS_MIN}"
         raise bad_field("expireAfterMs", text)
     return ConsumerSettings(
-        start=None if body.start is msgspec.UNSET else read_place(body.start, "start"),
+        start=None if body.start is msgspec.UNSET else read_position(body.start, "start"),
         lease_ms=_given(body.lease_ms, 0),
         in_flight_max=_given(body.in_flight_max, 0),
         expire_after_ms=after_ms,
@@ -165,13 +161,13 @@ def read_consumer_settings(body: ConsumerBody) -> ConsumerSettings:
 
 
 def _given(value: int | msgspec.UnsetType | None, of_topic: int) -> int | None:
-    """None for a setting that was left out; null in a body stands for the topic's value."""
+    """Converts a setting, where omitting it keeps its value and null selects the topic's value."""
     if value is msgspec.UNSET:
         return None
     return of_topic if value is None else value
 
 
-def read_place(value: str | PlaceBody, field: str) -> Start:
+def read_position(value: str | PlaceBody, field: str) -> Start:
     """Converts a position in a body. Raises: bad_request."""
     if isinstance(value, str):
         if value not in _WORDS:
@@ -188,7 +184,7 @@ def read_place(value: str | PlaceBody, field: str) -> Start:
 
 
 def shown_consumer(info: ConsumerInfo) -> ConsumerAnswer:
-    """The JSON form of a consumer."""
+    """Returns the JSON form of a consumer."""
     view, config = info.view, info.view.config
     ages = [None if at_ms is None else max(0, info.log_time_ms - at_ms) for at_ms in view.oldest_ms]
     return ConsumerAnswer(

@@ -1,8 +1,6 @@
-"""Consumer routes: /v1/topics/{topic}/consumers and below.
+"""The routes that manage consumers: /v1/topics/{topic}/consumers and below.
 
-Rules:
-- PUT and PATCH keep the settings that they do not name; PUT creates a missing consumer, PATCH refuses it.
-- Checks that do not need the topic run before the broker is called.
+PUT and PATCH keep the settings that they do not name. PUT creates a missing consumer, and PATCH refuses it.
 """
 
 from __future__ import annotations
@@ -38,7 +36,7 @@ from falconq_cluster.gateway.routes.consuming.consumer_shapes import (
     SeekBody,
     Shape,
     read_consumer_settings,
-    read_place,
+    read_position,
     shown_consumer,
 )
 
@@ -47,7 +45,7 @@ COUNT_DEFAULT = 100
 COUNT_MAX = 1000
 
 MAX = Number(
-    name="max", text="Maximum number of consumers in the answer.", least=1, most=COUNT_MAX, default=COUNT_DEFAULT
+    name="max", text="Maximum number of consumers in the response.", least=1, most=COUNT_MAX, default=COUNT_DEFAULT
 )
 AFTER = Name(name="after", text="Last name on the previous page.")
 
@@ -59,7 +57,7 @@ _SHOWN = HttpReply(text="The consumer.", body=ConsumerAnswer)
 
 LIST = HttpOperation(
     id="listConsumers",
-    summary="Consumers of a topic, page by page",
+    summary="List the consumers of a topic",
     tag="Consumers",
     role=Role.CONSUME,
     has_large_answers=True,
@@ -71,7 +69,7 @@ LIST = HttpOperation(
 CONSUMER: dict[str, HttpOperation] = {
     "GET": HttpOperation(
         id="getConsumer",
-        summary="A consumer: settings, lag, age of its oldest undelivered messages",
+        summary="Get a consumer's settings and lag",
         tag="Consumers",
         role=Role.CONSUME,
         parameters=(CONSISTENCY,),
@@ -84,8 +82,8 @@ CONSUMER: dict[str, HttpOperation] = {
         summary="Create a consumer, or change some of its settings",
         tag="Consumers",
         role=Role.MANAGE,
-        text="Omitted settings stay unchanged; a new consumer gets their defaults. Another `start` than the consumer "
-        "had is refused: use seek.",
+        text="Omitted settings stay unchanged; a new consumer gets their defaults. The `start` of an existing "
+        "consumer can't be changed; use seek.",
         headers=(MIN_INDEX,),
         body=Body(
             content={JSON: ConsumerBody}, is_required=False, examples={JSON: {"start": "latest", "leaseMs": 60000}}
@@ -122,7 +120,7 @@ SEEK = HttpOperation(
     summary="Move a consumer to another position",
     tag="Consumers",
     role=Role.MANAGE,
-    text="All its leases end, and its messages in flight count as undelivered.",
+    text="All leases of the consumer end, and its messages in flight count as undelivered.",
     headers=(MIN_INDEX,),
     body=Body(content={JSON: SeekBody}, examples={JSON: {"to": "earliest"}}),
     replies=(_SHOWN,),
@@ -133,7 +131,7 @@ PAUSE = HttpOperation(
     summary="Pause deliveries to a consumer",
     tag="Consumers",
     role=Role.MANAGE,
-    text="It can still settle messages in flight.",
+    text="A paused consumer can still settle messages in flight.",
     headers=(MIN_INDEX,),
     replies=(_SHOWN,),
     problems=("request_timeout", "body_too_large", *_PROBLEMS),
@@ -150,7 +148,7 @@ RESUME = HttpOperation(
 
 
 class ConsumerRoutes:
-    """Handlers that call one broker service."""
+    """Handles the consumer routes."""
 
     def __init__(self, service: Service, gate: LoadGate, *, json_depth_max: int) -> None:
         self._service = service
@@ -158,7 +156,6 @@ class ConsumerRoutes:
         self._json_depth_max = json_depth_max
 
     def routes(self) -> list[Route]:
-        """Methods, path, handler and operation of each route."""
         consumers = "/v1/topics/{topic}/consumers"
         return [
             Route(READ, consumers, self.listed, LIST),
@@ -216,7 +213,7 @@ class ConsumerRoutes:
         body = await self._read(call, SeekBody, _SEEK_EXAMPLE)
         if body is None:
             raise bad_field("to", f"field 'to' is missing; send {_SEEK_EXAMPLE}")
-        to = read_place(body.to, "to")
+        to = read_position(body.to, "to")
         await wait_min_index(self._service, call)
         request = SeekRequest(topic=topic, consumer=consumer, to=to, deadline_ms=call.deadline_ms)
         return _answer(await self._service.seek_consumer(request))
@@ -246,7 +243,7 @@ class ConsumerRoutes:
 
 
 def _names(call: Request) -> tuple[str, str]:
-    """(topic, consumer). Raises: bad_request."""
+    """Returns (topic, consumer). Raises: bad_request."""
     return read_name(call.topic, "topic"), read_name(call.variable("consumer"), "consumer")
 
 

@@ -1,8 +1,4 @@
-"""Dead-letter routes: /v1/topics/{topic}/dead-letters, and the redrive.
-
-Rules:
-- Field names are the HTTP contract: fields are added, never renamed or removed.
-"""
+"""The routes that list dead letters and redrive them: /v1/topics/{topic}/dead-letters and below."""
 
 from __future__ import annotations
 
@@ -43,17 +39,17 @@ COUNT_DEFAULT = 100
 COUNT_MAX = 1000
 REDRIVEN_MAX = 2**31 - 1
 REDRIVEN = "dead letters redriven"
-_PLACE = re.compile("([0-9]{1,18})-([0-9]{1,9})")
-"""Offset and partition."""
+_PAGE_TOKEN = re.compile("([0-9]{1,18})-([0-9]{1,9})")
+"""A page token is an offset and a partition."""
 
 MAX = Number(
-    name="max", text="Maximum number of dead letters in the answer.", least=1, most=COUNT_MAX, default=COUNT_DEFAULT
+    name="max", text="Maximum number of dead letters in the response.", least=1, most=COUNT_MAX, default=COUNT_DEFAULT
 )
-AFTER = Text(name="after", text="`next` of the previous page.", pattern=f"^{_PLACE.pattern}$")
+AFTER = Text(name="after", text="`next` of the previous page.", pattern=f"^{_PAGE_TOKEN.pattern}$")
 
 
 class OriginAnswer(msgspec.Struct, frozen=True):
-    """Where a dead letter was before."""
+    """Where a dead letter came from."""
 
     topic: Annotated[str, describe("Topic name.")]
     id: Annotated[str | None, describe("Message id that it had there.")]
@@ -76,7 +72,7 @@ class DeadLetterAnswer(msgspec.Struct, frozen=True):
     ]
     reason: Annotated[
         str | None,
-        describe("Reason given with the reject; `maxDeliveries`: too many deliveries failed; null: it was published."),
+        describe("The reject's reason, or `maxDeliveries` after too many failures; null if it was published here."),
     ]
     consumer: Annotated[str | None, describe("Consumer that could not process it.")]
     delivery_count: Annotated[int | None, describe("Number of deliveries to that consumer.")] = msgspec.field(
@@ -115,7 +111,7 @@ class RedriveBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 
 class RedrivenAnswer(msgspec.Struct, frozen=True):
-    """Dead letters move back to their topic, each once; the last of many move after the answer."""
+    """The redrive has started. If there are many dead letters, some move after this response."""
 
     status: Annotated[str, describe("Outcome of the request.", const=REDRIVEN)]
     topic: Annotated[str, describe("Topic that receives them.")]
@@ -125,7 +121,7 @@ class RedrivenAnswer(msgspec.Struct, frozen=True):
 
 LIST = HttpOperation(
     id="listDeadLetters",
-    summary="Dead letters of a topic, page by page",
+    summary="List the dead letters of a topic",
     tag="Consumers",
     role=Role.CONSUME,
     has_large_answers=True,
@@ -139,8 +135,8 @@ REDRIVE = HttpOperation(
     summary="Move dead letters back to their topic",
     tag="Consumers",
     role=Role.MANAGE,
-    text="Each moves once and keeps its level. It is delivered to all consumers of the topic. A redrive replaces the "
-    "one in progress.",
+    text="Each dead letter moves once, keeps its level, and is delivered to all consumers of the topic. A new redrive "
+    "replaces the one in progress.",
     headers=(MIN_INDEX,),
     body=Body(content={JSON: RedriveBody}, is_required=False, examples={JSON: {"max": 100, "rate": 10}}),
     replies=(HttpReply(text="The dead letters are moved.", body=RedrivenAnswer),),
@@ -162,7 +158,7 @@ _NULL = msgspec.Raw(b"null")
 
 
 class DeadLetterRoutes:
-    """Handlers that call one broker service."""
+    """Handles the dead-letter routes."""
 
     def __init__(self, service: Service, gate: LoadGate, *, json_depth_max: int) -> None:
         self._service = service
@@ -170,7 +166,6 @@ class DeadLetterRoutes:
         self._json_depth_max = json_depth_max
 
     def routes(self) -> list[Route]:
-        """Methods, path, handler and operation of each route."""
         return [
             Route(READ, "/v1/topics/{topic}/dead-letters", self.listed, LIST),
             Route(("POST",), "/v1/topics/{topic}/dead-letters:redrive", self.redrive, REDRIVE),
@@ -223,10 +218,10 @@ class DeadLetterRoutes:
 
 
 def _read_after(value: str | None) -> tuple[int, int]:
-    """(offset, partition) of the last message on the previous page. Raises: bad_request."""
+    """Returns (offset, partition) of the last message on the previous page. Raises: bad_request."""
     if value is None:
         return 0, -1
-    found = _PLACE.fullmatch(value)
+    found = _PAGE_TOKEN.fullmatch(value)
     if found is None:
         raise bad_field("after", f"parameter 'after' is {quoted(value)}; copy it from 'next' of the previous page")
     return int(found[1]), int(found[2])

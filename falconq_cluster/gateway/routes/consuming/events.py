@@ -1,10 +1,8 @@
 """Event streams: /v1/topics/{topic}/consumers/{consumer}/events, as Server-Sent Events (WHATWG HTML, section 9.2).
 
-Rules:
-- An event's id names its delivery; a client sends it as `Last-Event-ID` to resume through any node.
-- Only deliveries move the position; the `goodbye` of a replaced stream repeats it, so that its client is known again.
-- Comments and `retry` stand without a blank line: some libraries would take it for an empty event.
-- `goodbye` is the last event and carries the reason.
+An event's id names its delivery, and a client sends it as `Last-Event-ID` to resume through any node. The last event is
+`goodbye`, with a reason. If the stream was replaced, `goodbye` repeats the last id, so that the node recognizes the
+client if it reconnects. No blank line follows a comment or `retry`, because some libraries would report an empty event.
 """
 
 from __future__ import annotations
@@ -38,7 +36,7 @@ from falconq_cluster.machine.settings import LEASE_MS_MAX, LEASE_MS_MIN
 
 EVENT_STREAM = "text/event-stream"
 RETRY = b"retry: 1000\n"
-"""Clients reconnect after a second: an election takes half a second."""
+"""Clients reconnect after a second, because an election takes about half a second."""
 RETRY_OF_AUTO = b"retry: 100\n"
 """A stream with `ack=auto` ends often, and its client should be back soon."""
 HEARTBEAT = b": heartbeat\n"
@@ -57,7 +55,7 @@ LEASE = Number(
 )
 ACK = Choice(
     name="ack",
-    text="`auto` ends the stream now and then: a client that resumes it, as `EventSource` does by itself, acknowledges "
+    text="`auto` ends the stream periodically: a client that resumes it, as `EventSource` does by itself, acknowledges "
     "what it has seen. `manual` leaves the stream open; its messages are settled by their leases.",
     choices=("manual", "auto"),
 )
@@ -69,13 +67,13 @@ LAST_EVENT_ID = Text(
 )
 EVENTS = HttpOperation(
     id="streamEvents",
-    summary="A consumer's messages as Server-Sent Events",
+    summary="Stream a consumer's messages as Server-Sent Events",
     tag="Queues",
     role=Role.CONSUME,
     has_large_answers=True,
     text="Each `message` event has an `id` and, in `data`, a delivery as returned by a pull. Messages stay leased "
     "while the stream is open; an ack settles them, and so does resuming from a later id. Idle streams receive "
-    "comments as heartbeats. `full` says that `maxInFlight` messages wait to be settled, and that no more come before. "
+    "comments as heartbeats. `full` says that `maxInFlight` messages are unsettled, and that delivery waits for them. "
     "`goodbye` is the last event, with a `reason`: `draining` (reconnect to another node), `replaced` or `deleted`.",
     parameters=(SHARED, ACK, LEASE, MIN_LEVEL),
     headers=(LAST_EVENT_ID, MIN_INDEX),
@@ -96,7 +94,7 @@ _encoder = msgspec.json.Encoder()
 
 
 class EventRoutes:
-    """Handler that calls one broker service."""
+    """Handles the event stream route."""
 
     def __init__(self, service: Service) -> None:
         self._service = service
@@ -105,9 +103,9 @@ class EventRoutes:
         return [Route(("GET",), "/v1/topics/{topic}/consumers/{consumer}/events", self.events, EVENTS)]
 
     async def events(self, call: Request) -> Response:
-        """Opens the stream; errors are answered before the first event.
+        """Opens the stream. Errors are returned before the first event.
 
-        204 is the one answer after which `EventSource` does not connect again (WHATWG HTML, section 9.2.3).
+        204 is the only status after which `EventSource` does not reconnect (WHATWG HTML, section 9.2.3).
         """
         topic, consumer = read_name(call.topic, "topic"), read_name(call.variable("consumer"), "consumer")
         query = Query(call.query, call.operation.parameters)
@@ -165,7 +163,7 @@ def _goodbye(end: StreamEnd) -> bytes:
 
 
 def _full(full: StreamFull) -> bytes:
-    """A comment for people with curl, and once an event for programs."""
+    """Reports a full stream: each time as a comment for people who use curl, and once as an event for programs."""
     text = f"{full.leased_count} messages are leased and maxInFlight is {full.in_flight_max}: acknowledge some to go on"
     data = _encoder.encode({"inFlight": full.leased_count, "maxInFlight": full.in_flight_max})
     return f": {text}\n".encode() + (b"event: full\ndata: " + data + b"\n\n" if full.is_new else b"")

@@ -1,8 +1,4 @@
-"""The route that shows a consumer's workers with their leases.
-
-Rules:
-- Nothing in the answer settles a message.
-"""
+"""The route that lists a consumer's leases by worker. Its response contains no lease ids."""
 
 from __future__ import annotations
 
@@ -23,9 +19,9 @@ from falconq_cluster.machine.views.leases import EXAMINED_MAX, HOLDERS_MAX
 
 
 class HolderAnswer(msgspec.Struct, frozen=True, rename="camel"):
-    """What a worker holds from one pull, or through one event stream."""
+    """The leases that a worker holds from one pull or one event stream."""
 
-    holder: Annotated[str, describe("Name of the pull or stream, the same on all nodes; no lease id.")]
+    holder: Annotated[str, describe("Name of the pull or stream, the same on all nodes. It is not a lease id.")]
     stream: Annotated[bool, describe("Whether it is an event stream.")]
     messages: Annotated[int, describe("Number of messages that it holds.")]
     redelivered: Annotated[int, describe("Number of those that were delivered before.")]
@@ -37,13 +33,15 @@ class HolderAnswer(msgspec.Struct, frozen=True, rename="camel"):
 class HoldersAnswer(msgspec.Struct, frozen=True):
     """The leases of a consumer."""
 
-    holders: Annotated[list[HolderAnswer], describe("Sorted by the end of their leases.")]
-    complete: Annotated[bool, describe(f"False beyond {HOLDERS_MAX} holders, or {EXAMINED_MAX} messages in flight.")]
+    holders: Annotated[list[HolderAnswer], describe("The holders, sorted by the end of their leases.")]
+    complete: Annotated[
+        bool, describe(f"False if there are over {HOLDERS_MAX} holders or {EXAMINED_MAX} messages in flight.")
+    ]
 
 
 LIST = HttpOperation(
     id="listLeases",
-    summary="What the workers of a consumer hold",
+    summary="List the leases of a consumer",
     tag="Consumers",
     role=Role.CONSUME,
     parameters=(CONSISTENCY,),
@@ -54,7 +52,7 @@ LIST = HttpOperation(
 
 
 class HeldLeaseRoutes:
-    """Handler that calls one broker service."""
+    """Handles the route that lists leases."""
 
     def __init__(self, service: Service) -> None:
         self._service = service

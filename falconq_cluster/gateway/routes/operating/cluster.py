@@ -1,8 +1,7 @@
-"""Operator routes: probes, cluster status, change of leader, metrics, backup.
+"""Operator routes: probes, cluster status, change of leader, metrics and backup.
 
-Rules:
-- Status and probes are answered from what the node knows, even when it is overloaded or without a leader.
-- They answer at once; a change of leader is answered when it has happened or timed out.
+Status and probes respond at once from what the node knows, even if it is overloaded or has no leader. A change of
+leader responds when it has happened or timed out.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ READ = ("GET", "HEAD")
 
 LIVE = HttpOperation(
     id="getLiveness",
-    summary="Whether the process works",
+    summary="Check liveness",
     tag="Operations",
     role=Role.EVERYBODY,
     is_probe=True,
@@ -58,7 +57,7 @@ LIVE = HttpOperation(
 )
 READY = HttpOperation(
     id="getReadiness",
-    summary="Whether the node accepts requests",
+    summary="Check readiness",
     tag="Operations",
     role=Role.EVERYBODY,
     is_probe=True,
@@ -70,7 +69,7 @@ READY = HttpOperation(
 )
 QUORUM = HttpOperation(
     id="getQuorumCritical",
-    summary="Whether the cluster can continue without this node",
+    summary="Check whether the cluster can continue without this node",
     tag="Operations",
     role=Role.EVERYBODY,
     is_probe=True,
@@ -82,11 +81,11 @@ QUORUM = HttpOperation(
 )
 CLUSTER = HttpOperation(
     id="getCluster",
-    summary="The cluster as seen by this node",
+    summary="Get the cluster's status as this node sees it",
     tag="Operations",
     role=Role.ANY,
     is_probe=True,
-    replies=(HttpReply(text="The cluster's state; answered even without a leader.", body=ClusterAnswer),),
+    replies=(HttpReply(text="The cluster's status, even without a leader.", body=ClusterAnswer),),
 )
 _LEADER_EXAMPLE = '{"to": "n2"}'
 
@@ -103,7 +102,7 @@ MOVE = HttpOperation(
     tag="Operations",
     role=Role.ADMIN,
     text=(
-        "For maintenance: before a machine is removed, or to move the leader closer to its clients. Writes pause for "
+        "Use this before removing a machine, or to move the leader closer to its clients. Writes pause for "
         "some milliseconds. If the member already leads, nothing changes."
     ),
     body=Body(content={JSON: LeaderBody}, examples={JSON: {"to": "n2"}}),
@@ -117,14 +116,14 @@ OPEN_METRICS = "application/openmetrics-text"
 ACCEPT_METRICS = Text(name="Accept", text=f"`{OPEN_METRICS}` for the format that has exemplars.")
 METRICS = HttpOperation(
     id="getMetrics",
-    summary="The node's metrics for Prometheus",
+    summary="Get the node's metrics for Prometheus",
     tag="Operations",
     role=Role.METRICS,
     is_probe=True,
     headers=(ACCEPT_METRICS,),
     replies=(
-        HttpReply(text="In Prometheus' text format.", body={"type": "string"}, content_type=METRICS_CONTENT_TYPE),
-        HttpReply(text="In that of OpenMetrics.", body={"type": "string"}, content_type=OPEN_METRICS_CONTENT_TYPE),
+        HttpReply(text="Prometheus text format.", body={"type": "string"}, content_type=METRICS_CONTENT_TYPE),
+        HttpReply(text="OpenMetrics format.", body={"type": "string"}, content_type=OPEN_METRICS_CONTENT_TYPE),
     ),
 )
 
@@ -142,7 +141,6 @@ class ClusterRoutes:
         self._scraping = asyncio.Lock()
 
     def routes(self) -> list[Route]:
-        """Methods, path, handler and operation of each route."""
         return [
             Route(READ, "/livez", self.livez, LIVE),
             Route(READ, "/readyz", self.readyz, READY),
@@ -158,7 +156,7 @@ class ClusterRoutes:
         return Response(answers.encode_live(is_live=is_live), status=200 if is_live else 503)
 
     async def readyz(self, call: Request) -> Response:
-        """Answers 503 with the reasons when the node accepts no requests, also while it stops."""
+        """Returns 503 with the reasons if the node accepts no requests, which includes while it stops."""
         Query(call.query, ())
         is_ready, reasons = self._node.ready()
         if self._is_draining():
@@ -177,7 +175,7 @@ class ClusterRoutes:
         return Response(answers.encode_cluster(self._node.status()))
 
     async def move_leader(self, call: Request) -> Response:
-        """Answers once the member leads. Raises: leader_not_moved when it does not in time."""
+        """Responds once the member leads. Raises: leader_not_moved if that takes too long."""
         Query(call.query, call.operation.parameters)
         data = await call.body()
         if data:
@@ -210,7 +208,7 @@ BACKUP_TYPE = "application/octet-stream"
 
 BACKUP = HttpOperation(
     id="getBackup",
-    summary="Backup of the node's state, as a file",
+    summary="Download a backup",
     tag="Operations",
     role=Role.ADMIN,
     has_large_answers=True,

@@ -1,7 +1,6 @@
 """Member routes: /v1/cluster/members and /v1/cluster/members/{member}.
 
-Rules:
-- They answer once the cluster has taken the request; the change follows as soon as it is safe (docs/design.md).
+- They respond once the cluster has accepted the request; the change follows as soon as it is safe (docs/design.md).
 """
 
 from __future__ import annotations
@@ -72,14 +71,13 @@ class MembersRoutes:
         self._json_depth_max = json_depth_max
 
     def routes(self) -> list[Route]:
-        """Methods, path, handler and operation of each route."""
         return [
             Route(("POST",), "/v1/cluster/members", self.add, MEMBERS),
             Route(("DELETE",), "/v1/cluster/members/{member}", self.remove, MEMBER),
         ]
 
     async def add(self, call: Request) -> Response:
-        """Asks for a new member, and for the removal of the one that it replaces."""
+        """Returns asks for a new member, and for the removal of the one that it replaces."""
         Query(call.query, call.operation.parameters)
         check_content_type(call.header("Content-Type"), call.header("Content-Encoding"))
         body = read_body(await call.body(), MemberBody, depth_max=self._json_depth_max, example=_EXAMPLE_TEXT)
@@ -99,7 +97,7 @@ class MembersRoutes:
         return Response(answers.encode_cluster(self._node.status()))
 
     async def remove(self, call: Request) -> Response:
-        """Asks for the removal of a member."""
+        """Returns asks for the removal of a member."""
         name = read_name(call.variable("member"), "member")
         Query(call.query, call.operation.parameters)
         if await call.body():

@@ -1,8 +1,7 @@
-"""Access token routes: /v1/tokens and /v1/tokens/{token}.
+"""The routes that manage access tokens: /v1/tokens and /v1/tokens/{token}.
 
-Rules:
-- A secret is drawn here and shown once, in the answer to its creation.
-- The first tokens are made with the node's `admin_token`: without one, access control could lock everybody out.
+A token's secret is generated here and shown only once, in the response to its creation. The first tokens are created
+with the node's `admin_token`, because without one access control could lock everybody out.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ from falconq_cluster.gateway.routes.consistency import CONSISTENCY, confirm_toke
 READ = ("GET", "HEAD")
 SECRET_BYTES = 32
 PREFIX = "fq_"
-"""Secrets begin with it, so that scanners of repositories find them."""
+"""Every secret begins with this prefix, so that secret scanners can find it."""
 ROLES_MAX = 100
 TTL_MS_MAX = 316_224_000_000
 ROLE_SCHEMA = {
@@ -56,7 +55,7 @@ _EXAMPLE_TEXT = msgspec.json.encode(_EXAMPLE).decode()
 Roles = Annotated[
     list[str],
     describe(
-        "`publish`, `consume` and `manage`, for all topics, one (`publish:orders`) or all that begin so "
+        "`publish`, `consume` and `manage`, for all topics, one (`publish:orders`) or all with a prefix "
         "(`publish:orders.*`); `metrics`; `admin`, which allows everything.",
         items=ROLE_SCHEMA,
     ),
@@ -72,7 +71,7 @@ class TokenBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         Annotated[int, msgspec.Meta(ge=1, le=TTL_MS_MAX)] | None,
         describe("Time until it expires, in ms; default: it never expires."),
     ] = msgspec.field(name="ttlMs", default=None)
-    quotas: Annotated[TokenQuotas, describe("What it may use.")] = TokenQuotas()
+    quotas: Annotated[TokenQuotas, describe("The token's quotas.")] = TokenQuotas()
 
 
 class TokenAnswer(msgspec.Struct, frozen=True):
@@ -81,10 +80,10 @@ class TokenAnswer(msgspec.Struct, frozen=True):
     name: Annotated[str, describe("Name of the token.")]
     roles: Roles
     created_at: Annotated[str, describe("Time of creation.", format="date-time")] = msgspec.field(name="createdAt")
-    expires_at: Annotated[str | None, describe("When it expires; null: never.", format="date-time")] = msgspec.field(
-        name="expiresAt"
+    expires_at: Annotated[str | None, describe("When it expires; null means never.", format="date-time")] = (
+        msgspec.field(name="expiresAt")
     )
-    quotas: Annotated[TokenQuotas, describe("What it may use.")]
+    quotas: Annotated[TokenQuotas, describe("The token's quotas.")]
 
 
 class NewTokenAnswer(TokenAnswer, frozen=True):
@@ -109,7 +108,7 @@ class TokenRevokedAnswer(msgspec.Struct, frozen=True):
 TOKENS: dict[str, HttpOperation] = {
     "GET": HttpOperation(
         id="listTokens",
-        summary="Access tokens, without their secrets",
+        summary="List access tokens",
         tag="Access",
         role=Role.ADMIN,
         parameters=(CONSISTENCY,),
@@ -122,7 +121,7 @@ TOKENS: dict[str, HttpOperation] = {
         summary="Create an access token",
         tag="Access",
         role=Role.ADMIN,
-        text="It is valid on every node at once. The node needs an `admin_token`, or anybody could do this.",
+        text="The token is valid on every node at once. This route works only if the node has an `admin_token`.",
         headers=(MIN_INDEX,),
         body=Body(content={JSON: TokenBody}, examples={JSON: _EXAMPLE}),
         replies=(HttpReply(text="The token.", status=201, body=NewTokenAnswer, headers=("Location", "Cache-Control")),),
@@ -151,7 +150,6 @@ class TokenRoutes:
         self._json_depth_max = json_depth_max
 
     def routes(self) -> list[Route]:
-        """Methods, path, handler and operation of each route."""
         return [
             Route((*READ, "POST"), "/v1/tokens", self.tokens, TOKENS),
             Route(("DELETE",), "/v1/tokens/{token}", self.revoke, TOKEN),
