@@ -30,6 +30,7 @@ from falconq_cluster.machine.operations.topics import Mistake, config_mistakes
 from falconq_cluster.machine.settings import FACTOR_ONE, Quotas, Retention, Retry, Scheduler, TopicConfig, TopicSettings
 
 _MISTAKES_MAX = 20
+_POLICIES = (stored.STRICT, stored.WEIGHTED, stored.AGED)
 _NO_LIMIT = ", or be left out for no limit"
 _NEW_TOPIC = TopicInfo(topic="", config=TopicConfig(), created_ms=0, version=0, index=0)
 
@@ -67,7 +68,11 @@ _SCHEDULER = values.record(
     "SchedulerAnswer",
     "How the priority level of the next delivery is chosen.",
     [
-        Member("policy", values.choice([stored.STRICT, stored.WEIGHTED, stored.AGED]), "Scheduling policy."),
+        Member(
+            "policy",
+            dataclasses.replace(values.choice(_POLICIES), schema={"enum": list(_POLICIES)}),
+            "Scheduling policy.",
+        ),
         Member(
             "weights",
             values.by_level(whole_number(1, bounds.WEIGHT_MAX)),
