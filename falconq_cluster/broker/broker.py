@@ -39,9 +39,8 @@ from falconq_cluster.broker.appends import Appends
 from falconq_cluster.broker.consumers import consumer_info, consumers_page, offsets_at, seek_operation, set_operation
 from falconq_cluster.broker.dead_letters import dead_letter_page, redrive_info, redrive_operation
 from falconq_cluster.broker.delivery.dispatcher import Dispatcher
-from falconq_cluster.broker.delivery.leases import Settlement, as_ranges, key_of, leases_of
+from falconq_cluster.broker.delivery.leases import key_of, leases_of
 from falconq_cluster.broker.delivery.results import (
-    known_config,
     known_topic,
     partition_statuses,
     peeked,
@@ -49,6 +48,7 @@ from falconq_cluster.broker.delivery.results import (
     topic_info,
     topic_set,
 )
+from falconq_cluster.broker.delivery.settling import Settling
 from falconq_cluster.broker.delivery.streams import Stream
 from falconq_cluster.broker.delivery.topic_pulls import TopicsPull
 from falconq_cluster.broker.messages import Messages
@@ -65,7 +65,7 @@ from falconq_cluster.machine.commands.consumers import (
     PauseConsumer,
     Redriven,
 )
-from falconq_cluster.machine.commands.deliver import AckAndAppend, AckRanges, LeaseSettled
+from falconq_cluster.machine.commands.deliver import AckAndAppend
 from falconq_cluster.machine.commands.topics import (
     DeleteTopic,
     Purge,
@@ -148,27 +148,21 @@ class Broker(Appends):
         stream = Stream(self._proposals, self, request, is_ending=lambda: self._is_ending)
         return stream.parts() if await stream.open() else None
 
-    async def settle(self, request: SettleRequest) -> Settled:
-        """Settles or extends leases, each independently."""
-        config = self._proposals.topic_config(request.topic)
-        if config is None:
-            await self.fresh()
-            config = known_config(self._proposals.views(), request.topic)
-        if self._proposals.views().version >= AckRanges.since and (ranges := as_ranges(request)) is not None:
-            outcome = await self.outcome(ranges, request.deadline_ms)
-            result = accepted(outcome, LeaseSettled)
-            self._proposals.metrics.count_acked(request.topic, result.ok_count)
-            if result.failed:
-                return Settlement(request, config.levels).settled(result, outcome.index)
-            return Settled(ok_count=result.ok_count, failed=[], index=outcome.index)
-        settlement = Settlement(request, config.levels)
-        if not settlement.items:
-            return settlement.settled(None, self._proposals.raft.applied_index)
-        outcome = await self.outcome(settlement.operation(), request.deadline_ms)
-        result = accepted(outcome, LeaseSettled)
-        failed = {place for place, _, _ in result.failed}
-        self._proposals.metrics.count_settled(request.topic, settlement.items, failed)
-        return settlement.settled(result, outcome.index)
+    def settle(self, request: SettleRequest) -> asyncio.Future[Settled]:
+        """Settles or extends leases, each independently. The request is proposed before this returns."""
+        future: asyncio.Future[Settled] = asyncio.get_running_loop().create_future()
+
+        def done(result: Settled | FalconQError) -> None:
+            if future.done():
+                return
+            if isinstance(result, FalconQError):
+                future.set_exception(result)
+            else:
+                future.set_result(result)
+
+        settling = Settling(self._proposals, request, done)
+        future.add_done_callback(lambda _: settling.cancel())  # This has an effect only if the future was cancelled.
+        return future
 
     async def forward(self, request: ForwardRequest) -> Sequence[Published]:
         """Acknowledges messages and appends their results, as one."""

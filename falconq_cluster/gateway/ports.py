@@ -7,7 +7,7 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Mapping, Sequence
 from typing import Protocol
 
 import msgspec
@@ -131,8 +131,8 @@ class Service(Protocol):
         Raises: topic_not_found, unknown_priority.
         """
 
-    async def settle(self, request: SettleRequest) -> Settled:
-        """Settles or extends each lease separately. Raises: topic_not_found."""
+    def settle(self, request: SettleRequest) -> Awaitable[Settled]:
+        """Settles or extends each lease separately, ahead of any later pull. Raises: topic_not_found."""
 
     async def forward(self, request: ForwardRequest) -> Sequence[Published]:
         """Settles all leases and stores all results, or changes nothing.

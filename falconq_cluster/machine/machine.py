@@ -30,7 +30,15 @@ from falconq_cluster.machine.commands.cluster import (
 )
 from falconq_cluster.machine.commands.codec import AnyOperation, Command, Header, Result, decode_entry, read_command
 from falconq_cluster.machine.commands.consumers import DeleteConsumer, Expire, PauseConsumer, Redrive, Seek, SetConsumer
-from falconq_cluster.machine.commands.deliver import AckAndAppend, AckRanges, LeasePull, OpenStream, Pull, Settle
+from falconq_cluster.machine.commands.deliver import (
+    AckAndAppend,
+    AckRanges,
+    LeaseEach,
+    LeasePull,
+    OpenStream,
+    Pull,
+    Settle,
+)
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveMessage
 from falconq_cluster.machine.commands.topics import ApplyRetention, DeleteTopic, EraseDeleted, Purge, SetTopic
 from falconq_cluster.machine.events import Event, OriginOpened
@@ -48,7 +56,7 @@ from falconq_cluster.machine.operations.edit import cancel_message, change_messa
 from falconq_cluster.machine.operations.erasure import erase_deleted
 from falconq_cluster.machine.operations.leases.ack_and_append import ack_and_append
 from falconq_cluster.machine.operations.leases.ack_ranges import ack_ranges
-from falconq_cluster.machine.operations.leases.lease import lease_pull, settle
+from falconq_cluster.machine.operations.leases.lease import lease_each, lease_pull, settle
 from falconq_cluster.machine.operations.members import change_record
 from falconq_cluster.machine.operations.pull import pull
 from falconq_cluster.machine.operations.retention import apply_retention, purge
@@ -234,6 +242,8 @@ def _apply_operation(tx: Transaction, operation: AnyOperation) -> Result:
             return append(tx, operation)
         case LeasePull():
             return lease_pull(tx, operation)
+        case LeaseEach():
+            return lease_each(tx, operation)
         case Settle():
             return settle(tx, operation)
         case AckRanges():

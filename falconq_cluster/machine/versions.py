@@ -39,6 +39,8 @@ EXISTING_CONSUMER_VERSION = 8
 """A pull that has waited for an existing consumer does not create it again after its deletion."""
 SINGLE_REDRIVE_VERSION = 8
 """One dead letter can be redriven by its id, and a dead-letter topic counts the tombstones that this leaves."""
+LEASE_EACH_VERSION = 8
+"""Pulls of one message each share one operation if they arrive together."""
 
 
 def require_readable(version: int, reads: int = LATEST_VERSION) -> None:

@@ -30,6 +30,7 @@ from falconq_cluster.machine.commands.consumers import (
 )
 from falconq_cluster.machine.commands.deliver import (
     AckRanges,
+    LeaseEach,
     LeasePull,
     LeasePullExisting,
     LeaseRange,
@@ -152,6 +153,7 @@ def commands(disk_id: str) -> list[list[AnyOperation]]:
         [PurgeWithDelayed(0, "purged")],
         [append("waited", "81"), PullExisting(0, "waited", "gone", -1, 1, 1000, "")],
         [LeasePullExisting(0, "waited", "gone", 1, 1000, 0, 0, bytes(16), 0)],
+        [append("each", "82", "83"), LeaseEach(0, "each", "c", 0, 0, True, [b"a" * 16, b"b" * 16, b"c" * 16])],
     ]
 
 

@@ -19,6 +19,7 @@ import falconq_cluster.machine.events as e
 from falconq_cluster.broker.api.messages import PullRequest
 from falconq_cluster.broker.api.response_budget import ResponseBudget
 from falconq_cluster.broker.delivery.polls import ConsumePoll, ConsumerName, Done, LeasePoll, Poll, Watch, ranges_of
+from falconq_cluster.broker.proposals.merged_deliveries import can_share
 from falconq_cluster.broker.proposals.pipeline import Proposals
 from falconq_cluster.broker.proposals.waiters import Deadlines, Outcome
 from falconq_cluster.broker.quotas.rate_limits import refusal
@@ -27,7 +28,7 @@ from falconq_cluster.clock import Timer
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.codec import Result
-from falconq_cluster.machine.commands.deliver import Range
+from falconq_cluster.machine.commands.deliver import LeaseEach, LeasePull, Range
 
 HEARD: frozenset[type[e.Event]] = frozenset(
     (e.ConsumerUnlinked, e.InFlightChanged, e.LevelGrew, e.StreamReplaced, e.TopicChanged, e.TopicDeleted)
@@ -262,7 +263,8 @@ class Dispatcher:
         self._read_count += poll.weight
         try:
             self.responses.check()
-            operation = poll.operation(proposals.views().version)
+            version = proposals.views().version
+            operation = poll.operation(version)
             poll.waiter = proposals.submit(operation, deadline_ms=request.deadline_ms, done=partial(self._pulled, poll))
         except FalconQError as error:
             self._forget(poll)
@@ -270,6 +272,7 @@ class Dispatcher:
             # Waking here could recurse deeply, because each woken poll may be refused as well.
             self.wake_soon({poll.consumer: None})
             return
+        poll.waiter.may_merge = version >= LeaseEach.since and isinstance(operation, LeasePull) and can_share(operation)
         largest = proposals.limits.body_bytes_max
         poll.reserved_bytes = max(largest, min(poll.bytes_max, request.count * largest))
         self.responses.reserved_bytes += poll.reserved_bytes

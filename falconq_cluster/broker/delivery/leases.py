@@ -107,7 +107,7 @@ def key_of(leases: Sequence[Lease]) -> str:
 
 
 class Settlement:
-    """A client's request to settle leases, and the outcome of each action."""
+    """Translates a client's request into the items of a `Settle` operation, and its result back."""
 
     def __init__(self, request: SettleRequest, levels: Sequence[str]) -> None:
         """Raises: bad_request, if the request names too many leases."""

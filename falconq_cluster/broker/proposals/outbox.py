@@ -17,6 +17,7 @@ from dataclasses import dataclass
 
 from falconq_cluster.broker.limits import BrokerLimits, BrokerMetrics
 from falconq_cluster.broker.proposals.batching import BatchedOperation, KeyCount, batch_operations, part_of
+from falconq_cluster.broker.proposals.merged_deliveries import merge_deliveries, split_result
 from falconq_cluster.broker.proposals.partitioner import is_stale, partitions_in, rerouted
 from falconq_cluster.broker.proposals.recent_entries import RecentEntries
 from falconq_cluster.broker.proposals.waiters import Deadlines, Outcome, Waiter
@@ -249,6 +250,7 @@ class Outbox:
             now_ms=now_ms,
             may_delay_many=self._may_delay_many,
         )
+        operations = merge_deliveries(operations)
         command = Command(self._raft.node_id, self._epoch, self._next_sequence, [o.operation for o in operations])
         encoded = encode_command(command)
         self._outstanding.append(_Outstanding(self._next_sequence, encoded, operations, made_ns))
@@ -326,12 +328,13 @@ class Outbox:
 
     def _answer(self, batched: BatchedOperation, result: Result, index: int) -> None:
         self._metrics.count_appended(result, self._config_of)
+        parts = split_result(batched, result) if len(batched.waiters) > 1 and batched.waiters[0].may_merge else None
         for position, waiter in enumerate(batched.waiters):
             if waiter.is_over:
                 continue
             self._deadlines.remove(waiter, waiter.deadline_ms)
             own = part_of(result, position) if isinstance(result, Appended) and len(batched.waiters) > 1 else result
-            waiter.finish(Outcome(own, index))
+            waiter.finish(Outcome(own if parts is None else parts[position], index))
 
     # Epochs.
 

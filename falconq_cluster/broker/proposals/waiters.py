@@ -71,6 +71,7 @@ class Waiter:
         "is_cancelled",
         "is_sequenced",
         "keeps_route",
+        "may_merge",
         "operation",
         "partitions",
         "size_bytes",
@@ -96,6 +97,8 @@ class Waiter:
         self.is_cancelled = False
         self.keeps_route = False
         """Its submitter chooses other partitions by itself when the topic has got some (P16)."""
+        self.may_merge = False
+        """Whether a pull or settlement may share an operation with others (merged_deliveries.py)."""
         self.is_sequenced = False
         """Whether the operation is part of a command, and so may be applied."""
 

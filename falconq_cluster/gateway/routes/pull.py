@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -339,9 +339,11 @@ class PullRoutes:
         if attempt and not body.auto_commit:
             raise bad_field("attempt", "'attempt' needs 'autoCommit'; leased messages are redelivered automatically")
         await wait_min_index(self._service, call)
-        settling = asyncio.ensure_future(self._settle_before(call, topic, consumer, body.ack)) if body.ack else None
-        if settling is not None:  # The ack goes first, in the same log entry unless a quota must see its result.
-            await (settling if call.caller.has_in_flight_quota else asyncio.sleep(0))
+        acks = _acknowledging(call, topic, consumer, body.ack) if body.ack else None
+        # The ack goes first, and into the same log entry as the pull unless a quota must see its result.
+        settling = None if acks is None else asyncio.ensure_future(self._service.settle(acks))
+        if settling is not None and call.caller.has_in_flight_quota:
+            await asyncio.wait((settling,))
         request = replace(
             request,
             bytes_max=body.bytes_max,
@@ -355,7 +357,7 @@ class PullRoutes:
         try:
             taken = await self._service.pull(request)
         finally:
-            settlement = None if settling is None else await settling
+            settlement = None if acks is None or settling is None else await _settlement(acks, settling)
         failed = [] if settlement is None else failed_leases(settlement[1])
         if not taken.slices and (not failed or form is not Form.JSON):
             form = Form.RAW  # An empty pull gets the 204 of that form, whichever form it accepts.
@@ -364,16 +366,6 @@ class PullRoutes:
             return DeliveriesAnswer(messages, taken.lease_ids, failed or msgspec.UNSET)
 
         return replace(render(taken, form, envelope, shows_leases=True), settlement=settlement)
-
-    async def _settle_before(self, call: Request, topic: str, consumer: str, lease_ids: Sequence[str]) -> Settlement:
-        """Acknowledges these leases. An error of the whole request is reported for each lease."""
-        actions = [LeaseAction(kind=ActionKind.ACK, lease_id=lease_id) for lease_id in lease_ids]
-        request = SettleRequest(topic=topic, consumer=consumer, actions=actions, deadline_ms=call.deadline_ms)
-        try:
-            return request, await self._service.settle(request)
-        except FalconQError as error:
-            failed = [FailedAction(lease_id, error.code.code, error.message) for lease_id in lease_ids]
-            return request, Settled(ok_count=0, failed=failed, index=0)
 
     async def pull_topics(self, call: Request) -> Response:
         """Returns the next messages of several topics or, after `waitMs`, the reasons why there are none."""
@@ -432,3 +424,17 @@ class PullRoutes:
         # A topic has at most one dead-letter topic.
         found = self._service.topics_after("", 2 * TOPICS_MAX + 2, sees)
         return [topic.topic for topic in found if not topic.is_dead_letters]
+
+
+def _acknowledging(call: Request, topic: str, consumer: str, lease_ids: Sequence[str]) -> SettleRequest:
+    actions = [LeaseAction(kind=ActionKind.ACK, lease_id=lease_id) for lease_id in lease_ids]
+    return SettleRequest(topic=topic, consumer=consumer, actions=actions, deadline_ms=call.deadline_ms)
+
+
+async def _settlement(request: SettleRequest, settling: Awaitable[Settled]) -> Settlement:
+    """Awaits the acknowledgements of a pull. An error of the whole request is reported for each lease."""
+    try:
+        return request, await settling
+    except FalconQError as error:
+        failed = [FailedAction(action.lease_id, error.code.code, error.message) for action in request.actions]
+        return request, Settled(ok_count=0, failed=failed, index=0)

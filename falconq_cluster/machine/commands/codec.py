@@ -43,6 +43,8 @@ from falconq_cluster.machine.commands.deliver import (
     AckAndAppend,
     AckRanges,
     Leased,
+    LeasedEach,
+    LeaseEach,
     LeasePull,
     LeasePullExisting,
     LeaseSettled,
@@ -76,6 +78,7 @@ ClientOperation = (
     | PullExisting
     | LeasePull
     | LeasePullExisting
+    | LeaseEach
     | Settle
     | AckRanges
     | AckAndAppend
@@ -131,6 +134,7 @@ Result = (
     | MessageChanged
     | Pulled
     | Leased
+    | LeasedEach
     | LeaseSettled
     | TopicResult
     | ConsumerResult

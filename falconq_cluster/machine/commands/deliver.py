@@ -8,14 +8,15 @@ from typing import Annotated, ClassVar
 import msgspec
 
 from falconq_cluster.machine.commands.append import AppendMany
-from falconq_cluster.machine.commands.base import KeysWritten, Operation
+from falconq_cluster.machine.commands.base import KeysWritten, Operation, Refused
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.versions import EXISTING_CONSUMER_VERSION, LEASE_RUNS_VERSION
+from falconq_cluster.machine.versions import EXISTING_CONSUMER_VERSION, LEASE_EACH_VERSION, LEASE_RUNS_VERSION
 
 ATTEMPTS_FORGOTTEN_MAX = 16
 """Remembered attempts that one pull removes once they are over: a key each."""
 _LEASES_MAX = MachineLimits().lease_count_max
 _MOVED_MAX = MachineLimits().move_count_max
+_NO_BYTE_LIMIT = 1 << 62
 _RANGE_BYTES = 32
 """Encoded size of a range that an attempt remembers, at most."""
 LEASE_BYTES = 128
@@ -105,6 +106,32 @@ class LeasePullExisting(LeasePull, frozen=True, tag=37):
     """A `LeasePull` that never creates its consumer: if the consumer is gone, it takes nothing."""
 
     since: ClassVar[int] = EXISTING_CONSUMER_VERSION
+
+
+class LeaseEach(Operation, frozen=True, tag=38):
+    """Lease one message for each nonce. It does the work of that many pulls of one consumer, and chooses only once."""
+
+    since: ClassVar[int] = LEASE_EACH_VERSION
+    not_after_ms: int
+    topic: str
+    consumer: str
+    lease_ms: int
+    level_min: int
+    may_create: bool
+    """Whether a missing consumer is created."""
+    nonces: Annotated[list[Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]], msgspec.Meta(min_length=1)]
+
+    def as_pull(self, count: int) -> LeasePull:
+        """Returns the pull that chooses `count` messages. It has no byte limit, since one message always fits."""
+        kind = LeasePull if self.may_create else LeasePullExisting
+        names = self.topic, self.consumer
+        return kind(self.not_after_ms, *names, count, _NO_BYTE_LIMIT, self.lease_ms, self.level_min, self.nonces[0], 0)
+
+    def size_bytes(self) -> int:
+        return self.as_pull(len(self.nonces)).size_bytes()
+
+    def keys_written(self, partitions: int) -> KeysWritten:
+        return self.as_pull(len(self.nonces)).keys_written(partitions)
 
 
 class SettleKind(IntEnum):
@@ -266,6 +293,12 @@ class Leased(msgspec.Struct, frozen=True, tag=True):
     """Delivery number of the first message of an event stream; the others follow."""
     expired_count: int = 0
     """Messages whose lease before had expired."""
+
+
+class LeasedEach(msgspec.Struct, frozen=True, tag=True):
+    """The result of a `LeaseEach`: for each nonce, the result that a pull of one message would have."""
+
+    results: list[Leased | Refused]
 
 
 class LeaseSettled(msgspec.Struct, frozen=True, tag=True):

@@ -44,6 +44,15 @@ class Taken:
     blocked_count: int = 0
     """Messages that were blocked by ordering; they are already in flight."""
 
+    def split(self) -> None:
+        """Gives each message a range of its own."""
+        ranges, self.ranges = self.ranges, []
+        for found in ranges:
+            self.ranges.append(Range(found.partition, found.level, found.batch_offset, found.offset, 1))
+            for offset in range(found.offset + 1, found.offset + found.count):
+                self.ranges.append(Range(found.partition, found.level, found.batch_offset, offset, 1))
+                self.batches[found.partition, offset] = self.batches[found.partition, found.offset]
+
 
 @dataclass(slots=True)
 class Room:

@@ -7,10 +7,12 @@ end every response can be compared with what the log did for that request.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
+
+from msgspec.structs import replace
 
 from falconq_cluster.broker.api.messages import Deliveries, PullRequest, TopicsPullRequest
 from falconq_cluster.broker.delivery.dispatcher import Dispatcher
@@ -18,9 +20,19 @@ from falconq_cluster.broker.delivery.polls import ranges_of
 from falconq_cluster.broker.delivery.topic_pulls import TopicsPull
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import Append
-from falconq_cluster.machine.commands.codec import decode_command, decode_entry
+from falconq_cluster.machine.commands.codec import AnyOperation, Result, decode_command, decode_entry
 from falconq_cluster.machine.commands.consumers import DeleteConsumer
-from falconq_cluster.machine.commands.deliver import Leased, LeasePull, Pull, Pulled, Settle, SettleItem, SettleKind
+from falconq_cluster.machine.commands.deliver import (
+    Leased,
+    LeasedEach,
+    LeaseEach,
+    LeasePull,
+    Pull,
+    Pulled,
+    Settle,
+    SettleItem,
+    SettleKind,
+)
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.versions import EXISTING_CONSUMER_VERSION
@@ -35,7 +47,9 @@ from tests.sim.world.time import US_PER_MS, Violation
 POLLED = ("polled-a", "polled-b")
 READER, WORKER = "reader", "worker"
 """The consumer of consumes, and that of pulls."""
-CONSUME, PULL, TOPICS = "consume", "pull", "topics"
+CONSUME, PULL, TOPICS, SINGLE = "consume", "pull", "topics", "single"
+SINGLE_LEASE_MS, SINGLES_TOGETHER = 400, 4
+"""Pulls of one message start together and with equal options, so that they share operations. Nonces tell them apart."""
 FIRST_NUMBER = 500
 """A request's number is its `lease_ms`, or the `bytes_max` of a consume, so it must be valid as both."""
 GIVES_UP = 0.1
@@ -68,11 +82,12 @@ class Pollers(Crowd):
         super().__init__(cluster, clients, random)
         self._dispatchers: dict[RunningNode, Dispatcher] = {}
         self._requests: dict[int, _Request] = {}
+        self._by_nonce: dict[bytes, _Request] = {}
 
     def start(self) -> None:
         for topic in POLLED:
             self._soon(partial(self._publish, topic), 10)
-        for kind in (CONSUME, PULL, TOPICS) * 2:
+        for kind in (CONSUME, PULL, TOPICS, SINGLE) * 2:
             self._soon(partial(self._poll, kind), 50)
         self._soon(self._delete, DELETE_MS)
 
@@ -88,14 +103,22 @@ class Pollers(Crowd):
     def _poll(self, kind: str) -> None:
         if self._is_over:
             return
-        host, number = self._any_host(), FIRST_NUMBER + len(self._requests)
-        request = self._requests[number] = _Request(kind, number)
+        host = self._any_host()
         wait_ms = self._random.choice((0, 300, 2000))
         within_ms = wait_ms + self._random.choice(DEADLINES_MS)
-        if self._cluster.run_as(host, partial(self._begin, host, request, wait_ms, within_ms)):
-            self._world.at((within_ms + SILENCE_MS) * US_PER_MS, partial(self._end, request))
+        first = FIRST_NUMBER + len(self._requests)
+        # Only the first request of a group starts the next group.
+        group = [_Request(kind, first + n, is_over=n > 0) for n in range(SINGLES_TOGETHER if kind == SINGLE else 1)]
+        self._requests |= {request.number: request for request in group}
+
+        def begin() -> None:
+            for request in group:
+                self._begin(host, request, wait_ms, within_ms)
+
+        if self._cluster.run_as(host, begin):
+            self._world.at((within_ms + SILENCE_MS) * US_PER_MS, partial(self._end, group[0]))
         else:
-            self._end(request)
+            self._end(group[0])
 
     def _begin(self, host: Host, request: _Request, wait_ms: int, within_ms: int) -> None:
         node, random = host.node, self._random
@@ -103,7 +126,9 @@ class Pollers(Crowd):
         proposals = node.node.proposals
         if node not in self._dispatchers:
             self._dispatchers[node] = Dispatcher(proposals)
-            self._dispatchers[node].responses.bytes_max = random.choice((1, 1 << 28))  # 1 lets one pull run at a time.
+            self._dispatchers[node].responses.bytes_max = random.choice(
+                (1, 1 << 28, 1 << 28)
+            )  # 1 lets one pull run at a time.
         dispatcher, is_consume = self._dispatchers[node], request.kind == CONSUME
         options = PullRequest(
             topic=random.choice(POLLED),
@@ -120,6 +145,9 @@ class Pollers(Crowd):
             consumers = [(topic, WORKER) for topic in POLLED]
             both = TopicsPullRequest(consumers=consumers, is_fair=True, options=options)
             cancel = TopicsPull(dispatcher, proposals, both, done).cancel
+        elif request.kind == SINGLE:
+            poll = dispatcher.pull(replace(options, count=1, lease_ms=SINGLE_LEASE_MS), done)
+            self._by_nonce[poll._nonce], cancel = request, poll.cancel
         else:
             cancel = dispatcher.pull(options, done).cancel
         if random.random() < GIVES_UP:
@@ -182,12 +210,10 @@ class Pollers(Crowd):
             applied = machine.apply(index, term, entry)
             store.write(applied.changes)
             operations = decode_command(decode_entry(entry)[2]).operations if applied.results else []
-            for operation, result in zip(operations, applied.results, strict=True):
+            for operation, result in _unmerged(operations, applied.results):
                 if not isinstance(operation, Pull | LeasePull) or operation.topic not in POLLED:
                     continue
-                request = self._requests[
-                    operation.lease_ms if isinstance(operation, LeasePull) else operation.bytes_max
-                ]
+                request = self._request_of(operation)
                 consumer = operation.topic, operation.consumer
                 if type(operation) in (Pull, LeasePull) and consumer not in existing and consumer in request.consumers:
                     raise Violation(f"entry {index} creates {consumer} again for {request.kind} {request.number}")
@@ -196,6 +222,21 @@ class Pollers(Crowd):
                     request.logged += [(operation.topic, each.id, each.message) for each in messages]
                     if views.version >= EXISTING_CONSUMER_VERSION:
                         request.consumers.add(consumer)
+
+    def _request_of(self, operation: Pull | LeasePull) -> _Request:
+        if isinstance(operation, Pull):
+            return self._requests[operation.bytes_max]
+        return self._by_nonce.get(operation.nonce) or self._requests[operation.lease_ms]
+
+
+def _unmerged(operations: Sequence[AnyOperation], results: Sequence[Result]) -> Iterator[tuple[AnyOperation, Result]]:
+    """Yields each operation with its result, and each `LeaseEach` as the pulls that it stands for."""
+    for operation, result in zip(operations, results, strict=True):
+        if isinstance(operation, LeaseEach) and isinstance(result, LeasedEach):
+            for nonce, own in zip(operation.nonces, result.results, strict=True):
+                yield replace(operation.as_pull(1), nonce=nonce), own
+        else:
+            yield operation, result
 
 
 def _check_not_overlooked(dispatcher: Dispatcher, empty: Deliveries) -> None:

@@ -35,6 +35,7 @@ class Worker:
         level_min: str | int | None = None,
         auto_commit: bool = False,
         attempt: str = "",
+        follows_ack: bool = False,
         topic: str = "t",
     ) -> None:
         self.answers: list[Deliveries | FalconQError] = []
@@ -49,6 +50,7 @@ class Worker:
                 level_min=level_min,
                 auto_commit=auto_commit,
                 attempt=attempt,
+                follows_ack=follows_ack,
                 deadline_ms=now_ms + wait_ms + 10_000,
             ),
             self.answers.append,

@@ -10,6 +10,7 @@ Rules:
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import assert_never
 
 from msgspec.structs import replace
@@ -18,7 +19,9 @@ from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.consumers import Ordering
 from falconq_cluster.machine.commands.deliver import (
     Leased,
+    LeasedEach,
     LeasedRange,
+    LeaseEach,
     LeasePull,
     LeasePullExisting,
     LeaseSettled,
@@ -60,8 +63,26 @@ REJECTED = "rejected"
 """Reason of a message that was rejected without one."""
 
 
-def lease_pull(tx: Transaction, operation: LeasePull) -> Leased | Refused:
-    """Leases the next messages to the caller, or with `auto_commit` settles them at once."""
+def lease_each(tx: Transaction, operation: LeaseEach) -> LeasedEach:
+    """Leases one message for each nonce, as long as there are messages."""
+    results: list[Leased | Refused] = []
+    while nonces := operation.nonces[len(results) :]:
+        # If a choice falls short, the next one tells the remaining pulls why: it is empty, or refused at a limit.
+        leased = lease_pull(tx, operation.as_pull(len(nonces)), nonces)
+        if isinstance(leased, Refused) or not leased.ranges:
+            return LeasedEach(results + [leased] * len(nonces))
+        expired_count = leased.expired_count
+        for found, nonce in zip(leased.ranges, nonces, strict=False):
+            results.append(Leased(leased.topic, leased.consumer, [found], nonce, leased.expires_ms, 0, expired_count))
+            expired_count = 0
+    return LeasedEach(results)
+
+
+def lease_pull(tx: Transaction, operation: LeasePull, nonces: Sequence[bytes] = ()) -> Leased | Refused:
+    """Leases the next messages to the caller, or with `auto_commit` settles them at once.
+
+    With `nonces`, each message has a range and a nonce of its own.
+    """
     topic = tx.state.topics.get(operation.topic)
     if topic is None or tx.is_expired(operation.not_after_ms):
         return refused_early(tx, operation.not_after_ms, operation.topic)
@@ -90,8 +111,10 @@ def lease_pull(tx: Transaction, operation: LeasePull) -> Leased | Refused:
     lease_ms = 0 if operation.auto_commit else operation.lease_ms or lease_ms_of(topic, consumer)
     first_number = consumer.delivery_number + 1 if operation.stream else 0
     until_ms = tx.elapsed_ms + lease_ms if lease_ms else 0
-    leasing = _Leasing(tx, topic, consumer, operation.nonce, until_ms, first_number, taken)
-    ranges = [leasing.deliver(found, taken.returned.get((found.partition, found.offset))) for found in taken.ranges]
+    if nonces:
+        taken.split()
+    leasing = _Leasing(tx, topic, consumer, until_ms, first_number, taken)
+    ranges = list(map(leasing.deliver, taken.ranges, nonces or [operation.nonce] * len(taken.ranges)))
     if operation.attempt:
         counts = [(found.delivery_count, found.acquired_count) for found in ranges]
         remember(tx, topic, consumer, (operation.attempt, operation.worker), taken, counts)
@@ -127,7 +150,7 @@ def settle(tx: Transaction, operation: Settle) -> LeaseSettled | Refused:
         if drop_if_trimmed(tx, topic, consumer, held):
             failed.append((place, "lease_lost", "the message was trimmed from its topic"))
             continue
-        if item.kind is SettleKind.ACK and not item.reason and item.priority == -1:  # Nearly all there are.
+        if item.kind is SettleKind.ACK and not item.reason and item.priority == -1:  # Fast path: a plain ack.
             drop_in_flight(tx, topic, consumer, held)
             continue
         mistake = _mistake(item, topic)
@@ -231,23 +254,22 @@ class _Leasing:
         tx: Transaction,
         topic: TopicState,
         consumer: ConsumerState,
-        nonce: bytes,
         until_ms: int,
         number: int,
         taken: Taken,
     ) -> None:
         self._tx, self._topic, self._consumer = tx, topic, consumer
-        self._nonce, self._until_ms = nonce, until_ms
+        self._until_ms = until_ms
         """Elapsed time at which the leases end; 0 if the messages are settled at once."""
         self._number = number
         """Number of the next delivery to an event stream; 0 without one."""
         self._taken = taken
 
-    def deliver(self, found: Range, before: InFlightRow | None) -> LeasedRange:
-        """`before` is the old row of a redelivered message."""
+    def deliver(self, found: Range, nonce: bytes) -> LeasedRange:
+        before = self._taken.returned.get((found.partition, found.offset))  # A redelivered message has an old row.
         if before is None and not self._until_ms:
             return LeasedRange(found, 1, 1)
-        row = self._fresh(found) if before is None else self._again(before)
+        row = self._fresh(found, nonce) if before is None else self._again(before, nonce)
         retry, delivery_count = self._topic.config.retry, row.failed_count + 1
         range_ms = retry.range_ms(delivery_count)
         if found.count > 1 and self._may_share(row):
@@ -271,7 +293,7 @@ class _Leasing:
         """Whether new messages may form a lease run. Redeliveries and messages with an order come one to a range."""
         return not self._number and not row.is_last and self._tx.state.cluster.version >= LEASE_RUNS_VERSION
 
-    def _fresh(self, found: Range) -> InFlightRow:
+    def _fresh(self, found: Range, nonce: bytes) -> InFlightRow:
         place = (found.partition, found.offset)
         batch = self._taken.batches[place]
         return InFlightRow(
@@ -281,7 +303,7 @@ class _Leasing:
             priority=found.level,
             failed_count=0,
             acquired_count=1,
-            nonce=self._nonce,
+            nonce=nonce,
             until_ms=self._until_ms,
             backoff_ms=0,
             is_last=self._is_last(1),
@@ -289,14 +311,14 @@ class _Leasing:
             expires_ms=batch.expires_ms,
         )
 
-    def _again(self, before: InFlightRow) -> InFlightRow:
+    def _again(self, before: InFlightRow, nonce: bytes) -> InFlightRow:
         # A lease that expired is a failed delivery.
         failed_count = before.failed_count + (1 if before.nonce else 0)
         return replace(
             before,
             failed_count=failed_count,
             acquired_count=before.acquired_count + 1,
-            nonce=self._nonce,
+            nonce=nonce,
             until_ms=self._until_ms,
             is_last=self._is_last(failed_count + 1),
             number=0,

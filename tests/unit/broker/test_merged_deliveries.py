@@ -1,0 +1,101 @@
+"""Pulls and acknowledgements that arrive together share operations, and each still gets its own exact result."""
+
+from __future__ import annotations
+
+import pytest
+
+from falconq_cluster.broker.api.messages import ActionKind, LeaseAction, SettleRequest
+from falconq_cluster.broker.delivery.settling import Settling
+from falconq_cluster.machine.commands.consumers import ConsumerSettings, Ordering, SetConsumer
+from falconq_cluster.machine.commands.deliver import LeaseEach
+from falconq_cluster.machine.commands.topics import SetLimitedTopic
+from falconq_cluster.machine.settings import Quotas, TopicSettings
+from tests.unit.broker.loopback import commands_of
+from tests.unit.broker.test_leases import Rig, Worker
+
+
+def rig_with(count, version=LeaseEach.since):
+    rig = Rig()
+    for number in range(2, version + 1):
+        rig.cluster.raise_version(number)
+    rig.publish(*map(str, range(count)))
+    return rig
+
+
+def pull_together(rig, count, **options):
+    workers = [Worker(rig.pulls["n2"], **options) for _ in range(count)]
+    rig.cluster.settle()
+    return workers
+
+
+def acknowledge(rig, *lease_ids):
+    results = []
+    actions = [LeaseAction(kind=ActionKind.ACK, lease_id=lease_id) for lease_id in lease_ids]
+    request = SettleRequest(topic="t", consumer="c", actions=actions, deadline_ms=rig.cluster.clock.now_ms + 10_000)
+    Settling(rig.cluster["n2"].proposals, request, results.append)
+    return results
+
+
+def last_command(rig):
+    return [type(operation).__name__ for operation in commands_of(rig.cluster, "n2")[-1].operations]
+
+
+@pytest.mark.parametrize(("version", "operations"), [(7, ["LeasePull"] * 5), (8, ["LeaseEach"])])
+def test_each_worker_gets_the_next_message_under_a_lease_that_only_it_knows(version, operations):
+    rig = rig_with(2, version)
+    rig.publish('"urgent"', level=1)
+    workers = pull_together(rig, 5)
+    assert last_command(rig) == operations
+    assert [worker.got for worker in workers] == [['"urgent"'], ["0"], ["1"], [], []]
+    assert len({worker.answer.slices[0].nonce for worker in workers[:3]}) == 3
+    assert workers[4].answer.reason == "empty"
+
+
+def test_acknowledgements_share_an_operation_before_the_pulls_and_fail_alone():
+    rig = rig_with(6)
+    rig.cluster["n1"].submit(SetConsumer(0, "t", "c", given=ConsumerSettings(in_flight_max=3)))
+    leases = [worker.answer.lease_ids[0] for worker in pull_together(rig, 3)]
+    acks, workers = [], []
+    for lease_ids in ([leases[0]], ["nonsense", leases[0]], [leases[1]]):
+        acks.append(acknowledge(rig, *lease_ids))
+        workers.append(Worker(rig.pulls["n2"], follows_ack=True))
+    rig.cluster.settle()
+    assert last_command(rig) == ["Settle", "LeaseEach"]
+    outcomes = [(settled.ok_count, [each.code for each in settled.failed]) for (settled,) in acks]
+    assert outcomes == [(1, []), (0, ["bad_request", "lease_lost"]), (1, [])]
+    assert [worker.got for worker in workers] == [["3"], ["4"], []]
+    assert workers[2].answer.reason == "in_flight_full"
+
+
+def test_pulls_beyond_a_quota_are_refused_and_those_within_it_are_served():
+    rig = rig_with(5)
+    quota = SetLimitedTopic(0, "t", 0, is_change=True, given=TopicSettings(), quotas=Quotas(in_flight=2))
+    rig.cluster["n1"].submit(quota)
+    rig.cluster.settle()
+    workers = pull_together(rig, 4)
+    assert [worker.got for worker in workers[:2]] == [["0"], ["1"]]
+    assert [worker.code for worker in workers[2:]] == ["quota_exceeded"] * 2
+
+
+def test_expired_leases_are_redelivered_to_pulls_that_share_an_operation():
+    rig = rig_with(3)
+    pull_together(rig, 3, lease_ms=100)
+    rig.cluster.advance(2_000)
+    again = [message for worker in pull_together(rig, 3) for message in worker.answer.messages]
+    assert sorted((each.message, each.delivery_count) for each in again) == [(b"0", 2), (b"1", 2), (b"2", 2)]
+    assert rig.cluster["n2"].proposals.metrics.lease_expired_count == 3
+
+
+def test_an_ordered_consumer_gives_a_partition_to_only_one_of_them():
+    rig = rig_with(3)
+    rig.cluster["n1"].submit(SetConsumer(0, "t", "c", given=ConsumerSettings(ordering=Ordering.PARTITION)))
+    rig.cluster.settle()
+    assert [worker.got for worker in pull_together(rig, 3)] == [["0"], [], []]
+
+
+def test_pulls_with_other_options_stay_apart():
+    rig = rig_with(9)
+    for options in ({}, {"lease_ms": 500}, {"count": 2}, {"auto_commit": True}, {"level_min": 1}):
+        Worker(rig.pulls["n2"], **options)
+    rig.cluster.settle()
+    assert last_command(rig) == ["LeasePull"] * 5
