@@ -49,9 +49,10 @@ from falconq_cluster.node.damage import DamageGuard
 from falconq_cluster.node.disk_space import space_of
 from falconq_cluster.node.gossip import Bulletins
 from falconq_cluster.node.history import History
+from falconq_cluster.node.legacy import MakeTransport, convert_at_start, refusing_legacy_peers
 from falconq_cluster.node.member_report import Vitals
 from falconq_cluster.node.metrics import NodeMetrics
-from falconq_cluster.node.node import MakeNetwork, Node, NodeParts, NodeSettings
+from falconq_cluster.node.node import Node, NodeParts, NodeSettings
 from falconq_cluster.node.open_files import OpenFiles, raise_limit
 from falconq_cluster.node.pauses import PauseWatch
 from falconq_cluster.node.readiness import ReadinessLog
@@ -61,6 +62,7 @@ from falconq_cluster.raft.core import RaftTimes
 from falconq_cluster.raft.disk_worker import ThreadDiskWorker
 from falconq_cluster.raft.frames import Hello
 from falconq_cluster.raft.ports import PeerEvents
+from falconq_cluster.raft.snapshots.legacy import is_legacy
 from falconq_cluster.raft.transport.connection import TransportLimits
 from falconq_cluster.raft.transport.transport import PeerTransport
 from falconq_cluster.storage.disk_errors import stop_for
@@ -139,6 +141,7 @@ class _Process:
         self._background = ThreadDiskWorker(loop, name="falconq-flush")
         self._transport: PeerTransport | None = None
         self._history = History(settings.node_id, self._clock, log.info, self._last_entry)
+        await self._convert_legacy_data()
         self._node = Node(self._node_settings(), self._node_parts())
         self._node.proposals.upkeep.noticed = self._history.applied
         self._service = Broker(self._node.proposals, loop)
@@ -260,6 +263,11 @@ class _Process:
         if is_moved:
             log.info("leadership_moved", leader=self._node.raft.leader)
 
+    async def _convert_legacy_data(self) -> None:
+        node, open_store = self._node_settings(), store_opener(self._settings, self._damage.met)
+        if is_legacy(RealFileSystem(), node.data_dir, open_store):
+            await convert_at_start(node, open_store, self._make_network())
+
     def _node_settings(self) -> NodeSettings:
         settings = self._settings
         return NodeSettings(
@@ -283,13 +291,13 @@ class _Process:
             background=self._background,
             open_store=store_opener(self._settings, self._damage.met),
             rng=random.SystemRandom(),
-            make_network=self._make_network(),
+            make_network=refusing_legacy_peers(self._make_network()),
             on_fatal=_end_process,
             log=self._history.log,
             disk_space=partial(space_of, str(self._settings.data_dir)),
         )
 
-    def _make_network(self) -> MakeNetwork:
+    def _make_network(self) -> MakeTransport:
         settings = self._settings
         tls = None if settings.raft_tls is None else open_tls("raft", settings.raft_tls, self._clock.monotonic_ms)
 

@@ -8,6 +8,8 @@ from pathlib import Path
 ROOT = Path(__file__).parents[1]
 RELEASE_0_1_0 = "8931a74"
 """The commit of release 0.1.0. A clone may lack the tags."""
+BEFORE_0_1_0 = "4286e8b"
+"""A build that people ran before that release. It has no cluster version."""
 
 
 def export(commit: str, directory: Path, *paths: str) -> Path:

@@ -8,7 +8,7 @@ Rules:
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from hashlib import blake2b
 from zlib import crc32
@@ -38,6 +38,11 @@ _LENGTHS = struct.Struct("<II")
 def index_of(number: int) -> int:
     """Log index of the entry that issued the number."""
     return number >> _ORDINAL_BITS
+
+
+def last_numbers(index: int) -> Iterator[int]:
+    """Yields the numbers of this entry from the highest down. Its own operations never reach them."""
+    return reversed(range(index << _ORDINAL_BITS, (index + 1) << _ORDINAL_BITS))
 
 
 @dataclass(slots=True)

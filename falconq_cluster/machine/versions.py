@@ -41,6 +41,8 @@ SINGLE_REDRIVE_VERSION = 8
 """One dead letter can be redriven by its id, and a dead-letter topic counts the tombstones that this leaves."""
 LEASE_EACH_VERSION = 8
 """Pulls of one message each share one operation if they arrive together."""
+LEGACY_DATA_VERSION = 8
+"""Data of builds before 0.1.0 is converted to this version, whose redrive respects their consumer `_redrive`."""
 
 
 def require_readable(version: int, reads: int = LATEST_VERSION) -> None:

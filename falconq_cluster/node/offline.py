@@ -16,6 +16,7 @@ from falconq_cluster.errors import ConfigurationError
 from falconq_cluster.raft.membership.disk_identity import read_identity
 from falconq_cluster.raft.snapshots import backup, offline
 from falconq_cluster.raft.snapshots.backup import Checked, Source
+from falconq_cluster.raft.snapshots.legacy import refuse_legacy
 from falconq_cluster.storage.files import RealFileSystem
 from falconq_cluster.storage.leveldb import LevelStore
 from falconq_cluster.storage.lock import DirectoryLock
@@ -53,9 +54,9 @@ def restore_backup(source: Path, data_dir: Path) -> Checked:
 
 
 def check_backup(source: Path) -> Checked:
-    """Reads a whole backup and describes it. Raises: CorruptionError."""
+    """Describes a backup that `restore_backup` would accept. Raises: ConfigurationError, CorruptionError."""
     with source.open("rb") as opened:
-        return backup.check_backup(opened)
+        return backup.check_restorable(opened)
 
 
 @contextmanager
@@ -68,6 +69,7 @@ def stopped_node(data_dir: Path) -> Iterator[StoppedNode]:
         identity = read_identity(RealFileSystem(), str(data_dir))
         if identity is None:
             raise ConfigurationError(f"{data_dir} holds no node: name the --data-dir of a stopped node")
+        refuse_legacy(RealFileSystem(), str(data_dir), LevelStore.open)
         yield StoppedNode(identity.node_id, str(data_dir))
 
 

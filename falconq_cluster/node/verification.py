@@ -17,7 +17,9 @@ import msgspec
 
 from falconq_cluster.errors import ConfigurationError, CorruptionError
 from falconq_cluster.machine.commands.codec import CommandError, decode_entry, split_command
+from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.pairs import KINDS, name_of, read_pair
+from falconq_cluster.machine.legacy import is_legacy_entry, is_legacy_meta
 from falconq_cluster.machine.machine import NO_OP, Machine, read_version
 from falconq_cluster.machine.state.invariants import broken
 from falconq_cluster.machine.state.references import References
@@ -28,6 +30,7 @@ from falconq_cluster.raft.journal.recovery import recover
 from falconq_cluster.raft.membership.disk_identity import FILE_NAME, read_identity
 from falconq_cluster.raft.replica import read_generations, refuse_gap
 from falconq_cluster.raft.snapshots.backup import refuse_unfinished
+from falconq_cluster.raft.snapshots.legacy import UNCONVERTED, UNFINISHED_FILE
 from falconq_cluster.raft.snapshots.offline import RESTORE_FILE
 from falconq_cluster.raft.snapshots.transfer import KEY_SPACE_END
 from falconq_cluster.storage.lock import DirectoryLock
@@ -144,6 +147,8 @@ class _Verification:
         with open_for_reading(path) as store:
             with suppress(CorruptionError):  # The place is found below.
                 require_readable(read_version(store))
+                if is_legacy_meta(store.get(keys.META)) or self._files.exists(f"{self._data_dir}/{UNFINISHED_FILE}"):
+                    raise ConfigurationError(f"{self._data_dir} {UNCONVERTED}")
             pairs = _Pairs(store, path, self._found, self._progress)
             if not pairs.check():
                 return
@@ -176,7 +181,7 @@ class _Entries:
             self._shown_bytes = self._read_bytes
             self._progress("journal", self._read_bytes, self._bytes)
         try:
-            if entry != NO_OP:
+            if entry != NO_OP and not is_legacy_entry(entry):  # Old entries stay in a segment until it is removed.
                 split_command(decode_entry(entry)[2])
         except CommandError as error:
             self._found.add(f"{self._directory}: entry {index}: {error}")

@@ -70,7 +70,9 @@ class Outcome:
 class Http:
     """One session for a test; every call has a deadline."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_checked: bool = True) -> None:
+        """`is_checked` is false for nodes of another release, whose responses have other fields."""
+        self._is_checked = is_checked
         self._session: aiohttp.ClientSession | None = None
         self._mistakes: dict[str, None] = {}
         """What answers had that /v1/openapi.json does not have."""
@@ -85,7 +87,7 @@ class Http:
     ) -> None:
         assert self._session is not None
         await self._session.close()
-        if error is None:
+        if error is None and self._is_checked:
             assert not self._mistakes, "\n".join(self._mistakes)
 
     async def call(self, method: str, url: str, *, timeout: float | None = None, **arguments: Any) -> Answer:

@@ -1,7 +1,6 @@
-"""A rolling upgrade under load, from this release to one that knows an operation and a stored row more, and back.
+"""A rolling upgrade under load from the real release 0.1.0, with a roll back before the point of no return.
 
-What lives here: clients that repeat what fails, and what operators do meanwhile.
-Rules: both releases are installed from wheels. No request of a client fails, and no message is lost or stored twice.
+No request of a client fails, and no message is lost or stored twice.
 """
 
 from __future__ import annotations
@@ -15,18 +14,24 @@ from typing import Self
 
 import pytest
 
+from falconq_cluster import __version__
 from falconq_cluster.client import AsyncClient
-from falconq_cluster.client.calls.building import nothing, path
-from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import OperationUnknown
 from falconq_cluster.errors import EXIT_CONFIGURATION
-from tests.cluster.harness import Cluster, store_dump
+from falconq_cluster.machine.versions import LATEST_VERSION
+from tests.cluster.clients import Http
+from tests.cluster.harness import Cluster
 from tests.cluster.ledger import Ledger
 from tests.cluster.processes import Node
-from tests.cluster.releases import NOTE_KEY, Release, next_release, this_release
+from tests.cluster.releases import Release, earlier_release
 from tests.cluster.waiting import until
+from tests.history import RELEASE_0_1_0
+from tests.stored.legacy import KEYED, send
 
 TOPIC, CONSUMER = "jobs", "workers"
+OLD, OLD_VERSION = "0.1.0", 7
+KEYED_COUNT = 8
+"""The number of messages in `KEYED`."""
 PUBLISHERS = 4
 PACE_SECONDS = 0.05
 BATCH, LEASE_MS = 200, 5000
@@ -103,17 +108,25 @@ class Load:
             self.processed.update(leases.values())
 
 
-async def put_note(node: Node, text: str) -> None:
-    """Asks for what only the next release can do."""
+async def purge_delayed(node: Node) -> int:
+    """Requests what only this release can do."""
     async with AsyncClient(node.url) as client:
-        await client.ask(Call("PUT", path("v1", "topics", TOPIC, "note"), nothing, text.encode()))
+        return await client.purge_topic("scheduled", delayed=True)
 
 
-async def change(cluster: Cluster, node: Node, release: Release) -> None:
-    """As operators do it: stopped cleanly, and the next one only when this one is ready."""
+async def publish_keyed(node: Node, count: int) -> None:
+    """Sends the same keyed publishes each time, and `count` numbered ones, of which a later stage sends more."""
+    for path, body, headers in KEYED:
+        await send(node, "POST", path.replace("jobs", "scheduled"), body, headers)
+    for number in range(count):
+        await send(node, "POST", "scheduled/messages", {"message": number}, {"Idempotency-Key": f"stage-{number}"})
+
+
+async def change(cluster: Cluster, node: Node, release: Release | None = None) -> None:
+    """Restarts the node as an operator would, with an earlier release or else with this one."""
     if node.is_running:
         assert await asyncio.to_thread(node.terminate) == 0, node.log_tail()
-    node.start(**release.environment)
+    node.start(**release.environment if release else {})
     await cluster.wait_ready(node.name)
 
 
@@ -134,40 +147,39 @@ async def expect(cluster: Cluster, *, version: int, awaited: list[str], releases
 async def test_a_rolling_upgrade_and_a_roll_back_lose_nothing_and_what_is_new_works_once_all_nodes_have_it(
     make_cluster: Callable[..., Cluster], tmp_path: Path, ledger: Ledger
 ) -> None:
-    old = await asyncio.to_thread(this_release, tmp_path)
-    new = await asyncio.to_thread(next_release, tmp_path)
+    old = earlier_release(RELEASE_0_1_0, tmp_path)
     cluster = make_cluster()
     nodes = first, second, third = [cluster[name] for name in cluster.members]
     for node in nodes:
         node.start(**old.environment)
-    await cluster.wait_ready()
-    async with Load(nodes, ledger) as load:
-        await expect(cluster, version=old.reads_version, awaited=[], releases=[old.name] * 3)
+    async with Http(is_checked=False) as cluster.http:
+        await cluster.wait_ready()
+        async with Load(nodes, ledger) as load:
+            await expect(cluster, version=OLD_VERSION, awaited=[], releases=[OLD] * 3)
+            await publish_keyed(first, 1)
 
-        await change(cluster, first, new)
-        await load.goes_on()
-        await expect(cluster, version=old.reads_version, awaited=["n2", "n3"], releases=[new.name, old.name, old.name])
-        told = await asyncio.to_thread(cluster.cli, "cluster", "status", "--url", first.url)
-        assert f"version {old.reads_version}; it rises when n2, n3 can read the next" in told.stdout, told
-        with pytest.raises(OperationUnknown, match=r"waits for n2, n3; install this release on all nodes"):
-            await put_note(first, "too early")
-
-        await change(cluster, first, old)  # Not yet too late to go back.
-        await load.goes_on()
-        for node in nodes:
-            await change(cluster, node, new)
+            await change(cluster, first)
+            await expect(cluster, version=OLD_VERSION, awaited=["n2", "n3"], releases=[__version__, OLD, OLD])
+            await publish_keyed(first, 2)
+            # The new release leads while the old one applies its entries.
+            await send(second, "POST", "/v1/cluster/leader", {"to": first.name})
+            await publish_keyed(second, 3)
             await load.goes_on()
-        await expect(cluster, version=new.reads_version, awaited=[], releases=[new.name] * 3)
-        for node in nodes:
-            await put_note(node, f"of {node.name}")
+            with pytest.raises(OperationUnknown, match=r"waits for n2, n3; install this release on all nodes"):
+                await purge_delayed(first)
 
-        assert await asyncio.to_thread(third.terminate) == 0
-        third.start(**old.environment)  # Too late.
-        assert await asyncio.to_thread(third.wait) == EXIT_CONFIGURATION, third.log_tail()
-        assert f"release {old.name} reads up to {old.reads_version}: install the release" in third.log_tail()
-        await load.goes_on()
-        await change(cluster, third, new)
-        await put_note(second, "the last")
-    assert await cluster.verify(ledger, TOPIC) == len(load.processed)
-    await asyncio.to_thread(third.terminate)
-    assert b"the last" in store_dump(third)[NOTE_KEY + TOPIC.encode()]
+            await change(cluster, first, old)  # It is not too late to go back.
+            for stage, node in enumerate(nodes, start=4):
+                await change(cluster, node)
+                await publish_keyed(node, stage)
+                await load.goes_on()
+            await expect(cluster, version=LATEST_VERSION, awaited=[], releases=[__version__] * 3)
+            await publish_keyed(second, 6)
+            assert await purge_delayed(second) == KEYED_COUNT + 6
+
+            assert await asyncio.to_thread(third.terminate) == 0
+            third.start(**old.environment)  # Now it is too late.
+            assert await asyncio.to_thread(third.wait) == EXIT_CONFIGURATION, third.log_tail()
+            assert f"release {OLD} reads up to {OLD_VERSION}: install the release" in third.log_tail()
+            await change(cluster, third)
+        assert await cluster.verify(ledger, TOPIC) == len(load.processed)

@@ -113,7 +113,7 @@ async def test_pods_get_the_next_release_go_back_and_get_it_again_under_load_and
             await expect(LATEST_VERSION, [])
             pods.image = new
             await roll(pods, updated)
-            await expect(release.reads_version, [])
+            await expect(LATEST_VERSION + 1, [])
     print(f"with retries: {retrying}\nwithout: {plain}")
     assert all(pod.spec.environment["FALCONQ_LOG_LEVEL"] == "debug" for pod in pods.pods.values())
     assert not retrying.failed

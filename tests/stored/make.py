@@ -65,7 +65,7 @@ from falconq_cluster.raft.snapshots.backup import write_backup
 from falconq_cluster.raft.snapshots.transfer import KEY_SPACE_END
 from falconq_cluster.storage.files import RealFileSystem
 from falconq_cluster.storage.leveldb import LevelStore
-from tests.stored.opened import archive_of
+from tests.stored.opened import archive_of, without_owner
 
 RELEASED_VERSION = 7
 """The cluster version of the latest release."""
@@ -195,14 +195,7 @@ def main() -> None:
         raise SystemExit(f"Version {LATEST_VERSION} is released, so its file stays. Raise LATEST_VERSION first.")
     with TemporaryDirectory() as directory, tarfile.open(archive_of(LATEST_VERSION), "w:gz") as archive:
         write(Path(directory))
-        archive.add(directory, ".", filter=_without_owner)
-
-
-def _without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
-    member.uid = member.gid = 0
-    member.uname = member.gname = ""
-    member.mtime = 0
-    return member
+        archive.add(directory, ".", filter=without_owner)
 
 
 if __name__ == "__main__":

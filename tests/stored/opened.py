@@ -12,6 +12,7 @@ def archive_of(version: int) -> Path:
 
 
 VERSION_1 = archive_of(1)
+LEGACY = Path(__file__).with_name("legacy.tar.gz")
 
 
 def unpack(archive: Path, directory: Path) -> Path:
@@ -20,3 +21,10 @@ def unpack(archive: Path, directory: Path) -> Path:
         opened.extraction_filter = getattr(tarfile, "data_filter", None)  # Python has it from 3.11.4 on.
         opened.extractall(directory)
     return directory / "data"
+
+
+def without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
+    member.uid = member.gid = 0
+    member.uname = member.gname = ""
+    member.mtime = 0
+    return member

@@ -14,6 +14,7 @@ from falconq_cluster.raft.core import Core
 from falconq_cluster.raft.divergence.check import DivergenceCheck, Verdict
 from falconq_cluster.raft.frames import NO_ROUND, Diverged, Frame, HashQuery, Keepalive, KeepaliveReply
 from falconq_cluster.raft.leadership.read_index import ReadIndexRounds, Told
+from falconq_cluster.raft.membership.record import LEGACY_ORIGIN
 from falconq_cluster.raft.membership.succession import next_change
 from falconq_cluster.raft.replication import Replication
 
@@ -192,6 +193,8 @@ class LeaderDuties:
         # A new id even for restored data: two restores make two clusters, whose disks must not mix.
         cluster_id = f"{core.rng.getrandbits(64):016x}"
         origin = core.membership.restore_id_to_form_with()
+        if origin.startswith(LEGACY_ORIGIN):  # An upgraded cluster is still the same one.
+            cluster_id = origin.removeprefix(LEGACY_ORIGIN)
         core.log("cluster_forming", cluster_id=cluster_id, origin=origin)
         return [_command(Form(cluster_id, disks, origin))]
 

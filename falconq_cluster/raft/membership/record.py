@@ -15,6 +15,9 @@ import msgspec
 from falconq_cluster.machine.format.rows import ClusterRow, MemberChanges
 from falconq_cluster.raft.frames import Hello, Status
 
+LEGACY_ORIGIN = "legacy-"
+"""The origin of data that was converted from a build before 0.1.0 is this prefix and the id of its cluster."""
+
 
 class MembersRecord(msgspec.Struct, frozen=True):
     """The cluster's members and their disks, as of one applied entry."""

@@ -21,13 +21,15 @@ from hashlib import blake2b
 from typing import Protocol
 
 import msgspec
+from msgspec.structs import replace
 
 from falconq_cluster.errors import ConfigurationError, CorruptionError
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import ClusterRow, decode_row, encode_row, unformed
+from falconq_cluster.machine.legacy import batch_keys, converted_rows, is_legacy_meta
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.machine import read_meta
-from falconq_cluster.machine.versions import FIRST_VERSION, LATEST_VERSION, require_readable
+from falconq_cluster.machine.machine import Machine, read_meta
+from falconq_cluster.machine.versions import FIRST_VERSION, LATEST_VERSION, LEGACY_DATA_VERSION, require_readable
 from falconq_cluster.raft.membership.disk_identity import FILE_NAME
 from falconq_cluster.raft.replica import Replica
 from falconq_cluster.raft.snapshots.offline import FLOOR_FILE, RESTORE_FILE
@@ -45,6 +47,8 @@ FRAME_BYTES_MAX = 64 * 1024 * 1024
 DIGEST_BYTES = 16
 
 _FRAME = struct.Struct("<II")
+_ONLY_ON_DISK = (keys.BATCH, keys.DELAYED, keys.PLACED, keys.DEAD_LETTERED, keys.DEDUPE)
+"""A machine is loaded without these kinds of pairs, which make up nearly all of a backup."""
 
 
 class Head(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -130,11 +134,56 @@ def _backup(snapshot: StoreSnapshot, *, node: str, cluster_id: str) -> Iterator[
 
 
 def check_backup(source: Source) -> Checked:
-    """Read and check the whole backup. Raises: CorruptionError when it is incomplete or damaged."""
+    """Checks only that the file is complete and undamaged, which works for any version. Raises: CorruptionError."""
     for frame in _frames(source):
         if isinstance(frame, Checked):
             return frame
     raise CorruptionError("the backup has no end")
+
+
+def check_restorable(source: Source, reads_version: int = LATEST_VERSION) -> Checked:
+    """Checks the whole backup, and loads the machine from it in memory as a restored node would.
+
+    Raises: CorruptionError when it is incomplete, damaged or unreadable, ConfigurationError when only a later release
+    reads it.
+    """
+    state, is_legacy = _StateRows(), False
+    for frame in _frames(source):
+        if isinstance(frame, Checked):
+            checked = frame
+            break
+        for key, value in frame.pairs:
+            is_legacy = is_legacy_meta(value) if key == keys.META else is_legacy
+            if key[:1] not in _ONLY_ON_DISK or (is_legacy and key.startswith(keys.DEDUPE)):
+                state.pairs[key] = value
+    require_readable(checked.version, reads_version)
+    try:
+        if is_legacy:
+            checked = replace(checked, version=LEGACY_DATA_VERSION)
+            state.write(converted_rows(state))
+        Machine.load(state)
+    except (LookupError, ValueError, struct.error) as error:
+        raise CorruptionError(f"the backup has a row that does not fit the others: {error!r}") from error
+    return checked
+
+
+class _StateRows:
+    """The pairs from which a machine is loaded, in memory. It implements `Reader`."""
+
+    def __init__(self) -> None:
+        self.pairs: dict[bytes, bytes] = {}
+
+    def write(self, changes: list[Change]) -> None:
+        self.pairs = {key: value for key, value in (self.pairs | dict(changes)).items() if value is not None}
+
+    def get(self, key: bytes) -> bytes | None:
+        return self.pairs.get(key)
+
+    def scan_keys(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[bytes]:
+        return iter(sorted((key for key in self.pairs if start <= key < stop), reverse=reverse))
+
+    def scan(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        return ((key, self.pairs[key]) for key in self.scan_keys(start, stop, reverse=reverse))
 
 
 def restore(
@@ -150,8 +199,7 @@ def restore(
     Raises: CorruptionError when the backup is not whole, ConfigurationError when there is data already, or when only a
     later release reads those of the backup.
     """
-    checked = check_backup(open_source())
-    require_readable(checked.version, reads_version)
+    checked = check_restorable(open_source(), reads_version)
     if files.exists(f"{data_dir}/{FILE_NAME}"):
         message = (
             f"{data_dir} holds a node's data already; a backup is restored into an empty directory: stop all nodes, "
@@ -174,6 +222,9 @@ def restore(
             if isinstance(frame, Pairs):
                 changes: list[Change] = [pair for pair in frame.pairs if pair[0] != keys.CLUSTER]
                 store.write(changes)
+        if is_legacy_meta(store.get(keys.META)):
+            store.write(converted_rows(store))
+            store.write(batch_keys(store))
         store.write([(keys.CLUSTER, encode_row(unformed(checked.version)))])
         store.flush()
         replica.switch_job()()

@@ -6,6 +6,8 @@ Rules (P12, P15):
 - A redrive moves the dead letters that were there when it began, the most urgent level first, then the oldest. Messages
   that fail again meanwhile stay.
 - With a rate, the entry's elapsed time says how many may go, so a new leader goes on at the same pace.
+- Builds before 0.1.0 kept the dead letters that they moved, behind the cursor of a consumer. A redrive removes those
+  without moving them a second time.
 """
 
 from __future__ import annotations
@@ -32,10 +34,10 @@ from falconq_cluster.machine.operations.edit import find_stored, not_found, refu
 from falconq_cluster.machine.operations.quotas import refusal_of_moved
 from falconq_cluster.machine.operations.retention import Trimming
 from falconq_cluster.machine.settings import dead_letter_topic
-from falconq_cluster.machine.state.levels import LevelState
+from falconq_cluster.machine.state.levels import Cursor, LevelState
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
-from falconq_cluster.machine.versions import CHECKED_REDRIVE_VERSION
+from falconq_cluster.machine.versions import CHECKED_REDRIVE_VERSION, LEGACY_DATA_VERSION
 
 RATE_MAX = 10_000
 """Messages a second: about what redrives without a rate reach."""
@@ -45,6 +47,7 @@ _BURST_PARTS = 10
 """What did not go in time is made up for a tenth of a second's worth at most."""
 _DIGITS_MAX = 9
 """More digits than any partition number has."""
+LEGACY_CONSUMER = "_redrive"
 
 
 def redrive(tx: Transaction, operation: Redrive) -> Redriven | Refused:
@@ -60,7 +63,12 @@ def redrive(tx: Transaction, operation: Redrive) -> Redriven | Refused:
     dead_topic = tx.state.topics.get(name)
     if dead_topic is None or not dead_topic.is_dead_letters:
         return Redriven(topic.name, name, 0)
-    waiting = dead_topic.retained_count - dead_topic.tombstone_count
+    moved_count = sum(
+        max(0, _legacy_cursor(tx, dead_topic, partition.number, number).delivered_count - level.trimmed_count)
+        for partition in dead_topic.partitions
+        for number, level in enumerate(partition.levels)
+    )
+    waiting = max(0, dead_topic.retained_count - dead_topic.tombstone_count - moved_count)
     count = 0 if operation.count_max == NOTHING else min(operation.count_max or waiting, waiting)
     if count and (refusal := refusal_of_moved(tx, topic, 1)) is not None:
         return refusal
@@ -134,12 +142,13 @@ def _move_oldest(tx: Transaction, dead_topic: TopicState, count_max: int) -> tup
         for partition in dead_topic.partitions
     )
     for place, level in places:
+        moved_to = _legacy_cursor(tx, dead_topic, *place).next_offset
         while level.retained_count:
             batch = trimming.first_batch(place, level)
             if batch.stamp_ms > dead_topic.redrive.until_ms:
                 break
             offset = max(level.trimmed_to, batch.base)
-            is_gone = batch.is_cancelled or batch.is_expired(tx.log_time_ms)
+            is_gone = offset < moved_to or batch.is_cancelled or batch.is_expired(tx.log_time_ms)
             has_room = tx.move_count_left > 0 and (
                 is_gone or mover.has_room_for(level, batch.base, offset, is_first_free=True)
             )
@@ -148,7 +157,7 @@ def _move_oldest(tx: Transaction, dead_topic: TopicState, count_max: int) -> tup
                 return count, True
             if is_gone:
                 tx.move_count_left -= 1
-                trimming.drop(place, level, batch.end - offset)
+                trimming.drop(place, level, (moved_to if offset < moved_to else batch.end) - offset)
                 continue
             if not _move(tx, dead_topic, place[1], level, offset, batch.base, mover):
                 mover.close()
@@ -157,6 +166,15 @@ def _move_oldest(tx: Transaction, dead_topic: TopicState, count_max: int) -> tup
             count += 1
     mover.close()
     return count, False
+
+
+def _legacy_cursor(tx: Transaction, dead_topic: TopicState, partition: int, level: int) -> Cursor:
+    """Returns how far a build before 0.1.0 has moved this level back, which is nowhere in any other cluster."""
+    consumer = dead_topic.consumers.get(LEGACY_CONSUMER)
+    if consumer is None or tx.state.cluster.version < LEGACY_DATA_VERSION:
+        return Cursor()
+    cursors = consumer.cursors.get(partition, [])
+    return cursors[level] if level < len(cursors) else Cursor()
 
 
 def _move(
