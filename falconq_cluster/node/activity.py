@@ -48,8 +48,10 @@ INTERVAL_MS = 5000
 PAUSE_FACTOR, WATCHED_PAUSE_FACTOR = 100, 20
 """Sampling takes at most 1% of a core, and 5% while somebody reads the samples."""
 WATCHED_MS = 15_000
-STEP_WORK = 4000
+STEP_WORK = 2000
 """Work of one loop iteration, counted in cursors: about a millisecond."""
+STEP_NS_MAX = 10_000_000
+"""A longer step means that the process was suspended, which must not delay the next sample a hundredfold."""
 SERIES_WORK = 25
 """A topic or consumer costs as much as this many cursors."""
 GRACE_MS = 5000
@@ -176,7 +178,7 @@ class Sampler:
         else:
             self._ended_ms = self._clock.monotonic_ms()
             self._wait()
-        self._cost_ns += self._clock.monotonic_ns() - started_ns
+        self._cost_ns += min(self._clock.monotonic_ns() - started_ns, STEP_NS_MAX)
 
     def _sample(self) -> Iterator[int]:
         """Reads all topics, and yields the work done after each topic and consumer. Entries are applied in between."""

@@ -1,11 +1,11 @@
-"""What this node sees happen to the cluster, as events.
+"""Records what happens to the cluster as events.
 
-Rules:
-- An event has one author: the member that it happened to, or the leader. What a log entry did is worded alike by all.
-- An event is one sentence, and a line in its author's log; those about a topic name it, so that only callers who may
-  see the topic are shown it.
-- Leaders and connections are looked at; a connection that is lost and back between two looks is missed.
-- Of dead letters and refusals only the beginning is an event.
+Each event has one author: the member that it happened to, or the leader. Events that come from a log entry have the
+same wording on all members. An event is one sentence, and also a line in its author's log. An event about a topic names
+the topic, so that it is shown only to callers who may see it.
+
+Leadership and connections are polled, so a connection that drops and returns between two polls is missed. Dead letters
+and quota refusals cause an event only when they begin.
 """
 
 from __future__ import annotations
@@ -22,39 +22,39 @@ from falconq_cluster.node.events import EVENTS_MAX, EventSet, new_event
 from falconq_cluster.raft.ports import EventLog
 
 QUIET_MS = 60_000
-"""After this long without them, dead letters and refusals begin anew."""
+"""Dead letters and refusals cause a new event after this long without any."""
 PERIOD_MS = 500
 SETTLE_MS = 10
-"""An election takes longer."""
+"""Related changes within this time are seen together. An election takes longer."""
 
 TEXTS: Mapping[str, str] = {
     "node_started": "{node} started with release {version}",
     "node_stopping": "{node} is stopping",
     "leader_stepped_down": "{node} stepped down: {reason}",
-    "snapshot_installed": "{node} took over a snapshot from {source}, up to index {index}",
-    "snapshot_given_up": "{node} gave up a snapshot: {reason}",
+    "snapshot_installed": "{node} installed a snapshot from {source}, up to index {index}",
+    "snapshot_given_up": "{node} abandoned a snapshot: {reason}",
     "disk_low": "the disk of {node} is low: {free_bytes} bytes are free",
     "disk_has_room": "the disk of {node} has room again: {free_bytes} bytes are free",
     "replicas_differ": "{node} and {peer} differ at index {index}",
 }
-"""Logged events that are kept -> their sentences."""
+"""Maps each log event that is kept to its sentence."""
 TEXTS_OF_ENTRIES: Mapping[str, str] = {
     "version_raised": "the cluster's version is {version} now: all members can read it",
     "members_recorded": "the disks of all members are on record",
 }
-"""The same for those that every member logs when it applies an entry."""
+"""Every member logs these events when it applies an entry."""
 CAUSES: Mapping[str, str] = {
     "leader_stepped_down": "{reason}",
     "leadership_transferred": "{leader} handed over",
     "higher_term_adopted": "{peer} had begun a later term",
 }
-"""Logged shortly before a leader is none -> why."""
+"""These log events explain a loss of leadership that follows shortly after."""
 CAUSE_MS = 3000
-"""A transfer that failed explains no later election."""
+"""A cause is forgotten after this time, so that a failed transfer does not explain a later election."""
 
 
 class Cluster(Protocol):
-    """What the history looks at."""
+    """The part of the cluster's state that the history polls."""
 
     @property
     def node_id(self) -> str: ...
@@ -68,7 +68,7 @@ class Cluster(Protocol):
 
 
 class History:
-    """Keeps events in memory, from the node's log, from applied entries and from looking at the cluster."""
+    """Keeps events in memory, from the node's log, from applied entries and from polling the cluster."""
 
     def __init__(self, node_id: str, clock: Clock, log: EventLog, last_entry: Callable[[], tuple[int, int]]) -> None:
         """`last_entry` gives the index and the log time of the entry that was applied last."""
@@ -78,24 +78,24 @@ class History:
         self._last_entry = last_entry
         self.events = EventSet()
         self.unsent: deque[ClusterEvent] = deque(maxlen=EVENTS_MAX)
-        """Own events that no bulletin has carried yet."""
+        """This node's events wait here until a bulletin carries them."""
         self.on_event: Callable[[], None] = lambda: None
-        """Called with each of them."""
+        """It is called after each of this node's events."""
         self._leader: tuple[str, int] | None = None
-        """(last leader, its term)."""
+        """The last known leader and its term."""
         self._cause = ""
         self._cause_ms = 0
         self._has_leader = self._was_ready = False
         self._members: tuple[str, ...] = ()
         self._connected: dict[str, bool] = {}
-        """Of the members that were connected once."""
+        """Only members that have been connected are listed."""
         self._recurred_ms: dict[tuple[str, str], int] = {}
-        """(event, subject) -> when it last happened, the longest ago first."""
+        """Maps (event, subject) to the time at which it last happened, the oldest first."""
         self._cluster: Cluster | None = None
         self._timer: Timer | None = None
 
     def log(self, event: str, **fields: object) -> None:
-        """Logs an event, and keeps it if it is one for operators."""
+        """Logs an event, and keeps it if it matters to operators."""
         self._log(event, **fields)
         named = {"node": self._node_id} | fields
         if event in CAUSES:
@@ -108,11 +108,11 @@ class History:
             reasons = fields["reasons"]
             assert isinstance(reasons, list)
             self._was_ready |= not reasons
-            if self._was_ready:  # That a node which starts is not ready yet is no news.
+            if self._was_ready:  # A starting node is expected not to be ready.
                 self._keep(event, f"{self._node_id} is " + (f"not ready: {'; '.join(reasons)}" if reasons else "ready"))
 
     def applied(self, event: Notable) -> None:
-        """Keeps what the last entry did; only a leader passes dead letters."""
+        """Keeps what the last entry did. Only the leader reports dead letters."""
         topic = event.topic
         match event:
             case ConsumerExpired():
@@ -135,7 +135,7 @@ class History:
             self._tell("quota_refusals_begun", f"{self._node_id} refuses requests beyond the quota {quota}")
 
     def _begins(self, event: str, subject: str) -> bool:
-        """Whether this happens for the first time after a quiet while."""
+        """Whether this happens for the first time after a quiet period."""
         last_ms = self._recurred_ms.pop((event, subject), None)
         now_ms = self._recurred_ms[event, subject] = self._clock.monotonic_ms()
         while now_ms - self._recurred_ms[oldest := next(iter(self._recurred_ms))] >= QUIET_MS:
@@ -143,14 +143,14 @@ class History:
         return last_ms is None or now_ms - last_ms >= QUIET_MS
 
     def watch(self, cluster: Cluster) -> None:
-        """Looks at the cluster now, and again and again until `stop`."""
+        """Polls the cluster now, and then periodically until `stop`."""
         self._see_members(cluster)
         self._see_leader(cluster)
         self._cluster = cluster
         self._timer = self._clock.call_later(until_tick_ms(self._clock, PERIOD_MS), lambda: self.watch(cluster))
 
     def look_soon(self) -> None:
-        """Leadership or a connection has changed; what belongs to the same change is seen with it."""
+        """Polls shortly, because leadership or a connection has changed."""
         cluster, self._cluster = self._cluster, None
         if cluster is not None:
             self.stop()

@@ -1,9 +1,7 @@
-"""Metrics of topics and consumers, which are read anew for each scrape, in steps.
+"""Reads the metrics of topics and consumers for each scrape, in short steps.
 
-Rules:
-- A bounded number of topics and of consumers has rows of its own; the others are added up as `(other)`.
-- What a topic keeps and what its consumers have left is shown by the leader alone: the views of other nodes would
-  differ by what is not applied there yet.
+A bounded number of topics and consumers have their own series, and the rest are summed as `(other)`. Only the leader
+reports stored messages and lag, because other nodes would differ by the entries that they have not applied yet.
 """
 
 from __future__ import annotations
@@ -18,13 +16,13 @@ from falconq_cluster.telemetry import Metrics
 from falconq_cluster.telemetry.collectors import Rows
 
 STEP_LEVELS = 50
-"""Levels of partitions that one loop iteration reads for consumers: a lookup for each takes 10 us."""
+"""One loop iteration reads this many levels of partitions for consumers. Each lookup takes 10 us."""
 CONSUMER_LEVELS_MAX = 500
 """A consumer with more levels of partitions would hold up the loop for more than 5 ms."""
 LEVELS_MAX = 20_000
-"""Levels of partitions that one scrape reads for consumers: at most 0.2 s of work."""
+"""One scrape reads at most this many levels of partitions for consumers, which takes 0.2 s."""
 STEP_TOPICS = 50
-"""Topics whose rows one loop iteration writes."""
+"""One loop iteration writes the rows of this many topics."""
 
 
 class TopicMetrics:
@@ -142,7 +140,7 @@ class TopicMetrics:
             metrics.consumer_in_flight.add(OTHER_TOPICS, OTHER_TOPICS, priority, value=count)
 
     def _show_redeliveries(self) -> Iterator[None]:
-        """Also forgets the counts of consumers that are gone: others take their places."""
+        """Also forgets the counts of deleted consumers, which makes room for others."""
         rows, counted = self._metrics.consumer_redelivered, self._counts.redelivered
         for number, consumer in enumerate(list(counted)):
             if number % STEP_TOPICS == 0:
@@ -170,14 +168,14 @@ class TopicMetrics:
             waiting.add(priority, lag, age_ms)
 
     def _waiting(self, topic: TopicState, consumer: ConsumerView) -> Iterator[tuple[str, int, int]]:
-        """(priority, messages, age of the oldest one in ms) of what the consumer has left."""
+        """Yields (priority, count, age of the oldest in ms) for the consumer's undelivered messages."""
         now_ms = self._node.raft.log_time_ms()
         for priority, lag, oldest_ms in zip(topic.config.levels, consumer.lag, consumer.oldest_ms, strict=False):
             yield priority, lag, 0 if oldest_ms is None else max(now_ms - oldest_ms, 0)
 
 
 class _Others:
-    """What all without rows of their own have together, by priority."""
+    """Sums, by priority, the topics or consumers that have no series of their own."""
 
     def __init__(self) -> None:
         self._found: dict[str, tuple[int, int]] = {}
@@ -198,14 +196,14 @@ class _Others:
 
 
 def _in_flight(topic: TopicState, consumer: ConsumerView) -> Iterator[tuple[str, int]]:
-    """(priority, messages) of what is leased or waits for redelivery."""
+    """Yields (priority, count) for the messages that are leased or wait for redelivery."""
     state = topic.consumers.get(consumer.name)  # The topic may have been replaced between two steps.
     for number, priority in enumerate(topic.config.levels):
         yield priority, 0 if state is None else state.in_flight.counts.get(number, 0)
 
 
 def _kept(topic: TopicState) -> Iterator[tuple[str, int, int]]:
-    """(priority, messages, log time of the oldest one) of what the topic keeps."""
+    """Yields (priority, count, log time of the oldest) for the topic's stored messages."""
     for number, priority in enumerate(topic.config.levels):
         levels = [partition.levels[number] for partition in topic.partitions]
         kept = [level for level in levels if level.retained_count]

@@ -1,79 +1,112 @@
-"""The pictures of the dashboard in docs/img, of a small shop on a local cluster: `python -m tests.e2e.screenshots`."""
+"""Takes the dashboard's pictures in docs/img, of a small shop on a local cluster: `python -m tests.e2e.screenshots`."""
 
 from __future__ import annotations
 
+import argparse
 import asyncio
-import itertools
 import math
+import random
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
-
-from playwright.async_api import Page
 
 from tests.cluster.clients import Http
 from tests.cluster.harness import Cluster
-from tests.e2e.browser import visiting
-from tests.e2e.test_dashboard import opened, running_cluster
+from tests.e2e.browser import launched, opened, visiting
 
 PICTURES = Path(__file__).parents[2] / "docs" / "img"
-CURVES_S = 26
-"""Until the curves fill their pictures."""
-WORKERS = (("orders", "billing", 6), ("orders", "shipping", 100), ("emails", "sender", 100))
-"""(topic, consumer, messages in each round): billing is too slow."""
+Rate = Callable[[float], float]
+"""The share of the run that has passed -> messages per second."""
+
+PUBLISHED: dict[str, Rate] = {
+    "orders": lambda at: 60 + 14 * math.sin(at * 11),
+    "emails": lambda at: 35 + 8 * math.cos(at * 17) + 300 * math.exp(-(((at - 0.45) * 11) ** 2)),
+    "thumbnails": lambda at: 22 + 6 * math.sin(at * 23),
+    "webhooks": lambda _: 4,
+}
+WORKERS: dict[tuple[str, str], Rate] = {
+    ("orders", "billing"): lambda at: 100 if at < 0.55 else 42,
+    ("orders", "shipping"): lambda _: 150,
+    ("emails", "sender"): lambda _: 75,
+    ("thumbnails", "resizer"): lambda _: 60,
+}
 
 
-async def shop(http: Http, url: str) -> None:
-    for step in itertools.count():
-        for topic, count in (("orders", 14 + 8 * math.sin(step / 7)), ("emails", 6 + 4 * math.cos(step / 11))):
-            batch = [{"message": {"order": 100 * step + n}, "priority": int(n % 4 == 0)} for n in range(round(count))]
-            await http.call("POST", f"{url}/{topic}/messages:batch", json=batch)
-        for topic, consumer, count in WORKERS:
-            await http.call("POST", f"{url}/{topic}/consumers/{consumer}/pull", json={"max": count, "autoCommit": True})
-        await asyncio.sleep(0.2)
+async def run_shop(http: Http, url: str, seconds: int) -> None:
+    chance = random.Random(1)
+
+    async def publish(topic: str, count: float) -> None:
+        batch = [
+            {
+                "message": {"order": chance.randrange(10**5), "total": chance.randrange(10**4) / 100},
+                "priority": int(chance.random() < 0.2),
+                "headers": {"source": "checkout"},
+            }
+            for _ in range(round(count * chance.uniform(0.85, 1.15)))
+        ]
+        await http.call("POST", f"{url}/{topic}/messages:batch", json=batch)
+
+    async def work(path: str, count: float, held: list[str]) -> None:
+        failed = (
+            [{"id": held.pop(), "reason": "card declined"}]
+            if held and "billing" in path and chance.random() < 0.1
+            else []
+        )
+        if held:
+            await http.call("POST", f"{path}/ack", json={"ack": held, "reject": failed})
+        pulled = await http.call("POST", f"{path}/pull", json={"max": round(count)})
+        assert pulled.status == 200, pulled.body
+        held[:] = [each["lease"]["id"] for each in pulled.body["deliveries"]]
+
+    leases: dict[tuple[str, str], list[str]] = {name: [] for name in WORKERS}
+    await http.call("POST", f"{url}/emails/messages:batch", json=[{"message": "reminder", "delayMs": 10**8}] * 240)
+    for topic in PUBLISHED:
+        await http.call("PUT", f"{url}/{topic}")
+    await http.call("PUT", f"{url}/webhooks/consumers/partner-api")
+    loop = asyncio.get_running_loop()
+    start = loop.time()
+    for step in range(2 * seconds + 120):
+        at = step / (2 * seconds)
+        await asyncio.gather(
+            *(publish(topic, rate(at) / 2) for topic, rate in PUBLISHED.items()),
+            *(
+                work(f"{url}/{name[0]}/consumers/{name[1]}", rate(at) / 2, leases[name])
+                for name, rate in WORKERS.items()
+            ),
+        )
+        await asyncio.sleep(start + (step + 1) / 2 - loop.time())
 
 
-async def take(page: Page, name: str, width: int = 1280, height: int = 1000) -> None:
-    await page.set_viewport_size({"width": width, "height": height})
-    await page.evaluate("scrollTo(0, 0)")
-    await page.screenshot(path=PICTURES / f"dashboard-{name}.png", animations="disabled")
+async def take_pictures(url: str) -> None:
+    async with launched() as browser:
+        async with visiting(browser) as page:
+            await page.set_viewport_size({"width": 1440, "height": 1056})
+            await opened(page, url)
+            await page.screenshot(path=PICTURES / "dashboard-light.png")
+        async with visiting(browser, scheme="dark") as page:
+            await page.set_viewport_size({"width": 1280, "height": 720})
+            await opened(page, url, "#/topics/orders/dead-letters")
+            await page.locator(".message summary").nth(1).click()
+            await page.screenshot(path=PICTURES / "dashboard-dark.png")
 
 
-async def tour(page: Page, cluster: Cluster, http: Http, url: str) -> None:
-    await asyncio.sleep(CURVES_S)
-    billing = f"{url}/orders/consumers/billing"
-    for count in (5, 3):
-        pulled = await http.call("POST", f"{billing}/pull", json={"max": count, "leaseMs": 20_000 * count})
-    rejected = {"id": pulled.body["deliveries"][0]["lease"]["id"], "reason": "no such customer"}
-    await http.call("POST", f"{billing}/ack", json={"reject": [rejected]})
-    waiting = await http.call("POST", f"{url}/orders/messages", json={"message": {"order": 17}})
-    await page.locator(".tile.bad").wait_for()
-    await take(page, "light")
-    await take(page, "narrow", 400)
-    await page.emulate_media(color_scheme="dark")
-    await page.click("section[aria-label=Topics] tr[data-key=orders] a")
-    await page.locator("section[aria-label=Workers] tbody tr").first.wait_for()
-    await page.fill("form[data-do=explain] input", waiting.body["id"])
-    await page.press("form[data-do=explain] input", "Enter")
-    await page.locator("#found li").first.wait_for()
-    await take(page, "dark")
-    await page.emulate_media(color_scheme="light")
-    await page.get_by_role("link", name="Raft").click()
-    (await cluster.leader()).kill()
-    await asyncio.sleep(CURVES_S / 3)
-    await take(page, "raft", height=760)
-
-
-async def main(directory: Path) -> None:
-    async with running_cluster(directory) as cluster, Http() as http, visiting() as page:
-        watched, other = await cluster.followers()
-        await opened(page, watched.url)
-        await http.call("POST", f"{watched.url}/v1/cluster/leader", json={"to": other.name})
-        async with asyncio.TaskGroup() as tasks:
-            load = tasks.create_task(shop(http, f"{watched.url}/v1/topics"))
-            await tour(page, cluster, http, f"{watched.url}/v1/topics")
-            load.cancel()
+async def main(directory: Path, seconds: int) -> None:
+    async with Http() as http:
+        cluster = Cluster(directory, http, election_timeout_min_ms=1500, election_timeout_max_ms=2000)
+        try:
+            cluster.start()
+            await cluster.wait_ready()
+            async with asyncio.TaskGroup() as tasks:
+                shop = tasks.create_task(run_shop(http, f"{cluster['n1'].url}/v1/topics", seconds))
+                await asyncio.sleep(seconds)
+                await take_pictures(cluster["n1"].url)
+                shop.cancel()
+        finally:
+            cluster.close()
 
 
 if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--seconds", type=int, default=180, help="how long the shop runs first, to fill the charts")
     with tempfile.TemporaryDirectory() as folder:
-        asyncio.run(main(Path(folder)))
+        asyncio.run(main(Path(folder), parser.parse_args().seconds))

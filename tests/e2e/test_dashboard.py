@@ -1,153 +1,398 @@
-"""/dashboard in a real browser: it shows what the API answers, and outlives the node that it came from."""
+"""The dashboard in a real browser, on one node with 500 topics, ten priorities, very long names and access control."""
 
 from __future__ import annotations
 
-import os
+import asyncio
+import re
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
+from typing import Any
 
+import aiohttp
 import pytest
-from playwright.async_api import Page, expect
+import pytest_asyncio
+from playwright.async_api import Browser, Locator, Page, expect
 
+from falconq_cluster.gateway.parsing.topic_settings import SETTINGS_SCHEMA
 from tests.cluster.clients import Http
 from tests.cluster.harness import Cluster
-from tests.cluster.processes import free_ports
-from tests.cluster.test_cluster_events import shows_all
+from tests.cluster.nginx import PLAIN, nginx
+from tests.cluster.processes import Node, free_ports
 from tests.cluster.waiting import until
-from tests.e2e.browser import browsing, visiting
-from tests.e2e.test_docs_page import CONTRAST, CONTRAST_MIN
-from tests.unit.gateway.rig import running_gateway
+from tests.e2e.browser import LOCAL_NAME, browsing, findings, opened, shared_loop, visiting
 
-WAIT_MS = 60_000
-"""Far beyond what anything here takes: it only bounds a test that fails."""
-DISK = """(disk) => { const width = (part) => disk.querySelector(part).getAttribute("width");
-  return [parseInt(disk.textContent), 100 * width(".used") / width(".rest")]; }"""
-"""Percent in the text, and in the bar."""
+pytestmark = shared_loop
+
+ADMIN = "the-admin-token-of-these-tests-0123456789"
+LONG = "a-very-long-name-" + "x" * 169
+LEVELS = [str(number) for number in range(10)]
+EMPTY = [f"empty-{number:03}" for number in range(495)]
+BODY = '{"price": 19.90, "message": "<b>\\"}</b>", "big": 12345678901234567890}'
 
 
-@asynccontextmanager
-async def running_cluster(directory: Path, *, has_admin_addresses: bool = False) -> AsyncIterator[Cluster]:
-    async with Http() as http:
-        # The start of a browser must not cause an election.
-        cluster = Cluster(directory, http, election_timeout_min_ms=1500, election_timeout_max_ms=2000)
-        if has_admin_addresses:
-            for node, port in zip(cluster.nodes.values(), free_ports(3), strict=True):
-                node.settings = node.settings | {"admin_address": f"127.0.0.1:{port}"}
+@dataclass
+class Shop:
+    """A node, and an admin's requests to it."""
+
+    url: str
+    session: aiohttp.ClientSession
+
+    async def call(self, method: str, path: str, json: object = None, **more: Any) -> Any:
+        async with self.session.request(method, f"{self.url}/v1/{path}", json=json, **more) as response:
+            assert response.ok, await response.text()
+            return await response.json()
+
+    async def publish(self, topic: str, count: int, **fields: object) -> None:
+        await self.call("POST", f"topics/{topic}/messages:batch", [{"message": n, **fields} for n in range(count)])
+
+    async def reject(self, topic: str, consumer: str, count: int) -> None:
+        path = f"topics/{topic}/consumers/{consumer}"
+        pulled = (await self.call("POST", f"{path}/pull", {"max": count}))["deliveries"]
+        rejected = [{"id": each["lease"]["id"], "reason": f"reason {each['message']}"} for each in pulled]
+        await self.call("POST", f"{path}/ack", {"reject": rejected})
+
+    async def is_ready(self) -> bool:
+        try:
+            async with self.session.get(f"{self.url}/readyz") as response:
+                return response.ok
+        except aiohttp.ClientError:
+            return False
+
+    async def fill(self) -> None:
+        """Creates 500 topics. Those that matter sort last by name, and the tests leave them as they are."""
+        await asyncio.gather(*(self.call("PUT", f"topics/{name}") for name in EMPTY))
+        await self.call("PUT", f"topics/{LONG}", {"levels": LEVELS, "partitions": 3})
+        for level in LEVELS:
+            await self.publish(LONG, 3 + int(level), priority=level)
+        await self.reject(LONG, LONG, 12)
+        await self.publish("orders", 45)
+        await self.reject("orders", "billing", 40)
+        await self.publish("orders", 30, delayMs=10**8)
+        await self.publish("webhooks", 8960)
+        for name in ("webhooks", *EMPTY[:30]):
+            await self.call("PUT", f"topics/{name}/consumers/sender")
+
+        async def is_sampled() -> bool:
+            report = await self.call("GET", "cluster/activity")
+            return report["totals"]["consumers"] == 33 and len(report["history"]) > 1
+
+        await until("the node has sampled everything", is_sampled)
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def shop(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Shop]:
+    settings: dict[str, object] = {"admin_token": ADMIN, "http_hosts": LOCAL_NAME}
+    node = Node("n1", tmp_path_factory.mktemp("shop"), *free_ports(2), settings=settings)
+    node.start()
+    try:
+        async with aiohttp.ClientSession(headers={"Authorization": f"Bearer {ADMIN}"}) as session:
+            shop = Shop(node.url, session)
+            await until("the node is ready", shop.is_ready)
+            await shop.fill()
+            yield shop
+    finally:
+        node.kill()
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def page(browser: Browser, shop: Shop) -> AsyncIterator[Page]:
+    """An admin's page. It must have no script errors, and must send nothing elsewhere."""
+    async with browsing(browser, shop.url) as (page, complaints):
+        await page.add_init_script(f"sessionStorage.setItem('falconq-token', '{ADMIN}')")
+        yield page
+        assert not re.search(r"\[object|undefined|NaN|\bnull\b|\bfalse\b", await page.locator("main").inner_text())
+    assert [text for text in complaints.console if "the server responded with a status of 4" not in text] == []
+    assert complaints.elsewhere == []
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def scratch(shop: Shop) -> AsyncIterator[str]:
+    """The name of a topic that a test may change."""
+    yield "scratch"
+    for name in ("scratch", "scratch.dead"):
+        async with shop.session.delete(f"{shop.url}/v1/topics/{name}"):
+            pass
+
+
+def tile(page: Page, name: str) -> Locator:
+    return page.locator(f".tile[data-key='{name}'] > b")
+
+
+def names(page: Page) -> Locator:
+    return page.locator("tbody th")
+
+
+async def act(page: Page, button: str, **values: str) -> None:
+    """Clicks a button, fills in its dialog and submits it."""
+    await page.locator("main").get_by_role("button", name=button).click()
+    for name, text in values.items():
+        control = page.locator(f"dialog[open] [name='{name}']")
+        await (control.select_option(text) if name in ("to", "priority") else control.fill(text))
+    await page.click("dialog[open] button.primary")
+
+
+async def test_the_overview_has_totals_of_all_topics_the_worst_first_and_a_history(page: Page, shop: Shop) -> None:
+    await opened(page, shop.url)
+    assert await page.locator(".chart polyline").count() == 4, "the history is there when the page opens"
+    for name, value in (("Dead letters", "52"), ("Backlog", "9,028"), ("Delayed", "30"), ("Stored", "9,132")):
+        await expect(tile(page, name)).to_have_text(value)
+    await expect(page.locator(".legend dt")).to_have_text(["Published", "Delivered", "Acknowledged", "Waiting"])
+    worst = page.locator("section[aria-label^=Consumers] tbody tr")
+    await expect(worst.locator("th a:last-child")).to_contain_text(["sender", LONG, "billing"])
+    await expect(worst.first).to_contain_text(re.compile("webhooks/senderNo workers8,960.*never"))
+    await expect(worst.nth(2).locator("[data-label='Last pull']")).to_have_text(re.compile("just now|ago"))
+    await tile(page, "Dead letters").click()
+    await expect(names(page)).to_contain_text(["orders", LONG, "empty-000"])
+
+
+async def test_lists_are_filtered_sorted_and_paged_and_the_address_keeps_that(page: Page, shop: Shop) -> None:
+    await opened(page, shop.url, "#/topics")
+    await expect(page.locator(".pager")).to_contain_text("1–25 of 500")
+    await expect(names(page).first).to_have_text("webhooks")
+    await page.get_by_role("searchbox").press_sequentially("EMPTY-4")
+    await expect(page.get_by_role("heading", level=2)).to_have_text("95 topics")
+    await expect(page.get_by_role("searchbox")).to_be_focused()
+    await page.get_by_role("link", name="Next").click()
+    await expect(names(page)).to_have_text(EMPTY[425:450])
+    for expected in (EMPTY[400:425], EMPTY[:469:-1]):
+        await page.locator("thead").get_by_role("link", name="Topic").click()
+        await expect(names(page)).to_have_text(expected)
+    await page.reload()
+    await expect(names(page)).to_have_text(EMPTY[:469:-1])
+    await expect(page.get_by_role("searchbox")).to_have_value("EMPTY-4")
+
+    await page.get_by_role("navigation").get_by_role("link", name="Consumers").click()
+    await expect(page.get_by_role("heading", level=2)).to_have_text("33 consumers")
+    await page.get_by_role("searchbox").fill("sender")
+    await page.get_by_label("Status").select_option("needs_attention")
+    await expect(names(page)).to_have_text(["webhooks/sender"])
+
+
+async def test_every_page_fits_long_names_and_ten_priorities_and_axe_finds_nothing(page: Page, shop: Shop) -> None:
+    message = (await shop.call("GET", f"topics/{LONG}/dead-letters"))["deadLetters"][0]["origin"]["id"]
+    await shop.call("POST", "tokens", {"name": LONG[:60], "roles": [f"consume:{LONG}"]})
+    found = []
+    for view, part in (
+        ("", "section[aria-label^=Topics]"),
+        ("topics?filter=long", "h2:text('2 topics')"),
+        ("consumers?filter=long", "h2:text('1 consumer')"),
+        ("cluster", "section[aria-label=Elections]"),
+        ("nodes/n1", "section[aria-label=Storage]"),
+        ("tokens", "h1:text('Tokens')"),
+        (f"topics/{LONG}", "section[aria-label=Consumers]"),
+        (f"topics/{LONG}/partitions", "section[aria-label=Offsets]"),
+        (f"topics/{LONG}/settings", "form.settings"),
+        (f"topics/{LONG}/messages/{message}", "section[aria-label=Content]"),
+        (f"topics/{LONG}/messages?partition=0", "section[aria-label=Messages]"),
+        (f"topics/{LONG}/dead-letters", "section[aria-label='Dead letters']"),
+        (f"topics/{LONG}/consumers/{LONG}", "section[aria-label=Leases]"),
+    ):
+        await opened(page, shop.url, f"#/{view}")
+        await page.wait_for_selector(part)
+        await page.evaluate("document.querySelector('.message')?.setAttribute('open', '')")
+        assert not re.search(r"\[object|undefined|NaN|\bnull\b", await page.locator("main").inner_text()), view
+        found += await findings(page)
+    priorities = page.locator("section[aria-label^=Undelivered] tbody")
+    await expect(priorities.locator("th")).to_have_text(LEVELS[::-1])
+    await expect(priorities.locator("[data-label=Messages]")).to_have_text(["0", *map(str, range(11, 2, -1))])
+    await page.get_by_role("button", name="Seek").click()
+    await page.wait_for_selector("dialog[open]")
+    assert found + await findings(page) == []
+
+
+async def test_messages_show_headers_and_stored_bytes_page_by_page(page: Page, shop: Shop, scratch: str) -> None:
+    await shop.call("PUT", f"topics/{scratch}", {"partitions": 3})
+    for number in range(30):
+        await shop.call("POST", f"topics/{scratch}/messages", {"message": number, "partitionKey": f"k{number}"})
+    body = f'{{"message":{BODY},"headers":{{"message":"<i>traced</i>"}}}}'
+    for data, kind in ((body.encode(), "application/json"), (b"\x00\xffAB", "application/octet-stream")):
+        await shop.call("POST", f"topics/{scratch}/messages", data=data, headers={"Content-Type": kind})
+    await opened(page, shop.url, f"#/topics/{scratch}/messages")
+    row, previews = page.locator(".message", has_text="19.90"), page.locator(".preview code")
+    await row.locator("summary").click()
+    assert await row.locator("pre").inner_text() == BODY
+    await expect(row.locator(".facts").first).to_have_text("message<i>traced</i>")
+    await expect(page.locator(".message", has_text="base64").locator("pre")).to_contain_text("0000 00 ff 41 42")
+    for order in ("", "oldest"):
+        await page.get_by_label("Order").select_option(order)
+        await expect(page.locator(".pager")).to_contain_text("Page 1")
+        seen = await previews.all_inner_texts()
+        await page.get_by_role("link", name="Next").click()
+        await expect(previews).to_have_count(7)
+        rest = await previews.all_inner_texts()
+        assert (len(seen), len({*seen, *rest})) == (25, 32)
+        assert "0" in (seen if order else rest)
+    await page.get_by_label("From").fill("2200-01-01T00:00")
+    await expect(page.locator("main")).to_contain_text("There are no messages here.")
+
+    await opened(page, shop.url, "#/topics/orders/delayed")
+    await expect(previews).to_have_text([str(number) for number in range(25)])
+    await page.get_by_role("link", name="Next").click()
+    await expect(previews).to_have_text([str(number) for number in range(25, 30)])
+    await page.get_by_role("link", name="Previous").click()
+    await expect(previews).to_have_count(25)
+
+
+async def test_a_topic_is_created_configured_purged_and_deleted(page: Page, shop: Shop, scratch: str) -> None:
+    await opened(page, shop.url, "#/topics")
+    await act(page, "Create topic", topic="orders")
+    await expect(page.locator("dialog .error")).to_have_text("The topic orders already exists.")
+    await page.keyboard.press("Escape")
+    await act(page, "Create topic", topic=scratch, partitions="2", levels="bulk, normal, urgent")
+    await expect(page.locator(".title")).to_contain_text("2 partitions · 3 priorities")
+
+    await page.get_by_role("link", name="Settings").click()
+    await page.get_by_label("leaseMs").fill("90000")
+    shown = await page.eval_on_selector_all("[data-kind]", "all => all.map((each) => each.name.split('.')[0])")
+    assert set(shown) == set(SETTINGS_SCHEMA["properties"])
+    before = await shop.call("GET", f"topics/{scratch}")
+    await page.fill("[name='retention.messages']", "500")
+    await page.get_by_role("button", name="Save changes").click()
+    await expect(page.locator(".title")).to_contain_text("lease 1 min 30 s")
+    after = await shop.call("GET", f"topics/{scratch}")
+    changes = {"leaseMs": 90_000, "retention": before["retention"] | {"messages": 500}, "version": after["version"]}
+    assert after == before | changes
+    await shop.call("PATCH", f"topics/{scratch}", {"maxDeliveries": 3})
+    await page.get_by_label("leaseMs").fill("1000")
+    await page.get_by_role("button", name="Save changes").click()
+    await expect(page.locator("form.settings .error")).to_contain_text("Somebody else has changed")
+
+    await page.get_by_role("link", name="Partitions").click()
+    await act(page, "Publish", message=BODY, priority="urgent")
+    await expect(page.locator("[data-label='Next offset']", has_text="1")).to_have_count(1)
+    await act(page, "Purge", confirmation="scrotch")
+    await expect(page.locator("dialog .error")).to_contain_text("nothing was changed")
+    await page.keyboard.press("Escape")
+    await act(page, "Purge", confirmation=scratch)
+    await expect(page.locator("#toast")).to_have_text("Purged 1 message from scratch.")
+    await act(page, "Delete topic", confirmation=scratch)
+    await expect(page.get_by_role("heading", level=1)).to_have_text("Topics")
+
+
+async def test_dead_letters_are_redriven_and_a_consumer_is_operated(page: Page, shop: Shop, scratch: str) -> None:
+    await shop.publish(scratch, 3)
+    await shop.reject(scratch, "worker", 3)
+    await opened(page, shop.url, f"#/topics/{scratch}/dead-letters")
+    await page.locator("summary", has_text="reason 1").click()
+    await act(page, "Redrive:")
+    await expect(page.locator(".preview .badge")).to_have_text(["reason 0", "reason 2"])
+    await expect(page.locator(".tabs .badge")).to_have_text("2")
+    await act(page, "Redrive all")
+    await expect(page.locator("main")).to_contain_text("There are no dead letters.")
+
+    consumer = f"#/topics/{scratch}/consumers/worker"
+    [held] = (await shop.call("POST", f"topics/{scratch}/consumers/worker/pull", {"leaseMs": 600_000}))["deliveries"]
+    assert held["message"] == 1
+    await page.get_by_role("link", name="Messages").click()
+    await page.get_by_label("Message ID").fill(held["id"])
+    await page.keyboard.press("Enter")
+    await expect(page.locator("tbody")).to_contain_text("A worker holds it.")
+    await opened(page, shop.url, consumer)
+    await expect(page.locator("section[aria-label=Leases] tbody tr")).to_have_count(1)
+    await act(page, "Pause")
+    await act(page, "Seek", to="offset", offset="2")
+    await expect(page.locator("section[aria-label^=Undelivered] [data-label=Messages]")).to_have_text(["0", "4"])
+    await opened(page, shop.url, f"#/topics/{scratch}/messages/{held['id']}")
+    await expect(page.locator("tbody")).to_contain_text("The consumer is paused. 1 message will be delivered first.")
+    await opened(page, shop.url, consumer)
+    await act(page, "Resume")
+    await expect(page.locator("#toast")).to_have_text("Resumed worker.")
+    await act(page, "Delete consumer")
+    await expect(page.locator("main")).to_contain_text("There are no consumers yet.")
+
+
+async def test_a_token_sees_and_does_only_what_its_roles_allow(browser: Browser, page: Page, shop: Shop) -> None:
+    secret = (await shop.call("POST", "tokens", {"name": "shop", "roles": ["consume:orders"]}))["token"]
+    async with visiting(browser) as own:
+        await opened(own, shop.url)
+        assert await findings(own) == []
+        for text, expected in (("wrong", "The token is unknown"), (secret, "1 topic on 1 node")):
+            await own.get_by_label("Token").fill(text)
+            await own.keyboard.press("Enter")
+            await expect(own.locator("main")).to_contain_text(expected)
+        await expect(own.locator(".tile > b")).to_contain_text(["5", "0", "30", "40", "45"])
+        assert not re.search("webhooks|empty-|long-name|Tokens", await own.locator("body").inner_text())
+        assert await own.evaluate("[localStorage.length, document.cookie]") == [0, ""]
+        await opened(own, shop.url, "#/topics/orders/settings")
+        await expect(own.get_by_label("leaseMs")).to_be_disabled()
+        await expect(own.locator("main button")).to_have_count(0)
+
+        await opened(page, shop.url, "#/tokens")
+        await expect(page.locator("tr[data-key=shop]")).to_contain_text("consume:orders")
+        await act(page, "Revoke: shop")
+        await expect(own.get_by_role("heading", level=1)).to_have_text("Sign in")
+        await own.get_by_role("button", name="Sign out").click()
+        assert await own.evaluate("sessionStorage.length") == 0
+
+
+@pytest.mark.parametrize(
+    ("locations", "host", "prefix", "outcome"),
+    [
+        (PLAIN, "127.0.0.1", "", "Published message"),
+        ("location /mq/ { proxy_pass http://falconq/; }", "127.0.0.1", "/mq", "Published message"),
+        ("location / { proxy_pass http://falconq; proxy_set_header Host $host; }", LOCAL_NAME, "", "Host $http_host"),
+    ],
+    ids=["plain", "prefix", "host without its port"],
+)
+async def test_both_pages_work_behind_nginx_or_say_what_to_change(
+    browser: Browser, shop: Shop, scratch: str, tmp_path: Path, *, locations: str, host: str, prefix: str, outcome: str
+) -> None:
+    await shop.publish(scratch, 1)
+    # A plain proxy_pass sends its own target as Host, which is usually an address.
+    with nginx(tmp_path, [], locations.replace("http://falconq", shop.url)) as proxy:
+        url = proxy.replace("127.0.0.1", host) + prefix
+        async with browsing(browser, url) as (page, complaints):
+            await page.add_init_script(f"sessionStorage.setItem('falconq-token', '{ADMIN}')")
+            await page.goto(f"{url}/#/topics/{scratch}")
+            await act(page, "Publish", message="through a proxy")
+            await expect(page.locator("body")).to_contain_text(outcome)
+            await page.keyboard.press("Escape")
+            await page.get_by_role("link", name="API").click()
+            await expect(page.locator("#createMessage .example")).to_contain_text(f"{url}/v1/topics/orders/messages")
+            await page.click("#getLiveness .try")
+            await page.click("#getLiveness [name=send]")
+            await expect(page.locator("#getLiveness form")).to_contain_text("200 OK")
+            await page.get_by_role("link", name="Dashboard", exact=True).click()
+            await expect(page.get_by_role("heading", level=1)).to_have_text("Overview")
+    assert complaints.elsewhere == []
+
+
+async def test_without_its_scripts_the_page_says_what_a_proxy_must_forward(browser: Browser, shop: Shop) -> None:
+    async with visiting(browser) as page:
+        await page.route("**/main.js", lambda route: route.abort())
+        await page.goto(f"{shop.url}/dashboard")
+        await expect(page.locator("main")).to_contain_text("A proxy must forward those files")
+
+
+async def test_a_cluster_shows_workers_on_other_nodes_a_new_leader_and_outlives_its_node(
+    browser: Browser, tmp_path: Path
+) -> None:
+    async with Http() as http, visiting(browser) as page:
+        cluster = Cluster(tmp_path, http, election_timeout_min_ms=1500, election_timeout_max_ms=2000)
+        for node, port in zip(cluster.nodes.values(), free_ports(3), strict=True):
+            node.settings = node.settings | {"admin_address": f"127.0.0.1:{port}"}
         try:
             cluster.start()
             await cluster.wait_ready()
-            yield cluster
+            leader, (watched, other) = await cluster.leader(), await cluster.followers()
+            url = f"http://{watched.settings['admin_address']}"
+            for path in ("jobs", "jobs/consumers/idle"):
+                await http.call("PUT", f"{url}/v1/topics/{path}")
+            await opened(page, url, "#/consumers")
+            await expect(page.locator("[data-label=Status]")).to_have_text("No workers")
+            pull = http.call("POST", f"{other.url}/v1/topics/jobs/consumers/idle/pull", json={"waitMs": 20_000})
+            waiting = asyncio.create_task(pull)
+            await expect(page.locator("[data-label=Status]")).to_have_text("Keeping up")
+            waiting.cancel()
+
+            await opened(page, url, "#/cluster")
+            await act(page, f"Transfer leadership: {other.name}")
+            await expect(page.locator("section[aria-label=Elections]")).to_contain_text(f"{leader.name} handed over")
+            watched.kill()
+            await expect(page.locator("main")).to_contain_text(f"{watched.name} stopped responding")
+            await page.locator("section[aria-label=Nodes]").get_by_role("link", name=watched.name).click()
+            await expect(page.locator("main")).to_contain_text("This is the node's last report")
+            await expect(page.locator(".health")).to_have_text("Degraded")
         finally:
             cluster.close()
-
-
-async def opened(page: Page, url: str, view: str = "") -> None:
-    page.set_default_timeout(WAIT_MS)
-    await page.goto(f"{url}/dashboard{view}")
-    await page.wait_for_selector("body[data-ready=yes]")
-
-
-@pytest.mark.parametrize(("scheme", "width"), [("light", 1280), ("dark", 400)])
-async def test_the_page_shows_what_the_api_answers_and_is_readable(
-    scheme: Literal["light", "dark"], width: int, tmp_path: Path
-) -> None:
-    async with running_gateway() as rig, browsing(rig.url, scheme=scheme, width=width) as (page, complaints):
-        await opened(page, rig.url)
-        row = page.locator("section[aria-label=Topics] tr[data-key=orders]")
-        await row.locator("text=high 4").wait_for()
-        assert await row.locator(".level").all_inner_texts() == ["high 4", "low 1"]
-        consumer = page.locator("section[aria-label=Consumers] tr[data-key='orders billing']")
-        assert await consumer.locator(".level").all_inner_texts() == ["high 1", "low 3"]
-        text = await page.locator("main").inner_text()
-        assert "2 of 1,000" in text
-        assert not [word for word in ("[object", "undefined", "NaN", "null") if word in text]
-        ratio, element = await page.evaluate(CONTRAST)
-        assert ratio >= CONTRAST_MIN, element
-        assert await page.evaluate("document.documentElement.scrollWidth") <= width
-        await page.screenshot(path=Path(os.environ.get("FALCONQ_SHOTS", tmp_path)) / f"dashboard-{scheme}.png")
-    assert complaints.elsewhere == []
-    assert complaints.console == []
-
-
-async def test_with_access_control_the_page_asks_for_a_token_and_shows_what_it_may_see() -> None:
-    async with running_gateway(admin_tokens=["of-admins"]) as rig, browsing(rig.url) as (page, _):
-        rig.tokens.give("app-1", "publish:orders")
-        await opened(page, rig.url)
-        await page.fill("input[name=token]", "wrong")
-        await page.press("input[name=token]", "Enter")
-        await page.locator("text=The node does not know this token").wait_for()
-        await page.fill("input[name=token]", "app-1")
-        await page.press("input[name=token]", "Enter")
-        await page.locator("text=The token has no role that shows consumers").wait_for()
-        assert await page.locator("section[aria-label=Topics] tbody tr").count() == 1
-        assert await page.evaluate("[localStorage.length, document.cookie, location.href.includes('app')]") == [
-            0,
-            "",
-            False,
-        ]
-        await page.click("text=Forget the token")
-        await page.locator("input[name=token]").wait_for()
-        assert await page.evaluate("sessionStorage.length") == 0
-
-
-async def test_a_new_leader_is_seen_and_the_page_moves_on_when_its_own_node_dies(tmp_path: Path) -> None:
-    async with running_cluster(tmp_path) as cluster, visiting() as page:
-        errors: list[object] = []
-        page.on("console", lambda message: errors.append(message.text))
-        page.on("pageerror", lambda error: errors.append(error.stack))
-        first = await cluster.leader()
-        watched = (await cluster.followers())[0]
-        await opened(page, watched.url)
-        await page.locator(f".node.leads[data-key={first.name}]").wait_for()
-        said, drawn = await page.locator(f".node[data-key={first.name}] dd", has_text="% used").evaluate(DISK)
-        assert said == pytest.approx(drawn, abs=1)
-        first.kill()
-        await page.locator(f".node.gone[data-key={first.name}]").wait_for()
-        second = await cluster.leader()
-        await page.locator(f".node.leads[data-key={second.name}]").wait_for()
-        await page.locator("ol.events", has_text=f"{second.name} became the leader in term").first.wait_for()
-        await page.locator("ol.events", has_text=f": {first.name} was unreachable").wait_for()
-        await page.get_by_role("link", name=first.name, exact=True).click()
-        await page.locator(".note", has_text="This is its last report").wait_for()
-        await page.locator("ol.events", has_text=f"can't reach {first.name}").wait_for()
-        [third] = await cluster.followers()
-        await page.get_by_role("link", name="Raft").click()
-        await expect(page.locator("section[aria-label=Logs] .track")).to_have_count(3, timeout=WAIT_MS)
-        await page.click(f"section[aria-label=Logs] tr[data-key={third.name}] a")
-        await page.get_by_role("button", name=f"Make it the leader {third.name}").click()
-        await page.click("dialog button.main")
-        await page.get_by_role("link", name="Raft").click()
-        await page.locator("section[aria-label=Elections] tr", has_text=f"{second.name} handed over").wait_for()
-        await expect(page.locator("section[aria-label=Elections] th:has(.badge) a")).to_have_count(1, timeout=WAIT_MS)
-        assert errors == []
-        watched.kill()
-        await page.wait_for_url(lambda url: not url.startswith(watched.url), timeout=WAIT_MS)
-        await page.locator(".moved", has_text=f"{watched.name} stopped answering").wait_for()
-        await page.locator(".pill.bad", has_text="No leader").wait_for()
-
-
-@pytest.mark.parametrize(("watchers_max", "asked_as"), [(1, {"text/event-stream"}), (0, {"text/event-stream", "*/*"})])
-async def test_the_page_follows_a_stream_and_asks_again_and_again_only_where_it_gets_none(
-    watchers_max: int, asked_as: set[str]
-) -> None:
-    async with running_gateway(watchers_max=watchers_max) as rig, browsing(rig.url) as (page, _):
-        asked: list[tuple[str, str]] = []
-        page.on("request", lambda request: asked.append((request.url, request.headers.get("accept", "*/*"))))
-        await opened(page, rig.url)
-        rig.node.leader = None
-        await page.locator(".pill.bad", has_text="No leader").wait_for()
-        assert {kind for url, kind in asked if "cluster/overview" in url} == asked_as
-
-
-async def test_where_operators_have_addresses_of_their_own_the_page_moves_to_one_of_those(tmp_path: Path) -> None:
-    async with running_cluster(tmp_path, has_admin_addresses=True) as cluster, Http() as http, visiting() as page:
-        watched = cluster["n1"]
-        await until("all members have reported", lambda: shows_all(http, watched))
-        await opened(page, f"http://{watched.settings['admin_address']}", "#/nodes/n2")
-        await page.get_by_role("link", name=str(cluster["n2"].settings["admin_address"])).wait_for()
-        await page.screenshot(path=Path(os.environ.get("FALCONQ_SHOTS", tmp_path)) / "dashboard-node.png")
-        watched.kill()
-        await page.locator(".moved", has_text="n1 stopped answering").wait_for()
-        await page.get_by_role("heading", name="n2").wait_for()

@@ -3,49 +3,32 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import shlex
-from pathlib import Path
-from typing import Literal
 
 import pytest
+from playwright.async_api import Browser
 
 from falconq_cluster.gateway.routes.openapi import each_operation
-from tests.e2e.browser import browsing
+from tests.e2e.browser import browsing, shared_loop
 from tests.unit.gateway.rig import running_gateway
 
-CONTRAST_MIN = 4.5
-"""WCAG 2.2, 1.4.3."""
-CONTRAST = """() => {
-  const channel = (value) => (value /= 255) <= 0.04045 ? value / 12.92 : ((value + 0.055) / 1.055) ** 2.4;
-  const light = (rgb) => { const [r, g, b] = rgb.match(/[0-9.]+/g).map(Number).map(channel);
-    return 0.2126 * r + 0.7152 * g + 0.0722 * b; };
-  const behind = (element) => { for (; element; element = element.parentElement) {
-    const colour = getComputedStyle(element).backgroundColor;
-    if (!/, 0\\)$/.test(colour) && colour !== "transparent") return colour; } return "rgb(255, 255, 255)"; };
-  let least = [99, ""];
-  for (const element of document.querySelectorAll("main *, nav *")) {
-    const own = [...element.childNodes].some((node) => node.nodeType === 3 && node.textContent.trim());
-    if (!own || !element.getClientRects().length) continue;
-    const [a, b] = [light(getComputedStyle(element).color), light(behind(element))].sort((x, y) => y - x);
-    const ratio = (a + 0.05) / (b + 0.05);
-    if (ratio < least[0]) least = [ratio, element.outerHTML.slice(0, 200)];
-  }
-  return least;
-}"""
+pytestmark = shared_loop
+
+ARTICLES = """(all) => all.map((article) => { const [method, path] = article.querySelector(".path").childNodes;
+  return [`${method.textContent} ${path.textContent}`, article.innerText]; })"""
 OPEN_ALL = "document.querySelectorAll('details').forEach((details) => { details.open = true; })"
 
 
-async def test_the_page_shows_every_operation_with_what_it_takes_and_gives() -> None:
-    async with running_gateway() as rig, browsing(rig.url) as (page, complaints):
+async def test_the_page_shows_every_operation_with_what_it_takes_and_gives(browser: Browser) -> None:
+    async with running_gateway() as rig, browsing(browser, rig.url) as (page, complaints):
         await page.goto(f"{rig.url}/v1/docs")
         await page.wait_for_selector("body[data-ready]")
         await page.evaluate(OPEN_ALL)
+        texts = dict(await page.eval_on_selector_all("#operations article", ARTICLES))
         for route, method, operation in each_operation(rig.gateway.router.routes):
             if method == "HEAD":
                 continue
-            article = page.locator(f"article:has(.method.{method}):has-text('{route.pattern}')")
-            text = " ".join([await each.inner_text() for each in await article.all()])
+            text = texts[f"{method} {route.pattern}"]
             assert operation.summary in text
             for parameter in (*operation.parameters, *operation.headers):
                 assert parameter.name in text, (route.pattern, parameter.name)
@@ -53,8 +36,8 @@ async def test_the_page_shows_every_operation_with_what_it_takes_and_gives() -> 
                 assert f"{reply.status}" in text
             for code in operation.all_problems():
                 assert code in text, (route.pattern, code)
-        for name in rig.gateway.described.document["components"]["schemas"]:
-            assert await page.locator(f"#shape-{name}").count() == 1, name
+        schemas = await page.locator("#shapes h3").all_text_contents()
+        assert schemas == list(rig.gateway.described.document["components"]["schemas"])
         whole = await page.locator("main").inner_text()
         assert not [word for word in ("[object", "undefined", "NaN") if word in whole]
         missing = await page.evaluate(
@@ -65,26 +48,26 @@ async def test_the_page_shows_every_operation_with_what_it_takes_and_gives() -> 
     assert (complaints.console, complaints.elsewhere) == ([], [])
 
 
-@pytest.mark.parametrize(("scheme", "width"), [("light", 1280), ("dark", 1280), ("light", 400), ("dark", 400)])
-async def test_the_page_is_readable_in_light_and_dark_on_wide_and_narrow_screens(
-    scheme: Literal["light", "dark"], width: int, tmp_path: Path
-) -> None:
-    async with running_gateway() as rig, browsing(rig.url, scheme=scheme, width=width) as (page, complaints):
+async def test_the_page_begins_with_publish_pull_and_acknowledge_and_its_menu_has_paths(browser: Browser) -> None:
+    async with running_gateway() as rig, browsing(browser, rig.url, width=400) as (page, _):
         await page.goto(f"{rig.url}/v1/docs")
         await page.wait_for_selector("body[data-ready]")
+        titles = await page.locator("#operations h3").all_inner_texts()
+        assert [title.strip() for title in titles[:3]] == ["Publish", "Pull", "Acknowledge"]
+        assert await page.locator("#list .route").first.inner_text() == "/v1/topics/{topic}/messages"
+        original = await page.locator("#list li:has(.original) .route").all_inner_texts()
+        assert set(original) == {
+            each.pattern for each in rig.gateway.router.routes if each.pattern.startswith("/topic")
+        }
         await page.evaluate(OPEN_ALL)
-        ratio, element = await page.evaluate(CONTRAST)
-        assert ratio >= CONTRAST_MIN, element
-        assert await page.evaluate("document.documentElement.scrollWidth") <= width
-        shots = Path(os.environ.get("FALCONQ_SHOTS", tmp_path))
-        await page.screenshot(path=shots / f"docs-{scheme}-{width}.png")
-        if scheme == "light":
-            await page.locator("#createMessage").screenshot(path=shots / f"docs-operation-{width}.png")
-    assert complaints.console == []
+        assert await page.evaluate("document.documentElement.scrollWidth") <= 400
+        await page.fill("#filter", "publish")
+        for operation in ("createMessage", "createMessages"):
+            assert await page.locator(f"[data-for={operation}]").is_visible()
 
 
-async def test_details_are_closed_until_somebody_opens_them_or_follows_a_link_to_them() -> None:
-    async with running_gateway() as rig, browsing(rig.url) as (page, complaints):
+async def test_details_are_closed_until_somebody_opens_them_or_follows_a_link_to_them(browser: Browser) -> None:
+    async with running_gateway() as rig, browsing(browser, rig.url) as (page, complaints):
         await page.goto(f"{rig.url}/v1/docs")
         await page.wait_for_selector("body[data-ready]")
         assert await page.locator("details[open]").count() == 0
@@ -99,8 +82,8 @@ async def test_details_are_closed_until_somebody_opens_them_or_follows_a_link_to
     assert complaints.console == []
 
 
-async def test_the_filter_leaves_what_has_the_word() -> None:
-    async with running_gateway() as rig, browsing(rig.url) as (page, complaints):
+async def test_the_filter_leaves_what_has_the_word(browser: Browser) -> None:
+    async with running_gateway() as rig, browsing(browser, rig.url) as (page, complaints):
         await page.goto(f"{rig.url}/v1/docs#peek")
         await page.wait_for_selector("body[data-ready]")
         await page.fill("#filter", "messages:batch")
@@ -110,8 +93,8 @@ async def test_the_filter_leaves_what_has_the_word() -> None:
     assert complaints.console == []
 
 
-async def test_the_filter_finds_parameters_and_fields() -> None:
-    async with running_gateway() as rig, browsing(rig.url) as (page, _):
+async def test_the_filter_finds_parameters_and_fields(browser: Browser) -> None:
+    async with running_gateway() as rig, browsing(browser, rig.url) as (page, _):
         await page.goto(f"{rig.url}/v1/docs")
         await page.wait_for_selector("body[data-ready]")
         for word, found in (("idempotency-key", "createMessage"), ("delayms", "createMessage"), ("retry", "putTopic")):
@@ -122,8 +105,8 @@ async def test_the_filter_finds_parameters_and_fields() -> None:
         assert await page.locator("#none").inner_text() == "Nothing matches “no such word”."
 
 
-async def test_the_older_routes_stand_behind_the_others() -> None:
-    async with running_gateway() as rig, browsing(rig.url) as (page, _):
+async def test_the_older_routes_stand_behind_the_others(browser: Browser) -> None:
+    async with running_gateway() as rig, browsing(browser, rig.url) as (page, _):
         await page.goto(f"{rig.url}/v1/docs")
         await page.wait_for_selector("body[data-ready]")
         for name in ("Messages", "Topics"):
@@ -133,8 +116,10 @@ async def test_the_older_routes_stand_behind_the_others() -> None:
 
 
 @pytest.mark.parametrize("has_clipboard", [True, False])
-async def test_an_example_can_be_copied_also_where_browsers_have_no_clipboard(*, has_clipboard: bool) -> None:
-    async with running_gateway() as rig, browsing(rig.url) as (page, complaints):
+async def test_an_example_can_be_copied_also_where_browsers_have_no_clipboard(
+    browser: Browser, *, has_clipboard: bool
+) -> None:
+    async with running_gateway() as rig, browsing(browser, rig.url) as (page, complaints):
         if not has_clipboard:
             await page.add_init_script("Object.defineProperty(navigator, 'clipboard', { value: undefined })")
         await page.context.grant_permissions(["clipboard-read", "clipboard-write"])
@@ -148,8 +133,8 @@ async def test_an_example_can_be_copied_also_where_browsers_have_no_clipboard(*,
     assert complaints.console == []
 
 
-async def test_every_command_on_the_page_works_as_it_stands() -> None:
-    async with running_gateway() as rig, browsing(rig.url) as (page, _):
+async def test_every_command_on_the_page_works_as_it_stands(browser: Browser) -> None:
+    async with running_gateway() as rig, browsing(browser, rig.url) as (page, _):
         await page.goto(f"{rig.url}/v1/docs")
         await page.wait_for_selector("body[data-ready]")
         commands = await page.locator("#operations pre").all_inner_texts()

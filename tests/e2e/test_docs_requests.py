@@ -7,18 +7,25 @@ import os
 import sys
 from pathlib import Path
 
-from playwright.async_api import expect
+from playwright.async_api import Browser, expect
 
 from tests.deploy.tools import run, tool
-from tests.e2e.browser import browsing
-from tests.e2e.test_accessibility import SHORTEN, findings
+from tests.e2e.browser import browsing, findings, shared_loop
+from tests.e2e.test_docs_page import OPEN_ALL
 from tests.unit.gateway.rig import running_gateway
 
-expect.set_options(timeout=30_000)
+pytestmark = shared_loop
+
+SHORTEN = """() => { for (const list of document.querySelectorAll("#list ul, #operations section, #shapes"))
+  [...list.querySelectorAll(":scope > li, :scope > article")].slice(1).forEach((more) => more.remove()); }"""
+"""Leaves one operation of each group, and one schema. All are built alike, and axe would take long for all of them."""
 
 
-async def test_a_request_is_tried_with_a_token_on_a_phone(tmp_path: Path) -> None:
-    async with running_gateway(admin_tokens=["of-admins"]) as rig, browsing(rig.url, width=400) as (page, complaints):
+async def test_a_request_is_tried_with_a_token_on_a_phone(browser: Browser, tmp_path: Path) -> None:
+    async with (
+        running_gateway(admin_tokens=["of-admins"]) as rig,
+        browsing(browser, rig.url, width=400) as (page, complaints),
+    ):
         await page.goto(f"{rig.url}/v1/docs")
 
         async def send(operation: str, **fields: str) -> None:
@@ -33,7 +40,7 @@ async def test_a_request_is_tried_with_a_token_on_a_phone(tmp_path: Path) -> Non
         await expect(form).to_contain_text("401 Unauthorized")
         await page.fill("#token", "of-admins")
         await send("createMessage", path="//elsewhere.example/")
-        await expect(form).to_contain_text("asks its own node alone")
+        await expect(form).to_contain_text("only to its own node")
         await send("createMessage", path="/v1/topics/mine/messages", body='{"message": 1}')
         await expect(form).to_contain_text("201 Created")
         await expect(form).to_contain_text('"topic":"mine"')
@@ -50,14 +57,16 @@ async def test_a_request_is_tried_with_a_token_on_a_phone(tmp_path: Path) -> Non
         await send("deleteConsumer")
         await expect(page.locator("#deleteConsumer form")).to_contain_text("200 OK")
         assert rig.service.asked.count(("delete", "orders", "billing")) == 1
-        await form.evaluate("(form) => document.querySelector('main').append(form)")
         await page.evaluate(SHORTEN)
-        assert await findings(page, "request", without=["color-contrast"]) == []
+        await page.evaluate(OPEN_ALL)
+        assert await findings(page) == []
     assert ([text for text in complaints.console if "401" not in text], complaints.elsewhere) == ([], [])
 
 
-async def test_every_example_runs_in_python_and_in_javascript_with_the_token_of_the_environment() -> None:
-    async with running_gateway(admin_tokens=["of-admins"]) as rig, browsing(rig.url) as (page, _):
+async def test_every_example_runs_in_python_and_in_javascript_with_the_token_of_the_environment(
+    browser: Browser,
+) -> None:
+    async with running_gateway(admin_tokens=["of-admins"]) as rig, browsing(browser, rig.url) as (page, _):
         await page.goto(f"{rig.url}/v1/docs")
         await page.wait_for_selector("body[data-ready]")
         await page.fill("#token", "never-shown")

@@ -15,16 +15,16 @@ from typing import Any
 import aiohttp
 import pytest
 from aiohttp import web
-from playwright.async_api import Page
+from playwright.async_api import Browser, Page
 
 from tests.cluster.processes import Node, free_ports
 from tests.cluster.waiting import DEADLINE_SECONDS, until
-from tests.e2e.browser import visiting
+from tests.e2e.browser import LOCAL_NAME, shared_loop, visiting
+
+pytestmark = shared_loop
 
 OK = 200
 GUIDE = Path(__file__).parents[2] / "docs" / "event-streams.md"
-REBOUND = "evil.example"
-"""A name that the browser takes for the node's address."""
 REFUSED = re.compile(r'^falconq_http_requests_total\{.*status="403".*\} (\d+)', re.MULTILINE)
 ATTEMPTS = {
     "a purge": "fetch(node + '/v1/topics/feed/purge', {method: 'POST', mode: 'no-cors'})",
@@ -165,30 +165,32 @@ async def attempt(page: Page, node: str, script: str) -> str:
         return str(await page.evaluate(text))
 
 
-async def test_a_page_of_another_port_changes_nothing_and_reads_nothing(tmp_path: Path) -> None:
-    async with feeding(tmp_path) as feed, another_site() as site, visiting() as page:
+async def test_a_page_of_another_port_changes_nothing_and_reads_nothing(browser: Browser, tmp_path: Path) -> None:
+    async with feeding(tmp_path) as feed, another_site() as site, visiting(browser) as page:
         await page.goto(site)
         await feed.try_all(page, feed.node.url)
         await feed.try_all(page, feed.node.url.replace("127.0.0.1", "localhost"))
 
 
 @pytest.mark.parametrize("is_exposed", [False, True])
-async def test_a_rebound_name_changes_nothing_and_reads_nothing(tmp_path: Path, *, is_exposed: bool) -> None:
+async def test_a_rebound_name_changes_nothing_and_reads_nothing(
+    browser: Browser, tmp_path: Path, *, is_exposed: bool
+) -> None:
     """The page comes from the node's own port under a name of its owner: to the browser, the node is its own."""
-    async with feeding(tmp_path, is_exposed=is_exposed) as feed, visiting(f"MAP {REBOUND} 127.0.0.1") as page:
-        own = feed.node.url.replace("127.0.0.1", REBOUND)
+    async with feeding(tmp_path, is_exposed=is_exposed) as feed, visiting(browser) as page:
+        own = feed.node.url.replace("127.0.0.1", LOCAL_NAME)
         await page.goto(f"{own}/livez")
         await feed.try_all(page, own)
 
 
-async def test_a_page_of_another_name_changes_nothing(tmp_path: Path) -> None:
-    async with feeding(tmp_path) as feed, another_site() as site, visiting(f"MAP {REBOUND} 127.0.0.1") as page:
-        await page.goto(site.replace("127.0.0.1", REBOUND))
+async def test_a_page_of_another_name_changes_nothing(browser: Browser, tmp_path: Path) -> None:
+    async with feeding(tmp_path) as feed, another_site() as site, visiting(browser) as page:
+        await page.goto(site.replace("127.0.0.1", LOCAL_NAME))
         await feed.try_all(page, feed.node.url)
 
 
-async def test_a_page_that_is_let_in_publishes_reads_streams_and_deletes(tmp_path: Path) -> None:
-    async with another_site() as site, feeding(tmp_path, cors_origins=site) as feed, visiting() as page:
+async def test_a_page_that_is_let_in_publishes_reads_streams_and_deletes(browser: Browser, tmp_path: Path) -> None:
+    async with another_site() as site, feeding(tmp_path, cors_origins=site) as feed, visiting(browser) as page:
         await page.goto(site)
         published = await attempt(
             page,
@@ -214,19 +216,24 @@ async def test_a_page_that_is_let_in_publishes_reads_streams_and_deletes(tmp_pat
         assert await feed.ask("GET", "/topics") == {"topics": []}
 
 
-async def test_the_page_of_the_guide_shows_jobs_and_stops_for_good_when_a_second_tab_takes_over(tmp_path: Path) -> None:
+async def test_the_page_of_the_guide_shows_jobs_and_stops_for_good_when_a_second_tab_takes_over(
+    browser: Browser, tmp_path: Path
+) -> None:
     lines = GUIDE.read_text().splitlines()
     first, last = lines.index("    <!doctype html>"), lines.index("    </script>")
     text = textwrap.dedent("\n".join(lines[first : last + 1]))
-    async with another_site(lambda: text) as site, feeding(tmp_path, cors_origins=site) as feed, visiting() as tab:
+    async with (
+        another_site(lambda: text) as site,
+        feeding(tmp_path, cors_origins=site) as feed,
+        visiting(browser) as tab,
+    ):
         text = text.replace("http://localhost:8081", feed.node.url)
         for number in range(10):
             await feed.ask("POST", "/v1/topics/jobs/messages", json={"message": f"job {number}"})
         await tab.goto(site)
         await tab.wait_for_selector("li:nth-child(10)")
         assert await tab.locator("li").all_inner_texts() == [f"job {number}" for number in range(10)]
-        assert tab.context.browser is not None
-        second = await tab.context.browser.new_page()
+        second = await tab.context.new_page()
         await second.goto(site)
         await tab.wait_for_function("document.title === 'Jobs: open in another tab'")
 
@@ -241,8 +248,10 @@ async def test_the_page_of_the_guide_shows_jobs_and_stops_for_good_when_a_second
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost", "broker.localhost"])
-async def test_an_address_that_is_typed_and_the_nodes_own_page_work(tmp_path: Path, host: str) -> None:
-    async with feeding(tmp_path) as feed, visiting() as page:
+async def test_an_address_that_is_typed_and_the_nodes_own_page_work(
+    browser: Browser, tmp_path: Path, host: str
+) -> None:
+    async with feeding(tmp_path) as feed, visiting(browser) as page:
         url = feed.node.url.replace("127.0.0.1", host)
         answer = await page.goto(f"{url}/topic/feed/consume?consumerID=typed")
         assert answer is not None

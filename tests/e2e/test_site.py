@@ -11,9 +11,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from playwright.async_api import expect
+from playwright.async_api import Browser, expect
 
-from tests.e2e.browser import browsing
+from tests.e2e.browser import browsing, shared_loop
 
 ROOT = Path(__file__).parents[2]
 BUILD = (sys.executable, "-m", "mkdocs", "build", "--strict", "--quiet", "--site-dir")
@@ -31,8 +31,9 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
-async def test_a_reader_without_a_network_finds_a_word_and_opens_its_page(site: Path) -> None:
-    async with browsing(f"{site.as_uri()}/") as (page, complaints):
+@shared_loop
+async def test_a_reader_without_a_network_finds_a_word_and_opens_its_page(browser: Browser, site: Path) -> None:
+    async with browsing(browser, f"{site.as_uri()}/") as (page, complaints):
         await page.goto(f"{site.as_uri()}/index.html")
         await page.get_by_role("textbox", name="Search").press_sequentially("lease visibility timeout")
         await page.get_by_role("dialog").get_by_role("heading", name="Queues").click()

@@ -85,7 +85,7 @@ PROBLEMS_OF_PUBLISHES = (
 
 PUBLISH = HttpOperation(
     id="publish",
-    summary="Append one message",
+    summary="Publish one message",
     tag="Messages",
     role=Role.PUBLISH,
     is_hot=True,

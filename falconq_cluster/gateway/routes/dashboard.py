@@ -1,9 +1,7 @@
-"""The dashboard: a page at /dashboard that shows the cluster and its topics, and the files that the page loads.
+"""Serves the dashboard at /dashboard, and the files that it loads.
 
-Rules:
-- The page and its files are the same for everybody; all data comes from the routes of the API, with the user's token.
-- The page loads nothing from elsewhere, and no script or style that is not a file here.
-- It may reach the other members, only to find out which of them lives when this node does not.
+The files are the same for everybody: all data comes from the API, with the user's token. The content security policy
+allows only these files. It also lets the page reach the other members, to find one that is alive when this node is not.
 """
 
 from __future__ import annotations
@@ -30,11 +28,11 @@ POLICY = (
     "frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'; connect-src 'self'"
 )
 _ADDRESS = re.compile(r"[A-Za-z0-9.-]+:\d+")
-"""An address that fits into the policy, which has no form for IPv6."""
+"""The policy has no syntax for IPv6 addresses, so they are left out."""
 
 PAGE = HttpOperation(
     id="getDashboard",
-    summary="The cluster as a page for people",
+    summary="Open the dashboard",
     tag="Operations",
     role=Role.EVERYBODY,
     text="The page asks for a token where access control is on, and shows what the token may see.",
@@ -45,7 +43,7 @@ PAGE = HttpOperation(
 )
 FILE = HttpOperation(
     id="getDashboardFile",
-    summary="A script or style of the dashboard",
+    summary="Get a script or style sheet of the dashboard",
     tag="Operations",
     role=Role.EVERYBODY,
     is_dashboard=True,
@@ -53,7 +51,7 @@ FILE = HttpOperation(
     replies=(
         *(
             HttpReply(text=text, body={"type": "string"}, content_type=TYPES[kind], headers=("ETag", "Cache-Control"))
-            for kind, text in ((".js", "A script."), (".css", "The style."))
+            for kind, text in ((".js", "A script."), (".css", "The style sheet."))
         ),
         HttpReply(text="The known version is current.", status=304, headers=("ETag", "Cache-Control")),
     ),
@@ -62,7 +60,7 @@ FILE = HttpOperation(
 
 
 class DashboardRoutes:
-    """Handlers that serve the page and its files."""
+    """Serves the page and its files."""
 
     def __init__(self, node: NodeStatus) -> None:
         self._node = node
@@ -75,7 +73,7 @@ class DashboardRoutes:
 
     @cached_property
     def _files(self) -> Mapping[str, Tagged]:
-        """All files of the page, by name."""
+        """Maps the name of each file to its content."""
         found = files(__package__).joinpath("static", "dashboard").iterdir()
         return {
             file.name: tagged(file.read_bytes(), TYPES[file.name[file.name.rindex(".") :]])
@@ -98,7 +96,7 @@ class DashboardRoutes:
         return revalidated(call, found)
 
     def _others(self) -> list[str]:
-        """Addresses of the members, for clients and for operators."""
+        """Returns the members' addresses for clients and for operators."""
         nodes = self._node.status()["nodes"]
         assert isinstance(nodes, list)
         addresses = [str(node["httpAddress"]) for node in nodes]

@@ -1,8 +1,6 @@
-"""API reference: /v1/openapi.json for programs, /v1/docs for people, and / that leads to all pages.
+"""Serves the API reference: /v1/openapi.json for programs, /v1/docs for people, and / as the entry point.
 
-Rules:
-- The document is built once.
-- The page loads the document from this node, and nothing from anywhere else.
+The document is built once. The page loads it from this node, and loads nothing from anywhere else.
 """
 
 from __future__ import annotations
@@ -28,13 +26,13 @@ ACCEPT = Text(name="Accept", text="`text/html`, as browsers send it, leads to th
 
 
 class StartAnswer(msgspec.Struct, frozen=True):
-    """Where to go on."""
+    """The paths from which to continue."""
 
     name: Annotated[str, describe("Name of the program.")] = "FalconQ Cluster"
     version: Annotated[str, describe("Its version.")] = __version__
-    dashboard: Annotated[str, describe("The cluster as a page for people.")] = "/dashboard"
-    docs: Annotated[str, describe("The contract as a page for people.")] = "/v1/docs"
-    openapi: Annotated[str, describe("The contract for programs.")] = "/v1/openapi.json"
+    dashboard: Annotated[str, describe("The dashboard.")] = "/dashboard"
+    docs: Annotated[str, describe("The API reference as a web page.")] = "/v1/docs"
+    openapi: Annotated[str, describe("The OpenAPI document.")] = "/v1/openapi.json"
     topics: Annotated[str, describe("All topics.")] = "/v1/topics"
     cluster: Annotated[str, describe("The cluster as seen by this node.")] = "/v1/cluster"
     metrics: Annotated[str, describe("The node's metrics.")] = "/metrics"
@@ -54,7 +52,7 @@ PAGE_REPLIES = (
         headers=("ETag", "Cache-Control", "Content-Security-Policy"),
     ),
 )
-"""Of each page for people."""
+"""Both web pages have these responses."""
 POLICY = {
     "Content-Security-Policy": "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; "
     "img-src data:; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
@@ -63,7 +61,7 @@ POLICY = {
 
 START = HttpOperation(
     id="getStart",
-    summary="Where to begin",
+    summary="List the entry points",
     tag="Operations",
     role=Role.EVERYBODY,
     is_page=True,
@@ -79,7 +77,7 @@ START = HttpOperation(
 )
 OPENAPI = HttpOperation(
     id="getOpenapi",
-    summary="This document",
+    summary="Get the OpenAPI document",
     tag="Operations",
     role=Role.EVERYBODY,
     headers=(IF_NONE_MATCH,),
@@ -90,7 +88,7 @@ OPENAPI = HttpOperation(
 )
 DOCS = HttpOperation(
     id="getDocs",
-    summary="This document as a page for people",
+    summary="Open this API reference",
     tag="Operations",
     role=Role.EVERYBODY,
     is_page=True,
@@ -100,7 +98,7 @@ DOCS = HttpOperation(
 
 
 class DocsRoutes:
-    """Handlers that describe the complete route table, their own routes included."""
+    """Describes all routes, including its own."""
 
     def __init__(self, all_routes: Callable[[], Sequence[Route]]) -> None:
         self._all_routes = all_routes
@@ -116,7 +114,8 @@ class DocsRoutes:
         """Leads browsers to the dashboard, and tells programs the paths."""
         Query(call.query, call.operation.parameters)
         if "text/html" in (call.header(ACCEPT.name) or ""):
-            return Response(b"", status=302, headers={"Location": "/dashboard", "Vary": "Accept"})
+            # The location is relative, so that it keeps the path prefix of a proxy.
+            return Response(b"", status=302, headers={"Location": "dashboard", "Vary": "Accept"})
         return Response(encode(StartAnswer()), headers={"Vary": "Accept"})
 
     @cached_property

@@ -38,6 +38,8 @@ def _broken_topic(topic: TopicState) -> Iterator[str]:
     retained = sum(level.retained_count for level in levels), sum(level.retained_bytes for level in levels)
     if (topic.retained_count, topic.retained_bytes) != retained:
         yield f"it counts {topic.retained_count} messages of {topic.retained_bytes} bytes, its levels have {retained}"
+    if not 0 <= topic.tombstone_count <= topic.retained_count:
+        yield f"it counts {topic.tombstone_count} tombstones among {topic.retained_count} messages"
     held = sum(len(consumer.in_flight) for consumer in topic.consumers.values())
     if topic.held_count.value != held:
         yield f"{topic.held_count.value} messages are counted in flight, and its consumers have {held}"

@@ -16,7 +16,7 @@ async def test_the_page_names_files_that_are_there_and_are_kept_until_they_chang
     async with rig.session.get(f"{rig.url}/dashboard") as response:
         page = await response.text()
     names = re.findall(r'(?:href|src)="dashboard/([^"]+)"', page)
-    assert len(names) == 2
+    assert set(names) == {"style.css", "main.js"}
     for name in names:
         async with rig.session.get(f"{rig.url}/dashboard/{name}") as response:
             assert (response.status, response.headers["Cache-Control"]) == (200, "no-cache")

@@ -1,8 +1,7 @@
-"""The overview: members, events, and a page of topics with their consumers.
+"""Builds the overview: members, events, and a page of topics with their consumers.
 
-Rules:
-- Its parts are the answers of the other routes, and need the same roles.
-- A topic is read once for all who watch it, in a loop iteration of its own.
+Its parts are the responses of other routes, and need the same roles. Each topic is read once for all who watch it, in
+a loop iteration of its own.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ EVENTS_SHOWN = 20
 TOPICS_SHOWN = 50
 CONSUMERS_SHOWN = 10
 CONSUMERS_SHOWN_OF_ONE = 100
-"""When one topic is shown alone."""
+"""This limit applies when only one topic is requested."""
 
 
 class TopicOverviewAnswer(msgspec.Struct, frozen=True, rename="camel"):
@@ -68,19 +67,19 @@ class Overviews:
         self._clock = clock
         self._edition = (0, 0)
         self._topics: dict[tuple[str, int], msgspec.Raw] = {}
-        """(topic, most consumers) -> its JSON in this edition."""
+        """Maps (topic, maximum number of consumers) to its JSON in the current edition."""
         self._reading = asyncio.Lock()
-        """Streams wake together; in one loop iteration their work would add up."""
+        """All streams wake together, and without the lock their work would add up in one loop iteration."""
 
     def edition(self) -> tuple[int, int]:
-        """Changes when there is something new to show."""
+        """Returns a value that changes when there is something new to show."""
         return self._clock.monotonic_ms() // REFRESH_MS, self._node.events_count
 
     def forget(self) -> None:
         self._topics.clear()
 
     async def read(self, caller: Caller, *, after: str, topic: str | None, deadline_ms: int) -> bytes:
-        """An `OverviewAnswer` on one line. A topic that is missing, or that the caller may not see, is left out.
+        """Returns an `OverviewAnswer` on one line, without topics that are missing or that the caller may not see.
 
         Raises: overloaded, if it is not read by the deadline.
         """
@@ -88,7 +87,7 @@ class Overviews:
             async with asyncio.timeout((deadline_ms - self._clock.monotonic_ms()) / 1000):
                 return await self._read(caller, after, topic)
         except TimeoutError:
-            raise FalconQError("overloaded", "the overview was not read in time; repeat, or ask another node") from None
+            raise FalconQError("overloaded", "the overview was not read in time; retry, or use another node") from None
 
     async def _read(self, caller: Caller, after: str, topic: str | None) -> bytes:
         found: list[TopicInfo] = []
@@ -113,7 +112,7 @@ class Overviews:
         return encode({"cluster": self._node.status(), "events": events, "topics": topics, "next": following})
 
     async def _read_topic(self, info: TopicInfo, consumers_max: int) -> msgspec.Raw | None:
-        """None if it was deleted meanwhile."""
+        """Returns None if the topic was deleted meanwhile."""
         await asyncio.sleep(0)
         try:
             partitions = self._service.partitions(info.topic)

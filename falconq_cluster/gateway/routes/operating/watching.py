@@ -1,9 +1,8 @@
-"""Routes to watch the cluster with: its events and its overview, each as JSON or as Server-Sent Events.
+"""Routes that show the cluster's events and its overview, as JSON or as Server-Sent Events.
 
-Rules:
-- The number of streams is bounded, and all of them wake together.
-- A token gets another stream only while it has fewer than are free: alone it gets half of them.
-- A stream ends when the node stops. One with a token also ends after a minute, so that the token is checked again.
+The number of streams is bounded, and all of them wake together. A token gets another stream only while it has fewer
+than are free, so one token can take at most half of them. A stream ends when the node stops. A stream with a token also
+ends after a minute, so that the token is checked again.
 """
 
 from __future__ import annotations
@@ -29,34 +28,34 @@ from falconq_cluster.gateway.routes.operating.overview import EVENTS_MAX, Overvi
 
 READ = ("GET", "HEAD")
 LOOK_MS = 250
-"""A new event reaches a stream within this time; a burst of them costs one answer."""
+"""A new event reaches a stream within this time; a burst of events costs one write."""
 TOKEN_CHECK_MS = 60_000
 
 ACCEPT = Text(name="Accept", text=f"`{EVENT_STREAM}` for a stream.")
 STREAM = HttpReply(text="A stream.", body={"type": "string"}, content_type=EVENT_STREAM, headers=("Cache-Control",))
-MAX = Number(name="max", text="Maximum number of past events in the answer.", least=1, most=EVENTS_MAX, default=100)
+MAX = Number(name="max", text="Maximum number of past events in the response.", least=1, most=EVENTS_MAX, default=100)
 LAST_EVENT_ID = Text(name="Last-Event-ID", text="A stream continues after this event, if the node still knows it.")
 EVENTS = HttpOperation(
     id="listClusterEvents",
-    summary="What happened to the cluster",
+    summary="List the cluster's events",
     tag="Operations",
     role=Role.ANY,
-    text="New leaders with the reason, members, versions, snapshots, low disks, expired consumers, dead letters, "
-    "refusals for quotas, deleted and purged topics. A stream has the past events, and then each new one. "
+    text="Events report new leaders, members, versions, snapshots, low disks, expired consumers, dead letters, "
+    "exceeded quotas, and deleted or purged topics. A stream has the past events, and then each new one. "
     "Events about a topic are shown to tokens that have a role for it.",
     parameters=(MAX,),
     headers=(ACCEPT, LAST_EVENT_ID),
     replies=(HttpReply(text="The latest events, the newest first.", body=EventsAnswer), STREAM),
 )
 AFTER = Name(name="after", text="Last topic on the previous page.")
-TOPIC = Name(name="topic", text="Show this topic alone.")
+TOPIC = Name(name="topic", text="Show only this topic.")
 OVERVIEW = HttpOperation(
     id="getOverview",
-    summary="Members, events, topics and consumers in one answer",
+    summary="Get members, events, topics and consumers at once",
     tag="Operations",
     role=Role.ANY,
     has_large_answers=True,
-    text="What the dashboard shows. A stream has this answer every two seconds, and after each event of the cluster.",
+    text="A stream sends this response every two seconds, and after each event of the cluster.",
     parameters=(AFTER, TOPIC),
     headers=(ACCEPT,),
     replies=(HttpReply(text="What the token may see.", body=OverviewAnswer), STREAM),
@@ -66,7 +65,7 @@ NextPart = Callable[[], Awaitable[bytes]]
 
 
 class WatchRoutes:
-    """Handlers that read one node, once or again and again."""
+    """Serves the events and the overview of one node, once or as a stream."""
 
     def __init__(
         self, service: Service, node: NodeStatus, clock: Clock, is_draining: Callable[[], bool], streams_max: int
@@ -77,7 +76,7 @@ class WatchRoutes:
         self._overviews = Overviews(service, node, clock)
         self._streams_max = streams_max
         self._streams: Counter[Usage | None] = Counter()
-        """Open ones by token; None while access control is off."""
+        """Counts the open streams of each token. The key is None while access control is off."""
 
     def routes(self) -> list[Route]:
         return [
@@ -94,7 +93,7 @@ class WatchRoutes:
         seen = {each.id for each in list(dropwhile(lambda each: each.id != last_id, past)) or past[limit:]}
 
         async def new_events() -> bytes:
-            # By id and not by time: an event of another member may arrive after later ones.
+            # Events are compared by id, because an event of another member may arrive after later ones.
             nonlocal seen
             known = self._node.events(EVENTS_MAX, call.caller.sees)
             new, seen = [each for each in reversed(known) if each.id not in seen], {each.id for each in known}
@@ -106,7 +105,7 @@ class WatchRoutes:
     async def overview(self, call: Request) -> Response:
         query = Query(call.query, call.operation.parameters)
         after, topic = query.name(AFTER) or "", query.name(TOPIC)
-        self._overviews.forget()  # Who has just changed something must see it.
+        self._overviews.forget()  # A client that has just changed something must see it.
         read = partial(self._overviews.read, call.caller, after=after, topic=topic)
         if not _wants_stream(call):
             return Response(await read(deadline_ms=call.deadline_ms))
@@ -121,14 +120,14 @@ class WatchRoutes:
         return await self._stream(call, next_overview)
 
     async def _stream(self, call: Request, next_part: NextPart) -> Response:
-        """Raises: overloaded."""
+        """Starts a stream. Raises: overloaded."""
         token, free_count = call.caller.usage, self._streams_max - self._streams.total()
         if free_count <= 0:
-            text = f"{self._streams_max} streams watch this node (watchers_max); ask for JSON, or use another node"
+            text = f"{self._streams_max} streams watch this node (watchers_max); request JSON, or use another node"
             raise FalconQError("overloaded", text)
         if token is not None and self._streams[token] >= free_count:
             text = f"{token.whose} has {self._streams[token]} of this node's {self._streams_max} streams (watchers_max)"
-            raise FalconQError("overloaded", f"{text}, and the rest is for others; ask for JSON, or use another node")
+            raise FalconQError("overloaded", f"{text}, and the rest is for others; request JSON, or use another node")
         stream = self._parts(next_part, token)
         # A started generator runs its `finally` when it is closed, even if the client reads nothing.
         await anext(stream)

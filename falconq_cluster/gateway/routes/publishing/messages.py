@@ -77,7 +77,7 @@ CONTENT_TYPE_CHARS_MAX = 256
 
 PUBLISH = HttpOperation(
     id="createMessage",
-    summary="Append one message, as JSON or as a raw body",
+    summary="Publish one message, as JSON or as a raw body",
     tag="Messages",
     role=Role.PUBLISH,
     is_hot=True,
@@ -125,7 +125,7 @@ PUBLISH = HttpOperation(
 SINK = dataclasses.replace(
     PUBLISH,
     id="sinkMessage",
-    summary="Append one message, and answer without a body",
+    summary="Publish one message, and answer without a body",
     text="The same as a publish to `/v1/topics/{topic}/messages`, for senders that read the body of an answer as a "
     "reply. Knative counts any body that is no CloudEvent as a failed delivery.",
     replies=(

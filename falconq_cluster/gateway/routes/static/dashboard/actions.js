@@ -1,207 +1,257 @@
-// What the page can change. Each deed says what it will do, and the role that it needs, before it does it.
-//
-// The node decides whether the token has the role; its refusal is shown in the dialog, and nothing has changed then.
+// Everything that the dashboard can change. An action says in a dialog what it will do, and its button is shown only to
+// tokens with its role. If the node refuses, the dialog stays open and shows why.
 
-import { Silence, ask, topicPath } from "./api.js";
-import { make, say } from "./dom.js";
+import { NoResponse, explain, request, topicPath } from "./api.js";
+import { make, toast } from "./dom.js";
+import { count } from "./format.js";
+import { href } from "./route.js";
+import { changedSettings, loadSchema, settingsFields } from "./settings.js";
+import { store } from "./store.js";
+import { select } from "./widgets.js";
 
-const field = (name, label, attributes = {}, hint = "") =>
-  make(
-    "label",
-    {},
-    label,
-    make("input", { name, autocomplete: "off", ...attributes }),
-    hint ? make("small", {}, hint) : null,
-  );
+const BASIC_SETTINGS = ["partitions", "levels"];
 
-const POSITIONS = {
-  earliest: "the oldest message",
-  latest: "the end: only new messages",
-  time: "a time",
-  offset: "an offset",
-};
+const field = (label, control) => make("label", { class: "field" }, label, control);
+const input = (name, label, attributes = {}) => field(label, make("input", { name, autocomplete: "off", ...attributes }));
+const post = (path, body, headers) => request(path, { method: "POST", body, headers });
+const remove = (path) => request(path, { method: "DELETE" });
+const consumerPath = ({ topic, consumer }, ...more) => topicPath(topic, "consumers", consumer, ...more);
 
-const DEEDS = {
-  pause: {
-    title: (on) => `Pause ${on.consumer}?`,
-    text: "Its workers receive no messages until you resume it. They can still settle what they have.",
-    button: "Pause",
+// Replaces the node's text for a failed precondition, which speaks of headers that the user never sent.
+const onConflict = (text) => (error) => Promise.reject(error.status === 412 ? new Error(text) : error);
+
+// `run(target, values, form)` sends the request and returns a confirmation. `needsName` makes the user type the topic.
+const ACTIONS = {
+  createTopic: {
+    label: "Create topic",
     role: "manage",
-    run: (on) => ask(topicPath(on.topic, "consumers", on.consumer, "pause"), { method: "POST" }),
-    done: (on) => `${on.consumer} is paused`,
-  },
-  resume: {
-    title: (on) => `Resume ${on.consumer}?`,
-    text: "Its workers receive messages again.",
-    button: "Resume",
-    role: "manage",
-    run: (on) => ask(topicPath(on.topic, "consumers", on.consumer, "resume"), { method: "POST" }),
-    done: (on) => `${on.consumer} is active again`,
-  },
-  seek: {
-    title: (on) => `Move ${on.consumer} to another position?`,
-    text: "All its leases end. Everything from the new position on is delivered, also what was delivered before; earlier messages are not.",
-    fields: () => [
-      make(
-        "label",
-        {},
-        "Go to",
-        make(
-          "select",
-          { name: "to" },
-          Object.entries(POSITIONS).map(([value, text]) => make("option", { value }, text)),
-        ),
-      ),
-      field(
-        "place",
-        "Time or offset",
-        { placeholder: "2026-01-31T12:00:00Z, or 1200" },
-        "Only for a time or an offset. An offset counts in every partition.",
-      ),
-    ],
-    button: "Move",
-    role: "manage",
-    isDangerous: true,
-    run: (on, { to, place }) => {
-      if (to === "offset" && !/^\d+$/.test(place.trim())) throw new Error("Write the offset as a whole number.");
-      if (place && to !== "time" && to !== "offset") throw new Error("Choose a time or an offset, or empty that field.");
-      const position = to === "time" ? { time: place } : to === "offset" ? { offset: Number(place) } : to;
-      return ask(topicPath(on.topic, "consumers", on.consumer, "seek"), { method: "POST", body: { to: position } });
+    tone: "primary",
+    isWide: true,
+    title: () => "Create a topic",
+    async fields() {
+      const { schema, error } = await loadSchema();
+      if (error) throw new Error(error);
+      const part = (isBasic) => settingsFields(schema, null, { isShown: (name) => BASIC_SETTINGS.includes(name) === isBasic });
+      const name = { required: true, pattern: "[A-Za-z0-9_][A-Za-z0-9._\\-]*", maxlength: 200, title: "Letters, digits, dots, hyphens and underscores" };
+      return [input("topic", "Name", name), part(true), make("details", {}, make("summary", {}, "More settings"), part(false))];
     },
-    done: (on) => `${on.consumer} was moved`,
-  },
-  forget: {
-    title: (on) => `Delete the consumer ${on.consumer}?`,
-    text: "Its position and its leases are lost. A worker that pulls again may create it anew, from the topic's default position on.",
-    button: "Delete the consumer",
-    role: "manage",
-    isDangerous: true,
-    run: (on) => ask(topicPath(on.topic, "consumers", on.consumer), { method: "DELETE" }),
-    done: (on) => `${on.consumer} is deleted`,
-  },
-  redrive: {
-    title: (on) => `Move dead letters back to ${on.topic}?`,
-    text: "All consumers of the topic receive them again, not only the one that failed. The most urgent go first, then the oldest.",
-    fields: () => [
-      field("max", "How many", { type: "number", min: 1, placeholder: "all" }),
-      field("rate", "At most per second", { type: "number", min: 1, max: 10000, placeholder: "no limit" }),
-    ],
-    button: "Move them back",
-    role: "manage",
-    isDangerous: true,
-    run: (on, { max, rate }) => {
-      const body = { ...(max && { max: Number(max) }), ...(rate && { rate: Number(rate) }) };
-      return ask(topicPath(on.topic, "dead-letters:redrive"), { method: "POST", body });
+    async run(_target, { topic }, form) {
+      const options = { method: "PUT", body: changedSettings(form), headers: { "If-None-Match": "*" } };
+      await request(topicPath(topic), options).catch(onConflict(`The topic ${topic} already exists`));
+      location.hash = href("topics", topic);
+      return `Created topic ${topic}.`;
     },
-    done: (on, answer) => `${answer.count} dead letters move back to ${on.topic}`,
+  },
+  saveSettings: {
+    async run({ topic, version }, _values, form) {
+      const body = changedSettings(form);
+      if (!Object.keys(body).length) return "Nothing was changed.";
+      const options = { method: "PATCH", body, headers: { "If-Match": `"${version}"` } };
+      await request(topicPath(topic), options).catch(onConflict("Somebody else has changed the settings. Reload the page to see them"));
+      return `Saved the settings of ${topic}.`;
+    },
+  },
+  publish: {
+    label: "Publish",
+    role: "publish",
+    tone: "primary",
+    title: ({ topic }) => `Publish to ${topic}`,
+    async fields({ topic }) {
+      const { levels } = await request(topicPath(topic));
+      return [
+        field("Message, as JSON or text", make("textarea", { name: "message", rows: 5, required: true, spellcheck: "false" })),
+        field("Priority", select({ name: "priority" }, levels.toReversed().map((level) => [level, level]), levels[0])),
+        input("partitionKey", "Key (optional)", { maxlength: 256 }),
+        input("delay", "Delay in seconds (optional)", { type: "number", min: 0, step: "any" }),
+      ];
+    },
+    async run({ topic }, { message, priority, partitionKey, delay }, form) {
+      const options = { priority, partitionKey: partitionKey || undefined, delayMs: delay ? Math.round(delay * 1000) : undefined };
+      const body = `{"message":${asJson(message)},${JSON.stringify(options).slice(1)}`;
+      // Submitting the same form again reuses the key, so a retry after a timeout publishes only once.
+      if (form.sent?.body !== body) form.sent = { body, key: crypto.getRandomValues(new Uint32Array(4)).join("-") };
+      const { id } = await post(topicPath(topic, "messages"), body, { "Idempotency-Key": form.sent.key });
+      return `Published message ${id}.`;
+    },
   },
   purge: {
-    title: (on) => `Remove all messages of ${on.topic}?`,
-    text: "They are gone for every consumer, delivered or not. The topic, its settings and its consumers stay.",
-    button: "Remove all messages",
+    label: "Purge",
     role: "manage",
-    isDangerous: true,
-    isTyped: true,
-    run: (on) => ask(topicPath(on.topic, "purge"), { method: "POST" }),
-    done: (on, answer) => `${answer.count} messages were removed from ${on.topic}`,
-  },
-  drop: {
-    title: (on) => `Delete the topic ${on.topic}?`,
-    text: "Its messages, its settings and its consumers are gone for good.",
-    button: "Delete the topic",
-    role: "manage",
-    isDangerous: true,
-    isTyped: true,
-    run: (on) => ask(topicPath(on.topic), { method: "DELETE" }),
-    done: (on) => {
-      location.hash = "#/";
-      return `${on.topic} is deleted`;
+    tone: "danger",
+    needsName: true,
+    title: ({ topic }) => `Purge ${topic}?`,
+    text: "This deletes all stored messages, for every consumer. The topic, its settings and its consumers stay.",
+    fields: () => make("label", { class: "check" }, make("input", { type: "checkbox", name: "delayed" }), "Also delete delayed messages"),
+    async run({ topic }, { delayed }) {
+      const purged = await post(topicPath(topic, "purge") + (delayed ? "?delayed=true" : ""));
+      return `Purged ${count(purged.count, "message")} from ${topic}.`;
     },
   },
-  lead: {
-    title: (on) => `Make ${on.node} the leader?`,
-    text: "Writes pause for some milliseconds while the leadership moves. No message is lost.",
-    button: "Make it the leader",
+  deleteTopic: {
+    label: "Delete topic",
+    role: "manage",
+    tone: "danger",
+    needsName: true,
+    title: ({ topic }) => `Delete ${topic}?`,
+    text: "This deletes the topic with its messages, settings and consumers. It can't be undone.",
+    async run({ topic }) {
+      await remove(topicPath(topic));
+      location.hash = href("topics");
+      return `Deleted topic ${topic}.`;
+    },
+  },
+  redrive: {
+    label: "Redrive all",
+    role: "manage",
+    title: ({ topic }) => `Redrive the dead letters of ${topic}?`,
+    text: "They return to the topic, the most urgent first. Every consumer receives them, not only the one that failed.",
+    fields: () => [
+      input("max", "Maximum number", { type: "number", min: 1, placeholder: "All" }),
+      input("rate", "Maximum per second", { type: "number", min: 1, max: 10000, placeholder: "No limit" }),
+    ],
+    async run({ topic }, { max, rate }) {
+      const moved = await post(`${topicPath(topic)}/dead-letters:redrive`, { max: Number(max) || undefined, rate: Number(rate) || undefined });
+      return `Redriving ${count(moved.count, "dead letter")}.`;
+    },
+  },
+  redriveOne: {
+    label: "Redrive",
+    role: "manage",
+    title: ({ id }) => `Redrive dead letter ${id}?`,
+    text: "It returns to the topic. Every consumer receives it, not only the one that failed.",
+    run: ({ topic, id }) => post(topicPath(topic, "dead-letters", id, "redrive")).then(() => `Redrove dead letter ${id}.`),
+  },
+  pause: {
+    label: "Pause",
+    role: "manage",
+    title: ({ consumer }) => `Pause ${consumer}?`,
+    text: "Its workers receive no messages until you resume it. They can still acknowledge what they hold.",
+    run: (target) => post(consumerPath(target, "pause")).then(() => `Paused ${target.consumer}.`),
+  },
+  resume: {
+    label: "Resume",
+    role: "manage",
+    title: ({ consumer }) => `Resume ${consumer}?`,
+    text: "Its workers receive messages again.",
+    run: (target) => post(consumerPath(target, "resume")).then(() => `Resumed ${target.consumer}.`),
+  },
+  seek: {
+    label: "Seek",
+    role: "manage",
+    title: ({ consumer }) => `Seek ${consumer}`,
+    text: "All its leases end. It then receives everything from the new position on, even what it has acknowledged.",
+    fields: () => [
+      field("Position", select({ name: "to" }, [["earliest", "Earliest message"], ["latest", "Latest: only new messages"], ["time", "A time"], ["offset", "An offset"]], "")),
+      make("div", { class: "for-time" }, input("time", "Time, in your time zone", { type: "datetime-local", step: 1 })),
+      make("div", { class: "for-offset" }, input("offset", "Offset, in every partition", { type: "number", min: 0 })),
+    ],
+    async run(target, { to, time, offset }) {
+      if ({ time, offset }[to] === "") throw new Error(`Enter the ${to}`);
+      const position = { time: { time: new Date(time).toJSON() }, offset: { offset: Number(offset) } }[to] ?? to;
+      await post(consumerPath(target, "seek"), { to: position });
+      return `Moved ${target.consumer} to the new position.`;
+    },
+  },
+  deleteConsumer: {
+    label: "Delete consumer",
+    role: "manage",
+    tone: "danger",
+    title: ({ consumer }) => `Delete ${consumer}?`,
+    text: "Its position and its leases are lost. A worker that pulls again may create it anew.",
+    async run(target) {
+      await remove(consumerPath(target));
+      location.hash = href("topics", target.topic);
+      return `Deleted consumer ${target.consumer}.`;
+    },
+  },
+  transferLeadership: {
+    label: "Transfer leadership",
     role: "admin",
-    run: (on) => ask("v1/cluster/leader", { method: "POST", body: { to: on.node } }),
-    done: (on) => `${on.node} is the leader`,
+    title: ({ node }) => `Transfer leadership to ${node}?`,
+    text: "Writes pause for some milliseconds. No message is lost.",
+    run: ({ node }) => post("v1/cluster/leader", { to: node }).then(() => `${node} is now the leader.`),
+  },
+  revokeToken: {
+    label: "Revoke",
+    role: "admin",
+    tone: "danger",
+    title: ({ token }) => `Revoke the token ${token}?`,
+    text: "Programs that use it lose their access at once. It can't be undone.",
+    run: ({ token }) => remove(`v1/tokens/${encodeURIComponent(token)}`).then(() => `Revoked token ${token}.`),
   },
 };
 
-// A button that opens the deed's dialog. `on` names what it is done to: topic, consumer or node.
-export function deed(name, text, on, kind = "") {
-  const data = Object.fromEntries(Object.entries(on).map(([key, value]) => [`data-${key}`, value]));
-  return make(
-    "button",
-    {
-      type: "button",
-      class: kind,
-      "data-do": "open-deed",
-      "data-deed": name,
-      "aria-haspopup": "dialog",
-      ...data,
-      "aria-label": `${text} ${on.consumer ?? on.node ?? on.topic}`,
-    },
-    text,
-  );
+function asJson(text) {
+  try {
+    JSON.parse(text);
+    return text;
+  } catch {
+    return JSON.stringify(text);
+  }
+}
+
+const dataAttributes = (values) => Object.fromEntries(Object.entries(values).map(([key, value]) => [`data-${key}`, value]));
+
+// Returns the button that opens the action's dialog, or null if the token lacks the role.
+export function actionButton(action, target = {}) {
+  const { label, role, tone } = ACTIONS[action];
+  if (!store.may(role, target.topic)) return null;
+  const subject = target.id ?? target.node ?? target.token;
+  const attributes = { type: "button", class: tone, "aria-haspopup": "dialog", "aria-label": subject && `${label}: ${subject}` };
+  return make("button", { ...attributes, ...dataAttributes({ ...target, action, do: "openDialog" }) }, label);
 }
 
 const dialog = document.getElementById("dialog");
+// The fields of a closed dialog would keep ids that the settings page uses too.
+dialog.addEventListener("close", () => dialog.open || dialog.replaceChildren());
 
-export function openDeed({ dataset: on }) {
-  const { title, text, fields, button, role, isDangerous, isTyped } = DEEDS[on.deed];
-  dialog.replaceChildren(
+export async function openDialog(button) {
+  const target = { ...button.dataset };
+  const { label, title, text, fields, tone, needsName, isWide } = ACTIONS[target.action];
+  let controls;
+  try {
+    controls = await fields?.(target);
+  } catch (error) {
+    return toast(explain(error));
+  }
+  const form = make(
+    "form",
+    dataAttributes({ ...target, do: "submit" }),
+    make("h2", { id: "dialog-title" }, title(target)),
+    text && make("p", {}, text),
+    controls,
+    needsName && input("confirmation", `Type ${target.topic} to confirm`, { required: true }),
+    make("p", { class: "error", role: "alert" }),
     make(
-      "form",
-      {
-        "data-do": "run-deed",
-        "data-deed": on.deed,
-        ...Object.fromEntries(
-          ["topic", "consumer", "node"].filter((key) => on[key]).map((key) => [`data-${key}`, on[key]]),
-        ),
-      },
-      make("h2", { id: "dialog-title" }, title(on)),
-      make("p", {}, text),
-      fields?.(),
-      isTyped ? field("typed", `Type ${on.topic} to confirm`, { required: true }) : null,
-      make("p", { class: "muted" }, `With access control on, this needs the role ${role}.`),
-      make("p", { class: "refused", role: "alert" }),
-      make(
-        "div",
-        { class: "buttons" },
-        make("button", { type: "button", "data-do": "close-dialog" }, "Cancel"),
-        make("button", { class: isDangerous ? "danger" : "main" }, button),
-      ),
+      "div",
+      { class: "buttons" },
+      make("button", { type: "button", "data-do": "closeDialog" }, "Cancel"),
+      make("button", { class: tone === "danger" ? "primary danger" : "primary" }, label),
     ),
   );
+  dialog.className = isWide ? "wide" : "";
+  dialog.replaceChildren(form);
   dialog.showModal();
 }
 
-export async function runDeed(form) {
-  const on = form.dataset;
-  const { run, done, isTyped } = DEEDS[on.deed];
-  const typed = Object.fromEntries(new FormData(form));
-  const refused = form.querySelector(".refused");
-  if (isTyped && typed.typed !== on.topic) {
-    refused.textContent = `This is not ${on.topic}. Nothing was done.`;
-    return false;
-  }
-  const button = form.querySelector("button:not([type])");
+export const closeDialog = () => dialog.close();
+
+// Runs the form's action, and returns whether it succeeded.
+export async function submit(form) {
+  const { run, needsName } = ACTIONS[form.dataset.action];
+  const values = Object.fromEntries(new FormData(form));
+  const [message, button] = [form.querySelector(".error"), form.querySelector("button.primary")];
   button.disabled = true;
+  message.textContent = "";
   try {
-    const answer = await run(on, typed);
+    if (needsName && values.confirmation !== form.dataset.topic) throw new Error("The name does not match, so nothing was changed");
+    toast(await run(form.dataset, values, form));
     dialog.close();
-    say(done(on, answer));
     return true;
   } catch (error) {
-    refused.textContent =
-      error instanceof Silence
-        ? "The node did not answer in time: look whether it has happened before you try again."
-        : `Refused: ${error.message}`;
+    message.textContent = explain(error) + (error instanceof NoResponse ? " The change may have been made all the same." : "");
     return false;
   } finally {
     button.disabled = false;
   }
 }
-
-export const closeDialog = () => dialog.close();

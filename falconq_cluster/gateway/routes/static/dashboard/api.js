@@ -1,22 +1,21 @@
-// Requests to the node that this page came from, with the token that somebody typed.
-//
-// The token is kept in sessionStorage: for this tab alone, until it is closed.
+// Sends requests to the node that served this page. All paths are relative, so a proxy may add a prefix.
 
 const TOKEN = "falconq-token";
-const ANSWER_MS = 5000;
-const ROOT = new URL("../", import.meta.url);
+const TIMEOUT_MS = 12000; // The node gives up after ten seconds, and then says why.
+export const ROOT = new URL("../", import.meta.url);
 
-// An answer that is an error, as the node describes it: docs/errors.md.
+// The node refused a request; see docs/errors.md.
 export class Problem extends Error {
-  constructor(status, { code = "internal", detail = "the node answered without a reason" } = {}) {
+  constructor(status, { detail = `the request failed with status ${status}` } = {}) {
     super(detail);
-    Object.assign(this, { status, code });
+    this.status = status;
   }
 }
 
-// No answer: the node is down, or the network between.
-export class Silence extends Error {}
+// The node did not respond.
+export class NoResponse extends Error {}
 
+// The token is kept for this tab only, until the tab is closed.
 export const token = {
   get value() {
     return sessionStorage.getItem(TOKEN);
@@ -26,76 +25,75 @@ export const token = {
   },
 };
 
-// A whole number that JavaScript would round stays as it was written, where the browser can do that.
-const exactly = (_name, value, context) =>
-  typeof value === "number" && !Number.isSafeInteger(value) && /^-?\d+$/.test(context?.source) && JSON.rawJSON
-    ? JSON.rawJSON(context.source)
-    : value;
-
-// The answer's JSON. Throws: Problem, Silence.
-export async function ask(path, { method = "GET", body, headers = {} } = {}) {
-  const options = { method, headers: { ...headers }, cache: "no-store", signal: AbortSignal.timeout(ANSWER_MS) };
+// Returns the response's JSON. Each field "message" at `messageDepth` becomes a string with the stored bytes.
+export async function request(path, { method = "GET", body, headers = {}, messageDepth, timeoutMs = TIMEOUT_MS } = {}) {
+  const options = { method, headers: { ...headers }, cache: "no-store", signal: AbortSignal.timeout(timeoutMs) };
   if (token.value) options.headers.Authorization = `Bearer ${token.value}`;
   if (body !== undefined) {
-    options.headers["Content-Type"] ??= "application/json";
+    options.headers["Content-Type"] = "application/json";
     options.body = typeof body === "string" ? body : JSON.stringify(body);
   }
-  let response, answer;
+  let response, text;
   try {
     response = await fetch(new URL(path, ROOT), options);
-    answer = response.status === 204 ? null : JSON.parse(await response.text(), exactly);
+    text = await response.text();
   } catch (error) {
-    throw new Silence(error.message);
+    throw new NoResponse(error.message);
   }
-  if (!response.ok) throw new Problem(response.status, answer);
-  return answer;
+  if (!response.headers.get("Content-Type")?.includes("json")) {
+    if (response.status >= 500) throw new NoResponse(`a proxy responded with status ${response.status}`);
+    const detail = `a proxy responded to ${path.split("?")[0]} with status ${response.status}; let it forward every path`;
+    throw new Problem(response.status, { detail });
+  }
+  if (!response.ok) throw new Problem(response.status, JSON.parse(text));
+  return JSON.parse(messageDepth ? quoteMessages(text, messageDepth) : text);
 }
 
-// Calls `take` with the JSON of each Server-Sent Event, until the stream ends or `signal` aborts it. Throws: Problem, Silence.
-// EventSource can't send a token, and does not notice a node that hangs.
-export async function follow(path, signal, take) {
-  const stop = new AbortController();
-  const abort = () => stop.abort();
-  const headers = { Accept: "text/event-stream", ...(token.value && { Authorization: `Bearer ${token.value}` }) };
-  const inTime = async (promise) => {
-    const timer = setTimeout(abort, ANSWER_MS);
-    try {
-      return await promise;
-    } catch (error) {
-      throw new Silence(error.message);
-    } finally {
-      clearTimeout(timer);
+// JSON.parse would turn 19.90 into 19.9 and drop repeated keys, so the text of each message is cut out before it.
+function quoteMessages(text, messageDepth) {
+  let [result, copied, depth, start] = ["", 0, 0, -1];
+  for (let index = 0; index < text.length; index += 1) {
+    const character = text[index];
+    if (character === '"') {
+      if (depth === messageDepth && start < 0 && text.startsWith('"message":', index)) start = index + '"message":'.length;
+      for (index += 1; index < text.length && text[index] !== '"'; index += 1) if (text[index] === "\\") index += 1;
+      continue;
     }
-  };
-  signal.addEventListener("abort", abort);
-  try {
-    const response = await inTime(fetch(new URL(path, ROOT), { headers, cache: "no-store", signal: stop.signal }));
-    if (!response.ok) throw new Problem(response.status, await inTime(response.json()));
-    const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-    for (let rest = "", part; !(part = await inTime(reader.read())).done && !signal.aborted; ) {
-      const lines = (rest + part.value).split("\n");
-      rest = lines.pop();
-      for (const line of lines) if (line.startsWith("data: ")) take(JSON.parse(line.slice(6)));
+    if (start >= 0 && depth === messageDepth && (character === "," || character === "}")) {
+      result += text.slice(copied, start) + JSON.stringify(text.slice(start, index));
+      [copied, start] = [index, -1];
     }
-  } finally {
-    signal.removeEventListener("abort", abort);
-    abort();
+    if (character === "{" || character === "[") depth += 1;
+    else if (character === "}" || character === "]") depth -= 1;
   }
+  return result + text.slice(copied);
 }
 
-const segment = (text) => encodeURIComponent(text).replaceAll("%3A", ":");
-export const topicPath = (topic, ...more) => ["v1/topics", ...[topic, ...more].map(segment)].join("/");
+// Describes a failed request in a sentence.
+export function explain(error) {
+  if (error instanceof NoResponse) return "The node did not respond in time.";
+  return `${error.message[0].toUpperCase()}${error.message.slice(1).replace(/\.$/, "")}.`;
+}
 
-// Whether a program answers at this address. Its answer can't be read from here, and need not be.
-export async function lives(address) {
-  try {
-    await fetch(`${location.protocol}//${address}/livez`, {
-      mode: "no-cors",
-      credentials: "omit",
-      signal: AbortSignal.timeout(2000),
-    });
-    return true;
-  } catch {
-    return false;
-  }
+// Resolves to the promise's result, or to { error } if a request failed.
+export const settled = (promise) =>
+  promise.catch((error) => {
+    if (error instanceof Problem || error instanceof NoResponse) return { error: explain(error) };
+    throw error;
+  });
+
+// Builds a query string from the parameters that have a value.
+export function search(parameters) {
+  const text = String(new URLSearchParams(Object.entries(parameters).filter(([, value]) => (value ?? "") !== "")));
+  return text && `?${text}`;
+}
+
+export const get = (path, parameters = {}, options = {}) => settled(request(path + search(parameters), options));
+
+export const topicPath = (...segments) => ["v1/topics", ...segments.map(encodeURIComponent)].join("/");
+
+// Checks whether anything responds at this address. The browser does not let this page read the response.
+export function isAlive(address) {
+  const options = { mode: "no-cors", credentials: "omit", signal: AbortSignal.timeout(2000) };
+  return fetch(`${location.protocol}//${address}/livez`, options).then(Boolean, () => false);
 }

@@ -1,108 +1,79 @@
-// Small pictures of numbers that stand beside them.
+// Draws the history of rates and of the backlog, and bars for shares.
 
-import { draw, make, number, rate } from "./dom.js";
+import { draw, make } from "./dom.js";
+import { clock, duration, number, rate } from "./format.js";
+import { card, columns, empty, muted } from "./widgets.js";
 
-const WIDTH = 120;
-const HEIGHT = 28;
-const SLOTS_MIN = 12; // A new curve fills its picture soon, and is then pressed together.
+const WIDTH = 1000;
+const HEIGHT = 100;
+const STEPS = 4; // Both axes have five labels.
+const RATES = [
+  { field: "publishRate", name: "Published", tone: "published" },
+  { field: "deliveryRate", name: "Delivered", tone: "delivered" },
+  { field: "ackRate", name: "Acknowledged", tone: "acked" },
+];
+const BACKLOG = [{ field: "backlog", name: "Waiting", tone: "backlog" }];
 
-// A series as a line with its scale; `format` writes a value.
-export function sparkline({ values, spanMs }, format) {
-  const most = Math.max(0, ...values);
-  return make("div", { class: "curve" }, plot(values, most), scale(format(most), spanMs));
+// Shows a response of /v1/cluster/activity.
+export function activityCharts({ totals, history, historyComplete }) {
+  const spanMs = history.length > 1 ? Date.parse(history.at(-1).at) - Date.parse(history[0].at) : 0;
+  const span = spanMs ? `Last ${duration(spanMs > 6e4 ? Math.round(spanMs / 6e4) * 6e4 : spanMs)}` : "";
+  const note = muted(historyComplete ? span : `${span}, with gaps: raise history_series_max`);
+  const chart = (title, lines, format) =>
+    card(title, note.cloneNode(true), legend(lines, totals, format), spanMs ? plot(title, history, lines, format) : collecting());
+  return columns(chart("Message rates", RATES, (value) => `${rate(value)}/s`), chart("Backlog", BACKLOG, number));
 }
 
-// Each line fills its picture from zero to its peak: without this, a lag of 5 looks like one of 5,000.
-const scale = (peak, spanMs) =>
-  make("small", { class: "scale" }, spanMs ? `peak ${peak}, last ${Math.round(spanMs / 1000)} s` : "measuring …");
+const collecting = () => empty("The node has just started. The chart begins in a few seconds.");
 
-// The numbers beside the line say the same to those who don't see it.
-function plot(values, most) {
-  const picture = {
-    class: "spark",
-    viewBox: `0 0 ${WIDTH} ${HEIGHT}`,
-    preserveAspectRatio: "none",
-    "aria-hidden": "true",
-  };
-  const base = draw("line", { class: "base", x1: 0, x2: WIDTH, y1: HEIGHT - 1, y2: HEIGHT - 1 });
-  if (values.length < 2) return draw("svg", picture, base);
-  const step = WIDTH / (Math.max(values.length, SLOTS_MIN) - 1);
-  const start = WIDTH - step * (values.length - 1);
-  const points = values.map(
-    (value, place) => `${(start + place * step).toFixed(1)},${(HEIGHT - 1 - (value / (most || 1)) * (HEIGHT - 4)).toFixed(1)}`,
+const legend = (lines, totals, format) =>
+  make(
+    "dl",
+    { class: "legend" },
+    lines.map(({ field, name, tone }) => make("div", { class: tone }, make("dt", {}, name), make("dd", {}, format(totals[field])))),
   );
-  const area = `M${start.toFixed(1)},${HEIGHT} L${points.join(" L")} L${WIDTH},${HEIGHT} Z`;
-  return draw(
-    "svg",
-    picture,
-    base,
-    draw("path", { class: "area", d: area }),
-    draw("polyline", { class: "line", points: points.join(" ") }),
-  );
+
+// Returns the lowest round number for the top of an axis.
+function ceiling(value) {
+  const magnitude = 10 ** Math.floor(Math.log10(Math.max(value / STEPS, 1)));
+  const steps = [1, 1.5, 2, 2.5, 3, 4, 5, 6, 8, 10].map((factor) => factor * magnitude);
+  return STEPS * steps.find((step) => Number.isInteger(step) && step * STEPS >= value);
 }
 
-// A line for each priority level, the most urgent first, all to one scale.
-export function levelRates(curves, order) {
-  const most = Math.max(0, ...order.flatMap((name) => curves.of(name).values));
-  const spanMs = Math.max(0, ...order.map((name) => curves.of(name).spanMs));
-  const line = (name) =>
-    make(
-      "div",
-      { class: "rate" },
-      plot(curves.of(name).values, most),
-      make("span", {}, name, " ", make("b", {}, rate(curves.of(name).latest))),
-    );
-  return make("div", { class: "rates" }, [...order].reverse().map(line), scale(rate(most), spanMs));
-}
-
-// Number for each priority level, the most urgent first, and their shares as a bar.
-export function levels(counts, order) {
-  const names = [...order].reverse();
-  const total = names.reduce((all, name) => all + (counts[name] ?? 0), 0);
-  let start = 0;
-  const parts = names.map((name, place) => {
-    const width = total ? ((counts[name] ?? 0) / total) * WIDTH : 0;
-    const part = draw("rect", {
-      class: shade(place, names.length),
-      x: start.toFixed(2),
-      width: width.toFixed(2),
-      y: 0,
-      height: 4,
-    });
-    start += width;
-    return part;
+function plot(title, history, lines, format) {
+  const times = history.map((point) => Date.parse(point.at));
+  const peak = Math.max(...history.flatMap((point) => lines.map(({ field }) => point[field])));
+  const [top, spanMs] = [ceiling(peak), times.at(-1) - times[0]];
+  const x = (index) => ((times[index] - times[0]) / spanMs) * WIDTH;
+  const shares = Array.from({ length: STEPS + 1 }, (_, step) => step / STEPS);
+  const grid = shares.map((share) => draw("line", { class: "grid", x2: WIDTH, y1: share * HEIGHT, y2: share * HEIGHT }));
+  const curves = lines.map(({ field, tone }) => {
+    const points = history.map((point, index) => `${x(index).toFixed(1)},${(HEIGHT * (1 - point[field] / top)).toFixed(1)}`).join(" ");
+    const area = draw("polygon", { class: "area", points: `0,${HEIGHT} ${points} ${WIDTH},${HEIGHT}` });
+    return draw("g", { class: tone }, area, draw("polyline", { class: "line", points }));
   });
-  const bar = draw(
-    "svg",
-    { class: "bar", viewBox: `0 0 ${WIDTH} 4`, preserveAspectRatio: "none", "aria-hidden": "true" },
-    parts,
+  const width = WIDTH / (history.length - 1);
+  const tooltips = history.map((point, index) => {
+    const text = [clock(point.at), ...lines.map(({ field, name }) => `${name}: ${format(point[field])}`)].join("\n");
+    return draw("rect", { class: "hover", x: (x(index) - width / 2).toFixed(1), width: width.toFixed(1), height: HEIGHT }, draw("title", {}, text));
+  });
+  const picture = { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", role: "img", "aria-label": `${title}, with a peak of ${format(peak)}` };
+  const axis = (kind, label) => make("div", { class: kind, "aria-hidden": "true" }, shares.map((share) => make("span", {}, label(share))));
+  return make(
+    "div",
+    { class: "chart" },
+    axis("y", (share) => number(top * (1 - share))),
+    draw("svg", picture, grid, curves, tooltips),
+    axis("x", (share) => clock(times[0] + share * spanMs).slice(0, spanMs > 3e5 ? 5 : 8)),
   );
-  const texts = names.map((name, place) =>
-    make(
-      "span",
-      { class: counts[name] ? "level" : "level none" },
-      make("i", { class: shade(place, names.length), "aria-hidden": "true" }),
-      name,
-      " ",
-      make("b", {}, number(counts[name] ?? 0)),
+}
+
+// Draws bars on one track. Each is [tone, end, start], with shares of the track; the numbers must stand beside it.
+export const track = (...bars) =>
+  draw(
+    "svg",
+    { class: "track", viewBox: `0 0 ${WIDTH} 1`, preserveAspectRatio: "none", "aria-hidden": "true" },
+    bars.map(([tone, end, start = 0]) =>
+      draw("rect", { class: tone, x: (start * WIDTH).toFixed(1), width: (Math.max(0, end - start) * WIDTH).toFixed(1), height: 1 }),
     ),
   );
-  return make("div", { class: "levels" }, bar, make("div", { class: "names" }, texts));
-}
-
-const shade = (place, count) => `shade${count < 2 ? 0 : Math.floor((place / (count - 1)) * 3)}`;
-
-export function meter(share, label) {
-  return draw(
-    "svg",
-    {
-      class: `bar meter ${share > 0.9 ? "bad" : ""}`,
-      viewBox: `0 0 ${WIDTH} 4`,
-      preserveAspectRatio: "none",
-      role: "img",
-      "aria-label": label,
-    },
-    draw("rect", { class: "rest", width: WIDTH, height: 4 }),
-    draw("rect", { class: "used", width: (share * WIDTH).toFixed(2), height: 4 }),
-  );
-}

@@ -1,7 +1,7 @@
-// Elements, and numbers for people. Nothing that comes from a node is ever markup: text becomes text nodes.
+// Builds elements and updates the page. Data from a node always becomes text nodes, and never markup.
 //
-// Views build what they want to show as new elements; `morph` then changes the page into that, so that focus,
-// selection and what somebody is typing stay. Events are named in `data-do`, and main.js knows what they do.
+// A view builds new elements for all that it shows. `morph` then changes the page to match them, which preserves the
+// focus, the selection and what the user is typing.
 
 const SVG = "http://www.w3.org/2000/svg";
 
@@ -20,37 +20,38 @@ export const make = (tag, attributes = {}, ...children) => built(document.create
 export const draw = (tag, attributes = {}, ...children) =>
   built(document.createElementNS(SVG, tag), attributes, children);
 
-// Changes the children of `old` into those of `fresh`. Elements with the same `data-key` are the same thing.
+// Changes the children of `old` into those of `fresh`. Elements with the same `data-key` are matched, and
+// an element with `data-keep` is left as it is.
 export function morph(old, fresh) {
-  let place = old.firstChild;
+  let current = old.firstChild;
   for (const wanted of [...fresh.childNodes]) {
     const key = wanted.dataset?.key;
-    if (key !== undefined && place?.dataset?.key !== key) {
+    if (key !== undefined && current?.dataset?.key !== key) {
       const found = [...old.children].find((child) => child.dataset.key === key);
-      if (found) old.insertBefore(found, place);
-      else old.insertBefore(wanted, place);
-      place = found ?? wanted;
+      if (found) old.insertBefore(found, current);
+      else old.insertBefore(wanted, current);
+      current = found ?? wanted;
     }
-    if (!place) {
+    if (!current) {
       old.append(wanted);
-    } else if (place === wanted) {
-      place = place.nextSibling;
+    } else if (current === wanted) {
+      current = current.nextSibling;
     } else {
-      const next = place.nextSibling;
-      if (!same(place, wanted)) place.replaceWith(wanted);
-      else if (place.nodeType === Node.TEXT_NODE) {
-        if (place.data !== wanted.data) place.data = wanted.data;
-      } else if (!("keep" in place.dataset)) {
-        copyAttributes(place, wanted);
-        morph(place, wanted);
+      const next = current.nextSibling;
+      if (!same(current, wanted)) current.replaceWith(wanted);
+      else if (current.nodeType === Node.TEXT_NODE) {
+        if (current.data !== wanted.data) current.data = wanted.data;
+      } else if (!("keep" in current.dataset)) {
+        copyAttributes(current, wanted);
+        morph(current, wanted);
       }
-      place = next;
+      current = next;
     }
   }
-  while (place) {
-    const next = place.nextSibling;
-    place.remove();
-    place = next;
+  while (current) {
+    const next = current.nextSibling;
+    current.remove();
+    current = next;
   }
 }
 
@@ -62,40 +63,13 @@ function copyAttributes(old, fresh) {
   for (const { name, value } of fresh.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value);
 }
 
-const WHOLE = new Intl.NumberFormat("en");
-const SHORT = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 4 });
+const TOAST_MS = 6000;
+let toastTimer;
 
-// A whole number; from a million on with four digits.
-export const number = (value) => (value < 1e6 ? WHOLE : SHORT).format(value);
-export const sum = (values) => values.reduce((total, value) => total + value, 0);
-
-export function rate(value) {
-  if (value === null || value === undefined) return "–";
-  return value > 0 && value < 10 ? value.toFixed(1) : number(Math.round(value));
-}
-
-export function bytes(value) {
-  const units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
-  let unit = 0;
-  for (; value >= 1024 && unit < units.length - 1; unit += 1) value /= 1024;
-  return `${unit && value < 10 ? value.toFixed(1) : Math.round(value)} ${units[unit]}`;
-}
-
-export function duration(ms) {
-  if (ms === null || ms === undefined) return "–";
-  if (ms < 1000) return `${Math.round(ms)} ms`;
-  const seconds = Math.round(ms / 1000);
-  if (seconds < 60) return `${seconds} s`;
-  if (seconds < 3600) return `${Math.floor(seconds / 60)} min ${seconds % 60} s`;
-  if (seconds < 86400) return `${Math.floor(seconds / 3600)} h ${Math.floor((seconds % 3600) / 60)} min`;
-  return `${Math.floor(seconds / 86400)} d ${Math.floor((seconds % 86400) / 3600)} h`;
-}
-
-export const micros = (us) => (us === undefined ? "–" : `${(us / 1000).toFixed(1)} ms`);
-
-export const clock = (time) => new Date(time).toLocaleTimeString("en-GB");
-
-// What screen readers say now.
-export function say(text) {
-  document.getElementById("said").textContent = text;
+// Shows a short confirmation, which screen readers announce.
+export function toast(text) {
+  const element = document.getElementById("toast");
+  element.textContent = text;
+  clearTimeout(toastTimer);
+  toastTimer = setTimeout(() => element.replaceChildren(), TOAST_MS);
 }

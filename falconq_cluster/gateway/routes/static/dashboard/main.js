@@ -1,230 +1,189 @@
-// Starts the page: follows the node, shows what it says, and moves on when the node is gone.
+// Runs the dashboard: it polls the node for the page that the address names, and handles clicks and forms.
+//
+// A page is { load(route, previous), view(data, route) }. `previous` is what it loaded last for the same address, and is
+// missing after a change. An element names its handler in `data-do`.
 
-import { lives, token } from "./api.js";
-import { closeDialog, openDeed, runDeed } from "./actions.js";
-import { clock, make, morph, say } from "./dom.js";
-import { nodeView } from "./node.js";
-import { overview, pageAddress, troubles } from "./overview.js";
-import { raftView } from "./raft.js";
-import { Store } from "./store.js";
-import { topicView } from "./topic.js";
-import { TopicPage } from "./topic_page.js";
+import { closeDialog, openDialog, submit } from "./actions.js";
+import { ROOT, isAlive, token } from "./api.js";
+import { clusterPage, dashboardAddress, nodePage, problems } from "./cluster.js";
+import { consumerPage } from "./consumer.js";
+import { make, morph } from "./dom.js";
+import { clock } from "./format.js";
+import { consumersPage, topicsPage } from "./lists.js";
+import { messagePage } from "./messages.js";
+import { overviewPage } from "./overview.js";
+import { currentRoute, href, hrefWith } from "./route.js";
+import { inUnits } from "./settings.js";
+import { store } from "./store.js";
+import { signInForm, tokensPage } from "./tokens.js";
+import { topicPage } from "./topic.js";
+import { badge, link, muted } from "./widgets.js";
 
-const MOVE_MS = 3000; // A node that restarts is back sooner, or another one takes over the page.
+const POLL_MS = 2000;
+const HIDDEN_POLL_MS = 15000;
+const TYPING_MS = 150;
+const FAILOVER_MS = 3000; // A node that only restarts is back sooner.
 
-const store = new Store();
-const view = document.getElementById("view");
-const others = new Map(); // Address of a member -> whether it lives, while this node does not answer.
-const from = new URLSearchParams(location.hash.split("?")[1]).get("from");
-const moved = from ? `${from} stopped answering, so this page comes from another node now.` : "";
-if (from) history.replaceState(null, "", location.hash.split("?")[0]);
-let page = null; // The topic that is looked at; null for all.
-let route = { kind: "", name: "" };
-let hasHistory = false;
-let said = "";
+const main = document.getElementById("view");
+const alive = new Set(); // Addresses of the members that respond while this node does not.
+const failedNode = currentRoute().query.from;
+if (failedNode) history.replaceState(null, "", hrefWith({ from: "" }));
 
-// Shows what the address names; after a click, keyboards and screen readers go on there.
-function go(event) {
-  if (event && location.hash === "#view") return; // The link that skips the header.
-  const [, kind = "", name = ""] = /^#\/(raft|topics(?=\/.)|nodes(?=\/.))\/?([^?/]*)/.exec(location.hash) ?? [];
-  route = { kind, name: decodeURIComponent(name) };
-  page = kind === "topics" ? new TopicPage(route.name, store) : null;
-  hasHistory = false;
-  if (event) {
-    scrollTo(0, 0);
-    view.focus();
+let shown = null; // { page, route, data, address }
+let timer;
+let turn = 0;
+
+// Returns [page, section of the menu].
+function pageOf([section, name, part, item]) {
+  if (section === "topics" && item && part === "consumers") return [consumerPage, "consumers"];
+  if (section === "topics") return [item && part === "messages" ? messagePage : name ? topicPage : topicsPage, "topics"];
+  if (section === "consumers") return [consumersPage, section];
+  if (section === "tokens") return [tokensPage, section];
+  if (section === "nodes" && name) return [nodePage, "cluster"];
+  return ["cluster", "raft"].includes(section) ? [clusterPage, "cluster"] : [overviewPage, ""];
+}
+
+// Loads and shows the current page. A later call supersedes one that is still waiting.
+async function refresh({ isChanged = false } = {}) {
+  const [own, route, address] = [(turn += 1), currentRoute(), location.hash];
+  const [page] = pageOf(route.path);
+  clearTimeout(timer);
+  if (isChanged && shown) shown.address = null;
+  try {
+    if (await store.read()) {
+      const data = await page.load?.(route, shown?.address === address ? shown.data : undefined);
+      if (own === turn) shown = { page, route, data, address };
+    }
+    if (own === turn) render();
+    if (store.silentSince) await failOver();
+  } finally {
+    // Every refused request is a line in the node's log, so nothing is polled without a token.
+    if (own === turn && !store.needsToken) timer = setTimeout(refresh, document.hidden ? HIDDEN_POLL_MS : POLL_MS);
   }
-  refresh();
 }
 
-// A new stream begins with a fresh answer.
-function refresh() {
-  store.watch(page?.topic ?? "", changed);
-}
-
-async function changed() {
-  show();
-  if (store.needsToken) return;
-  if (store.silentSince) await moveOn();
-  else {
-    const jobs = [page?.refresh(), hasHistory ? null : store.readHistory()].filter(Boolean);
-    hasHistory = true;
-    if (!jobs.length) return;
-    await Promise.all(jobs);
-  }
-  show();
-}
-
-function show() {
+function render() {
   morph(document.getElementById("top"), make("header", {}, header()));
-  morph(view, make("main", {}, alerts(), content()));
-  if (store.needsToken && document.activeElement === document.body) view.querySelector("input").focus();
-  document.body.dataset.ready = store.cluster || store.needsToken ? "yes" : "";
-  document.title = `${health().word} – FalconQ Cluster`;
-  const news = moved || (store.events.find((event) => !event.topic)?.text ?? "");
-  if (news !== said) say((said = news));
+  morph(main, make("main", {}, alerts(), content()));
+  if (store.needsToken && document.activeElement === document.body) main.querySelector("input").focus();
+  document.body.dataset.ready = "yes";
+  document.title = `${main.querySelector("h1").textContent} · ${health()[0]} · FalconQ Cluster`;
 }
 
 function content() {
-  if (store.needsToken) return askForToken();
-  if (!store.cluster) return make("p", { class: "muted" }, "Asking the node …");
-  const views = {
-    "": () => overview(store),
-    topics: () => topicView(store, page),
-    nodes: () => nodeView(store, route.name),
-    raft: () => raftView(store),
-  };
-  return make("div", { "data-key": `view ${route.kind} ${route.name}` }, views[route.kind]());
+  if (store.needsToken) return signInForm();
+  if (!shown || !store.cluster) return make("h1", {}, "The dashboard can't read the cluster");
+  return make("div", { class: "page", "data-key": href(...shown.route.path) }, shown.page.view(shown.data, shown.route));
 }
 
 function health() {
-  if (store.silentSince) return { kind: "bad", word: "No answer" };
-  if (store.needsToken) return { kind: "", word: "Locked" };
-  if (!store.cluster) return { kind: "", word: "Connecting" };
-  if (!store.cluster.leader) return { kind: "bad", word: "No leader" };
-  return troubles(store).length ? { kind: "warn", word: "Degraded" } : { kind: "good", word: "Healthy" };
+  if (store.silentSince) return ["No response", "bad"];
+  if (store.needsToken) return ["Signed out", ""];
+  if (!store.cluster) return ["Refused", "bad"];
+  if (!store.cluster.leader) return ["No leader", "bad"];
+  return problems().length ? ["Degraded", "warn"] : ["Nodes healthy", "good"];
 }
 
 function header() {
-  const { kind, word } = health();
+  const [, current] = pageOf(currentRoute().path);
+  const sections = [["", "Overview"], ["topics", "Topics"], ["consumers", "Consumers"], ["cluster", "Cluster"], store.may("admin") && ["tokens", "Tokens"]];
+  const menu = sections.filter(Boolean).map(([section, text]) => link(href(section), text, { "aria-current": section === current && "page" }));
   return [
+    link("#/", [make("span", { class: "logo", "aria-hidden": "true" }, "F"), "FalconQ Cluster"], { class: "brand" }),
+    make("nav", { "aria-label": "Main" }, menu, link("v1/docs", "API")),
     make(
-      "a",
-      { class: "brand", href: "#/" },
-      make("span", { class: "logo", "aria-hidden": "true" }, "F"),
-      "FalconQ Cluster",
+      "div",
+      { class: "session" },
+      store.cluster && muted("Connected to ", make("b", {}, store.cluster.node)),
+      make("span", { class: "health", role: "status" }, badge(...health())),
+      token.value && make("button", { type: "button", "data-do": "signOut" }, "Sign out"),
     ),
-    make("span", { class: `pill ${kind}` }, word),
-    make(
-      "nav",
-      { "aria-label": "Pages" },
-      make("a", { href: "#/", "aria-current": route.kind === "" && "page" }, "Overview"),
-      make("a", { href: "#/raft", "aria-current": route.kind === "raft" && "page" }, "Raft"),
-      make("a", { href: "v1/docs" }, "API"),
-    ),
-    store.cluster ? make("span", { class: "source" }, "as seen by ", make("b", {}, store.cluster.node)) : null,
-    token.value ? make("button", { type: "button", "data-do": "forget-token" }, "Forget the token") : null,
   ];
 }
 
 function alerts() {
-  const texts = store.silentSince ? [silence()] : troubles(store);
+  const texts = store.silentSince ? [silence()] : problems();
   return [
-    texts.length
-      ? make(
-          "div",
-          { class: "alerts", role: "alert" },
-          texts.map((text) => make("p", {}, text)),
-        )
-      : null,
-    moved ? make("p", { class: "moved" }, moved) : null,
+    texts.length > 0 && make("div", { class: "notice bad", role: "alert", "data-key": "alerts" }, texts.map((text) => make("p", {}, text))),
+    failedNode && make("p", { class: "notice", "data-key": "failover" }, `${failedNode} stopped responding, so this page now comes from another node.`),
   ];
 }
 
-// Says that the node is gone, and where else to look: the first member that lives, or else all of them.
+// Behind a proxy the members' own addresses are of no use, and the proxy finds another node by itself.
+function otherMembers() {
+  const members = (store.cluster?.nodes ?? []).filter(dashboardAddress);
+  const own = members.find((member) => member.id === store.cluster.node);
+  const isDirect = ROOT.pathname === "/" && own && dashboardAddress(own).endsWith(`:${location.port}`);
+  return isDirect ? members.filter((member) => member !== own) : [];
+}
+
+const dashboardOf = (member, changes = {}) => `${location.protocol}//${dashboardAddress(member)}/dashboard${hrefWith(changes)}`;
+
 function silence() {
-  const members = (store.cluster?.nodes ?? []).filter((each) => pageAddress(each) && each.id !== store.cluster.node);
-  const alive = members.filter((each) => others.get(pageAddress(each)));
-  const links = (alive.length ? alive : members).map((each) => [
-    " ",
-    make("a", { href: dashboardOf(pageAddress(each)) }, each.id),
-  ]);
+  const links = otherMembers().filter((member) => alive.has(member.id)).map((member) => [" ", link(dashboardOf(member), member.id)]);
   return [
-    `${store.cluster?.node ?? "The node"} has not answered since ${clock(store.silentSince)}. `,
-    links.length
-      ? [alive.length ? "These members answer:" : "Looking for another member. The others are:", links]
-      : null,
-    links.length && token.value
-      ? ". A browser keeps the token for one address alone: the other page asks for it again."
-      : null,
+    `${store.cluster?.node ?? "The node"} has not responded since ${clock(store.silentSince)}, so this page is out of date.`,
+    links.length > 0 && [" Continue on another node, and sign in again there:", links],
   ];
 }
 
-function askForToken() {
-  return make(
-    "form",
-    { class: "token", "data-do": "use-token" },
-    make("h2", {}, "This cluster asks for a token"),
-    make("p", {}, "The page shows what the token may see. It is kept in this tab alone, until you close it."),
-    make(
-      "p",
-      { class: "refused", id: "refused" },
-      token.value ? "The node does not know this token, or it has expired." : "",
-    ),
-    make(
-      "label",
-      {},
-      "Token",
-      make("input", {
-        "aria-describedby": "refused",
-        name: "token",
-        type: "password",
-        autocomplete: "off",
-        required: true,
-        autofocus: true,
-      }),
-    ),
-    make("button", { class: "main" }, "Show the cluster"),
-  );
-}
-
-const dashboardOf = (address) => `${location.protocol}//${address}/dashboard${location.hash.split("?")[0] || "#/"}`;
-
-// The browser lets no page read another node's answers, but a page may follow a link to another node's page.
-async function moveOn() {
-  if (!store.silentSince || Date.now() - store.silentSince < MOVE_MS || !store.cluster) return;
-  for (const member of store.cluster.nodes) {
-    if (member.id === store.cluster.node || !pageAddress(member)) continue;
-    others.set(pageAddress(member), await lives(pageAddress(member)));
-    if (!others.get(pageAddress(member)) || token.value || !store.silentSince) continue;
-    location.replace(`${dashboardOf(pageAddress(member))}?from=${encodeURIComponent(store.cluster.node)}`);
-    return;
+// A page can't read the responses of another node, but it can go to that node's dashboard. A token would stay behind.
+async function failOver() {
+  if (Date.now() - store.silentSince < FAILOVER_MS) return;
+  for (const member of otherMembers()) {
+    (await isAlive(dashboardAddress(member))) ? alive.add(member.id) : alive.delete(member.id);
+    if (alive.has(member.id) && !token.value && store.silentSince) return location.replace(dashboardOf(member, { from: store.cluster.node }));
   }
 }
 
-const ACTIONS = {
-  "use-token": (form) => {
-    token.value = form.elements.token.value.trim();
-    store.forget();
-    return refresh();
-  },
-  "forget-token": () => {
-    token.value = "";
-    store.forget();
-    return refresh();
-  },
-  "open-deed": openDeed,
-  "run-deed": async (form) => {
-    if (await runDeed(form)) refresh();
-  },
-  "close-dialog": closeDialog,
-  read: (form) => page.show(form.elements.order.value, form.elements.at.value).then(show),
-  explain: (from) =>
-    page.explain(from.dataset.id ?? from.elements.id.value).then(() => {
-      show();
-      document.getElementById("found").scrollIntoView({ block: "nearest" });
-    }),
-  publish: (form) => page.publish(form).then(show),
-  "more-letters": () => page.readLetters({ isMore: true }).then(show),
-  "next-page": () => {
-    store.after = store.next;
-    return refresh();
-  },
-  "first-page": () => {
-    store.after = "";
-    return refresh();
+function useToken(text) {
+  token.value = text;
+  store.forget();
+  shown = null;
+  refresh();
+}
+
+const HANDLERS = {
+  openDialog,
+  closeDialog,
+  submit: async (form) => (await submit(form)) && refresh({ isChanged: true }),
+  reload: () => refresh({ isChanged: true }),
+  signIn: (form) => useToken(form.elements.token.value.trim()),
+  signOut: () => useToken(""),
+  find: (form) => (location.hash = href("topics", form.dataset.topic, "messages", form.elements.id.value.trim())),
+  filter(form) {
+    history.replaceState(null, "", hrefWith({ ...Object.fromEntries(new FormData(form)), offset: "", pages: "" }));
+    clearTimeout(timer);
+    timer = setTimeout(refresh, TYPING_MS);
+    turn += 1;
   },
 };
 
 document.addEventListener("click", (event) => {
   const button = event.target.closest("button[data-do]");
-  if (button) ACTIONS[button.dataset.do](button);
+  if (button) HANDLERS[button.dataset.do](button);
+  if (event.target.matches(".skip")) {
+    event.preventDefault(); // Following this link would replace the route.
+    main.focus();
+  }
 });
 document.addEventListener("submit", (event) => {
   event.preventDefault();
-  ACTIONS[event.target.dataset.do](event.target);
+  HANDLERS[event.target.dataset.do](event.target);
 });
-addEventListener("hashchange", go);
-document.addEventListener("visibilitychange", refresh);
+document.addEventListener("input", ({ target }) => {
+  if (target.form?.dataset.do === "filter") HANDLERS.filter(target.form);
+  if (target.dataset.kind) target.nextElementSibling.textContent = inUnits(target.name, target.value);
+});
+addEventListener("hashchange", async () => {
+  const before = shown && href(...shown.route.path);
+  await refresh();
+  for (const form of main.querySelectorAll("form[data-do=filter]")) if (!form.contains(document.activeElement)) form.reset();
+  if (before === href(...currentRoute().path)) return;
+  scrollTo(0, 0);
+  if (!main.contains(document.activeElement)) main.focus({ preventScroll: true });
+});
+document.addEventListener("visibilitychange", () => document.hidden || store.needsToken || refresh());
 
-go();
+main.replaceChildren(make("p", { class: "muted" }, "Loading …"));
+refresh();

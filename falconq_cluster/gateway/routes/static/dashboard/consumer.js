@@ -1,0 +1,78 @@
+// The page of one consumer: its rates, its backlog by priority, its settings, and what its workers hold.
+
+import { actionButton } from "./actions.js";
+import { get, topicPath } from "./api.js";
+import { activityCharts } from "./charts.js";
+import { make } from "./dom.js";
+import { dateTime, duration, exact, fromNow, number } from "./format.js";
+import { catchUp, lastPull, statusBadge } from "./lists.js";
+import { href } from "./route.js";
+import { priorityTable } from "./topic.js";
+import { card, columns, dimZero, empty, facts, muted, pageTitle, table, tile, tiles } from "./widgets.js";
+
+const LEASES_SHOWN = 25;
+const ADVICE = {
+  no_workers: "No worker has pulled from this consumer in the last minute, on any node. Start one, or delete the consumer.",
+  stalled: "Workers are connected, but they have acknowledged nothing for a minute.",
+  falling_behind: "Messages arrive at least as fast as the workers acknowledge them.",
+  paused: "The consumer is paused, so its workers receive nothing.",
+};
+
+export const consumerPage = {
+  load: ({ path: [, topic, , consumer] }) =>
+    Promise.all([
+      get(topicPath(topic)),
+      get(topicPath(topic, "consumers", consumer)),
+      get(topicPath(topic, "consumers", consumer, "leases")),
+      get("v1/cluster/activity", { topic, consumer }),
+      get("v1/cluster/consumers", { topic, consumer }),
+    ]),
+
+  view(responses, { path: [, topic, , consumer] }) {
+    const trail = [["Topics", href("topics")], [topic, href("topics", topic)]];
+    const failed = responses.find((response) => response.error);
+    if (failed) return [pageTitle(consumer, { trail }), empty(failed.error)];
+    const [info, state, leases, activity, { consumers: [row] }] = responses;
+    const actions = [state.paused ? "resume" : "pause", "seek", "deleteConsumer"].map((name) => actionButton(name, { topic, consumer }));
+    const oldest = { title: "Oldest", class: "n", cell: (level) => duration(state.oldestAgeMs[level]) };
+    const lost = { title: "Lost to retention", class: "n", cell: (level) => dimZero(state.lost[level]) };
+    const maxInFlight = state.maxInFlight ?? info.maxInFlight;
+    const settings = [
+      ["Lease", duration(state.leaseMs ?? info.leaseMs)],
+      ["Maximum in flight", number(maxInFlight)],
+      ["Ordering", state.ordering],
+      ["Deleted when idle for", state.expireAfterMs ? duration(state.expireAfterMs) : "never"],
+      ["Created", dateTime(state.createdAt)],
+    ];
+    return [
+      pageTitle(consumer, { trail, notes: row && statusBadge(row), actions }),
+      row?.needsAttention && ADVICE[row.status] ? make("p", { class: "notice warn" }, ADVICE[row.status]) : null,
+      row &&
+        tiles(
+          tile("Backlog", number(row.backlog), `${number(state.returned)} waiting for a retry`),
+          tile("In flight", number(row.inFlight), `of at most ${number(maxInFlight)}`),
+          tile("Last pull", lastPull(row), "on any node"),
+          tile("Caught up", catchUp(row), "estimated from the last 30 s"),
+        ),
+      activityCharts(activity),
+      columns(
+        card("Undelivered by priority", muted("Most urgent first"), priorityTable(info.levels, "Messages", (level) => state.lag[level] ?? 0, "backlog", oldest, lost)),
+        card("Settings", null, facts(settings)),
+      ),
+      leasesCard(leases),
+    ];
+  },
+};
+
+function leasesCard({ holders, complete }) {
+  const shown = [
+    { title: "Held by", class: "first", cell: (row) => [row.stream ? "Stream " : "Pull ", make("code", {}, row.holder)] },
+    { title: "Messages", class: "n", cell: (row) => number(row.messages) },
+    { title: "Redelivered", class: "n", cell: (row) => dimZero(row.redelivered) },
+    { title: "Partition", class: "n", cell: (row) => row.partitionID },
+    { title: "First offset", class: "n", cell: (row) => exact(row.offset) },
+    { title: "Expires", class: "n", cell: (row) => fromNow(row.expiresAt) },
+  ];
+  const note = complete && holders.length <= LEASES_SHOWN ? "One row for each pull or stream" : `The first ${LEASES_SHOWN} of many`;
+  return card("Leases", muted(note), table(shown, holders.slice(0, LEASES_SHOWN), { key: (row) => row.holder, none: "No worker holds a message." }));
+}

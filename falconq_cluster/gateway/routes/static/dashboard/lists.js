@@ -1,0 +1,119 @@
+// The tables of topics and consumers, and the pages that list all of them.
+
+import { actionButton } from "./actions.js";
+import { get } from "./api.js";
+import { make } from "./dom.js";
+import { ago, bytes, count, duration, number, rate } from "./format.js";
+import { store } from "./store.js";
+import { PAGE_SIZE, badge, card, dimZero, empty, filters, muted, nameLink, offsetPager, pageTitle, searchBox, select, table, time } from "./widgets.js";
+
+const STATUSES = {
+  no_workers: ["No workers", "bad"],
+  stalled: ["Stalled", "bad"],
+  falling_behind: ["Falling behind", "warn"],
+  paused: ["Paused", "warn"],
+  catching_up: ["Catching up", "info"],
+  keeping_up: ["Keeping up", "good"],
+};
+
+// A consumer without workers is no problem while nothing waits for it.
+export function statusBadge({ status, backlog }) {
+  const [text, tone] = STATUSES[status];
+  return badge(text, backlog || status !== "no_workers" ? tone : "");
+}
+
+export function catchUp({ status, backlog, catchUpMs }) {
+  if (catchUpMs !== null) return `in ${duration(Math.max(catchUpMs, 1000), catchUpMs < 36e5 ? 1 : 2)}`;
+  return !backlog || status === "keeping_up" ? "now" : "not at this rate";
+}
+
+function trend({ status, backlog, backlogRate }) {
+  if (!backlog || !backlogRate || status === "keeping_up") return muted("–");
+  return make("span", { class: backlogRate > 0 ? "rising" : "falling" }, `${backlogRate > 0 ? "+" : "−"}${rate(Math.abs(backlogRate))}/s`);
+}
+
+export const lastPull = ({ lastPullAt }) => (lastPullAt ? time(lastPullAt, ago) : "never");
+
+const numeric = (title, sort, value, format) => ({ title, sort, class: "n", cell: (row) => dimZero(value(row), format) });
+
+export function consumerTable({ consumers, error }, { none, isSortable, showsTopic = true }) {
+  if (error) return empty(error);
+  const name = ({ topic, consumer }) =>
+    make(
+      "div",
+      { class: "pair" },
+      showsTopic ? [nameLink(topic, "topics", topic), muted("/")] : null,
+      nameLink(consumer, "topics", topic, "consumers", consumer),
+    );
+  const columns = [
+    { title: showsTopic ? "Topic / consumer" : "Consumer", sort: "name", class: "first", cell: name },
+    { title: "Status", sort: "worst", cell: statusBadge },
+    numeric("Backlog", "backlog", (row) => row.backlog),
+    { title: "Trend", class: "n", cell: trend },
+    { title: "Oldest", class: "n", cell: (row) => (row.oldestAgeMs === null ? muted("–") : duration(row.oldestAgeMs)) },
+    numeric("In flight", "inFlight", (row) => row.inFlight),
+    numeric("Delivered/s", "deliveryRate", (row) => row.deliveryRate, rate),
+    numeric("Acked/s", "ackRate", (row) => row.ackRate, rate),
+    { title: "Last pull", sort: "lastPullAt", class: "n", cell: lastPull },
+    { title: "Caught up", class: "n", cell: catchUp },
+  ];
+  const text = store.may("consume") ? none : "Consumers are shown only to tokens with the role consume.";
+  return table(columns, consumers, { key: (row) => `${row.topic} ${row.consumer}`, none: text, isSortable });
+}
+
+export function topicTable({ topics, error }, { none, isShort = false }) {
+  if (error) return empty(error);
+  const name = ({ topic, holdsDeadLetters }) =>
+    make("div", { class: "pair" }, nameLink(topic, "topics", topic), holdsDeadLetters ? badge("Dead letters") : null);
+  const consumers = ({ totals }) =>
+    totals.needingAttention ? badge(`${number(totals.needingAttention)} of ${number(totals.consumers)} behind`, "warn") : dimZero(totals.consumers);
+  const total = (title, field, format) => numeric(title, field, (row) => row.totals[field], format);
+  const columns = [
+    { title: "Topic", sort: "name", class: "first", cell: name },
+    !isShort && { title: "Consumers", sort: "worst", class: "n", cell: consumers },
+    total("Published/s", "publishRate", rate),
+    !isShort && total("Acked/s", "ackRate", rate),
+    total("Backlog", "backlog"),
+    !isShort && total("Delayed", "delayed"),
+    total("Dead letters", "deadLetters", (value) => make("b", { class: "bad" }, number(value))),
+    total("Stored", "stored"),
+    !isShort && total("Size", "storedBytes", bytes),
+  ];
+  return table(columns, topics, { key: (row) => row.topic, none, isSortable: !isShort });
+}
+
+export const NO_TOPICS = "There are no topics yet. Publishing a message creates its topic.";
+export const NO_CONSUMERS = "There are no consumers yet. A worker's first pull creates its consumer.";
+
+export const listQuery = ({ filter, sort, order, offset }) => ({ filter, sort, order, offset, max: PAGE_SIZE });
+
+export const topicsPage = {
+  load: ({ query }) => get("v1/cluster/topics", listQuery(query)),
+  view: (page, { query }) => [
+    pageTitle("Topics", { actions: actionButton("createTopic") }),
+    card(
+      count(page.total ?? 0, "topic"),
+      filters(searchBox("Filter by name")),
+      topicTable(page, { none: query.filter || query.offset ? "No topic matches." : NO_TOPICS }),
+      offsetPager(page.topics?.length, page.total),
+    ),
+  ],
+};
+
+export const consumersPage = {
+  load: ({ query }) => get("v1/cluster/consumers", { ...listQuery(query), status: query.status }),
+  view: (page, { query }) => {
+    const statuses = Object.entries(STATUSES).map(([value, [text]]) => [value, text]);
+    const choices = [["", "Any status"], ["needs_attention", "Needs attention"], ...statuses];
+    const none = query.filter || query.status || query.offset ? "No consumer matches." : NO_CONSUMERS;
+    return [
+      pageTitle("Consumers"),
+      card(
+        count(page.total ?? 0, "consumer"),
+        filters(searchBox("Filter by topic or name"), select({ name: "status", "aria-label": "Status" }, choices)),
+        consumerTable(page, { none, isSortable: true }),
+        offsetPager(page.consumers?.length, page.total),
+      ),
+    ];
+  },
+};

@@ -1,0 +1,25 @@
+// The address after "#" holds the state of a page, with its filter, order and position, so that links can be shared.
+
+import { search } from "./api.js";
+
+// Returns { path, query }: the segments of the path, and the parameters as an object.
+export function currentRoute() {
+  const [path, query] = location.hash.replace(/^#\/?/, "").split("?");
+  return { path: path.split("/").filter(Boolean).map(decode), query: Object.fromEntries(new URLSearchParams(query)) };
+}
+
+function decode(segment) {
+  try {
+    return decodeURIComponent(segment);
+  } catch {
+    return segment;
+  }
+}
+
+export const href = (...segments) => `#/${segments.map(encodeURIComponent).join("/")}`;
+
+// Returns the current address with these parameters changed; an empty value removes one.
+export function hrefWith(changes) {
+  const { path, query } = currentRoute();
+  return href(...path) + search({ ...query, ...changes });
+}

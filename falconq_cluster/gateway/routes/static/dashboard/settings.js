@@ -1,0 +1,102 @@
+// Builds the form of a topic's settings from the OpenAPI document, so that a new setting appears by itself.
+
+import { get } from "./api.js";
+import { make } from "./dom.js";
+import { bytes, duration } from "./format.js";
+import { store } from "./store.js";
+import { select } from "./widgets.js";
+
+let schema;
+
+// Resolves to { schema } or { error }.
+export async function loadSchema() {
+  if (!schema) {
+    const api = await get("v1/openapi.json");
+    if (api.error) return api;
+    const resolved = (part) => {
+      const own = part.$ref ? { ...api.components.schemas[part.$ref.split("/").at(-1)], ...part } : part;
+      const fields = Object.entries(own.properties ?? {}).map(([name, field]) => [name, resolved(field)]);
+      return fields.length ? { ...own, properties: Object.fromEntries(fields) } : own;
+    };
+    schema = resolved(api.paths["/v1/topics/{topic}"].put.requestBody.content["application/json"].schema);
+  }
+  return { schema };
+}
+
+function kindOf(field) {
+  const type = [field.type ?? field.anyOf?.[0].type].flat()[0];
+  if (field.enum) return "choice";
+  if (type === "array" && field.items?.type === "string") return "list";
+  return { integer: "number", number: "number", boolean: "flag", string: "text" }[type] ?? "json";
+}
+
+// Writes a number of milliseconds or bytes in larger units.
+export function inUnits(name, value) {
+  if (!(Number(value) > 0)) return "";
+  return /(\.ms|Ms)$/.test(name) ? duration(Number(value)) : /bytes/i.test(name) ? bytes(Number(value)) : "";
+}
+
+function control(name, field, value) {
+  const kind = kindOf(field);
+  const written = { list: value?.join?.(", "), json: JSON.stringify(value), flag: Boolean(value) }[kind] ?? value;
+  const initial = String(written ?? "");
+  const own = { name, id: `setting-${name}`, "aria-describedby": `help-${name}`, "data-kind": kind, "data-initial": initial };
+  if (kind === "choice") return select(own, [...(initial ? [] : [["", "–"]]), ...field.enum.map((each) => [each, each])], initial);
+  if (kind === "flag") return make("input", { ...own, type: "checkbox", checked: written });
+  if (kind === "number")
+    return make("input", { ...own, type: "number", value: initial, min: field.minimum, max: field.maximum, step: field.type === "integer" ? 1 : "any" });
+  const placeholder = { list: "Separate names with commas", json: "JSON" }[kind];
+  return make("input", { ...own, value: initial, placeholder, autocomplete: "off", spellcheck: "false" });
+}
+
+const prose = (text = "") => text.split("`").map((part, index) => (index % 2 ? make("code", {}, part) : part));
+
+function rows(name, field, value) {
+  if (field.properties) {
+    const inner = Object.entries(field.properties).map(([key, part]) => rows(`${name}.${key}`, part, value?.[key] ?? undefined));
+    const isLocked = name === "quotas" && !store.may("admin");
+    return make("fieldset", { disabled: isLocked }, make("legend", {}, name), make("p", { class: "muted" }, prose(field.description)), inner);
+  }
+  return make(
+    "div",
+    { class: "setting" },
+    make("label", { for: `setting-${name}` }, name.split(".").at(-1)),
+    make("div", { class: "control" }, control(name, field, value), make("span", { class: "units" }, inUnits(name, value))),
+    make("small", { id: `help-${name}` }, prose(field.description)),
+  );
+}
+
+// Shows `values`, or else the defaults. `isShown` selects settings by name. Groups of settings come last.
+export function settingsFields({ properties }, values, { mayEdit = true, isShown = () => true } = {}) {
+  const shown = Object.entries(properties).filter(([name]) => isShown(name));
+  shown.sort(([, a], [, b]) => Boolean(a.properties) - Boolean(b.properties));
+  return make("fieldset", { class: "plain", disabled: !mayEdit }, shown.map(([name, field]) => rows(name, field, values ? values[name] : field.default)));
+}
+
+function valueOf({ name, value, checked, dataset: { kind } }) {
+  if (kind === "flag") return checked;
+  if (kind === "text") return value.trim();
+  if (!value.trim()) return undefined;
+  if (kind === "list") return value.split(",").map((each) => each.trim());
+  if (kind !== "json") return kind === "number" ? Number(value) : value;
+  try {
+    return JSON.parse(value);
+  } catch {
+    throw new Error(`The setting ${name} is not valid JSON`);
+  }
+}
+
+// Returns the settings that the user changed. A group is sent whole, because the node replaces it whole.
+export function changedSettings(form) {
+  const controls = [...form.querySelectorAll("[data-kind]")];
+  const top = (each) => each.name.split(".")[0];
+  const isChanged = (each) => String(each.type === "checkbox" ? each.checked : each.value) !== each.dataset.initial;
+  const changed = new Set(controls.filter(isChanged).map(top));
+  const settings = {};
+  for (const each of controls.filter((control) => changed.has(top(control)))) {
+    const [path, value] = [each.name.split("."), valueOf(each)];
+    if (path.length === 1 && value === undefined) throw new Error(`The setting ${each.name} needs a value`);
+    path.slice(0, -1).reduce((group, key) => (group[key] ??= {}), settings)[path.at(-1)] = value;
+  }
+  return settings;
+}
