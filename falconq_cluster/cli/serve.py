@@ -72,10 +72,12 @@ def _flag(name: str, field: FieldInfo, *, is_limit: bool) -> inspect.Parameter:
     """Returns the parameter for a setting. It takes any text, so that `Settings` validates all sources alike."""
     flag = "--" + name.replace("_", "-")
     default = field.get_default(call_default_factory=True, validated_data={})
+    notes = [] if default in (None, "", {}, ()) else [f"default: {default}"]
+    notes += [f"at most {bound.le}" for bound in field.metadata if hasattr(bound, "le")]
     is_switch = field.annotation is bool
     option = typer.Option(
         f"{flag}/--no-{flag[2:]}" if is_switch else flag,
-        help=f"{field.description}{'' if default in (None, '', {}, ()) else f' (default: {default})'}",
+        help=f"{field.description} ({', '.join(notes)})" if notes else field.description,
         metavar=_placeholder(name, field),
         rich_help_panel="Limits and timeouts" if is_limit else "Node options",
         hidden=is_limit,

@@ -44,99 +44,101 @@ class Settings(FromAllSources):
 
     # The node.
     config: Path | None = Field(None, description="TOML file with any of these settings as keys.")
-    node_id: NameField = Field("n1", description="Name of this node, as in peers.")
+    node_id: NameField = Field("n1", description="Name of this node, as listed in peers.")
     data_dir: Path = Field(
-        Path("falconq-data"), description="Data directory, for this node only; it is created if missing."
+        Path("falconq-data"), description="Directory for this node's data. It is created if missing."
     )
-    http_address: AddressField = Field(Address("127.0.0.1", 8080), description="Address on which clients are served.")
+    http_address: AddressField = Field(Address("127.0.0.1", 8080), description="Address that serves clients.")
     http_advertise: AddressField | None = Field(
-        None, description="What /v1/cluster reports as the HTTP address, when http_address is a wildcard."
+        None, description="HTTP address to report in /v1/cluster when http_address is a wildcard."
     )
     admin_address: AddressField | None = Field(
         None,
-        description="Address for operators: what needs the roles manage, admin or metrics, and the dashboard, is then "
-        "not served on http_address.",
+        description="Separate address for the dashboard and for routes that need manage, admin or metrics. They then"
+        " leave http_address.",
     )
     http_cert_file: Path | None = Field(
-        None, description="Certificate chain in PEM form: clients are served over TLS; read again when it changes."
+        None, description="PEM certificate chain for serving clients over TLS. It is reloaded when it changes."
     )
-    http_key_file: Path | None = Field(None, description="Private key of http_cert_file, in PEM form.")
-    http_hosts: HostsField = Field((), description="Further host names by which clients reach the node; *: any.")
+    http_key_file: Path | None = Field(None, description="PEM private key for http_cert_file.")
+    http_hosts: HostsField = Field(
+        (), description="Additional host names that clients use for this node, or * for any."
+    )
     cors_origins: OriginsField = Field(
-        (), description="Origins whose pages may use the node from browsers, such as https://app.example; *: all."
+        (), description="Origins whose web pages may call the node, such as https://app.example, or * for any."
     )
     raft_address: AddressField | None = Field(
-        None, description="Address on which other nodes connect; unset: this node's address in peers."
+        None, description="Address that other nodes connect to. Defaults to this node's entry in peers."
     )
     raft_cert_file: Path | None = Field(
-        None, description="Certificate chain in PEM form that names this node: nodes then use TLS with each other."
+        None, description="PEM certificate chain that names this node. It turns on TLS between nodes."
     )
-    raft_key_file: Path | None = Field(None, description="Private key of raft_cert_file, in PEM form.")
+    raft_key_file: Path | None = Field(None, description="PEM private key for raft_cert_file.")
     raft_ca_file: Path | None = Field(
-        None, description="Certificates in PEM form that sign those of all nodes; two while they are being changed."
+        None, description="PEM certificates of the authority that signs all nodes, or of two during a rotation."
     )
     peers: PeersField = Field(
         default_factory=dict,
-        description="All members with their Raft addresses, including this node; empty: a single node.",
+        description="All members, including this node, as NAME=HOST:PORT with commas. Empty means a single node.",
     )
     cluster_secret: SecretStr = Field(
-        SecretStr(""), description="Shared secret by which nodes authenticate each other; never given as a flag."
+        SecretStr(""), description="Shared secret with which nodes authenticate each other."
     )
     cluster_secret_file: Path | None = Field(
-        None, description="File with the secret, or with two while it is being changed; read at the start."
+        None, description="File with the cluster secret, or two during a rotation. It is read at startup."
     )
     admin_token: SecretStr = Field(
-        SecretStr(""), description="Token that allows everything; it turns access control on; never given as a flag."
+        SecretStr(""), description="Token that allows everything. Setting it turns on access control."
     )
     admin_token_file: Path | None = Field(
-        None, description="File with the admin token, or with two while it is being changed; read at the start."
+        None, description="File with the admin token, or two during a rotation. It is read at startup."
     )
-    jwt_issuer: str = Field("", description="Issuer (iss) whose JSON web tokens are accepted beside the cluster's own.")
+    jwt_issuer: str = Field(
+        "", description="Issuer (iss) whose JSON web tokens are accepted in addition to the cluster's own."
+    )
     jwt_audience: str = Field("falconq", description="Audience (aud) that these tokens must name.")
     jwt_keys: str = Field("", description="Public keys of the issuer (JWKS): a file, or an https URL.")
     jwt_keys_ca_file: Path | None = Field(
-        None, description="Certificates that vouch for the server of jwt_keys; unset: those of the system."
+        None, description="CA certificates for the jwt_keys URL. Defaults to the system's."
     )
     jwt_keys_token_file: Path | None = Field(
-        None, description="File with the token that the server of jwt_keys wants, as Kubernetes does."
+        None, description="File with a bearer token for the jwt_keys URL, as Kubernetes requires."
     )
-    jwt_roles: RulesField = Field((), description="Who may do what: CLAIM=VALUE -> ROLES, with semicolons between.")
-    insecure: bool = Field(
-        default=False, description="Allow addresses beyond this machine without TLS or access control."
+    jwt_roles: RulesField = Field(
+        (), description="Rules that grant roles, as CLAIM=VALUE -> ROLES, separated by semicolons."
     )
-    auto_create: bool = Field(default=True, description="Publishing to a missing topic creates it.")
+    insecure: bool = Field(default=False, description="Allow public addresses without TLS or access control.")
+    auto_create: bool = Field(default=True, description="Create a missing topic when a message is published to it.")
     drain_ms: int = Field(5000, ge=0, description="Time that a stopping node has to finish its requests.")
     log_level: Literal["debug", "info", "warning", "error"] = Field(
         "info", description="Lowest level that is logged: debug, info, warning or error."
     )
     log_format: Literal["auto", "json", "console"] = Field(
-        "auto", description="Format of log lines: json, console, or auto, which is console at a terminal and else json."
+        "auto", description="Log format: json, console, or auto, which is console on a terminal and json otherwise."
     )
 
     # Raft, journal and store.
     heartbeat_ms: int = Field(50, ge=10, description="Interval between a leader's heartbeats.")
-    election_timeout_min_ms: int = Field(300, ge=50, description="Shortest silence of a leader before an election.")
+    election_timeout_min_ms: int = Field(300, ge=50, description="Shortest wait without a leader before an election.")
     election_timeout_max_ms: int = Field(
-        600, ge=51, description="Longest silence of a leader before an election; each wait is random between the two."
+        600, ge=51, description="Longest wait without a leader before an election. Each wait is random."
     )
     sync_stall_ms: int = Field(800, ge=100, description="A disk sync that takes longer makes a leader step down.")
     journal_segment_bytes: int = Field(16 * MIB, ge=64 * KIB, description="Size of one journal file.")
-    journal_cache_bytes: int = Field(
-        64 * MIB, ge=MIB, description="Size of the newest journal entries, which are kept in memory."
-    )
+    journal_cache_bytes: int = Field(64 * MIB, ge=MIB, description="Memory for the newest journal entries.")
     journal_keep_entries: int = Field(
         10_000, ge=1, description="Entries that stay in the journal after a flush, for followers that lag."
     )
     flush_entries: int = Field(50_000, ge=1, description="Applied entries after which the store is flushed.")
     journal_bytes_max: int = Field(
-        256 * MIB, ge=MIB, description="Journal size above which the store is flushed and the journal cut."
+        256 * MIB, ge=MIB, description="Journal size above which the store is flushed and the journal truncated."
     )
     store_compression: bool = Field(
         default=False,
-        description="Compress the store's new tables: text takes less disk, and much more processor time.",
+        description="Compress new store tables. This saves disk for text, but costs much more CPU time.",
     )
     store_open_tables_max: int = Field(
-        990, ge=64, le=990, description="Tables of the store, most of 2 MiB, that stay mapped into memory."
+        990, ge=64, le=990, description="Store tables, mostly of 2 MiB, that stay mapped into memory."
     )
     disk_low_bytes: int = Field(
         1024 * MIB,
@@ -144,18 +146,16 @@ class Settings(FromAllSources):
         description="Free disk space below which new messages are refused; at most a quarter of the disk.",
     )
     leader_fallback_ms: int = Field(
-        1000, ge=200, description="A leader without answers from a majority for this time steps down."
+        1000, ge=200, description="A leader that hears from no majority for this long steps down."
     )
-    snapshot_chunk_bytes: int = Field(
-        256 * KIB, ge=4 * KIB, le=4 * MIB, description="Size of the part of a snapshot that one frame carries."
-    )
+    snapshot_chunk_bytes: int = Field(256 * KIB, ge=4 * KIB, le=4 * MIB, description="Snapshot bytes per frame.")
 
     # Connections between nodes.
     frame_bytes_max: int = Field(
         24 * MIB, ge=20 * MIB, description="Largest frame between nodes; a larger one closes the connection."
     )
     outbound_bytes_max: int = Field(
-        64 * MIB, ge=32 * MIB, description="Bytes that wait for one peer; a slower reader is disconnected."
+        64 * MIB, ge=32 * MIB, description="Bytes queued for one peer before it is disconnected."
     )
     handshake_timeout_ms: int = Field(3000, ge=100, description="Time for a connection between nodes to authenticate.")
     connect_timeout_ms: int = Field(
@@ -169,27 +169,29 @@ class Settings(FromAllSources):
     command_bytes_max: int = Field(MIB, ge=4 * KIB, le=4 * MIB, description="Bytes of operations in one log entry.")
     command_operations_max: int = Field(500, ge=1, le=1000, description="Operations in one log entry.")
     outstanding_commands_max: int = Field(8, ge=1, description="Commands of this node that are not applied yet.")
-    outstanding_bytes_max: int = Field(16 * MIB, ge=4 * MIB, le=32 * MIB, description="Bytes of those commands.")
-    waiting_operations_max: int = Field(20_000, ge=1, description="Operations that wait to be sent; then 429.")
-    waiting_bytes_max: int = Field(64 * MIB, ge=MIB, description="Bytes of the operations that wait; then 429.")
-    pull_bytes_max: int = Field(4 * MIB, ge=64 * KIB, description="Message bytes in one answer of consume or peek.")
+    outstanding_bytes_max: int = Field(
+        16 * MIB, ge=4 * MIB, le=32 * MIB, description="Bytes of this node's commands that are not applied yet."
+    )
+    waiting_operations_max: int = Field(20_000, ge=1, description="Operations that wait to be sent (429 beyond it).")
+    waiting_bytes_max: int = Field(64 * MIB, ge=MIB, description="Bytes of the operations that wait (429 beyond it).")
+    pull_bytes_max: int = Field(4 * MIB, ge=64 * KIB, description="Message bytes in one consume or peek response.")
     merge_count_max: int = Field(256, ge=1, le=10_000, description="Messages that share one record batch.")
     merge_bytes_max: int = Field(
         64 * KIB, ge=KIB, le=MIB, description="Bytes of the messages that share one record batch."
     )
-    polls_max: int = Field(10_000, ge=1, description="Consumes and pulls that wait for messages; then 429.")
-    polls_per_topic_max: int = Field(0, ge=0, description="The same for one topic; then 429. 0: no limit.")
-    index_waits_max: int = Field(10_000, ge=1, description="Requests that wait for an index; then 429.")
+    polls_max: int = Field(10_000, ge=1, description="Consumes and pulls that wait for messages (429 beyond it).")
+    polls_per_topic_max: int = Field(
+        0, ge=0, description="Waiting consumes and pulls per topic (429 beyond it). 0 means no limit."
+    )
+    index_waits_max: int = Field(10_000, ge=1, description="Requests that wait for an index (429 beyond it).")
     fresh_wait_ms: int = Field(
-        1000, ge=0, description="Time that an empty answer waits for the leader to confirm that it is current."
+        1000, ge=0, description="How long an empty response waits for the leader to confirm that it is current."
     )
     expiry_allowance_ms: int = Field(
         250, ge=0, description="Time that an operation stays valid after its client's deadline, because clocks differ."
     )
     resend_ms: int = Field(1000, ge=50, description="Commands without progress for this time are sent again.")
-    open_retry_ms: int = Field(
-        500, ge=50, description="A node's session that is not open after this time is proposed again."
-    )
+    open_retry_ms: int = Field(500, ge=50, description="Wait before a node retries opening its session.")
     trim_interval_ms: int = Field(
         20,
         ge=1,
@@ -197,10 +199,10 @@ class Settings(FromAllSources):
         "what has expired.",
     )
     stream_heartbeat_ms: int = Field(
-        10_000, ge=100, le=60_000, description="Longest silence of an event stream; then a comment is sent."
+        10_000, ge=100, le=60_000, description="An event stream that is silent for this long gets a comment."
     )
     no_leader_wait_ms: int = Field(
-        5000, ge=0, description="Time that a write or a linearizable read waits for a leader; then 503."
+        5000, ge=0, description="How long a write or linearizable read waits for a leader before 503."
     )
 
     # Capacity.
@@ -208,52 +210,65 @@ class Settings(FromAllSources):
         RETENTION_DEFAULT_MS,
         ge=0,
         le=316_224_000_000,
-        description="Default `retention` of new topics: the time for which messages are kept; 0: for ever.",
+        description="How long new topics keep messages by default. 0 means forever.",
     )
     topics_max: int = Field(
-        100_000, ge=1, le=100_000, description="Topics, including deleted ones that are not erased yet; then 429."
+        100_000, ge=1, le=100_000, description="Topics, including deleted ones that are not erased yet (429 beyond it)."
     )
-    partitions_per_topic_max: int = Field(256, ge=1, le=256, description="Partitions of one topic; then 400.")
-    consumers_per_topic_max: int = Field(10_000, ge=1, le=10_000, description="Consumers of one topic; then 429.")
+    partitions_per_topic_max: int = Field(256, ge=1, le=256, description="Partitions of one topic (400 beyond it).")
+    consumers_per_topic_max: int = Field(10_000, ge=1, le=10_000, description="Consumers of one topic (429 beyond it).")
     delayed_per_topic_max: int = Field(
-        100_000, ge=1, le=10_000_000, description="Delayed messages of one topic; then 429."
+        100_000, ge=1, le=10_000_000, description="Delayed messages of one topic (429 beyond it)."
     )
-    delayed_max: int = Field(1_000_000, ge=1, le=10_000_000, description="The same of all topics; then 429.")
+    delayed_max: int = Field(
+        1_000_000, ge=1, le=10_000_000, description="Delayed messages of all topics (429 beyond it)."
+    )
     dedupe_per_topic_max: int = Field(
-        8_000_000, ge=1, le=1_000_000_000, description="Remembered keys and producers of one topic; then 429."
+        8_000_000, ge=1, le=1_000_000_000, description="Remembered keys and producers of one topic (429 beyond it)."
     )
     dedupe_max: int = Field(
-        16_000_000, ge=1, le=1_000_000_000, description="The same of all topics, about 2 GB of disk; then 429."
+        16_000_000,
+        ge=1,
+        le=1_000_000_000,
+        description="Remembered keys and producers of all topics, about 2 GB of disk (429 beyond it).",
     )
     held_per_consumer_max: int = Field(
-        50_000, ge=1, le=50_000, description="Messages in flight of one consumer; then 429 for new ones."
+        50_000, ge=1, le=50_000, description="Messages in flight of one consumer (429 beyond it)."
     )
     held_max: int = Field(
-        300_000, ge=1, le=3_000_000, description="The same of all consumers, about 150 MB of memory; then 429."
+        300_000,
+        ge=1,
+        le=3_000_000,
+        description="Messages in flight of all consumers, about 150 MB of memory (429 beyond it).",
     )
     attempts_per_consumer_max: int = Field(
-        30_000, ge=1, le=300_000, description="Remembered attempts of one consumer; then 429 for new ones."
+        30_000, ge=1, le=300_000, description="Remembered attempts of one consumer (429 beyond it)."
     )
     attempts_max: int = Field(
-        100_000, ge=1, le=1_000_000, description="The same of all consumers, about 50 MB of memory; then 429."
+        100_000,
+        ge=1,
+        le=1_000_000,
+        description="Remembered attempts of all consumers, about 50 MB of memory (429 beyond it).",
     )
 
     # Gateway.
-    body_bytes_max: int = Field(MIB, ge=KIB, le=3 * MIB, description="Bytes of a request body; then 413.")
+    body_bytes_max: int = Field(MIB, ge=KIB, le=3 * MIB, description="Bytes of a request body (413 beyond it).")
     batch_bytes_max: int = Field(
-        4 * MIB, ge=KIB, le=16 * MIB, description="Bytes of the body of a batch of messages; then 413."
+        4 * MIB, ge=KIB, le=16 * MIB, description="Bytes of the body of a batch of messages (413 beyond it)."
     )
-    json_depth_max: int = Field(64, ge=8, le=200, description="Levels of nesting in a JSON body; then 400.")
-    request_line_bytes_max: int = Field(8190, ge=1024, description="Bytes of a request line; then 400.")
-    header_bytes_max: int = Field(8190, ge=1024, description="Bytes of one request header; then 400.")
-    request_timeout_ms: int = Field(10_000, ge=100, description="Time for a request, without its waitMs; then 504.")
+    json_depth_max: int = Field(64, ge=8, le=200, description="Levels of nesting in a JSON body (400 beyond it).")
+    request_line_bytes_max: int = Field(8190, ge=1024, description="Bytes of a request line (400 beyond it).")
+    header_bytes_max: int = Field(8190, ge=1024, description="Bytes of one request header (400 beyond it).")
+    request_timeout_ms: int = Field(
+        10_000, ge=100, description="Time allowed for a request, not counting its waitMs, before 504."
+    )
     long_poll_ms_max: int = Field(20_000, ge=0, le=60_000, description="Largest waitMs of a consume.")
     connections_max: int = Field(
-        10_000, ge=1, description="Open client connections; beyond them only probes are answered, others get 503."
+        10_000, ge=1, description="Open client connections. Further ones get 503, except for probes."
     )
-    requests_max: int = Field(10_000, ge=1, description="Requests in progress; then 429. Probes are always answered.")
+    requests_max: int = Field(10_000, ge=1, description="Requests in progress, not counting probes (429 beyond it).")
     publishes_max: int = Field(
-        0, ge=0, description="Publishes in progress, counted once for each KiB; then 429. 0: no limit."
+        0, ge=0, description="Publishes in progress, counted once for each KiB (429 beyond it). 0 means no limit."
     )
     heavy_requests_max: int = Field(
         8,
@@ -262,39 +277,49 @@ class Settings(FromAllSources):
         description="Batches and large reads that one iteration of the event loop works on; others wait.",
     )
     unread_bytes_max: int = Field(
-        256 * MIB, ge=MIB, description="Bytes of answers that clients have not read; then 429 for large reads."
+        256 * MIB,
+        ge=MIB,
+        description="Bytes of responses that clients have not read yet. Beyond it, large reads get 429.",
     )
     keepalive_ms: int = Field(75_000, ge=0, description="Time after which an idle client connection is closed.")
-    token_publishes_per_second: int = Field(0, ge=0, description="Default quota of tokens; 0: none.")
-    token_bytes_per_second: int = Field(0, ge=0, description="Default quota of tokens; 0: none.")
-    token_requests_max: int = Field(0, ge=0, description="Default quota of tokens: `requests`; 0: none.")
-    token_connections_max: int = Field(0, ge=0, description="Open connections of one token; then 429. 0: no limit.")
-    token_stored_bytes_max: int = Field(0, ge=0, description="Default quota of tokens: `storedBytes`; 0: none.")
-    token_remembered_keys_max: int = Field(0, ge=0, description="Default quota of tokens: `rememberedKeys`; 0: none.")
-    token_in_flight_max: int = Field(0, ge=0, description="Default quota of tokens: `inFlight`; 0: none.")
-    token_polls_max: int = Field(0, ge=0, description="Waiting polls of one token; then 429. 0: no limit.")
+    token_publishes_per_second: int = Field(
+        0, ge=0, description="Default `publishesPerSecond` quota of tokens, or 0 for none."
+    )
+    token_bytes_per_second: int = Field(0, ge=0, description="Default `bytesPerSecond` quota of tokens, or 0 for none.")
+    token_requests_max: int = Field(0, ge=0, description="Default `requests` quota of tokens, or 0 for none.")
+    token_connections_max: int = Field(
+        0, ge=0, description="Open connections of one token (429 beyond it). 0 means no limit."
+    )
+    token_stored_bytes_max: int = Field(0, ge=0, description="Default `storedBytes` quota of tokens, or 0 for none.")
+    token_remembered_keys_max: int = Field(
+        0, ge=0, description="Default `rememberedKeys` quota of tokens, or 0 for none."
+    )
+    token_in_flight_max: int = Field(0, ge=0, description="Default `inFlight` quota of tokens, or 0 for none.")
+    token_polls_max: int = Field(0, ge=0, description="Waiting polls of one token (429 beyond it). 0 means no limit.")
 
     # Metrics, logs and traces.
     metrics_topics_max: int = Field(
         500, ge=0, le=100_000, description="Topics with metrics of their own; the others are added up."
     )
-    metrics_consumers_max: int = Field(500, ge=0, le=100_000, description="The same for consumers.")
+    metrics_consumers_max: int = Field(
+        500, ge=0, le=100_000, description="Consumers with metrics of their own; the others are added up."
+    )
     history_series_max: int = Field(
         1000, ge=0, le=100_000, description="Busy topics and consumers that have their own 15 minutes of rates."
     )
     watchers_max: int = Field(64, ge=0, description="Open streams of the overview and of cluster events on a node.")
     slow_request_ms: int = Field(
-        1000, ge=0, description="Requests that take longer are logged with where the time went; 0: none."
+        1000, ge=0, description="Slower requests are logged with their timings. 0 turns this off."
     )
-    refusal_lines_max: int = Field(10, ge=0, description="Refusals of access logged in a second; 0: every one.")
+    refusal_lines_max: int = Field(10, ge=0, description="Refused accesses that are logged per second. 0 logs all.")
     traces_url: UrlField = Field(
         "",
-        description="Where spans are sent (OTLP over HTTP), such as http://collector:4318/v1/traces; unset: nowhere.",
+        description="OTLP/HTTP endpoint for spans, such as http://collector:4318/v1/traces.",
     )
     traces_ratio: float = Field(
-        0.01, ge=0, le=1, description="Share of requests that are traced, of those that name no trace themselves."
+        0.01, ge=0, le=1, description="Share of requests without a trace context that are traced."
     )
-    traces_per_second_max: int = Field(2, ge=1, description="Of that share, a node traces at most this many a second.")
+    traces_per_second_max: int = Field(2, ge=1, description="Most such traces that a node starts per second.")
 
     @model_validator(mode="after")
     def _check_together(self) -> Self:
