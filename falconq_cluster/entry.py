@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import gc
 import importlib
+import io
 import os
 import signal
 import sys
@@ -28,6 +29,8 @@ def main() -> None:
         import_node()
         importlib.import_module("falconq_cluster.cli.serve").main()
     else:
+        if isinstance(sys.stdout, io.TextIOWrapper):
+            sys.stdout.reconfigure(errors="backslashreplace")  # A pipe on Windows can't encode every character.
         importlib.import_module("falconq_cluster.cli.main").app()
 
 

@@ -18,7 +18,7 @@ import typer
 
 from falconq_cluster.cli.connection import Connection, with_connection
 from falconq_cluster.cli.help import App
-from falconq_cluster.cli.nodes import on_stored_data
+from falconq_cluster.cli.node_support import on_stored_data
 from falconq_cluster.cli.options import STANDARD_STREAM, AsJson
 from falconq_cluster.cli.output import EXIT_UNAVAILABLE, EXIT_USAGE, echo, print_json, show, stop
 from falconq_cluster.errors import EXIT_DISK, CorruptionError

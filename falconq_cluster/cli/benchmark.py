@@ -24,9 +24,9 @@ import msgspec
 import typer
 
 from falconq_cluster.cli.connection import Connection, with_connection
+from falconq_cluster.cli.node_support import require_node
 from falconq_cluster.cli.options import AsJson, Yes, duration_option, size_option
 from falconq_cluster.cli.output import EXIT_UNAVAILABLE, EXIT_USAGE, confirm, echo, print_json, stop, warn
-from falconq_cluster.cli.serve import require_node
 from falconq_cluster.cli.tables import table
 from falconq_cluster.cli.targets import Target, addresses, without_passwords
 

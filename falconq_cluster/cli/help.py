@@ -68,9 +68,9 @@ class Group(TyperGroup):
 class App(typer.Typer):
     """A Typer application whose commands have plain help and accept `-h`."""
 
-    def __init__(self, **options: Any) -> None:
+    def __init__(self, *, cls: type[Group] = Group, **options: Any) -> None:
         super().__init__(
-            cls=Group,
+            cls=cls,
             no_args_is_help=True,
             rich_markup_mode=None,
             pretty_exceptions_enable=False,  # Older releases of Typer print local variables, which may hold a token.

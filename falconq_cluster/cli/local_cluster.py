@@ -8,8 +8,8 @@ from typing import Annotated
 import typer
 
 from falconq_cluster.cli.help import App
+from falconq_cluster.cli.node_support import require_node
 from falconq_cluster.cli.output import stop
-from falconq_cluster.cli.serve import require_node
 from falconq_cluster.errors import EXIT_CONFIGURATION
 
 app = App(help="Run a local cluster for development.")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Annotated
+from typing import Annotated, Any, cast
 
 import typer
 
@@ -22,14 +22,29 @@ from falconq_cluster.cli import (
     nodes,
     probes,
     publish,
-    serve,
     tokens,
     top,
     topics,
 )
 from falconq_cluster.cli.connection import PANEL, URL_HELP, ContextName
-from falconq_cluster.cli.help import App
+from falconq_cluster.cli.help import App, Group
 from falconq_cluster.cli.output import echo
+
+
+class Root(Group):
+    """Loads `serve` only when it is used, because importing the settings takes longer than most commands run."""
+
+    def get_command(self, ctx: Any, cmd_name: str) -> Any:
+        if cmd_name != "serve":
+            return super().get_command(ctx, cmd_name)
+        from falconq_cluster.cli.serve import application
+
+        return cast(Group, typer.main.get_command(application())).get_command(ctx, cmd_name)
+
+
+def _serve() -> None:
+    """Run a node."""  # This only holds the place of `serve` in the list of commands.
+
 
 COMMANDS: dict[str, dict[str, App | Callable[..., None]]] = {
     "Messages": {
@@ -55,7 +70,7 @@ COMMANDS: dict[str, dict[str, App | Callable[..., None]]] = {
         "context": contexts.app,
     },
     "Nodes on this machine": {
-        "serve": serve.serve,
+        "serve": _serve,
         "ready": probes.ready,
         "may-stop": probes.may_stop,
         "dev": local_cluster.app,
@@ -64,7 +79,7 @@ COMMANDS: dict[str, dict[str, App | Callable[..., None]]] = {
     },
 }
 
-app = App(name="falconq")
+app = App(name="falconq", cls=Root)
 for panel, commands in COMMANDS.items():
     for name, command in commands.items():
         if isinstance(command, App):

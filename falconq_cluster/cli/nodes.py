@@ -6,8 +6,6 @@ A change to the cluster's members or identity must be confirmed by typing the no
 from __future__ import annotations
 
 import secrets
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated
 
@@ -15,25 +13,15 @@ import typer
 
 from falconq_cluster.cli import verify
 from falconq_cluster.cli.help import App
+from falconq_cluster.cli.node_support import on_stored_data
 from falconq_cluster.cli.output import EXIT_NOTHING, echo, stop
-from falconq_cluster.cli.serve import require_node
-from falconq_cluster.errors import EXIT_CONFIGURATION, ConfigurationError, CorruptionError
+from falconq_cluster.errors import EXIT_CONFIGURATION
 
 app = App(help="Verify, restore or repair the data of a stopped node.")
 app.command()(verify.verify)
 
 DATA_DIR = Path("falconq-data")
 DataDir = Annotated[Path, typer.Option("--data-dir", metavar="DIR", help="Data directory of the stopped node.")]
-
-
-@contextmanager
-def on_stored_data() -> Iterator[None]:
-    """Ends the command with exit code 78 if this machine can't open the data, or the data is unusable."""
-    require_node()
-    try:
-        yield
-    except (ConfigurationError, CorruptionError, OSError) as error:
-        raise stop(str(error), EXIT_CONFIGURATION) from error
 
 
 @app.command()

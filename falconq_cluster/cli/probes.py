@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from falconq_cluster.cli.options import duration_option
 from falconq_cluster.cli.output import echo, stop
-from falconq_cluster.config.probe import ProbeSettings, load_probe_settings
 from falconq_cluster.errors import EXIT_CONFIGURATION, ConfigurationError
+
+if TYPE_CHECKING:
+    from falconq_cluster.config.probe import ProbeSettings
 
 HttpAddress = Annotated[
     str | None, typer.Option(metavar="HOST:PORT", help="Address of the node. Defaults to that of 'falconq serve'.")
@@ -57,6 +59,8 @@ def may_stop(
 
 
 def _local_node(http_address: str | None) -> ProbeSettings:
+    from falconq_cluster.config.probe import load_probe_settings
+
     try:
         return load_probe_settings({"http_address": http_address})
     except ConfigurationError as error:

@@ -17,8 +17,8 @@ import typer
 from pydantic.fields import FieldInfo
 
 from falconq_cluster.cli.help import App
+from falconq_cluster.cli.node_support import require_node
 from falconq_cluster.cli.output import EXIT_USAGE, stop
-from falconq_cluster.config.platform import why_no_node
 from falconq_cluster.config.problems import SECRETS
 from falconq_cluster.config.settings import Settings, load_settings
 from falconq_cluster.config.sources import ENVIRONMENT_PREFIX, unit_of
@@ -26,12 +26,6 @@ from falconq_cluster.errors import EXIT_CONFIGURATION, ConfigurationError
 
 LAST_BASIC_SETTING = "log_format"
 """The settings after this one are limits, which only `--help-all` lists."""
-
-
-def require_node() -> None:
-    """Ends the command if this machine can't run a node or open its data."""
-    if reason := why_no_node():
-        raise stop(reason, EXIT_CONFIGURATION)
 
 
 def _refuse_start(reason: str, *, node: str, code: int = EXIT_CONFIGURATION) -> typer.Exit:
@@ -53,10 +47,16 @@ def _is_read_by_programs(log_format: object = None) -> bool:
     return chosen == "json" or (chosen == "auto" and not sys.stderr.isatty())
 
 
-def main() -> None:
-    """Runs `falconq serve …`; an unknown flag is reported like other start errors."""
+def application() -> App:
+    """Returns a `falconq` command that has only `serve`."""
     app = App(name="falconq", callback=lambda: None, add_completion=False)
     app.command()(serve)
+    return app
+
+
+def main() -> None:
+    """Runs `falconq serve …`. An unknown flag is reported like other start errors."""
+    app = application()
     if not _is_read_by_programs():
         app()
     usage_error = typer.BadParameter.__mro__[1]

@@ -17,7 +17,9 @@ from falconq_cluster.cli.output import as_text, echo
 from falconq_cluster.text import printable
 
 GAP = "  "
-WIDTH_MIN = 12
+KEPT_CHARS = 5
+"""A shortened value keeps its end, which often tells names apart, as in `orders.dead`."""
+WIDTH_MIN = 14
 """A column is not shortened below this width. If the row still doesn't fit, the terminal wraps it."""
 
 
@@ -44,7 +46,10 @@ def layout(
 
 
 def _fit(cell: str, width: int) -> str:
-    return set_cell_size(cell, width) if cell_len(cell) <= width else set_cell_size(cell, width - 1) + "…"
+    if cell_len(cell) <= width:
+        return set_cell_size(cell, width)
+    end = "…" + cell[-KEPT_CHARS:]
+    return set_cell_size(cell, width - cell_len(end)) + end
 
 
 def table(columns: Sequence[str], rows: Iterable[Sequence[object]], *, shorten: Collection[str] = ()) -> None:

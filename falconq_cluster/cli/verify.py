@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from falconq_cluster.cli.node_support import require_node
 from falconq_cluster.cli.options import AsJson
 from falconq_cluster.cli.output import counted, echo, print_json, stop
-from falconq_cluster.cli.serve import require_node
 from falconq_cluster.errors import EXIT_CONFIGURATION, EXIT_DISK, ConfigurationError
 
 if TYPE_CHECKING:

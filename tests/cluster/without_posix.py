@@ -19,6 +19,7 @@ import celery.app.amqp
 import dramatiq
 import kombu.transport.virtual
 import taskiq
+from taskiq.utils import maybe_awaitable
 from typer.testing import CliRunner
 
 MODULES = "plyvel plyvel_next uvloop fcntl resource termios tty pwd grp"
@@ -106,7 +107,7 @@ async def use_taskiq(url):
     listening = broker.listen()
     message = await anext(listening)
     assert message.data == b"{}"
-    await message.ack()
+    await maybe_awaitable(message.ack())
     await listening.aclose()
     await broker.shutdown()
 

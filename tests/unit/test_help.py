@@ -14,7 +14,8 @@ ROOT = typer.main.get_command(app)
 
 
 def commands(group=ROOT, path=()):
-    for name, command in group.commands.items():
+    for name in group.commands:
+        command = group.get_command(None, name)
         if hasattr(command, "commands"):
             yield from commands(command, (*path, name))
         else:
@@ -37,7 +38,7 @@ def test_help_has_plain_placeholders_and_examples_that_parse(name, command, tmp_
         while hasattr(group, "commands"):
             words = words[1:]
             group = group.get_command(None, words[0])
-        assert group is command
+        assert group.help == command.help
         command.make_context(name, words[1:])
 
 
@@ -61,5 +62,8 @@ def test_a_table_is_cut_only_to_fit_a_terminal_and_only_in_the_marked_columns():
     rows = [("名" * 40, 1234567, "2026-01-31T12:00:00.000Z")]
     columns = ("name", "count", "time")
     assert layout(columns, rows, width=None, shorten=["name"])[1] == f"{'名' * 40}  1234567  2026-01-31T12:00:00.000Z"
-    assert layout(columns, rows, width=50, shorten=["name"])[1] == f"{'名' * 7}…  1234567  2026-01-31T12:00:00.000Z"
-    assert layout(columns, rows, width=10, shorten=["name"])[1].endswith("…  1234567  2026-01-31T12:00:00.000Z")
+    assert (
+        layout(columns, rows, width=50, shorten=["name"])[1]
+        == f"{'名' * 2}…{'名' * 5}  1234567  2026-01-31T12:00:00.000Z"
+    )
+    assert layout(columns, rows, width=10, shorten=["name"])[1].endswith("名  1234567  2026-01-31T12:00:00.000Z")

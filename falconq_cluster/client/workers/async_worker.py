@@ -25,6 +25,7 @@ from falconq_cluster.client.errors import ProblemError, UnknownOutcome
 from falconq_cluster.client.tracing import in_trace_of_message
 from falconq_cluster.client.workers.handler_threads import HandlerThreads
 from falconq_cluster.client.workers.outcomes import Outcomes, RejectMessage, RetryLater
+from falconq_cluster.client.workers.signals import handle_signals
 
 T = TypeVar("T")
 Handler = TypeVar("Handler", bound=Callable[[Message], Any])
@@ -108,12 +109,9 @@ class AsyncWorker:
         """Works until `stop`, or one of these signals. Raises: ProblemError that no repeat helps against."""
         handle, is_async = chained(self._handler, self._middleware)
         handle = in_trace_of_message(handle, self._topic, self._consumer, is_async=is_async)
-        loop = asyncio.get_running_loop()
         if not is_async:
             self._threads = HandlerThreads(handle, count=self._options.concurrency, on_ended=self._ended)
-        handled = tuple(signals)
-        for number in handled:
-            loop.add_signal_handler(number, self.stop)
+        signal_handlers = handle_signals(signals, self.stop)
         helpers = [asyncio.create_task(self._settle()), asyncio.create_task(self._extend())]
         helpers[0].add_done_callback(lambda _: self._has_moved.set())
         ends: list[BaseException | None] = []
@@ -124,8 +122,7 @@ class AsyncWorker:
             for helper in helpers:
                 helper.cancel()
             ends += await asyncio.gather(*helpers, return_exceptions=True)
-            for number in handled:
-                loop.remove_signal_handler(number)
+            signal_handlers.close()
             if self._threads is not None:
                 self._threads.close()
         for end in ends:

@@ -1,0 +1,26 @@
+"""Guards for the commands that run a node or open its data, which only Linux can do."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from falconq_cluster.cli.output import stop
+from falconq_cluster.config.platform import why_no_node
+from falconq_cluster.errors import EXIT_CONFIGURATION, ConfigurationError, CorruptionError
+
+
+def require_node() -> None:
+    """Ends the command if this machine can't run a node or open its data."""
+    if reason := why_no_node():
+        raise stop(reason, EXIT_CONFIGURATION)
+
+
+@contextmanager
+def on_stored_data() -> Iterator[None]:
+    """Ends the command with exit code 78 if this machine can't open the data, or the data is unusable."""
+    require_node()
+    try:
+        yield
+    except (ConfigurationError, CorruptionError, OSError) as error:
+        raise stop(str(error), EXIT_CONFIGURATION) from error
