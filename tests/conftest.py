@@ -1,37 +1,34 @@
-"""Which tests run beside each other, and what each folder of them took.
+"""How tests are spread over workers, and what each folder of them took.
 
-Rules:
-- Tests with real processes begin first, in two groups. In each they run one after another: many wait for probes, graces
-  and leases most of the time, so two groups fill each other's gaps.
-- Each run of the simulation may go to any worker; a file of unit tests stays together. All of them yield to the others.
+A file's tests stay on one worker, so that they can share a cluster. Files with real processes run beside each other,
+because they mostly wait. The longest go first.
 """
 
 from __future__ import annotations
 
 import gc
 import os
+import sys
 from collections import Counter, defaultdict
 from pathlib import Path
 
 import pytest
 
-# Tests start more than a thousand nodes and commands: without bytecode each of them compiles the same sources again.
+# Without bytecode, each worker, node and command would compile the same sources again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+sys.dont_write_bytecode = False
 
 ROOT = Path(__file__).parent
-LANES = {
-    **dict.fromkeys(("cluster", "chaos"), "clusters"),
-    **dict.fromkeys(("deploy", "e2e", "fuzz", "clients"), "others"),
-}
-"""Folder with real processes -> the group of tests that one worker runs. `chaos` loads the machine most: it comes last,
-when the other group is over."""
-FOLDERS = (*LANES, "sim", "unit")
-"""In the order in which workers begin them: the longest first, and what is short fills the end."""
+WHOLE_FOLDERS = ("deploy", "e2e", "chaos")
+"""The tests of each of these share an image, a browser or network namespaces, so one worker runs them all."""
+COMPUTING = ("sim", "unit")
+FIRST = ("deploy", "e2e", "chaos", "clients", "fuzz", "cluster", "sim", "unit")
+"""The beginnings of paths, in the order in which workers take them."""
 NICE = 10
 
 
-def _folder(item: pytest.Item) -> str:
-    return item.path.relative_to(ROOT).parts[0]
+def _path(item: pytest.Item) -> str:
+    return item.path.relative_to(ROOT).as_posix()
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -39,14 +36,13 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     """Groups and orders the tests for `-n`; without it they run as they were collected."""
     if not hasattr(config, "workerinput"):
         return
-    count = Counter(item.path for item in items if _folder(item) == "unit")
-    items.sort(key=lambda item: (FOLDERS.index(_folder(item)), -count[item.path]))
+    count = Counter(item.path for item in items)
+    rank = {item.path: [_path(item).startswith(start) for start in FIRST].index(True) for item in items}
+    items.sort(key=lambda item: (rank[item.path], -count[item.path]))
     for item in items:
-        folder = _folder(item)
-        if folder in LANES:
-            item.add_marker(pytest.mark.xdist_group(LANES[folder]))
-        elif folder == "unit":
-            item.add_marker(pytest.mark.xdist_group(item.path.relative_to(ROOT).as_posix()))
+        folder = _path(item).partition("/")[0]
+        if folder != "sim":
+            item.add_marker(pytest.mark.xdist_group(folder if folder in WHOLE_FOLDERS else _path(item)))
 
 
 def pytest_collection_finish() -> None:
@@ -57,13 +53,13 @@ def pytest_collection_finish() -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """What only computes takes what others leave: an election must not wait for a processor."""
-    if hasattr(item.config, "workerinput") and _folder(item) not in LANES and os.nice(0) < NICE:
+    """Tests that only compute yield to the others, because an election must not wait for a processor."""
+    if hasattr(item.config, "workerinput") and _path(item).startswith(COMPUTING) and os.nice(0) < NICE:
         os.nice(NICE - os.nice(0))
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Seconds of all tests of a folder, with their fixtures, the longest first."""
+    """Shows the seconds of all tests of a folder, with their fixtures, the longest first."""
     seconds: defaultdict[str, float] = defaultdict(float)
     for reports in terminalreporter.stats.values():
         for report in reports:

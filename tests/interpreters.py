@@ -29,7 +29,7 @@ TESTS = (
     "tests/unit/gateway/test_leases.py",
     "tests/unit/client",
     "tests/unit/celery",
-    "tests/cluster/test_recipes.py::test_the_first_ten_minutes_are_as_they_are_shown",
+    "tests/cluster/test_readme.py::test_a_local_cluster_serves_and_ends_with_ctrl_c",
     "tests/cluster/test_client_one_node.py::test_the_plain_client_produces_works_follows_and_reads",
 )
 

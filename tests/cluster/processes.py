@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from falconq_cluster.raft.replica import POINTER
+from tests.cluster.fork_server import SERVE, ForkedNode
 
 SECRET = "not-a-secret-outside-of-these-tests"
 STOP_SECONDS = 60.0
@@ -122,11 +123,15 @@ class Node:
         if self.preload is not None:
             full |= {"LD_PRELOAD": str(self.preload), "SYNC_SHIM_HANG": str(self.hang_file)}
         full |= environment
-        dies_with_us = [shutil.which("setpriv") or "setpriv", "--pdeathsig", "KILL"]
+        command = self.command()
         with self.log.open("ab") as log:
-            self.process = subprocess.Popen(
-                [*dies_with_us, *self.command()], env=full, stdin=subprocess.DEVNULL, stdout=log, stderr=log
-            )
+            if command[: len(SERVE)] == SERVE and self.preload is None and not environment:
+                self.process = ForkedNode(self.name, command, full, self.log)
+            else:
+                dies_with_us = [shutil.which("setpriv") or "setpriv", "--pdeathsig", "KILL"]
+                self.process = subprocess.Popen(
+                    [*dies_with_us, *command], env=full, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+                )
         self.is_paused = False
 
     def send(self, number: signal.Signals) -> None:

@@ -152,7 +152,12 @@ def tree_of(path: Path) -> ast.Module:
     return ast.parse(path.read_text(), str(path))
 
 
-def imports_of(path: Path) -> Iterator[str]:
+@cache
+def imports_of(path: Path) -> tuple[str, ...]:
+    return tuple(_imports_of(path))
+
+
+def _imports_of(path: Path) -> Iterator[str]:
     """Full names of the modules that a file imports."""
     for node in ast.walk(tree_of(path)):
         if isinstance(node, ast.Import):
@@ -174,7 +179,16 @@ def imported_modules(path: Path) -> Iterator[str]:
 SOURCES = sorted((ROOT / PACKAGE).rglob("*.py"))
 MODULES = [path for path in SOURCES if path != ROOT / PACKAGE / "__init__.py"]
 TESTS = sorted((ROOT / "tests").rglob("*.py"))
-by_part = pytest.mark.parametrize("path", MODULES, ids=part_of)
+
+
+def by_part(check):
+    """Turns a check of one module into one test of all modules."""
+
+    def test():
+        for path in MODULES:
+            check(path)
+
+    return test
 
 
 def tracked_files() -> list[Path]:
@@ -214,8 +228,10 @@ def test_each_library_has_its_place(path: Path) -> None:
         assert places is None or is_within(part, places), f"{part} imports {name}; only {places} may"
 
 
-@pytest.mark.parametrize("path", [path for path in MODULES if part_of(path).startswith("machine/")], ids=part_of)
+@by_part
 def test_the_machine_is_pure(path: Path) -> None:
+    if not part_of(path).startswith("machine/"):
+        return
     for name in imports_of(path):
         assert name.split(".")[0] in MACHINE_MAY_IMPORT, f"{path.name} imports {name}"
     for node in ast.walk(tree_of(path)):
@@ -229,13 +245,13 @@ def test_below_the_gateway_only_what_faces_the_loop_knows_asyncio(path: Path) ->
     part = part_of(path)
     if part.split("/", 1)[0] not in CALLBACK_LAYERS or is_within(part, MAY_AWAIT):
         return
-    assert "asyncio" not in {name.split(".")[0] for name in imports_of(path)}
+    assert "asyncio" not in {name.split(".")[0] for name in imports_of(path)}, path
 
 
 @by_part
 def test_only_the_clock_reads_a_clock(path: Path) -> None:
     if not is_within(part_of(path), CLOCK_READERS):
-        assert "time" not in {name.split(".")[0] for name in imports_of(path)}
+        assert "time" not in {name.split(".")[0] for name in imports_of(path)}, path
 
 
 @by_part
@@ -244,7 +260,7 @@ def test_no_module_keeps_state_that_changes(path: Path) -> None:
         value = node.value if isinstance(node, ast.Assign | ast.AnnAssign) else None
         is_mutable = isinstance(value, ast.List | ast.Set | ast.ListComp | ast.SetComp)
         assert not is_mutable, f"{path.name}:{node.lineno} is a list or set; use a tuple or frozenset"
-        assert not isinstance(node, ast.Global)
+        assert not isinstance(node, ast.Global), path
 
 
 def test_metrics_are_named_by_one_pattern() -> None:

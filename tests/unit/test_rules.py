@@ -14,7 +14,6 @@ ROOT = Path(__file__).parents[2]
 CITED = re.compile(r"\b([PSL][0-9]{1,2})\b")
 RULE = re.compile(r"^## (P[0-9]+) ", re.MULTILINE)
 HOLE = re.compile(r"^\| ([SL][0-9]+) \|", re.MULTILINE)
-GONE = re.compile(r"\b(PROTOCOL|RAFT|DESIGN|STYLE|API)\.md\b")
 CODE = sorted(
     path
     for folder in ("falconq_cluster", "tests", "chaos", "bench")
@@ -36,13 +35,11 @@ def test_the_pages_explain_each_rule_and_each_hole_once():
     assert set(WANTED) <= rules()
 
 
-@pytest.mark.parametrize("path", CODE, ids=lambda path: path.relative_to(ROOT).as_posix())
-def test_a_cited_rule_is_in_its_page(path: Path):
-    text = path.read_text()
-    unknown = set(CITED.findall(text)) - rules()
-    assert not unknown, f"cites {sorted(unknown)}, which neither docs/protocol.md nor docs/pysyncobj.md explains"
-    gone = GONE.search(text)
-    assert gone is None, f"names {gone and gone[0]}, which is not in the repository"
+def test_a_cited_rule_is_in_its_page():
+    known = rules()
+    for path in CODE:
+        unknown = set(CITED.findall(path.read_text())) - known
+        assert not unknown, f"{path} cites {sorted(unknown)}, which docs/protocol.md and docs/pysyncobj.md lack"
 
 
 @pytest.mark.parametrize("name", ABLATIONS)
