@@ -130,6 +130,8 @@ class Topic(Answer, frozen=True):
     stored_count: int = 0
     """The number of stored messages, delivered or not."""
     stored_bytes: int = 0
+    delayed_count: int = 0
+    """Messages that are not due yet. `stored_count` leaves them out."""
 
 
 class Consumer(Answer, frozen=True):

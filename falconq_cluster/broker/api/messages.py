@@ -365,6 +365,7 @@ class TopicInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     retained_count: int = 0
     retained_bytes: int = 0
     """Both are totals over all levels and partitions."""
+    delayed_count: int = 0
     quotas: Quotas = NO_QUOTAS
 
 

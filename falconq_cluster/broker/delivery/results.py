@@ -197,6 +197,7 @@ def topic_info(topic: TopicView, index: int) -> TopicInfo:
         dead_letter_count=topic.dead_letter_count,
         retained_count=topic.retained_count,
         retained_bytes=topic.retained_bytes,
+        delayed_count=topic.delayed_count,
         quotas=topic.quotas,
     )
 
@@ -214,6 +215,7 @@ def topic_set(result: TopicSet, index: int) -> TopicInfo:
         dead_letter_count=result.dead_letter_count,
         retained_count=result.retained_count,
         retained_bytes=result.retained_bytes,
+        delayed_count=result.delayed_count,
         quotas=result.quotas,
     )
 

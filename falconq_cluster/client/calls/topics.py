@@ -70,4 +70,5 @@ def _topic(shown: dict[str, Any]) -> Topic:
         dead_letter_count=shown.get("deadLetters", 0),
         stored_count=stored.get("messages", 0),
         stored_bytes=stored.get("bytes", 0),
+        delayed_count=stored.get("delayed", 0),
     )

@@ -140,7 +140,7 @@ def shown_topic(topic: TopicInfo) -> TopicAnswer:
         **shown_settings(topic),
         created_at=rfc3339(topic.created_ms),
         version=topic_version(topic),
-        stored=StoredAnswer(topic.retained_count, topic.retained_bytes),
+        stored=StoredAnswer(topic.retained_count, topic.retained_bytes, topic.delayed_count),
         dead_letter_count=topic.dead_letter_count,
         is_dead_letters=topic.is_dead_letters,
     )

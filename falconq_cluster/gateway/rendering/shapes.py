@@ -147,6 +147,7 @@ class StoredAnswer(msgspec.Struct, frozen=True):
 
     messages: Annotated[int, describe("Number of messages.")]
     bytes: Annotated[int, describe("Their size, in bytes.")]
+    delayed: Annotated[int, describe("Number of delayed messages, which `messages` and `bytes` leave out.")]
 
 
 class TopicAnswer(NamedSettings, frozen=True):  # type: ignore[misc,call-arg]  # mypy can't see a generated base class.

@@ -80,6 +80,7 @@ class TopicSet(msgspec.Struct, frozen=True, tag=True):
     retained_bytes: int = 0
     """Both are totals over all levels and partitions."""
     quotas: Quotas = NO_QUOTAS
+    delayed_count: int = 0
 
 
 class RetentionScan(msgspec.Struct, frozen=True, array_like=True, gc=False):

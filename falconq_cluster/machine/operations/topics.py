@@ -364,6 +364,7 @@ def _answer(tx: Transaction, topic: TopicState, *, is_new: bool) -> TopicSet:
         retained_count=topic.retained_count,
         retained_bytes=topic.retained_bytes,
         quotas=topic.quotas,
+        delayed_count=topic.delayed_count,
     )
 
 

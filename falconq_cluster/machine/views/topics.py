@@ -42,6 +42,7 @@ class TopicView(msgspec.Struct, frozen=True, gc=False):
     retained_count: int
     retained_bytes: int
     """Both are totals over all levels and partitions."""
+    delayed_count: int
     quotas: Quotas
 
 
@@ -222,6 +223,7 @@ class Views(StoredMessages):
             count,
             topic.retained_count,
             topic.retained_bytes,
+            topic.delayed_count,
             topic.quotas,
         )
 

@@ -32,7 +32,7 @@ SHOWN = {
     "quotas": {},
     "createdAt": "2026-01-01T00:00:00.123Z",
     "version": ETAG.strip('"'),
-    "stored": {"messages": 0, "bytes": 0},
+    "stored": {"messages": 0, "bytes": 0, "delayed": 0},
     "deadLetters": 0,
     "holdsDeadLetters": False,
 }
