@@ -1,7 +1,6 @@
-"""The Celery broker: importing this makes `falconq://` known to kombu, and so to Celery; see docs/celery.md.
+"""The Celery transport. Importing this package registers `falconq://` with kombu; see docs/celery.md.
 
-Rules:
-- Kombu imports it while it loads itself, in every Celery program, so it imports nothing but kombu's table of names.
+Kombu imports it in every Celery program while kombu itself is loading, so it imports nothing but the table of aliases.
 """
 
 from kombu.transport import TRANSPORT_ALIASES
@@ -9,5 +8,5 @@ from kombu.transport import TRANSPORT_ALIASES
 TRANSPORT_ALIASES.update(dict.fromkeys(("falconq", "falconqs"), "falconq_cluster.celery.transport:Transport"))
 
 NO_SERIALIZER = (None, None, "application/x-falconq")
-"""Kombu has entry points for serializers and none for transports. This one, without encoder and decoder, is named in
-pyproject.toml only so that kombu imports this module."""
+"""Kombu has entry points for serializers but none for transports. pyproject.toml names this empty serializer only to
+make kombu import this module."""

@@ -1,99 +1,115 @@
-"""Channels: queues, exchanges and messages of AMQP, as topics and consumers.
+"""The kombu channel, which maps AMQP's queues, exchanges and messages to topics and consumers.
 
-Rules:
-- A lasting queue is a topic of its own, whose workers share one consumer.
-- Any other queue that is bound to an exchange is a consumer of the exchange's topic, and takes what its binding
-  matches. So broadcasts and replies need no state that processes share.
-- The delivery tag of a message is its lease.
+- A durable queue is a topic of its own, whose workers share one consumer.
+- Any other queue that is bound to an exchange is a consumer of the exchange's topic, and keeps the messages that its
+  binding matches. Broadcasts and replies therefore need no state that processes share.
+- The delivery tag of a message is its lease id.
 """
 
 from __future__ import annotations
 
-import re
+import json
 from base64 import b64decode
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from queue import Empty
 from typing import Any
 
-from kombu.exceptions import ChannelError
+from kombu.exceptions import ChannelError, OperationalError
 from kombu.transport import virtual
+from kombu.utils import json as kombu_json
 
-from falconq_cluster.celery.session import Session
-from falconq_cluster.client import Message
-from falconq_cluster.client.errors import ConsumerNotFound, Forbidden, TopicNotFound
-from falconq_cluster.client.workers.outcomes import RejectMessage, RetryLater
-from falconq_cluster.tasks.leases import Place, Released
-from falconq_cluster.tasks.queues import PRIORITIES, QUEUE_SETTINGS
+from falconq_cluster.celery.names import CONSUMER, name_of
+from falconq_cluster.celery.session import ConnectionLost, Session
+from falconq_cluster.client import Message, ProblemError
+from falconq_cluster.client.errors import ConsumerNotFound, Forbidden, TopicNotFound, UnknownPriority
+from falconq_cluster.client.workers.leases import Source
+from falconq_cluster.client.workers.outcomes import RejectMessage, Released, RetryLater
+from falconq_cluster.tasks.queues import (
+    PRIORITIES,
+    QUEUE_SETTINGS,
+    count_unfinished,
+    ensure_queue,
+    keep_consumer,
+    purge_queue,
+)
 
-CONSUMER = "celery"
-"""The consumer of each queue's own topic."""
 EXCHANGE_SETTINGS = {"retention": {"ms": 600_000}, "consumerStart": "latest"}
-"""Broadcasts and replies are for those who listen."""
+"""Broadcasts and replies are only for the queues that are already listening."""
 SUBSCRIPTION = {"start": "latest", "expireAfterMs": 600_000}
 MAILBOX = ".pidbox"
-"""How kombu ends the names of exchanges for remote control."""
+"""The names of kombu's exchanges for remote control end with this."""
 DELAY_MS_MAX = 31_536_000_000
-"""A year, the most that nodes take; a worker keeps a task whose time has not come then."""
-NOT_IN_NAMES = re.compile(r"[^A-Za-z0-9._-]")
-
-
-def name_of(queue: str) -> str:
-    """A name for nodes: what they don't take becomes `_`."""
-    name = NOT_IN_NAMES.sub("_", queue)[:200]
-    return name if name[:1].isalnum() or name[:1] == "_" else f"_{name[:199]}"
-
-
-def topic_of(exchange: str) -> str:
-    """The topic for those who listen to an exchange; never that of a queue with the same name."""
-    return name_of(f"{exchange}.exchange")
+"""A year is the longest delay of the cluster. After that, a worker holds the task until it is due."""
 
 
 class QoS(virtual.QoS):
-    """What a channel holds, and what becomes of it."""
+    """Tracks the messages that a channel holds, and settles them."""
 
     def ack(self, delivery_tag: str) -> None:
-        super().ack(delivery_tag)  # First, so that a receiver that waits for room finds it.
-        self.channel.session.leases.done(delivery_tag)
+        self.settle(delivery_tag, None)
 
     def reject(self, delivery_tag: str, requeue: bool = False) -> None:  # noqa: FBT001, FBT002 (kombu)
-        """A requeued message is back at once; from the second time on it waits as the topic's `retry` says."""
+        """A requeued message is redelivered at once the first time, and then as the topic's `retry` says."""
         error: Exception = RejectMessage("a worker rejected it")
         if requeue:
             message = self._delivered.get(delivery_tag)
             is_first = message is not None and not message.delivery_info["redelivered"]
             error = RetryLater(0) if is_first else Exception("requeued")
+        self.settle(delivery_tag, error)
+
+    def settle(self, delivery_tag: str, error: BaseException | None) -> None:
+        session = self.channel.session
+        # The outcome comes first, so that the pull which finds room can carry it.
+        session.leases.finish(delivery_tag, error)
         super().ack(delivery_tag)
-        self.channel.session.leases.done(delivery_tag, error)
+        session.has_room.set()
 
 
 class TopicChannel(virtual.Channel):
-    """One channel; its queues are declared for the whole connection."""
+    """A channel. The queues that it declares are known to the whole connection."""
 
     QoS = QoS
+    connection: Any
     supports_fanout = True
 
     def __init__(self, connection: Any, **kwargs: Any) -> None:
         """`connection` is a `transport.Transport`."""
-        # Messages are acknowledged even when their channel is closed, and has no connection any more.
+        # Messages are acknowledged even after their channel is closed and has no connection.
         self.session: Session = connection.session
+        self.is_stopping = False
         super().__init__(connection, **kwargs)
+
+    @property
+    def state(self) -> Any:
+        """Kombu keeps using a channel after it has reconnected during a declaration. This error makes it start over."""
+        if self.connection is None:
+            raise ConnectionLost("the channel's connection was closed")
+        return self.connection.state
+
+    def detach(self) -> None:
+        """Separates the channel from a connection that was lost, without sending a request."""
+        self._consumers.clear()
+        self.connection = None
 
     # Queues and exchanges.
 
     def _new_queue(self, queue: str, **options: Any) -> None:
+        session = self.session
         if options.get("exclusive"):
-            self.session.exclusive.add(queue)
-        elif options.get("durable", True) and not options.get("auto_delete"):
-            self.session.lasting.add(queue)
-            if self._ensure_topic(name_of(queue), QUEUE_SETTINGS):
-                # One that a pull creates is forgotten after a week without workers.
-                self.session.client.put_consumer(name_of(queue), CONSUMER)
+            session.exclusive.add(queue)
+        if options.get("exclusive") or options.get("auto_delete") or not options.get("durable", True):
+            session.temporary.add(queue)
+        elif queue not in session.durable:
+            self._ensure_queue(session.names.topic_of(queue), session.names.settings_for(queue, QUEUE_SETTINGS))
+            session.names.warn_of_stranded_tasks(queue)
+            session.durable.add(queue)
 
     def _has_queue(self, queue: str, **_options: Any) -> bool:
         try:
-            self.session.client.topic(self.place_of(queue).topic)
+            self.session.client.topic(self.source_of(queue).topic)
         except TopicNotFound:
             return False
         return True
@@ -101,121 +117,145 @@ class TopicChannel(virtual.Channel):
     def queue_bind(
         self, queue: str, exchange: str | None = None, routing_key: str = "", arguments: Any = None, **options: Any
     ) -> None:
-        """Subscribes the queue to the exchange, unless it is a topic of its own."""
+        """Subscribes the queue to the exchange, unless the queue has a topic of its own."""
         is_fanout = bool(exchange) and self.typeof(exchange).type == "fanout"
-        if exchange and (is_fanout or queue not in self.session.lasting):
+        if exchange and (is_fanout or queue not in self.session.durable):
             self._subscribe(queue, exchange)
         super().queue_bind(queue, exchange, routing_key, arguments, **options)
 
     def _subscribe(self, queue: str, exchange: str) -> None:
-        """From now on the queue gets what is published to the exchange; a repeat misses nothing."""
-        place = Place(topic_of(exchange), name_of(queue))
-        if self.session.subscriptions.get(queue) == place:
+        """Makes the queue receive what is published to the exchange. Subscribing again misses no message."""
+        source = Source(self._exchange_topic(exchange), name_of(queue))
+        if self.session.subscriptions.get(queue) == source:
             return
-        self._ensure_topic(place.topic, EXCHANGE_SETTINGS)
-        self.session.client.put_consumer(*place, SUBSCRIPTION)
+        self.session.client.put_consumer(*source, SUBSCRIPTION)
         if queue in self.session.exclusive or exchange.endswith(MAILBOX):
-            # A process that died may have left a queue of this name, with orders that nobody gives any more.
-            self.session.client.seek(*place, "latest")
-        self.session.subscriptions[queue] = place
+            # A dead process may have left a queue of this name, with commands that are out of date.
+            self.session.client.seek(*source, "latest")
+        self.session.subscriptions[queue] = source
 
     def _queue_bind(self, *_binding: Any) -> None:
-        """The nodes know already."""
+        """`queue_bind` has already told the cluster."""
 
-    def _ensure_topic(self, topic: str, settings: Mapping[str, Any]) -> bool:
-        """Whether the topic was missing, and is created now; one that exists keeps its settings."""
-        if topic in self.session.levels:
-            return False
-        is_new = False
-        try:
-            found = self.session.client.topic(topic)
-        except TopicNotFound:
-            found, is_new = self.session.client.put_topic(topic, settings), True
-        self.session.levels[topic] = len(found.settings["levels"])
-        return is_new
+    def _ensure_queue(self, topic: str, settings: Mapping[str, Any] = QUEUE_SETTINGS) -> None:
+        """Looks up the levels of a queue's own topic, which is created if it is missing."""
+        if topic not in self.session.levels:
+            found = ensure_queue(self.session.client, Source(topic, CONSUMER), settings)
+            self.session.levels[topic] = len(found.settings["levels"])
 
-    def place_of(self, queue: str) -> Place:
-        return self.session.subscriptions.get(queue) or Place(name_of(queue), CONSUMER)
+    def _exchange_topic(self, exchange: str) -> str:
+        """Returns the topic of an exchange, which is created if it is missing. A queue of that name has another one."""
+        session, name = self.session, f"{exchange}.exchange"
+        topic = session.names.topic_of(name)
+        if topic not in session.levels:
+            try:
+                found = session.client.topic(topic)
+            except TopicNotFound:
+                found = session.client.put_topic(topic, session.names.settings_for(name, EXCHANGE_SETTINGS))
+            session.levels[topic] = len(found.settings["levels"])
+        return topic
+
+    def source_of(self, queue: str) -> Source:
+        return self.session.subscriptions.get(queue) or Source(self.session.names.topic_of(queue), CONSUMER)
 
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> None:  # noqa: FBT001, FBT002 (kombu)
-        """Deletes the queue with its messages; whether others use it is not known, so `if_unused` keeps it."""
-        place = self.place_of(queue)
+        """Deletes the queue with its messages. `if_unused` always keeps it, because its other users are unknown."""
+        source = self.source_of(queue)
         if queue in self.session.subscriptions:
-            self.session.client.delete_consumer(*place)
-        elif not if_unused and not (if_empty and self._size(queue)):
-            self.session.client.delete_topic(place.topic)
-            self.session.levels.pop(place.topic, None)
+            self.session.client.delete_consumer(*source)
+        elif not if_unused and not (if_empty and count_unfinished(self.session.client, source, with_leased=True)):
+            self.session.client.delete_topic(source.topic)
+            self.session.levels.pop(source.topic, None)
         else:
             return
         self.session.subscriptions.pop(queue, None)
-        self.session.lasting.discard(queue)
+        self.session.durable.discard(queue)
+        self.session.temporary.discard(queue)
         self.session.exclusive.discard(queue)
+        self.session.permanent.discard(source)
         for binding in list(self.state.queue_bindings(queue)):
             self.queue_unbind(queue, binding.exchange, binding.routing_key, binding.arguments)
 
     def _size(self, queue: str) -> int:
-        """Messages that wait; not those that are held by workers, and not delayed ones."""
-        place = self.place_of(queue)
+        """Returns the number of waiting messages, without leased and delayed ones."""
+        source = self.source_of(queue)
         try:
-            consumer = self.session.client.consumer(*place)
+            consumer = self.session.client.consumer(*source)
         except ConsumerNotFound:
-            return self.session.client.topic(place.topic).stored_count
+            return self.session.client.topic(source.topic).stored_count
         except (TopicNotFound, Forbidden):
-            return 0  # A publisher need not be allowed to consume, and declares queues as well.
+            return 0  # A publisher declares queues too, and may lack the role `consume`.
         return consumer.lag_count + consumer.returned
 
     def _purge(self, queue: str) -> int:
-        place = self.place_of(queue)
-        count = self._size(queue)  # What nodes drop may also be done, and not removed yet.
-        if queue in self.session.subscriptions:
-            self.session.client.seek(*place, "latest")
-        elif count:
-            self.session.client.purge_topic(place.topic)
-        return count
+        """Returns the number of waiting and delayed messages. The cluster's own count includes acknowledged ones."""
+        client, source = self.session.client, self.source_of(queue)
+        try:
+            if queue in self.session.subscriptions:
+                count = self._size(queue)
+                client.seek(*source, "latest")
+                return count
+            count = 0
+            with suppress(Forbidden):  # Counting needs the role `consume`, and purging does not.
+                count = count_unfinished(client, source, with_leased=False)
+            purge_queue(client, source.topic)
+            with suppress(TopicNotFound):
+                count -= client.topic(source.topic).delayed_count  # A cluster that is being upgraded keeps them.
+            return max(count, 0)
+        except ProblemError as error:
+            # `celery purge` takes a channel error for an empty queue, and reports success.
+            raise OperationalError(f"the queue {queue!r} could not be purged: {error}") from error
 
     # Publishing.
 
     def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **options: Any) -> None:
-        """Returns when the message is on the disks of a majority."""
+        """Returns once a majority of nodes has the message on disk."""
         self._inplace_augment_message(message, exchange, routing_key)
         timeout_s = options.get("timeout")
         client = self.session.client.within(timeout_s) if timeout_s else self.session.client
-        for topic in self._targets(exchange, routing_key, is_task="task" in message["headers"]):
-            levels = self.session.levels.get(topic, 1)
-            client.publish(
-                topic,
-                message,
-                priority=self._get_message_priority(message) * levels // PRIORITIES,
-                delay_ms=delay_ms_of(message["headers"]),
-                ttl_ms=ttl_ms_of(message),
-            )
+        headers = message["headers"]
+        # Kombu's JSON keeps the types of dates, UUIDs, decimals and bytes, as it does with other brokers.
+        encoded = message | {"headers": json.loads(kombu_json.dumps(headers))}
+        priority = self._get_message_priority(message)
+        for topic in self._targets(exchange, routing_key, is_task="task" in headers):
+            publish = partial(client.publish, topic, encoded, delay_ms=delay_ms_of(headers), ttl_ms=ttl_ms_of(message))
+            try:
+                publish(priority=self._level(topic, priority))
+            except UnknownPriority:
+                del self.session.levels[topic]  # The topic was deleted, and has other levels now.
+                publish(priority=self._level(topic, priority))
+
+    def _level(self, topic: str, priority: int) -> int:
+        """Spreads Celery's ten priorities over the levels of the topic."""
+        if priority:
+            self._ensure_queue(topic)
+        return priority * self.session.levels.get(topic, 1) // PRIORITIES
 
     def _targets(self, exchange: str, routing_key: str, *, is_task: bool) -> list[str]:
-        """Topics of the lasting queues that are bound so; else that of the exchange. Raises: ChannelError."""
-        if not exchange:
-            return [self.place_of(routing_key).topic]
-        bound = self._bound(exchange, routing_key)
-        if lasting := bound - self.session.subscriptions.keys():
-            return [name_of(queue) for queue in sorted(lasting)]
+        """Returns the topics of the durable queues whose bindings match, or else the topic of the exchange."""
         declared = self.state.exchanges.get(exchange, {})
+        if not exchange:
+            return [self.source_of(routing_key).topic]
+        bound = self._bound(exchange, routing_key)
+        if durable := bound - self.session.subscriptions.keys():
+            return [self.source_of(queue).topic for queue in sorted(durable)]
         kind = declared.get("type", "direct")
         if not bound and declared.get("durable", True) and (kind == "direct" or (kind == "topic" and is_task)):
-            # Nobody would ever read it: bindings are known only where they were declared.
+            # Nobody would ever read the message, because bindings are known only where they were declared.
             text = (
                 f"no queue is bound to the exchange {exchange!r} with {routing_key!r} here; name or declare the queue"
             )
             raise ChannelError(text)
-        self._ensure_topic(topic_of(exchange), EXCHANGE_SETTINGS)
-        return [topic_of(exchange)]
+        return [self._exchange_topic(exchange)]
 
     def _bound(self, exchange: str, routing_key: str) -> set[str]:
-        """Queues of this connection that get such a message."""
+        """Returns the queues of this connection whose bindings match."""
         table = self.state.exchanges.get(exchange, {}).get("table", [])
         found: set[str] = self.typeof(exchange).lookup(table, exchange, routing_key, None)
         return found
 
     def encode_body(self, body: Any, encoding: str | None = None) -> tuple[Any, str]:
-        """Leaves text as it is, for people who look at messages."""
+        """Leaves text readable for people who inspect the topic."""
         del encoding
         return (body, "utf-8") if isinstance(body, str) else super().encode_body(body, "base64")
 
@@ -231,20 +271,22 @@ class TopicChannel(virtual.Channel):
     ) -> None:
         def take(message: Any) -> Any:
             if no_ack:
-                self.session.leases.done(message.delivery_tag)
+                self.session.leases.finish(message.delivery_tag)
             return callback(message)
 
+        self._keep_consumer(queue)
         super().basic_consume(queue, no_ack, take, consumer_tag, **options)
 
     def basic_cancel(self, consumer_tag: str) -> None:
         super().basic_cancel(consumer_tag)
-        if self.connection is not None:  # It is closed otherwise, and has released everything.
+        if self.connection is not None:  # A closed channel has already released everything.
             self.connection.release_cancelled()
 
     def basic_get(self, queue: str, no_ack: bool = False, **options: Any) -> Any:  # noqa: FBT001, FBT002 (kombu)
+        self._keep_consumer(queue)
         message = super().basic_get(queue, no_ack, **options)
         if message is not None and no_ack:
-            self.session.leases.done(message.delivery_tag)
+            self.session.leases.finish(message.delivery_tag)
         return message
 
     def _get(self, queue: str, timeout: float | None = None) -> dict[str, Any]:
@@ -254,21 +296,39 @@ class TopicChannel(virtual.Channel):
             raise Empty
         return payload
 
+    def _keep_consumer(self, queue: str) -> None:
+        session, source = self.session, self.source_of(queue)
+        if not (queue in session.temporary or queue in session.subscriptions or source in session.permanent):
+            keep_consumer(session.client, source)
+            session.permanent.add(source)
+
+    def release(self, delivery_tag: str) -> None:
+        """Hands a delivered message to another worker at once."""
+        self.qos.settle(delivery_tag, Released())
+
     def _restore(self, message: Any) -> None:
-        """Another worker gets it at once."""
-        self.session.leases.done(message.delivery_tag, Released())
+        self.session.leases.finish(message.delivery_tag, Released())
+
+    def stop_consuming(self) -> None:
+        """Pulls nothing more, and releases what was pulled but not delivered. A signal handler may call this."""
+        self.is_stopping = True
+        if self.connection is not None:
+            self.connection.release_cancelled()
+
+    def is_consuming(self, queue: str) -> bool:
+        return queue in self._active_queues and not self.is_stopping and self.connection is not None
 
     def open_queues(self) -> Iterator[str]:
-        """Queues with a consumer, while the channel may hold more messages."""
-        return iter(self._active_queues if self.qos.can_consume() else ())
+        """Returns the queues that have a consumer, unless the channel has reached its prefetch limit."""
+        return iter(self._active_queues if self.qos.can_consume() and not self.is_stopping else ())
 
     @property
     def is_full(self) -> bool:
-        """Whether it has consumers that get nothing now."""
+        """Whether the channel has consumers and has reached its prefetch limit."""
         return bool(self._active_queues) and not self.qos.can_consume()
 
     def accepts(self, queue: str, payload: Mapping[str, Any]) -> bool:
-        """Whether the queue is named or its binding matches; a topic of its own has nothing else."""
+        """Returns whether the message is for this queue. Every message in a queue's own topic is."""
         info = payload["properties"]["delivery_info"]
         is_own = queue not in self.session.subscriptions
         is_named = not info["exchange"] and info["routing_key"] == queue
@@ -276,36 +336,39 @@ class TopicChannel(virtual.Channel):
 
 
 def delay_ms_of(headers: Mapping[str, Any]) -> int | None:
-    """How long nodes keep a task with an `eta`, which `countdown` sets as well."""
+    """Returns how long the cluster delays a task with an `eta`, which `countdown` also sets."""
     eta = headers.get("eta")
     with suppress(ValueError):
         eta = datetime.fromisoformat(eta) if isinstance(eta, str) else eta
     if not isinstance(eta, datetime) or eta.tzinfo is None:
-        return None  # Whose time it is only the worker knows, who keeps the task until then.
+        return None  # Only the worker knows the time zone, so it holds the task until it is due.
     delay_ms = int((eta - datetime.now(UTC)).total_seconds() * 1000)
     return min(delay_ms, DELAY_MS_MAX) if delay_ms > 0 else None
 
 
 def ttl_ms_of(message: Mapping[str, Any]) -> int | None:
-    """None for a task: a worker marks an expired one as revoked, and without that its caller would wait for ever."""
+    """A task gets no TTL: its caller would wait forever unless a worker receives it and marks it as revoked."""
     if "task" in message["headers"] and message["headers"].get("expires"):
         return None
     return int(message["properties"].get("expiration") or 0) or None
 
 
-def payload_of(message: Message) -> dict[str, Any] | None:
-    """The message as kombu knows it; None if it is none of kombu's. Any HTTP client may have published it."""
+def payload_of(message: Message, queue: str) -> dict[str, Any] | None:
+    """Returns the message in kombu's format, or None if it has another one, since any HTTP client can publish."""
     found = message.message
     body = found.get("body") if isinstance(found, dict) else None
     if not isinstance(body, str) or message.lease is None:
         return None
     properties = _object(found, "properties")
-    if properties.get("body_encoding") == "base64":
-        try:
+    try:
+        if properties.get("body_encoding") == "base64":
             body = b64decode(body, validate=True)
-        except ValueError:
-            return None
-    info = {"exchange": "", "routing_key": message.topic, **_object(properties, "delivery_info")}
+        headers = kombu_json.loads(json.dumps(_object(found, "headers")))
+    except (ValueError, TypeError, ArithmeticError, AttributeError):
+        return None
+    if not isinstance(headers, dict):
+        return None
+    info = {"exchange": "", "routing_key": queue, **_object(properties, "delivery_info")}
     own = {
         "body_encoding": "utf-8",
         "delivery_info": {**info, "redelivered": message.delivery_count > 1},
@@ -315,7 +378,7 @@ def payload_of(message: Message) -> dict[str, Any] | None:
         "body": body,
         "content-type": found.get("content-type", "application/json"),
         "content-encoding": found.get("content-encoding", "utf-8"),
-        "headers": _object(found, "headers"),
+        "headers": headers,
         "properties": properties | own,
     }
 

@@ -1,24 +1,57 @@
-"""What all channels of one connection share."""
+"""The state that all channels of one connection share, and the client through which they reach the cluster."""
 
 from __future__ import annotations
 
+import threading
 from dataclasses import dataclass, field
+from http import HTTPStatus
+from typing import TypeVar
 
-from falconq_cluster.client import Client
-from falconq_cluster.tasks.leases import Leases, Place
+from falconq_cluster.celery.names import TopicNames
+from falconq_cluster.client import Client, ProblemError
+from falconq_cluster.client.connections.exchange import Call
+from falconq_cluster.client.workers.leases import Source, is_transient
+from falconq_cluster.tasks.leases import LeaseKeeper
+
+T = TypeVar("T")
+
+
+class ConnectionLost(ProblemError):
+    """An error that a retry may fix. Kombu reconnects after it, and passes every other `ProblemError` to its caller."""
+
+    kind = "unreachable"
+
+
+class KombuClient(Client):
+    """A client that raises transient errors as `ConnectionLost`, because kombu tells errors apart by their class."""
+
+    def ask(self, call: Call[T]) -> T:
+        try:
+            return super().ask(call)
+        except ProblemError as error:
+            if is_transient(error) or error.code.status == HTTPStatus.INTERNAL_SERVER_ERROR:
+                raise ConnectionLost(error.message, code=error.code, details=error.details) from error
+            raise
 
 
 @dataclass(slots=True)
 class Session:
-    """A client, its leases, and what was declared through it."""
+    """A client, its leases, and the queues that were declared through it."""
 
     client: Client
-    leases: Leases
-    lasting: set[str] = field(default_factory=set)
-    """Queues that stay when nobody uses them; each is a topic."""
+    leases: LeaseKeeper
+    names: TopicNames
+    durable: set[str] = field(default_factory=set)
+    """Queues that stay when nobody uses them. Each has a topic of its own."""
+    temporary: set[str] = field(default_factory=set)
+    """All other declared queues."""
     exclusive: set[str] = field(default_factory=set)
-    """Queues that no other connection uses."""
-    subscriptions: dict[str, Place] = field(default_factory=dict)
-    """Queue -> its consumer of an exchange's topic."""
+    """The temporary queues that no other connection uses."""
+    permanent: set[Source] = field(default_factory=set)
+    """Consumers that this connection has made permanent."""
+    subscriptions: dict[str, Source] = field(default_factory=dict)
+    """For each queue without a topic of its own, its consumer of an exchange's topic."""
     levels: dict[str, int] = field(default_factory=dict)
-    """Topic -> the number of its levels, for those that were looked up."""
+    """The number of priority levels of each topic that was looked up."""
+    has_room: threading.Event = field(default_factory=threading.Event)
+    """This is set when a message is settled, so that another one can be pulled."""

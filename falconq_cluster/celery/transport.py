@@ -1,10 +1,8 @@
 """The kombu transport: a connection, and the pulls with which its channels wait for messages.
 
-Rules:
-- A control message is never behind a task: in an event loop each channel has a long poll of its own, and without one a
+- A control message never waits behind a task. In an event loop each channel has its own long poll, and without one a
   single long poll serves all queues.
-- A channel that holds as many messages as it may gets none, and a message is pulled only when somebody takes it next:
-  the most urgent one that waits is always next.
+- A channel pulls only as many messages as its prefetch limit allows, so the most urgent waiting message is next.
 """
 
 from __future__ import annotations
@@ -13,6 +11,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any
 from urllib.parse import quote, unquote, urlsplit
@@ -21,27 +20,32 @@ from kombu.transport import virtual
 
 from falconq_cluster import __version__
 from falconq_cluster.celery.background import Background
-from falconq_cluster.celery.channel import CONSUMER, TopicChannel, payload_of
-from falconq_cluster.celery.session import Session
+from falconq_cluster.celery.channel import TopicChannel, payload_of
+from falconq_cluster.celery.names import TopicNames
+from falconq_cluster.celery.session import ConnectionLost, KombuClient, Session
 from falconq_cluster.client import Client, Message, ProblemError, RejectMessage
-from falconq_cluster.tasks.leases import Leases, Place, Released
+from falconq_cluster.client.errors import ConsumerNotFound, TopicNotFound
+from falconq_cluster.client.workers.leases import Source, lease_of
+from falconq_cluster.client.workers.outcomes import Released
+from falconq_cluster.tasks.leases import LEASE_MS, LeaseKeeper
 
-LEASE_S = 60.0
-"""How long a task of a dead worker waits, unless `visibility_timeout` says it."""
 WAIT_S = 10.0
 BACKGROUND_WAIT_S = 1.0
-"""A queue that a worker adds, and its stop, wait for the pull that is under way."""
+"""This long poll is short, because a worker waits for it when it stops or adds a queue."""
 CONTROL_S = 0.5
-"""How often queues are asked that have room, while others have none."""
+"""How often the channels with room are polled while another one is full."""
 COUNT_MAX = 100
 DEFAULT_PORT = 8080
+CONNECT_S = 5
+PREFIX_OPTIONS = ("global_keyprefix", "queue_name_prefix")
+"""Other transports keep applications apart with these options. Ignoring them would mix the applications' tasks."""
 
-Asked = dict[Place, tuple[TopicChannel, str]]
-"""Where a pull takes messages from -> the channel and the queue that get them."""
+Receivers = dict[Source, tuple[TopicChannel, str]]
+"""For each source of a pull, the channel and the queue that receive its messages."""
 
 
 def address_of(connection: Any) -> str:
-    """The address that a `kombu.Connection` has now: it takes those apart to which it changes after a failure."""
+    """Returns the current URL of a `kombu.Connection`, which keeps only the parts of a URL that it fails over to."""
     name = connection.hostname or "localhost"
     if "://" in name:
         return str(name)
@@ -50,26 +54,49 @@ def address_of(connection: Any) -> str:
     return f"{scheme}://{token}{name}:{connection.port or DEFAULT_PORT}"
 
 
+def virtual_host_of(connection: Any) -> str:
+    """Returns the path of the URL, or else the connection's `virtual_host`. The default host is the empty string."""
+    path = unquote(urlsplit(address_of(connection)).path)
+    return (path or connection.virtual_host or "").strip("/")
+
+
 def client_of(url: str, options: Mapping[str, Any]) -> Client:
-    """The client for `falconq://:TOKEN@host1:port,host2:port//`. Raises: ValueError."""
+    """Returns a client for `falconq://:TOKEN@host1:port,host2:port//`. Raises `ValueError` for an invalid URL."""
     parts = urlsplit(url)
     credentials, _, hosts = parts.netloc.rpartition("@")
     token = unquote(credentials.rpartition(":")[2]) or options.get("token")
     scheme = "https" if parts.scheme == "falconqs" else "http"
     names = [name if name.rpartition(":")[2].isdigit() else f"{name}:{DEFAULT_PORT}" for name in hosts.split(",")]
     urls = [f"{scheme}://{name}" for name in names if not name.startswith(":")]
-    return Client(urls or f"{scheme}://localhost:{DEFAULT_PORT}", token=token, ca_file=options.get("ca_file"))
+    return KombuClient(urls or f"{scheme}://localhost:{DEFAULT_PORT}", token=token, ca_file=options.get("ca_file"))
+
+
+def session_of(connection: Any) -> Session:
+    """Returns a new session for a `kombu.Connection`. Raises `ValueError` for an invalid URL or option."""
+    url, options = address_of(connection), connection.transport_options
+    for name in PREFIX_OPTIONS:
+        if options.get(name):
+            text = f"the transport option {name} is not supported; put a prefix in the URL: falconq://host:8080/prefix"
+            raise ValueError(text)
+    timeout_s = options.get("visibility_timeout")
+    leases = LeaseKeeper(client_of(url, options), LEASE_MS if timeout_s is None else float(timeout_s) * 1000)
+    client = client_of(url, options)
+    return Session(client, leases, TopicNames(client, virtual_host_of(connection)))
 
 
 class Transport(virtual.Transport):
-    """Connections of one `kombu.Connection`."""
+    """The transport of one `kombu.Connection`."""
 
     Channel = TopicChannel
     can_parse_url = True
     default_port = DEFAULT_PORT
     driver_type = "falconq"
     driver_name = "falconq-cluster"
-    connection_errors = (*virtual.Transport.connection_errors, ProblemError, OSError)
+    connection_errors = (*virtual.Transport.connection_errors, ConnectionLost, OSError)
+    channel_errors = (*virtual.Transport.channel_errors, ProblemError)
+    # Without these two, kombu also reconnects after a channel error.
+    recoverable_connection_errors = connection_errors
+    recoverable_channel_errors = ()
     implements = virtual.Transport.implements.extend(
         asynchronous=True, exchange_type=frozenset(["direct", "topic", "fanout"])
     )
@@ -77,50 +104,54 @@ class Transport(virtual.Transport):
     def __init__(self, client: Any, **kwargs: Any) -> None:
         """`client` is the `kombu.Connection`."""
         super().__init__(client, **kwargs)
-        options = client.transport_options
-        asks = client_of(address_of(client), options)
-        leases = Leases(asks, int(options.get("visibility_timeout", LEASE_S) * 1000))
-        self.session = Session(asks, leases)
-        self._is_listed = options.get("queue_order_strategy") == "priority"
+        self.session = session_of(client)
+        self._is_fair = client.transport_options.get("queue_order_strategy") != "priority"
         self._pulled: deque[tuple[Message, TopicChannel, str]] = deque()
         """Messages that were not delivered yet, each with its channel and queue."""
-        self._pulled_lock = threading.Lock()
+        self._pulled_lock = threading.RLock()
+        """A signal handler may enter this lock again."""
         self._background: Background | None = None
 
     def driver_version(self) -> str:
         return __version__
 
     def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:  # noqa: FBT001, FBT002 (kombu)
-        """The address, with the token masked."""
+        """Returns the URL with the token mreceivers."""
         head, at, hosts = uri.rpartition("@")
         return uri if include_password or not at else f"{head.partition('://')[0]}://:{mask}@{hosts}"
 
     def establish_connection(self) -> Any:
-        """Asks whether a node answers. Raises: ProblemError."""
-        self.session.client.within(self.client.connect_timeout or 5).cluster()
+        """Checks that a node responds. Raises `ProblemError` otherwise."""
+        self.session.client.within(self.client.connect_timeout or CONNECT_S).cluster()
         return super().establish_connection()
 
     def close_connection(self, connection: Any) -> None:
-        """Releases what is held, and waits until nodes know what was done."""
+        """Releases the messages that are still held, and waits until the cluster knows every outcome."""
         super().close_connection(connection)
         if self._background is not None:
             self._background.leave_loop()
-            self._background.join(self.client.connect_timeout or 5)
-        self.session.leases.close(self.client.connect_timeout or 5)
+            self._background.join(self.client.connect_timeout or CONNECT_S)
+        self.session.leases.close(self.client.connect_timeout or CONNECT_S)
         self.session.client.close()
 
     def _collect(self, _connection: Any) -> None:
-        """After a failure or a fork: asks nobody."""
+        """Drops the connection after a failure or a fork, without sending a request."""
         self.session.leases.abandon()
         if self._background is not None:
             self._background.leave_loop()
-        self._callbacks.clear()  # A pull that is under way releases what it gets.
-        self._pulled.clear()
+        self._callbacks.clear()
+        for channel in self.channels:
+            channel.detach()
+        # A forked process must not take `_pulled_lock`, which a thread of its parent may have held.
+        pulled, self._pulled = self._pulled, deque()
+        for message, _, _ in list(pulled):
+            self.session.leases.finish(lease_of(message), Released())
         self.channels.clear()
         self._avail_channels.clear()
+        self.session.client.close()
 
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
-        """From now on the loop delivers messages, and raises the errors of pulls."""
+        """Makes the loop deliver messages and raise the errors of pulls."""
         del connection
         if self._background is not None:
             self._background.leave_loop()
@@ -129,111 +160,115 @@ class Transport(virtual.Transport):
     def _start_pulls(self) -> None:
         assert self._background is not None
         for channel in self.channels:
-            if channel not in self._background and (asked := asked_by(channel)):
-                self._background.start(channel, partial(self._lease, asked, room_of(asked), BACKGROUND_WAIT_S))
+            if channel not in self._background and (receivers := receivers_of(channel)):
+                self._background.start(channel, partial(self._lease, receivers, room_of(receivers), BACKGROUND_WAIT_S))
 
     def _deliver_all(self) -> None:
         while self._deliver_next():
             pass
 
     def drain_events(self, connection: Any, timeout: float | None = None) -> None:
-        """Delivers one message. Raises: TimeoutError, ProblemError."""
+        """Delivers one message. Raises `TimeoutError` or `ProblemError` otherwise."""
         del connection
         until = None if timeout is None else time.monotonic() + timeout
         while not self._deliver_next():
             left_s = WAIT_S if until is None else min(until - time.monotonic(), WAIT_S)
             self._pull(max(left_s, 0))
             if not self._pulled and until is not None and time.monotonic() >= until:
-                raise TimeoutError("no message came in time")
+                raise TimeoutError("no message arrived in time")
 
     def _deliver_next(self) -> bool:
-        """Delivers the next message that was pulled; False if there is none."""
+        """Delivers the next pulled message, and returns whether there was one."""
         while True:
             with self._pulled_lock:
-                if not self._pulled:
+                try:
+                    message, channel, queue = self._pulled.popleft()
+                except IndexError:
                     return False
-                message, channel, queue = self._pulled.popleft()
             if (payload := self._payload(message, channel, queue)) is not None:
                 self._callbacks[queue](payload)
                 return True
 
     def release_cancelled(self) -> None:
-        """Gives back what was pulled for queues that nobody consumes any more."""
+        """Releases the messages that were pulled for queues that are no longer consumed."""
         with self._pulled_lock:
             pulled, self._pulled = self._pulled, deque()
             for each in pulled:
                 self._keep(*each)
 
     def _keep(self, message: Message, channel: TopicChannel, queue: str) -> None:
-        if queue in self._callbacks:
+        if channel.is_consuming(queue):
             self._pulled.append((message, channel, queue))
         else:
-            self.session.leases.done(lease_of(message), Released())
+            self.session.leases.finish(lease_of(message), Released())
 
     def _payload(self, message: Message, channel: TopicChannel, queue: str) -> dict[str, Any] | None:
-        """The message for kombu; None if the queue does not want it, which settles it."""
-        payload = payload_of(message)
+        """Returns the message in kombu's format. A message that is not for this queue is settled instead."""
+        payload = payload_of(message, queue)
         if payload is None:
-            self.session.leases.done(
-                lease_of(message), RejectMessage("this is no message for Celery: its 'body' is no text")
+            self.session.leases.finish(
+                lease_of(message), RejectMessage("the message is not for Celery: its 'body' or 'headers' are invalid")
             )
             return None
         if channel.accepts(queue, payload):
             return payload
-        self.session.leases.done(lease_of(message))
+        self.session.leases.finish(lease_of(message))
         return None
 
     def _pull(self, wait_s: float) -> None:
-        """Waits for messages of the queues that may get some, or until others may."""
-        self.session.leases.has_room.clear()
+        """Waits for messages for the channels that have room, or until a full channel has room again."""
+        self.session.has_room.clear()
         is_full = any(channel.is_full for channel in self.channels)
-        if asked := asked_by(*self.channels):
-            self._lease(asked, room_of(asked), 0 if is_full else wait_s)
-        if not self._pulled and (is_full or not asked):
-            self.session.leases.has_room.wait(min(wait_s, CONTROL_S))
+        if receivers := receivers_of(*self.channels):
+            self._lease(receivers, room_of(receivers), 0 if is_full else wait_s)
+        if not self._pulled and (is_full or not receivers):
+            self.session.has_room.wait(min(wait_s, CONTROL_S))
 
-    def _lease(self, asked: Asked, count: int, wait_s: float) -> None:
-        """One pull; any thread may make it."""
+    def _lease(self, receivers: Receivers, count: int, wait_s: float) -> None:
+        """Sends one pull. Any thread may call this."""
+        session = self.session
         try:
-            messages = self.session.client.pull_topics(
-                [f"{place.topic}/{place.consumer}" for place in asked],
-                CONSUMER,
-                count=count,
-                wait_ms=int(wait_s * 1000),
-                lease_ms=self.session.leases.lease_ms,
-                fair=not self._is_listed,
+            pulled = session.leases.pull(
+                session.client, list(receivers), count=count, wait_s=wait_s, is_fair=self._is_fair
             )
-        except ProblemError:
-            if all(queue in self._callbacks for _, queue in asked.values()):
-                raise
-            return  # A queue was cancelled meanwhile, and perhaps deleted. The next pull asks for the others.
+        except ProblemError as error:
+            if not all(channel.is_consuming(queue) for channel, queue in receivers.values()):
+                return  # A queue was cancelled meanwhile, and perhaps deleted. The next pull covers the others.
+            if isinstance(error, TopicNotFound | ConsumerNotFound):
+                # A new connection declares the queue again.
+                raise ConnectionLost(error.message, code=error.code) from error
+            raise
         with self._pulled_lock:
-            for message in messages:
-                place = Place(message.topic or "", message.consumer or "")
-                self.session.leases.hold(lease_of(message), place)
-                self._keep(message, *asked[place])
+            for source, message in pulled:
+                self._keep(message, *receivers[source])
 
     def get(self, channel: TopicChannel, queue: str) -> dict[str, Any] | None:
-        """The next message of one queue, if there is one now."""
-        place = channel.place_of(queue)
-        self.session.leases.wait_until_settled()  # What was just requeued is there.
-        while messages := self.session.client.pull(*place, lease_ms=self.session.leases.lease_ms):
-            self.session.leases.hold(lease_of(messages[0]), place)
-            if (payload := self._payload(messages[0], channel, queue)) is not None:
+        """Returns the next message of one queue, if there is one now."""
+        self.session.leases.wait_until_settled()  # A message that was just requeued must be found.
+        while pulled := self.session.leases.pull(self.session.client, [channel.source_of(queue)]):
+            if (payload := self._payload(pulled[0][1], channel, queue)) is not None:
                 return payload
         return None
 
 
-def asked_by(*channels: TopicChannel) -> Asked:
-    return {channel.place_of(queue): (channel, queue) for channel in channels for queue in channel.open_queues()}
+def receivers_of(*channels: TopicChannel) -> Receivers:
+    return {channel.source_of(queue): (channel, queue) for channel in channels for queue in channel.open_queues()}
 
 
-def room_of(asked: Asked) -> int:
-    """The number of messages that each of the channels may take."""
-    rooms: list[int | None] = [channel.qos.can_consume_max_estimate() for channel, _ in asked.values()]
+def room_of(receivers: Receivers) -> int:
+    """Returns the number of messages that every one of the channels may take."""
+    rooms: list[int | None] = [channel.qos.can_consume_max_estimate() for channel, _ in receivers.values()]
     return min([COUNT_MAX, *(room for room in rooms if room)])
 
 
-def lease_of(message: Message) -> str:
-    assert message.lease is not None
-    return message.lease.id
+def _prepare_worker(sender: Any, **_: Any) -> None:
+    if issubclass(sender.app.connection_for_read().get_transport_cls(), Transport):
+        from falconq_cluster.celery.worker import prepare  # noqa: PLC0415 (it imports Celery's worker)
+
+        prepare(sender)
+
+
+with suppress(ImportError):  # Kombu can be used without Celery.
+    from celery.signals import worker_init
+
+    worker_init.connect(_prepare_worker)

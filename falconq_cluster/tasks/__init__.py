@@ -1,1 +1,1 @@
-"""Brokers for task libraries, and what they share with the one for Celery; see docs/tasks.md."""
+"""The brokers for Dramatiq and Taskiq, and the code that they share with the Celery transport."""

@@ -1,32 +1,41 @@
-"""The broker for Dramatiq: each queue is a topic with the consumer `dramatiq`.
+"""The broker for Dramatiq. Each queue is a topic with the consumer `dramatiq`.
 
-Rules:
-- Declaring an actor asks no node, so a module of actors can be imported without a cluster.
-- Nodes keep delayed messages; there are no delay queues.
+Declaring an actor sends no request, so a module of actors can be imported without a cluster. The cluster stores
+delayed messages, so there are no delay queues.
 """
 
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from pathlib import Path
+from queue import Empty
 from typing import Any
 
 import dramatiq
-from dramatiq.errors import BrokerConnectionError, DecodeError
+from dramatiq.common import join_all
+from dramatiq.errors import BrokerConnectionError, DecodeError, QueueJoinTimeout
 
-from falconq_cluster.client import Client, ProblemError, RejectMessage, UnknownOutcome
-from falconq_cluster.client.errors import TopicNotFound
-from falconq_cluster.client.workers.async_worker import WAIT_MS, lease_of
-from falconq_cluster.tasks.leases import Leases, Place, Released
-from falconq_cluster.tasks.queues import LEASE_MS, ensure_queue, message_of, task_of
+from falconq_cluster.client import Client, Message, ProblemError, RejectMessage, RetryLater
+from falconq_cluster.client.errors import Forbidden, TopicNotFound
+from falconq_cluster.client.workers.async_worker import WAIT_MS
+from falconq_cluster.client.workers.leases import Source, is_transient, lease_of
+from falconq_cluster.client.workers.outcomes import Released
+from falconq_cluster.tasks.leases import LEASE_MS, LeaseKeeper
+from falconq_cluster.tasks.queues import count_unfinished, ensure_queue, keep_consumer, message_of, purge_queue, task_of
 
 CONSUMER = "dramatiq"
+JOIN_POLL_S = 0.1
+
+_finishing: ContextVar[_LeasedMessage | None] = ContextVar("finishing", default=None)
+"""The message whose actor has ended, while middleware sends its retry, callbacks or next pipeline step."""
 
 
 class DramatiqBroker(dramatiq.Broker):
-    """`urls`, `token` and `ca_file` are those of `Client`."""
+    """A Dramatiq broker. `urls`, `token` and `ca_file` have the same meaning as for `Client`."""
 
     def __init__(
         self,
@@ -39,8 +48,8 @@ class DramatiqBroker(dramatiq.Broker):
     ) -> None:
         super().__init__(middleware)
         self._client = Client(urls, token=token, ca_file=ca_file)
-        self._leases = Leases(self._client, lease_ms)
-        self._ensured: set[Place] = set()
+        self._leases = LeaseKeeper(Client(urls, token=token, ca_file=ca_file), lease_ms)
+        self._ensured: set[Source] = set()
 
     def declare_queue(self, queue_name: str) -> None:
         if queue_name not in self.queues:
@@ -49,41 +58,83 @@ class DramatiqBroker(dramatiq.Broker):
             self.emit_after("declare_queue", queue_name)
 
     def enqueue(self, message: dramatiq.Message[Any], *, delay: int | None = None) -> dramatiq.Message[Any]:
-        """Returns when the message is on the disks of a majority. Raises: BrokerConnectionError, ProblemError."""
-        self.emit_before("enqueue", message, delay)
-        with _troubles():
-            self._client.publish(
-                self._place_of(message.queue_name).topic,
-                message_of(message.encode()),
-                priority=message.options.get("broker_priority"),
-                delay_ms=int(delay) if delay else None,
-            )
+        """Returns once a majority of nodes has the message on disk.
+
+        Raises `BrokerConnectionError` for a transient error, and `ProblemError` for a refusal.
+        """
+        try:
+            self.emit_before("enqueue", message, delay)
+            with _as_connection_errors():
+                self._client.publish(
+                    self._ensure(message.queue_name).topic,
+                    message_of(message.encode()),
+                    priority=message.options.get("broker_priority"),
+                    delay_ms=max(int(delay or 0), 0) or None,
+                )
+        except BaseException as error:
+            if (finishing := _finishing.get()) is not None:
+                finishing.enqueue_failed(message, delay, error)
+            raise
         self.emit_after("enqueue", message, delay)
         return message
 
+    def emit_before(self, signal: str, *args: Any, **kwargs: Any) -> None:
+        super().emit_before(signal, *args, **kwargs)
+        if signal == "worker_shutdown":
+            _release_prefetched(args[0])
+
+    def emit_after(self, signal: str, *args: Any, **kwargs: Any) -> None:
+        """Dramatiq logs an error of these hooks and acknowledges the message, so `enqueue` has to report it."""
+        if signal not in ("process_message", "skip_message") or not isinstance(args[0], _LeasedMessage):
+            super().emit_after(signal, *args, **kwargs)
+            return
+        token = _finishing.set(args[0])
+        try:
+            super().emit_after(signal, *args, **kwargs)
+        finally:
+            _finishing.reset(token)
+
     def consume(self, queue_name: str, prefetch: int = 1, timeout: int = WAIT_MS) -> dramatiq.Consumer:
-        with _troubles():
-            place = self._place_of(queue_name)
-        return _QueueConsumer(self._client, self._leases, place, prefetch=prefetch, wait_ms=min(timeout, WAIT_MS))
+        with _as_connection_errors():
+            source = self._ensure(queue_name)
+            keep_consumer(self._client, source)
+        wait_s = min(timeout, WAIT_MS) / 1000
+        return _QueueConsumer(self._client, self._leases, source, prefetch=prefetch, wait_s=wait_s)
 
     def flush(self, queue_name: str) -> None:
-        with _troubles(), suppress(TopicNotFound):
-            self._client.purge_topic(queue_name)
+        """Removes the queue's waiting and delayed messages and its dead letters, as Dramatiq's own brokers do."""
+        with _as_connection_errors():
+            purge_queue(self._client, queue_name)
+            # A dead-letter topic with another name may be shared. A token may be limited to the queue's own topic.
+            with suppress(TopicNotFound, Forbidden):
+                self._client.purge_topic(f"{queue_name}.dead")
 
     def flush_all(self) -> None:
         for queue_name in self.queues:
             self.flush(queue_name)
 
+    def join(self, queue_name: str, *, timeout: int | None = None) -> None:
+        """Waits until the queue has no waiting, delayed or running message.
+
+        Raises `QueueJoinTimeout` after `timeout` milliseconds.
+        """
+        started_at = time.monotonic()
+        with _as_connection_errors():
+            while count_unfinished(self._client, Source(queue_name, CONSUMER), with_leased=True):
+                if timeout is not None and time.monotonic() - started_at >= timeout / 1000:
+                    raise QueueJoinTimeout(queue_name)  # type: ignore[no-untyped-call]
+                time.sleep(JOIN_POLL_S)
+
     def close(self) -> None:
-        self._leases.close(self._leases.lease_ms / 1000)
+        self._leases.close()
         self._client.close()
 
-    def _place_of(self, queue_name: str) -> Place:
-        place = Place(queue_name, CONSUMER)
-        if place not in self._ensured:
-            ensure_queue(self._client, place)
-            self._ensured.add(place)
-        return place
+    def _ensure(self, queue_name: str) -> Source:
+        source = Source(queue_name, CONSUMER)
+        if source not in self._ensured:
+            ensure_queue(self._client, source)
+            self._ensured.add(source)
+        return source
 
 
 class _LeasedMessage(dramatiq.MessageProxy):
@@ -91,31 +142,41 @@ class _LeasedMessage(dramatiq.MessageProxy):
         super().__init__(message)
         self.lease_id = lease_id
         self.room = room
-        """That of its own consumer: after a failure Dramatiq settles it through a new one."""
+        """The semaphore of the consumer that pulled it. After an error, Dramatiq settles it through a new consumer."""
+        self.instead_of_ack: Exception | None = None
+
+    def enqueue_failed(self, unsent: dramatiq.Message[Any], delay: int | None, error: BaseException) -> None:
+        """Replaces the ack, which would lose the retry or follow-up that could not be sent."""
+        if unsent.message_id == self.message_id:
+            self.instead_of_ack = RetryLater((delay or 0) / 1000)
+        elif isinstance(error, Exception) and not isinstance(error, BrokerConnectionError):
+            # The actor would only run again to meet the same refusal.
+            self.instead_of_ack = RejectMessage(f"the follow-up {unsent.actor_name} was refused: {error}")
+        else:
+            self.instead_of_ack = Exception(f"the follow-up {unsent.actor_name} could not be sent")
 
 
 class _QueueConsumer(dramatiq.Consumer):
-    def __init__(self, client: Client, leases: Leases, place: Place, *, prefetch: int, wait_ms: int) -> None:
-        self._client, self._leases, self._place = client, leases, place
+    def __init__(self, client: Client, leases: LeaseKeeper, source: Source, *, prefetch: int, wait_s: float) -> None:
+        self._client, self._leases, self._source = client, leases, source
         self._room = threading.Semaphore(prefetch)
-        self._wait_ms = wait_ms
+        self._wait_s = wait_s
 
     def __next__(self) -> dramatiq.MessageProxy | None:
-        if not self._room.acquire(timeout=self._wait_ms / 1000):
+        if not self._room.acquire(timeout=self._wait_s):
             return None
-        with _troubles():
-            pulled = self._client.pull(*self._place, wait_ms=self._wait_ms, lease_ms=self._leases.lease_ms)
-        for each in pulled:
-            self._leases.hold(lease_of(each), self._place)
+        with _as_connection_errors():
+            pulled = self._leases.pull(self._client, [self._source], wait_s=self._wait_s)
+        for _, each in pulled:
             try:
-                return _LeasedMessage(dramatiq.Message.decode(task_of(each.message)), lease_of(each), self._room)
-            except (ValueError, DecodeError) as error:
-                self._leases.done(lease_of(each), RejectMessage(str(error)))
+                return _LeasedMessage(self._decode(each), lease_of(each), self._room)
+            except (RejectMessage, RetryLater) as outcome:
+                self._leases.finish(lease_of(each), outcome)
         self._room.release()
         return None
 
     def ack(self, message: dramatiq.MessageProxy) -> None:
-        self._settle(message, None)
+        self._settle(message, message.instead_of_ack)
 
     def nack(self, message: dramatiq.MessageProxy) -> None:
         self._settle(message, RejectMessage(f"the actor {message.actor_name} failed"))
@@ -127,16 +188,44 @@ class _QueueConsumer(dramatiq.Consumer):
     def close(self) -> None:
         self._leases.wait_until_settled()
 
+    def _decode(self, pulled: Message) -> dramatiq.Message[Any]:
+        """Returns a message that the worker will settle, or raises the outcome of one that it must not get."""
+        try:
+            message: dramatiq.Message[Any] = dramatiq.Message.decode(task_of(pulled.message))
+            # The worker would move a message with an `eta` to a queue in memory, and drop it there after an error.
+            early_s = float(message.options.pop("eta", None) or 0) / 1000 - time.time()
+        except (ValueError, TypeError, AttributeError, DecodeError) as error:
+            raise RejectMessage(str(error)) from error
+        if early_s > 0:
+            raise RetryLater(early_s)
+        # The worker finds the consumer that settles a message by this name.
+        return message if message.queue_name == self._source.topic else message.copy(queue_name=self._source.topic)
+
     def _settle(self, message: dramatiq.MessageProxy, error: BaseException | None) -> None:
-        self._leases.done(message.lease_id, error)
+        self._leases.finish(message.lease_id, error)
         message.room.release()
 
 
+def _release_prefetched(worker: dramatiq.Worker) -> None:
+    """Hands prefetched messages to other workers now. Dramatiq does so only after the running ones have finished."""
+    for thread in worker.workers:
+        thread.stop()
+    for consumer in worker.consumers.values():
+        consumer.stop()
+    # A consumer that is still running would pull the released messages again.
+    join_all(worker.consumers.values(), 2 * WAIT_MS)  # type: ignore[no-untyped-call]
+    with suppress(Empty):
+        while True:
+            message = worker.work_queue.get_nowait().message
+            worker.consumers[message.queue_name].requeue_messages([message])
+            worker.work_queue.task_done()
+
+
 @contextmanager
-def _troubles() -> Iterator[None]:
+def _as_connection_errors() -> Iterator[None]:
     try:
         yield
     except ProblemError as error:
-        if error.code.is_retryable or isinstance(error, UnknownOutcome):
+        if is_transient(error):
             raise BrokerConnectionError(str(error)) from error  # type: ignore[no-untyped-call]
         raise

@@ -1,158 +1,198 @@
-"""Leases of one connection: a thread extends them while tasks run, and settles what is done.
+"""Pulls for the task brokers, and the thread that extends and settles their leases.
 
-Rules:
-- A lease is held from its delivery until a node has answered its ack, so that no task is delivered twice without need.
-- What is done while a request is under way is settled with the next one.
-- Nothing is locked while a node is asked.
+The thread is an operating system thread even under gevent and eventlet, so a task that blocks keeps its lease. It
+therefore shares no lock and no socket that those libraries replace.
 """
 
 from __future__ import annotations
 
+import _thread
 import logging
 import math
+import os
+import sys
 import threading
 import time
-from typing import NamedTuple
+import weakref
+from _queue import Empty, SimpleQueue
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import cache
 
-from falconq_cluster.client import Client, Extend, ProblemError, UnknownOutcome
-from falconq_cluster.client.calls.queues import LEASES_MAX
-from falconq_cluster.client.workers.outcomes import Outcomes
+from falconq_cluster.client import Client, Extend, Message
+from falconq_cluster.client.answers import Settled
+from falconq_cluster.client.calls.queues import next_batch
+from falconq_cluster.client.workers.leases import Leases, Source, lease_of
 
 log = logging.getLogger(__name__)
 
-PAUSE_S = 1.0
-"""After a request to settle that failed."""
+LEASE_MS = 60_000
+"""By default, the tasks of a dead worker are redelivered after this time."""
+LEASE_MS_MIN, LEASE_MS_MAX = 100, 43_200_000
+"""These are the limits of the cluster."""
+LINGER_S = 0.005
+"""How long an ack waits for a pull that can carry it."""
+POLL_S = 0.002
 
 
-class Place(NamedTuple):
-    """Where a queue's messages come from."""
+class LeaseKeeper:
+    """Pulls messages and keeps their leases until `finish` is called. Any thread or signal handler may call that."""
 
-    topic: str
-    consumer: str
+    def __init__(self, client: Client, lease_ms: float) -> None:
+        """The keeper's thread uses `client`, which must not be shared with other code."""
+        self.lease_ms = _valid_lease_ms(lease_ms)
+        self._client = client
+        self.reset()
+        _KEEPERS.add(self)
 
-
-class Released(BaseException):
-    """The outcome of a message that was not tried."""
-
-
-class Leases:
-    """What one connection holds; any thread may report outcomes."""
-
-    def __init__(self, client: Client, lease_ms: int) -> None:
-        self.lease_ms = lease_ms
-        self.has_room = threading.Event()
-        """Set when a message is done, so that another one may be pulled."""
-        # One failed request does no harm, however long it took.
-        self._interval_s = lease_ms / 4000
-        self._client = client.within(self._interval_s)
-        self._changed = threading.Condition()
-        self._held: dict[str, Place] = {}
-        self._done: dict[str, BaseException | None] = {}
-        """Leases that are held and may be settled, with how their messages ended; None is an ack."""
-        self._thread: threading.Thread | None = None
-        self._is_closing = False
+    def reset(self) -> None:
+        """Forgets everything, as a forked process must: the leases and the thread belong to its parent."""
+        self._leases = Leases(self.lease_ms, linger_s=LINGER_S)
+        self._lock = _thread.RLock()
+        self._wakeups: SimpleQueue[None] = SimpleQueue()
+        self._is_running = False
+        self._is_idle = False
+        self._idle_ends_at = 0.0
+        """From this time on, the thread ends when it has no leases."""
         self._ends_at = math.inf
+        """At this time the thread ends in any case."""
 
-    def hold(self, lease_id: str, place: Place) -> None:
-        """Keeps the lease until it is done."""
-        with self._changed:
-            self._held[lease_id] = place
-            if self._thread is None:
-                self._thread = threading.Thread(target=self._run, name="falconq-leases", daemon=True)
-                self._thread.start()
+    def pull(
+        self, client: Client, sources: Sequence[Source], *, count: int = 1, wait_s: float = 0, is_fair: bool = True
+    ) -> list[tuple[Source, Message]]:
+        """Leases messages in the caller's thread. It may return none before `wait_s` is over."""
+        started_at = time.monotonic()
+        if len(sources) == 1:
+            pulled = [(sources[0], each) for each in self._ack_and_pull(client, sources[0], count, wait_s)]
+        else:
+            names = [f"{source.topic}/{source.consumer}" for source in sources]
+            messages = client.pull_topics(
+                names,
+                sources[0].consumer,
+                count=count,
+                wait_ms=int(wait_s * 1000),
+                lease_ms=self.lease_ms,
+                fair=is_fair,
+            )
+            pulled = [(Source(each.topic or "", each.consumer or ""), each) for each in messages]
+        if time.monotonic() - started_at > self.lease_ms / 2000:
+            # The response may have been waiting while a task blocked this greenlet, and its leases may have expired.
+            pulled = [(source, each) for source, each in pulled if self._renew(client, source, each)]
+        with self._lock:
+            for source, each in pulled:
+                self._leases.hold(source, [lease_of(each)])
+            if pulled:
+                self._idle_ends_at, self._ends_at = time.monotonic() + self.lease_ms / 1000, math.inf
+                if not self._is_running:
+                    _start_os_thread(self._run)
+                    self._is_running = True
+        return pulled
 
-    def done(self, lease_id: str, error: BaseException | None = None) -> None:
-        """Says how a message ended, as `working.Outcomes.add` reads it; only the first time counts."""
-        with self._changed:
-            if lease_id in self._held:
-                self._done.setdefault(lease_id, error)
-                self._changed.notify_all()
-        self.has_room.set()
+    def finish(self, lease_id: str, error: BaseException | None = None) -> None:
+        """Reports the outcome of a message, as `Outcomes.add` reads it. Only the first report counts."""
+        self._leases.finish(lease_id, error)
+        if self._is_idle:
+            self._is_idle = False
+            self._wakeups.put(None)
 
     def wait_until_settled(self) -> None:
-        """Waits until nodes know of all that is done by now, or for as long as one request may take."""
-        with self._changed:
-            done = set(self._done)
-            self._changed.wait_for(lambda: done.isdisjoint(self._done), self._interval_s)
+        """Waits until the cluster knows every outcome, or for as long as one request may take."""
+        self._flush_and_wait(lambda: self._leases.is_settled, None)
 
     def abandon(self) -> None:
-        """Extends nothing any more; what is done until the leases end is still settled.
-
-        It takes no lock, since it is called in forked processes too.
-        """
+        """Stops the thread once everything is settled, and at the latest after one more lease duration."""
+        self._idle_ends_at = 0.0
         self._ends_at = min(self._ends_at, time.monotonic() + self.lease_ms / 1000)
 
-    def close(self, timeout_s: float) -> None:
-        """Settles what is done; other leases end by themselves."""
-        with self._changed:
-            self._is_closing = True
-            self._changed.notify_all()
-        if self._thread is not None:
-            self._thread.join(timeout_s)
+    def close(self, timeout_s: float | None = None) -> None:
+        """Settles the reported outcomes, and lets the other leases expire."""
+        self._leases.clear()
+        self.abandon()
+        self._flush_and_wait(lambda: not self._is_running, timeout_s)
+
+    def _flush_and_wait(self, condition: Callable[[], bool], timeout_s: float | None) -> None:
+        """Polls, because no kind of event lets an operating system thread wake both threads and greenlets."""
+        if condition():
+            return
+        self._leases.flush()
+        self._wakeups.put(None)
+        deadline = time.monotonic() + (timeout_s or self._leases.timeout_s)
+        while not condition() and time.monotonic() < deadline:
+            time.sleep(POLL_S)
+
+    def _ack_and_pull(self, client: Client, source: Source, count: int, wait_s: float) -> list[Message]:
+        """A pull that carries acks does not wait, because only its response tells whether they worked."""
+        failed = acks = self._leases.take_acks(source)
+        wait_ms = 0 if acks else int(wait_s * 1000)
+        try:
+            batch = client.ask(next_batch(*source, ack=acks, count=count, wait_ms=wait_ms, lease_ms=self.lease_ms))
+            failed = [each.id for each in batch.failed]
+        finally:
+            self._leases.acks_sent(source, acks, failed=failed)
+            if failed or (acks and not self._idle_ends_at):
+                self._wakeups.put(None)
+        return batch.deliveries
+
+    def _renew(self, client: Client, source: Source, message: Message) -> bool:
+        return not client.settle(*source, extend=[Extend(lease_of(message), self.lease_ms)]).failed
 
     def _run(self) -> None:
-        extend_at = time.monotonic() + self._interval_s
+        leases = self._leases
+        client = self._client.within(leases.timeout_s)
         while True:
-            with self._changed:
-                left_s = extend_at - time.monotonic()
-                self._changed.wait_for(lambda: self._done or self._is_closing, max(left_s, 0))
-                done = dict(self._done)
-                if not done and (self._is_closing or self._ends_at <= time.monotonic()):
-                    return
-            if done and not self._settle(done):
-                if self._is_closing:
-                    return
-                time.sleep(min(PAUSE_S, self._interval_s))
-            if extend_at <= time.monotonic():
-                extend_at = time.monotonic() + self._interval_s
-                self._extend()
-
-    def _by_place(self, lease_ids: list[str]) -> dict[Place, list[str]]:
-        places: dict[Place, list[str]] = {}
-        for lease_id in lease_ids:
-            places.setdefault(self._held[lease_id], []).append(lease_id)
-        return places
-
-    def _settle(self, done: dict[str, BaseException | None]) -> bool:
-        """Whether the nodes answered for all of them; the others are still to be settled."""
-        for place, lease_ids in self._by_place(list(done)).items():
-            outcomes = Outcomes()
-            for lease_id in lease_ids:
-                outcomes.add(lease_id, done[lease_id])
-            while outcomes:
-                part = outcomes.take()
+            while time.monotonic() < self._ends_at and (request := leases.next_request()):
+                result: Settled | Exception
                 try:
-                    settled = self._client.settle(
-                        *place, ack=part.ack, nack=part.nack, reject=part.reject, release=part.release
-                    )
-                except ProblemError as error:
-                    log.warning("%d messages of %s are not settled yet: %s", len(part), place.topic, error)
-                    if error.code.is_retryable or isinstance(error, UnknownOutcome):
-                        return False
-                else:
-                    for failed in settled.failed:
-                        log.warning("a message of %s may be delivered again: %s", place.topic, failed.detail)
-                self._forget(part.lease_ids())
-        return True
+                    result = client.ask(request.call)
+                except Exception as error:  # noqa: BLE001 (`complete` logs it, and the other leases need this thread)
+                    result = error
+                leases.complete(request, result)
+            with self._lock:
+                if time.monotonic() >= (self._ends_at if leases else self._idle_ends_at):
+                    client.close()
+                    self._is_running = False
+                    return
+            # The flag is set before the outcomes are checked, so that `finish` can't slip between the two.
+            self._is_idle = True
+            if leases.has_outcomes:
+                self._is_idle = False
+            with suppress(Empty):
+                self._wakeups.get(timeout=leases.idle_s())
 
-    def _extend(self) -> None:
-        with self._changed:
-            places = self._by_place(list(self._held)) if self._ends_at == math.inf else {}
-        for place, lease_ids in places.items():
-            for start in range(0, len(lease_ids), LEASES_MAX):
-                part = [Extend(each, self.lease_ms) for each in lease_ids[start : start + LEASES_MAX]]
-                try:
-                    settled = self._client.settle(*place, extend=part)
-                except ProblemError as error:
-                    log.warning("leases of %s could not be extended yet: %s", place.topic, error)
-                    continue
-                for failed in settled.failed:
-                    log.warning("a task of %s runs on, but its lease is lost: %s", place.topic, failed.detail)
-                self._forget([failed.id for failed in settled.failed])
 
-    def _forget(self, lease_ids: list[str]) -> None:
-        with self._changed:
-            for lease_id in lease_ids:
-                self._held.pop(lease_id, None)
-                self._done.pop(lease_id, None)
-            self._changed.notify_all()
+_KEEPERS: weakref.WeakSet[LeaseKeeper] = weakref.WeakSet()
+
+
+def _reset_keepers() -> None:
+    for keeper in _KEEPERS:
+        keeper.reset()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_reset_keepers)
+
+
+@cache
+def _valid_lease_ms(lease_ms: float) -> int:
+    """Returns the closest duration that the cluster accepts. The cache makes it warn only once for each value."""
+    if not lease_ms > 0:
+        raise ValueError(f"the lease duration (lease_ms or visibility_timeout) must be positive, not {lease_ms:g} ms")
+    valid_ms = min(max(lease_ms, LEASE_MS_MIN), LEASE_MS_MAX)
+    if valid_ms != lease_ms:
+        log.warning(
+            "The cluster allows no lease of %g s, so %g s is used. Tasks may run longer, because their leases are "
+            "extended; this is only how long the tasks of a dead worker wait.",
+            lease_ms / 1000,
+            valid_ms / 1000,
+        )
+    return int(valid_ms)
+
+
+def _start_os_thread(function: Callable[[], None]) -> None:
+    gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
+    if gevent is not None and gevent.is_module_patched("threading"):
+        gevent.get_original("_thread", "start_new_thread")(function, ())
+    elif eventlet is not None and eventlet.is_monkey_patched("thread"):
+        eventlet.original("_thread").start_new_thread(function, ())
+    else:
+        threading.Thread(target=function, name="falconq-leases", daemon=True).start()

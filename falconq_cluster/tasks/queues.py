@@ -1,13 +1,18 @@
-"""A queue of tasks as a topic, and a task's bytes as a message."""
+"""Task queues as topics, and the bytes of a task as a message."""
 
 from __future__ import annotations
 
+import logging
 from base64 import b64decode, b64encode
+from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
-from falconq_cluster.client import Client
-from falconq_cluster.client.errors import TopicNotFound
-from falconq_cluster.tasks.leases import Place
+from falconq_cluster.client import Client, ProblemError, Topic
+from falconq_cluster.client.errors import ConsumerNotFound, OperationUnknown, TopicNotFound, UnknownField
+from falconq_cluster.client.workers.leases import Source, is_transient
+
+log = logging.getLogger(__name__)
 
 PRIORITIES = 10
 QUEUE_SETTINGS = {
@@ -15,21 +20,67 @@ QUEUE_SETTINGS = {
     "maxInFlight": 50_000,
     "retention": {"acked": True},
 }
-LEASE_MS = 60_000
-"""How long the tasks of a dead worker wait by default."""
 
 
-def ensure_queue(client: Client, place: Place) -> None:
-    """Creates a missing topic, with a consumer that never expires; one that exists keeps its settings."""
+def ensure_queue(client: Client, source: Source, settings: Mapping[str, Any] = QUEUE_SETTINGS) -> Topic:
+    """Returns the queue's topic. A missing one is created with its consumer; an existing one keeps its settings."""
     try:
-        client.topic(place.topic)
+        return client.topic(source.topic)
     except TopicNotFound:
-        client.put_topic(place.topic, QUEUE_SETTINGS)
-        client.put_consumer(*place)
+        topic = client.put_topic(source.topic, settings)
+        client.put_consumer(*source)
+        return topic
+
+
+def keep_consumer(client: Client, source: Source) -> None:
+    """Makes the consumer permanent, or warns if the token may not do that.
+
+    A consumer that a pull creates expires after a week without workers. Its successor would run every task again that
+    the topic still stores.
+    """
+    try:
+        try:
+            is_permanent = not client.consumer(*source).expire_after_ms
+        except ConsumerNotFound:
+            is_permanent = False
+        if not is_permanent:
+            client.put_consumer(*source, {"expireAfterMs": 0})
+    except ProblemError as error:
+        if is_transient(error):
+            raise
+        log.warning(
+            "The consumer %s of topic %s could not be made permanent, so finished tasks may run again after a week "
+            'without workers. Send {"expireAfterMs": 0} with PUT to /v1/topics/%s/consumers/%s. The reason was: %s',
+            *(source.consumer, source.topic, *source, error),
+        )
+
+
+def count_unfinished(client: Client, source: Source, *, with_leased: bool) -> int:
+    """Returns the number of tasks that are waiting or delayed, and optionally those that workers hold."""
+    try:
+        # A task moves from delayed to waiting, and by a retry back again. Two looks at the delayed ones miss neither.
+        topic = client.topic(source.topic)
+        consumer = client.consumer(*source)
+        delayed_count = max(topic.delayed_count, client.topic(source.topic).delayed_count)
+    except TopicNotFound:
+        return 0
+    except ConsumerNotFound:
+        return topic.stored_count + topic.delayed_count
+    return delayed_count + consumer.lag_count + consumer.returned + (consumer.in_flight if with_leased else 0)
+
+
+def purge_queue(client: Client, topic: str) -> None:
+    """Removes all tasks. A cluster that is not fully upgraded keeps the delayed ones, which is logged."""
+    with suppress(TopicNotFound):
+        try:
+            client.purge_topic(topic, delayed=True)
+        except (OperationUnknown, UnknownField):
+            client.purge_topic(topic)
+            log.warning("Delayed tasks of topic %s were not purged, and will run. Upgrade all nodes first.", topic)
 
 
 def message_of(task: bytes) -> str | dict[str, str]:
-    """Text stays readable, for people who look at messages."""
+    """Returns the task as a message. Text stays readable for people who inspect the topic."""
     try:
         return task.decode()
     except UnicodeDecodeError:
@@ -37,11 +88,11 @@ def message_of(task: bytes) -> str | dict[str, str]:
 
 
 def task_of(message: Any) -> bytes:
-    """Raises: ValueError, since any HTTP client may have published it."""
+    """Returns the task in a message. Raises `ValueError` if there is none, since any HTTP client can publish."""
     match message:
         case str():
             return message.encode()
         case {"base64": str(text)}:
             return b64decode(text, validate=True)
         case _:
-            raise ValueError("this is no task: the message is neither text nor an object with 'base64'")
+            raise ValueError("the message is not a task: it is neither text nor an object with 'base64'")

@@ -1,8 +1,7 @@
-"""The broker for Taskiq: one topic with the consumer `taskiq`.
+"""The broker for Taskiq. It uses one topic with the consumer `taskiq`.
 
-Rules:
-- A task is pulled only when the worker asks for the next one.
-- Troubles of the cluster are logged and outlived; a refusal ends the worker.
+A task is pulled only when the worker requests the next one. Transient errors are logged and retried, and a refusal
+ends the worker. Taskiq has no nack, so the broker watches the asyncio task that processes each delivery.
 """
 
 from __future__ import annotations
@@ -10,23 +9,32 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Sequence
-from functools import partial
+from contextlib import suppress
+from contextvars import ContextVar
 from pathlib import Path
+from typing import Any
 
 from taskiq import AckableMessage, AsyncBroker, BrokerMessage
 
-from falconq_cluster.client import AsyncClient, Client, Message, ProblemError, RejectMessage, UnknownOutcome
-from falconq_cluster.client.workers.async_worker import PAUSE_S, WAIT_MS, lease_of
-from falconq_cluster.tasks.leases import Leases, Place
-from falconq_cluster.tasks.queues import LEASE_MS, ensure_queue, message_of, task_of
+from falconq_cluster.client import AsyncClient, Client, Message, ProblemError, RejectMessage
+from falconq_cluster.client.workers.async_worker import WAIT_MS
+from falconq_cluster.client.workers.leases import PAUSE_S, Source, is_transient, lease_of
+from falconq_cluster.client.workers.outcomes import Released
+from falconq_cluster.tasks.leases import LEASE_MS, LeaseKeeper
+from falconq_cluster.tasks.queues import ensure_queue, keep_consumer, message_of, task_of
 
 log = logging.getLogger(__name__)
 
 CONSUMER = "taskiq"
+PULL_TIMEOUT_S = 5.0
+"""A stopping worker waits for the pull in progress, even during an outage."""
+
+_processing: ContextVar[_Delivery | None] = ContextVar("processing", default=None)
+"""The delivery that the current asyncio task processes."""
 
 
 class TaskiqBroker(AsyncBroker):
-    """`urls`, `token` and `ca_file` are those of `Client`."""
+    """A Taskiq broker. `urls`, `token` and `ca_file` have the same meaning as for `Client`."""
 
     def __init__(
         self,
@@ -38,49 +46,147 @@ class TaskiqBroker(AsyncBroker):
         lease_ms: int = LEASE_MS,
     ) -> None:
         super().__init__()
-        self._place = Place(topic, CONSUMER)
+        self._source = Source(topic, CONSUMER)
         self._client = AsyncClient(urls, token=token, ca_file=ca_file)
-        # A thread extends leases, so a task that blocks the loop keeps its own.
-        self._plain_client = Client(urls, token=token, ca_file=ca_file)
-        self._leases = Leases(self._plain_client, lease_ms)
+        # Threads pull tasks and extend their leases, so a task that blocks the event loop loses no lease.
+        self._blocking_client = Client(urls, token=token, ca_file=ca_file)
+        self._leases = LeaseKeeper(Client(urls, token=token, ca_file=ca_file), lease_ms)
+        self._has_topic = False
 
     async def startup(self) -> None:
-        await asyncio.to_thread(ensure_queue, self._plain_client, self._place)
+        await asyncio.to_thread(self._ensure_topic)
         await super().startup()
 
     async def shutdown(self) -> None:
-        await super().shutdown()
-        await asyncio.to_thread(self._leases.close, self._leases.lease_ms / 1000)
-        self._plain_client.close()
-        await self._client.close()
+        try:
+            await super().shutdown()
+        finally:
+            await asyncio.to_thread(self._leases.close)
+            self._blocking_client.close()
+            await self._client.close()
 
     async def kick(self, message: BrokerMessage) -> None:
-        """Returns when the task is on the disks of a majority. Raises: ProblemError."""
-        await self._client.publish(
-            self._place.topic,
-            message_of(message.message),
-            priority=int(message.labels.get("priority", 0)),
-            delay_ms=int(float(message.labels.get("delay", 0)) * 1000) or None,
-        )
+        """Returns once a majority of nodes has the task on disk. Raises `ProblemError` otherwise."""
+        try:
+            if not self._has_topic:
+                await asyncio.to_thread(self._ensure_topic)
+            await self._client.publish(
+                self._source.topic,
+                message_of(message.message),
+                priority=int(message.labels.get("priority", 0)),
+                delay_ms=max(int(float(message.labels.get("delay", 0)) * 1000), 0) or None,
+            )
+        except Exception as error:
+            # After a failed `Context.requeue`, Taskiq acknowledges the task that it could not send again.
+            delivery = _processing.get()
+            if delivery is not None and delivery.task_id == message.task_id:
+                delivery.finish(error)
+            raise
 
     async def listen(self) -> AsyncGenerator[AckableMessage, None]:
+        is_prepared = False
         while True:
-            for pulled in await self._pull():
-                self._leases.hold(lease_of(pulled), self._place)
-                done = partial(self._leases.done, lease_of(pulled))
-                try:
-                    task = task_of(pulled.message)
-                except ValueError as error:
-                    done(RejectMessage(str(error)))
-                else:
-                    yield AckableMessage(data=task, ack=done)
+            try:
+                if not is_prepared:
+                    await asyncio.to_thread(self._ensure_topic)
+                    await asyncio.to_thread(keep_consumer, self._blocking_client, self._source)
+                    is_prepared = True
+                pulled = await self._pull()
+            except ProblemError as error:
+                if not is_transient(error):
+                    raise
+                log.warning("A pull from topic %s failed, and will be retried: %s", self._source.topic, error)
+                await asyncio.sleep(PAUSE_S)
+                continue
+            for _, message in pulled:
+                if (delivered := self._deliverable(message)) is not None:
+                    yield delivered
 
-    async def _pull(self) -> Sequence[Message]:
+    def _ensure_topic(self) -> None:
+        if not self._has_topic:
+            ensure_queue(self._blocking_client, self._source)
+            self._has_topic = True
+
+    async def _pull(self) -> list[tuple[Source, Message]]:
+        client = self._blocking_client.within(PULL_TIMEOUT_S)
+        pulling = asyncio.create_task(
+            asyncio.to_thread(self._leases.pull, client, [self._source], wait_s=WAIT_MS / 1000)
+        )
         try:
-            return await self._client.pull(*self._place, wait_ms=WAIT_MS, lease_ms=self._leases.lease_ms)
-        except ProblemError as error:
-            if not (error.code.is_retryable or isinstance(error, UnknownOutcome)):
-                raise
-            log.warning("pulling from %s failed and goes on: %s", self._place.topic, error)
-            await asyncio.sleep(PAUSE_S)
-            return []
+            return await asyncio.shield(pulling)
+        except asyncio.CancelledError:
+            with suppress(ProblemError):
+                for _, message in await pulling:
+                    self._leases.finish(lease_of(message), Released())
+            raise
+
+    def _deliverable(self, message: Message) -> AckableMessage | None:
+        """Returns the task, or moves it to the dead letters if Taskiq would acknowledge it without running it."""
+        try:
+            data = task_of(message.message)
+            # A program that registers no tasks reads the messages itself.
+            task_id = self._check(data) if self.get_all_tasks() else None
+        except Exception as error:  # noqa: BLE001 (a formatter may raise anything)
+            log.warning("Message %s of topic %s moves to the dead letters: %s", message.id, self._source.topic, error)
+            self._leases.finish(lease_of(message), RejectMessage(str(error)))
+            return None
+        return _WatchedMessage(data=data, ack=_Delivery(self._leases, lease_of(message), task_id))
+
+    def _check(self, data: bytes) -> str:
+        """Returns the task's id. Raises if the worker can't parse or run the task."""
+        try:
+            task = self.formatter.loads(data)
+            task.parse_labels()
+        except Exception as error:
+            # The error's own text would quote the message.
+            raise ValueError(f"the message is not a Taskiq task ({type(error).__name__})") from error
+        if self.find_task(task.task_name) is None:
+            raise ValueError(f"the worker has no task named {task.task_name!r}")
+        return task.task_id
+
+
+class _Delivery:
+    """A leased task. Calling it acknowledges the task."""
+
+    def __init__(self, leases: LeaseKeeper, lease_id: str, task_id: str | None) -> None:
+        self._leases, self._lease_id = leases, lease_id
+        self.task_id = task_id
+        self._processor: asyncio.Task[Any] | None = None
+
+    def __call__(self) -> None:
+        # Taskiq treats a cancelled task as one that ran and failed.
+        self.finish(Released() if self._processor is not None and self._processor.cancelling() else None)
+
+    def finish(self, error: BaseException | None) -> None:
+        self._leases.finish(self._lease_id, error)
+        if self._processor is not None:
+            self._processor.remove_done_callback(self._processor_ended)
+
+    def watch(self) -> None:
+        """Makes the current asyncio task responsible for this delivery."""
+        with suppress(RuntimeError):  # There is no event loop in this thread.
+            if self._processor is None and (task := asyncio.current_task()) is not None:
+                self._processor = task
+                task.add_done_callback(self._processor_ended)
+                _processing.set(self)
+
+    def _processor_ended(self, task: asyncio.Task[Any]) -> None:
+        if task.cancelled():
+            self.finish(Released())
+        elif (error := task.exception()) is not None:
+            log.error("Task %s ended without an ack, and will be redelivered.", self.task_id, exc_info=error)
+            self.finish(error)
+        else:
+            # With manual acks, another asyncio task may still acknowledge it.
+            unacknowledged = TimeoutError("the task was not acknowledged")
+            task.get_loop().call_later(self._leases.lease_ms / 1000, self.finish, unacknowledged)
+
+
+class _WatchedMessage(AckableMessage):
+    """Taskiq reads `ack` first thing in the asyncio task that processes a message, and offers no other hook there."""
+
+    def __getattribute__(self, name: str) -> Any:
+        value = super().__getattribute__(name)
+        if name == "ack":
+            value.watch()
+        return value

@@ -13,12 +13,14 @@ from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import pytest
 from kombu import Connection, Consumer, Exchange, Producer, Queue
 
 import falconq_cluster.celery  # noqa: F401 (registers falconq://)
 from falconq_cluster.client import Client
+from falconq_cluster.tasks.queues import QUEUE_SETTINGS
 from tests.cluster.celery_workers import worker
 from tests.cluster.processes import Node
 from tests.cluster.single import single_node
@@ -129,11 +131,95 @@ def test_queues_are_counted_purged_and_deleted(broker: str, node: Node) -> None:
         bound = queue(connection.default_channel)
         assert bound.get(no_ack=True).decode() == 1
         assert bound.queue_declare(passive=True).message_count == 2
-        assert bound.purge() == 2
+        assert bound.purge() == 3
+        put(connection, queue, "later", headers={"eta": (datetime.now(UTC) + timedelta(hours=1)).isoformat()})
+        assert [bound.purge(), bound.purge()] == [1, 0]
         assert bound.get() is None
         bound.delete()
         with pytest.raises(connection.channel_errors):
             bound.queue_declare(passive=True)
+
+
+def bodies(connection: Connection, queue: Queue) -> list[Any]:
+    bound = queue(connection.channel())
+    bound.declare()
+    return [each.payload for each in iter(lambda: bound.get(no_ack=True), None)]
+
+
+def test_virtual_hosts_share_no_queue_and_no_exchange(broker: str, node: Node) -> None:
+    work, control = queue_of("hosted"), Queue("w", Exchange("hosted.control", type="fanout"), auto_delete=True)
+    hosts = ("", "staging", "production")
+    for host in hosts:
+        with Connection(broker[:-1] + host) as connection:
+            put(connection, work, host)
+            put(connection, control, host)
+    with Connection(broker[:-1] + "staging") as connection:
+        assert work(connection.default_channel).purge() == 1
+    for host in hosts:
+        with Connection(broker[:-1] + host) as connection:
+            assert bodies(connection, work) == ([] if host == "staging" else [host])
+            assert bodies(connection, control) == [host]
+    with Client(node.url) as client:
+        assert {"hosted", "staging.hosted", "staging.hosted.control.exchange"} <= {t.name for t in client.topics()}
+
+
+@pytest.mark.parametrize("delay_ms", [None, 3_600_000])
+def test_tasks_in_the_topic_without_the_virtual_host_cause_a_warning(
+    broker: str, node: Node, caplog: pytest.LogCaptureFixture, delay_ms: int | None
+) -> None:
+    name = f"stranded_{delay_ms}"
+    with Client(node.url) as client:
+        client.put_topic(name, QUEUE_SETTINGS)
+        client.put_consumer(name, "celery")
+        with Connection(broker[:-1] + "production") as connection:
+            assert bodies(connection, queue_of(name)) == []
+        assert not caplog.text
+        client.publish(name, {"body": "1"}, delay_ms=delay_ms)
+    with Connection(broker[:-1] + "production") as connection:
+        assert bodies(connection, queue_of(name)) == []
+    assert f"the topic {name} has 1 unfinished tasks" in caplog.text
+
+
+@pytest.mark.parametrize("names", [("build:large", "build_large"), ("test_all", "test:all"), ("почта", "отчёт")])
+def test_queues_with_similar_names_stay_apart(broker: str, names: tuple[str, str]) -> None:
+    for name in names:
+        with Connection(broker) as connection:
+            put(connection, queue_of(name), name)
+    with Connection(broker) as connection:
+        assert [bodies(connection, queue_of(name)) for name in names] == [[name] for name in names]
+
+
+def test_a_queue_keeps_the_topic_that_it_had_without_a_digest(broker: str, node: Node) -> None:
+    with Client(node.url) as client, Connection(broker) as connection:
+        client.put_topic("kept_topic", QUEUE_SETTINGS)
+        client.publish("kept_topic", {"body": '"old"'})
+        put(connection, queue_of("kept:topic"), "new")
+        assert bodies(connection, queue_of("kept:topic")) == ["old", "new"]
+
+
+def test_a_visibility_timeout_above_the_longest_lease_is_capped(broker: str, caplog: pytest.LogCaptureFixture) -> None:
+    for _ in range(2):
+        with Connection(broker, transport_options={"visibility_timeout": 86_400}) as connection:
+            put(connection, queue_of("capped"), "x")
+            assert bodies(connection, queue_of("capped")) == ["x"]
+    assert caplog.text.count("43200 s is used") == 1
+
+
+def test_headers_keep_their_types_and_an_undeclared_queue_its_priorities(broker: str) -> None:
+    headers = {"at": datetime.now(UTC), "order": uuid4(), "raw": b"\xff", "big": 2**70}
+    with Connection(broker) as connection:
+        for priority in (5, 9):
+            Producer(connection.channel()).publish(priority, routing_key="typed", priority=priority, headers=headers)
+        first = Queue("typed")(connection.channel()).get(no_ack=True)
+        assert (first.payload, first.headers) == (9, headers)
+
+
+def test_a_publisher_outlives_the_deletion_of_its_topic(broker: str, node: Node) -> None:
+    with Connection(broker) as connection, Client(node.url) as client:
+        put(connection, queue_of("deleted"), "gone")
+        client.delete_topic("deleted")
+        put(connection, queue_of("deleted"), "urgent", priority=9)
+        assert bodies(connection, queue_of("deleted")) == ["urgent"]
 
 
 def test_a_requeued_message_is_back_at_once_and_waits_the_second_time(broker: str, node: Node) -> None:

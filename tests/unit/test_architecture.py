@@ -76,6 +76,7 @@ ONLY_IN: dict[str, tuple[str, ...]] = {
     "dramatiq": ("tasks/dramatiq",),
     "taskiq": ("tasks/taskiq",),
     "kombu": ("celery",),
+    "celery": ("celery",),
     "jwt": ("auth/jwks", "auth/jwt"),
 }
 MACHINE_MAY_IMPORT = frozenset(

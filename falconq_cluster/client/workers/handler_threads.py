@@ -1,9 +1,7 @@
-"""Threads that run a worker's plain function.
+"""The threads that run a worker's plain handler.
 
-Rules:
-- A thread takes one message after the other. Only while its function takes time does another thread go on with the
-  rest: a function that returns at once costs no change of threads.
-- The loop is told of all that ended since it last looked.
+A thread processes one message after the other. Another thread takes over the rest only while a handler blocks, so a
+handler that returns at once causes no thread switch. The event loop is woken once for all handlers that have ended.
 """
 
 from __future__ import annotations
@@ -13,19 +11,23 @@ import contextlib
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any
 
 from falconq_cluster.client.answers import Message
 
 OnEnded = Callable[[Message, BaseException | None], None]
-"""Takes a message and what the function raised for it."""
+"""This callback takes a message and the exception of its handler, if there was one."""
 
 
 class HandlerThreads:
-    """Up to `count` threads. Both flags are lowered before, and read after, the messages that they are about."""
+    """A pool of up to `count` threads.
+
+    It needs no lock: each flag is cleared before its queue is read, and checked after that queue is appended to.
+    """
 
     def __init__(self, function: Callable[[Message], Any], *, count: int, on_ended: OnEnded) -> None:
-        """`on_ended` is called in the loop. To be created in the loop."""
+        """The pool must be created in the event loop, where it also calls `on_ended`."""
         self._function = function
         self._on_ended = on_ended
         self._loop = asyncio.get_running_loop()
@@ -40,7 +42,7 @@ class HandlerThreads:
         self._call_thread()
 
     def close(self) -> None:
-        """Ends the threads when their functions have returned; messages that wait are not begun."""
+        """Ends the threads once their handlers return. Waiting messages are not started."""
         self._waiting.clear()
         self._threads.shutdown(wait=False)
 
@@ -50,7 +52,7 @@ class HandlerThreads:
             self._threads.submit(self._work)
 
     def _work(self) -> None:
-        """Runs the function for messages until none waits; in a thread."""
+        """Runs the handler in this thread until no message is waiting."""
         self._is_thread_called = False
         while True:
             try:
@@ -60,7 +62,7 @@ class HandlerThreads:
             self._call_thread()
             error: BaseException | None = None
             try:
-                self._function(message)
+                _check_finished(self._function(message))
             except BaseException as raised:  # noqa: BLE001 (the loop decides)
                 error = raised
             self._ended.append((message, error))
@@ -71,7 +73,7 @@ class HandlerThreads:
                     self._loop.call_soon_threadsafe(self._report)
 
     def _report(self) -> None:
-        """Raises: SystemExit if a function did, since it wants to end the program."""
+        """Reports the ended handlers in the event loop, and raises `SystemExit` if one of them did."""
         self._is_loop_called = False
         fatal: BaseException | None = None
         while self._ended:
@@ -81,3 +83,12 @@ class HandlerThreads:
                 fatal = error
         if fatal is not None:
             raise fatal
+
+
+def _check_finished(result: object) -> None:
+    """Raises `TypeError` if a handler returned before its code ran, so that its message is not acknowledged."""
+    if isinstance(result, CoroutineType | GeneratorType | AsyncGeneratorType):
+        if isinstance(result, CoroutineType):
+            result.close()
+        kind = type(result).__name__
+        raise TypeError(f"the handler returned a {kind} that never ran; use an async def or a plain function")

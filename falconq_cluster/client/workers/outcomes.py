@@ -1,33 +1,40 @@
-"""What a worker decides, without I/O: outcomes of handlers, and which leases are settled together.
+"""The outcomes of handlers, grouped as one request settles them.
 
-Rules:
-- A handler that returns is acknowledged, one that raises is tried again when the topic's `retry` says.
+A message is acknowledged when its handler returns. When the handler raises, the topic's `retry` decides when the
+message is redelivered.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from falconq_cluster.client.calls.queues import LEASES_MAX, Nack, Reject
 
 REASON_CHARS_MAX = 1_024
+DELAY_MS_MAX = 604_800_000
+"""A week is the longest delay that a nack can have."""
 
 
 class RejectMessage(Exception):
-    """Raised by a handler: the message can't be processed, now or later; the text is stored with it."""
+    """A handler raises this to move its message to the dead letters. The text is stored as the reason."""
 
 
 class RetryLater(Exception):
-    """Raised by a handler: the message is to be delivered again after `delay_s`."""
+    """A handler raises this to have its message redelivered after `delay_s`, which is capped at a week."""
 
     def __init__(self, delay_s: float) -> None:
-        super().__init__(f"to be tried again in {delay_s:g} s")
+        super().__init__(f"the message will be retried in {delay_s:g} s")
         self.delay_s = delay_s
+
+
+class Released(BaseException):
+    """The outcome of a message that was not processed. Its redelivery does not count as a failure."""
 
 
 @dataclass(slots=True)
 class Outcomes:
-    """Leases to settle."""
+    """Leases that are waiting to be settled."""
 
     ack: list[str] = field(default_factory=list)
     nack: list[Nack] = field(default_factory=list)
@@ -38,21 +45,31 @@ class Outcomes:
         return len(self.ack) + len(self.nack) + len(self.reject) + len(self.release)
 
     def add(self, lease_id: str, error: BaseException | None) -> None:
-        """Decides by how the handler ended; `error` is None if it returned."""
+        """Records how the handler ended; `error` is None if it returned.
+
+        Reasons and delays are made valid here, because one invalid value would fail the whole request.
+        """
         if error is None:
             self.ack.append(lease_id)
         elif isinstance(error, RejectMessage):
-            self.reject.append(Reject(lease_id, str(error)[:REASON_CHARS_MAX] or None))
+            reason = str(error)[:REASON_CHARS_MAX].encode(errors="replace").decode()
+            self.reject.append(Reject(lease_id, reason or None))
         elif isinstance(error, RetryLater):
-            self.nack.append(Nack(lease_id, int(error.delay_s * 1000)))
+            self.nack.append(Nack(lease_id, int(min(max(0, error.delay_s * 1000), DELAY_MS_MAX))))
         elif isinstance(error, Exception):
             self.nack.append(Nack(lease_id))
         else:
-            # It was cancelled: this was no failed delivery.
+            # A cancelled handler does not count as a failed delivery.
             self.release.append(lease_id)
 
+    def extend(self, other: Outcomes) -> None:
+        self.ack += other.ack
+        self.nack += other.nack
+        self.reject += other.reject
+        self.release += other.release
+
     def take(self) -> Outcomes:
-        """As many as one request may settle."""
+        """Removes and returns as many outcomes as one request may settle."""
         taken = Outcomes()
         room = LEASES_MAX
         for name in ("ack", "nack", "reject", "release"):
@@ -62,13 +79,13 @@ class Outcomes:
             room = LEASES_MAX - len(taken)
         return taken
 
-    def take_acks(self, lease_ids: list[str]) -> bool:
-        """Takes these out if each of them is to be acknowledged; else none."""
-        wanted = set(lease_ids)
+    def take_acks(self, only: Sequence[str] | None = None) -> list[str]:
+        """Removes and returns the acks for one request. With `only`, it returns all of those or none."""
+        if only is None:
+            taken, self.ack = self.ack[:LEASES_MAX], self.ack[LEASES_MAX:]
+            return taken
+        wanted = set(only)
         if not wanted.issubset(self.ack):
-            return False
+            return []
         self.ack = [each for each in self.ack if each not in wanted]
-        return True
-
-    def lease_ids(self) -> list[str]:
-        return [*self.ack, *(each.id for each in self.nack), *(each.id for each in self.reject), *self.release]
+        return list(only)

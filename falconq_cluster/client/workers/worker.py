@@ -1,8 +1,4 @@
-"""A worker for programs without asyncio.
-
-Rules:
-- It is the asynchronous one, in a loop of its own that runs in the caller's thread.
-"""
+"""The worker for programs without asyncio. It runs an `AsyncWorker` in an event loop in the caller's thread."""
 
 from __future__ import annotations
 
@@ -22,7 +18,7 @@ Handler = TypeVar("Handler", bound=Callable[[Message], Any])
 
 
 class Worker:
-    """One process of a consumer."""
+    """A worker that shares a consumer's messages with other workers."""
 
     def __init__(
         self, urls: Sequence[str], topic: str, consumer: str, options: WorkerOptions, credentials: Credentials
@@ -37,28 +33,28 @@ class Worker:
         self._wake: Callable[[], object] = lambda: None
 
     def handler(self, function: Handler) -> Handler:
-        """Takes the function that gets each message; it runs in threads, `concurrency` of them."""
+        """Registers the function that processes each message. It runs in `concurrency` threads."""
         self._handler = function
         return function
 
     def middleware(self, function: Middleware) -> Middleware:
-        """Takes a function that gets each message and what handles it: the next middleware, at last the handler."""
+        """Registers a function that is called with each message and with the next middleware or the handler."""
         self._middleware.append(function)
         return function
 
     def stop(self) -> None:
-        """Ends `run` when what was begun is done, or before it begins; any thread may call it."""
+        """Ends `run` once the running handlers finish. Any thread may call it, also before `run`."""
         self._is_stopped.set()
         self._wake()
 
     def run(self) -> None:
-        """Works until `stop`, Ctrl-C or SIGTERM. Raises: ProblemError that no repeat helps against."""
+        """Runs until `stop`, Ctrl-C or SIGTERM. Raises `ProblemError` for an error that a retry can't fix."""
         asyncio.run(self._run())
 
     async def _run(self) -> None:
         loop = asyncio.get_running_loop()
-        shown = self._credentials
-        async with AsyncClient(self._urls, token=shown.token, ca_file=shown.ca_file) as client:
+        credentials = self._credentials
+        async with AsyncClient(self._urls, token=credentials.token, ca_file=credentials.ca_file) as client:
             worker = client.worker(self._topic, self._consumer, **asdict(self._options))
             if self._handler is not None:
                 worker.handler(self._handler)
@@ -67,7 +63,7 @@ class Worker:
             self._wake = lambda: loop.call_soon_threadsafe(worker.stop)
             if self._is_stopped.is_set():
                 worker.stop()
-            # Python gives signals to its first thread only.
+            # Python delivers signals to the main thread only.
             is_main = threading.current_thread() is threading.main_thread()
             try:
                 await worker.run(signals=(signal.SIGINT, signal.SIGTERM) if is_main else ())

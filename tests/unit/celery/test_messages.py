@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import re
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
 from kombu import Connection
 
-from falconq_cluster.celery.channel import DELAY_MS_MAX, delay_ms_of, name_of, payload_of
-from falconq_cluster.celery.transport import Transport
+from falconq_cluster.celery.channel import DELAY_MS_MAX, delay_ms_of, payload_of
+from falconq_cluster.celery.names import name_of
+from falconq_cluster.celery.transport import Transport, virtual_host_of
 from falconq_cluster.client import Lease, Message
 
 
@@ -41,14 +43,34 @@ def test_a_connection_that_changes_to_its_next_address_asks_the_nodes_there() ->
     assert transport.credentials.token == "secret"
 
 
-def test_any_queue_has_a_name_that_nodes_take() -> None:
-    assert [name_of(queue) for queue in ("tasks", "celery@host.pidbox", ".a", "-", "x" * 300)] == [
-        "tasks",
-        "celery_host.pidbox",
-        "_.a",
-        "_-",
-        "x" * 200,
-    ]
+@pytest.mark.parametrize(
+    ("url", "host"),
+    [("falconq://a", ""), ("falconq://a//", ""), ("falconq://a/%2F", ""), ("falconq://a:1,b:2/prod/", "prod")],
+)
+def test_the_path_is_the_virtual_host(url: str, host: str) -> None:
+    assert virtual_host_of(Connection(url)) == host
+
+
+def test_the_virtual_host_follows_a_failover() -> None:
+    connection = Connection("falconq://a:1/prod;falconq://b:2/prod")
+    connection.maybe_switch_next()
+    assert virtual_host_of(connection) == "prod"
+
+
+@pytest.mark.parametrize(
+    "options", [{"global_keyprefix": "a"}, {"queue_name_prefix": "a"}, {"visibility_timeout": 0}], ids=str
+)
+def test_an_option_that_cannot_be_honoured_is_refused(options: dict[str, Any]) -> None:
+    with pytest.raises(ValueError, match=next(iter(options))):
+        Connection("falconq://", transport_options=options).connect()
+
+
+def test_different_queues_have_different_valid_names() -> None:
+    queues = ("tasks", "a:b", "a_b", "a@b", ".a", "-", "x" * 200, "x" * 300, "x" * 301, "почта", "отчёт")
+    names = [name_of(queue) for queue in queues]
+    assert names[:3] == ["tasks", "a_b-6783a31e", "a_b"]
+    assert len(set(names)) == len(queues)
+    assert all(re.fullmatch(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,199}", name) for name in names)
 
 
 def test_a_task_waits_on_the_nodes_until_its_time() -> None:
@@ -68,13 +90,13 @@ def message(value: Any, *, delivery_count: int = 1) -> Message:
 
 
 def test_a_message_of_any_http_client_is_a_task_if_it_has_a_body() -> None:
-    payload = payload_of(message({"body": "[[1], {}, {}]", "headers": {"task": "add"}}, delivery_count=2))
+    payload = payload_of(message({"body": "[[1], {}, {}]", "headers": {"task": "add"}}, delivery_count=2), "tasks")
     assert payload is not None
     assert (payload["content-type"], payload["headers"]) == ("application/json", {"task": "add"})
     assert payload["properties"]["delivery_tag"] == "0.5.ab"
     assert payload["properties"]["delivery_info"] == {"exchange": "", "routing_key": "tasks", "redelivered": True}
     for value in ("text", 5, {"build": 17}, {"body": [1]}, {"body": "%", "properties": {"body_encoding": "base64"}}):
-        assert payload_of(message(value)) is None
-    strange = payload_of(message({"body": "1", "headers": 5, "properties": [{}]}))
+        assert payload_of(message(value), "tasks") is None
+    strange = payload_of(message({"body": "1", "headers": 5, "properties": [{}]}), "tasks")
     assert strange is not None
     assert strange["headers"] == {}

@@ -15,6 +15,7 @@ from falconq_cluster.client.answers import Message
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import NoLeader
 from falconq_cluster.client.workers.async_worker import AsyncWorker, WorkerOptions
+from falconq_cluster.client.workers.outcomes import Outcomes, RejectMessage, RetryLater
 from tests.unit.client.script import reply
 
 T = TypeVar("T")
@@ -146,6 +147,53 @@ async def test_a_worker_that_can_settle_nothing_ends_with_the_reason() -> None:
     with pytest.raises(ValueError, match="the token can't be read"):
         async with asyncio.timeout(20):
             await worker.run()
+
+
+@pytest.mark.parametrize("kind", ["lambda", "generator", "cancelled", "object"])
+async def test_a_message_is_acknowledged_only_if_its_handler_ran_to_its_end(kind: str) -> None:
+    class Handler:
+        async def __call__(self, _: Message) -> None:
+            pass
+
+    def generator(_: Message) -> Any:
+        yield
+
+    async def cancelled(_: Message) -> None:
+        future = asyncio.get_running_loop().create_future()
+        future.cancel()
+        await future
+
+    queue = Queue(1)
+    worker = worker_of(queue)
+    handlers = {"lambda": lambda job: cancelled(job), "generator": generator, "cancelled": cancelled}  # noqa: PLW0108
+    worker.handler(handlers.get(kind, Handler()))
+    await worker.run()
+    assert {name: ids for name, ids in queue.settled.items() if ids} == {"ack" if kind == "object" else "nack": ["0"]}
+
+
+async def test_an_ack_is_retried_until_the_cluster_responds() -> None:
+    queue, errors = Queue(1), [NoLeader("the leader is gone")] * 2
+
+    async def ask(call: Call[T], timeout_s: float) -> T:
+        if "extend" in json.loads(call.body):
+            return call.read(reply({"ok": 1}))
+        if errors and "ack" in json.loads(call.body):
+            raise errors.pop()
+        return await queue.ask(call, timeout_s)
+
+    options = WorkerOptions(concurrency=1, lease_ms=200, wait_ms=0, stop_s=30)
+    queue.worker = AsyncWorker(ask, "jobs", "builder", options, timeout_s=60)
+    queue.worker.handler(lambda _: None)
+    await queue.worker.run()
+    assert (errors, queue.settled["ack"]) == ([], ["0"])
+
+
+def test_no_outcome_makes_the_request_for_the_others_invalid() -> None:
+    outcomes = Outcomes()
+    for error in (RetryLater(-1), RetryLater(float("nan")), RetryLater(float("inf")), RejectMessage("\ud800")):
+        outcomes.add("lease", error)
+    assert [nack.delay_ms for nack in outcomes.nack] == [0, 0, 604_800_000]
+    assert outcomes.reject[0].reason == "?"
 
 
 async def test_middleware_is_around_the_handler_the_first_outermost() -> None:

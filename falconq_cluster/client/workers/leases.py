@@ -1,0 +1,206 @@
+"""The leases that a worker holds, and the requests that extend and settle them.
+
+This module does no I/O. A driver calls `next_request`, sends the request, passes the result to `complete`, and sleeps
+for `idle_s` when there is none. `AsyncWorker` drives it from a task, and the task brokers drive it from a thread.
+
+Outcomes are retried until the cluster responds, so that an outage causes no needless redelivery.
+"""
+
+from __future__ import annotations
+
+import _thread
+import logging
+import math
+import time
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from falconq_cluster.client.answers import Message, Settled
+from falconq_cluster.client.calls.queues import LEASES_MAX, Extend, settle
+from falconq_cluster.client.connections.exchange import Call
+from falconq_cluster.client.errors import ProblemError, UnknownOutcome
+from falconq_cluster.client.workers.outcomes import Outcomes
+
+log = logging.getLogger("falconq.client")
+
+PAUSE_S = 1.0
+"""The wait after a request that failed for a transient reason."""
+EXTENSIONS_PER_LEASE = 4
+"""A lease survives one failed extension, even if that request runs into its timeout."""
+TIMEOUT_S_MIN, TIMEOUT_S_MAX = 1.0, 30.0
+
+
+class Source(NamedTuple):
+    """The topic and consumer from which messages are pulled."""
+
+    topic: str
+    consumer: str
+
+
+class LeaseRequest(NamedTuple):
+    """A request that settles `outcomes`, or extends leases if there are none."""
+
+    source: Source
+    call: Call[Settled]
+    outcomes: Outcomes | None = None
+
+
+class Leases:
+    """Leases from their delivery until the cluster knows their outcome. Every method is thread-safe."""
+
+    def __init__(self, lease_ms: int, *, linger_s: float = 0.0) -> None:
+        """Outcomes wait for `linger_s`, so that they share a request or a pull can carry them."""
+        self._lease_ms = lease_ms
+        self._linger_s = linger_s
+        self._interval_s = lease_ms / 1000 / EXTENSIONS_PER_LEASE
+        self.timeout_s = min(max(self._interval_s, TIMEOUT_S_MIN), TIMEOUT_S_MAX)
+        """The deadline for each request."""
+        # gevent and eventlet leave this lock alone, and a signal handler may enter it again.
+        self._lock = _thread.RLock()
+        self._held: dict[str, Source] = {}
+        """Leases whose messages are still being processed."""
+        self._outcomes: defaultdict[Source, Outcomes] = defaultdict(Outcomes)
+        self._unsettled_count = 0
+        """Outcomes that are waiting or being sent."""
+        self._extensions: list[tuple[Source, list[str]]] = []
+        self._extend_at = time.monotonic() + self._interval_s
+        self._settle_at = math.inf
+        self._has_just_settled = False
+
+    def __len__(self) -> int:
+        return len(self._held) + self._unsettled_count
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the cluster knows every outcome that was reported."""
+        return not self._unsettled_count
+
+    @property
+    def has_outcomes(self) -> bool:
+        """Whether outcomes are waiting for a request."""
+        return self._settle_at < math.inf
+
+    def hold(self, source: Source, lease_ids: Iterable[str]) -> None:
+        """Extends these leases until `finish` is called for them."""
+        with self._lock:
+            if not self._held:
+                self._extend_at = time.monotonic() + self._interval_s
+            self._held.update(dict.fromkeys(lease_ids, source))
+
+    def finish(self, lease_id: str, error: BaseException | None) -> None:
+        """Records an outcome, as `Outcomes.add` reads it. It is ignored if the lease is lost or already has one."""
+        with self._lock:
+            if (source := self._held.pop(lease_id, None)) is not None:
+                self._unsettled_count += 1
+                self._outcomes[source].add(lease_id, error)
+                if not self.has_outcomes:
+                    self._settle_at = time.monotonic() + self._linger_s
+
+    def flush(self) -> None:
+        """Makes the waiting outcomes due now."""
+        with self._lock:
+            if self.has_outcomes:
+                self._settle_at = 0.0
+
+    def clear(self) -> None:
+        """Forgets the leases that have no outcome, which then expire."""
+        with self._lock:
+            self._held.clear()
+
+    def take_acks(self, source: Source, only: Sequence[str] | None = None) -> list[str]:
+        """Hands waiting acks to a pull, which must call `acks_sent`. With `only`, it gets all of those or none."""
+        with self._lock:
+            acks = self._outcomes[source].take_acks(only)
+            if not any(self._outcomes.values()):
+                self._settle_at = math.inf
+            return acks
+
+    def acks_sent(self, source: Source, acks: Sequence[str], *, failed: Sequence[str]) -> None:
+        """Ends `take_acks`. Failed acks get a request of their own, which finds out whether their leases are lost."""
+        with self._lock:
+            self._unsettled_count -= len(acks) - len(failed)
+            if failed:
+                self._outcomes[source].ack += failed
+                self._settle_at = 0.0
+
+    def idle_s(self) -> float:
+        """Returns the time until a request is due, unless `finish` is called before then."""
+        return max(min(self._extend_at, self._settle_at) - time.monotonic(), 0.0)
+
+    def next_request(self) -> LeaseRequest | None:
+        """Returns a request that is due. Settlements and extensions take turns, so that neither can starve."""
+        with self._lock:
+            now = time.monotonic()
+            if self._extend_at <= now and not self._extensions:
+                self._extend_at = now + self._interval_s
+                self._plan_extensions()
+            if self._settle_at <= now and not (self._extensions and self._has_just_settled):
+                self._has_just_settled = True
+                return self._next_settlement()
+            self._has_just_settled = False
+            if not self._extensions:
+                return None
+            source, lease_ids = self._extensions.pop()
+        return LeaseRequest(source, settle(*source, extend=[Extend(each, self._lease_ms) for each in lease_ids]))
+
+    def complete(self, request: LeaseRequest, result: Settled | Exception) -> list[str]:
+        """Takes the result of a request, and returns the leases that were lost while their messages are processed."""
+        topic = request.source.topic
+        if request.outcomes is not None:
+            self._settled(request.source, request.outcomes, result)
+            return []
+        if isinstance(result, Exception):
+            log.warning("Leases of topic %s could not be extended, and will be retried: %s", topic, result)
+            return []
+        with self._lock:
+            lost = [failed for failed in result.failed if self._held.pop(failed.id, None)]
+        for failed in lost:
+            log.warning("A message of topic %s lost its lease while it was processed: %s", topic, failed.detail)
+        return [failed.id for failed in lost]
+
+    def _plan_extensions(self) -> None:
+        by_source = defaultdict(list)
+        for lease_id, source in list(self._held.items()):
+            by_source[source].append(lease_id)
+        self._extensions = [
+            (source, lease_ids[start : start + LEASES_MAX])
+            for source, lease_ids in by_source.items()
+            for start in range(0, len(lease_ids), LEASES_MAX)
+        ]
+
+    def _next_settlement(self) -> LeaseRequest:
+        source = next(source for source, outcomes in self._outcomes.items() if outcomes)
+        # The source moves to the end, so that the others get their turn.
+        self._outcomes[source] = self._outcomes.pop(source)
+        taken = self._outcomes[source].take()
+        if not any(self._outcomes.values()):
+            self._settle_at = math.inf
+        call = settle(*source, ack=taken.ack, nack=taken.nack, reject=taken.reject, release=taken.release)
+        return LeaseRequest(source, call, taken)
+
+    def _settled(self, source: Source, outcomes: Outcomes, result: Settled | Exception) -> None:
+        is_retried = isinstance(result, ProblemError) and is_transient(result)
+        if isinstance(result, Exception):
+            what = "will be settled later" if is_retried else "could not be settled, and will be redelivered"
+            log.warning("%d messages of topic %s %s: %s", len(outcomes), source.topic, what, result)
+        else:
+            for failed in result.failed:
+                log.warning("A message of topic %s may be redelivered: %s", source.topic, failed.detail)
+        with self._lock:
+            if is_retried:
+                self._outcomes[source].extend(outcomes)
+                self._settle_at = time.monotonic() + min(PAUSE_S, self._interval_s)
+            else:
+                self._unsettled_count -= len(outcomes)
+
+
+def is_transient(error: ProblemError) -> bool:
+    """Returns whether the error may go away by itself, as an outage or an overload does."""
+    return error.code.is_retryable or error.code.code == UnknownOutcome.kind
+
+
+def lease_of(message: Message) -> str:
+    """Returns the lease id of a pulled message."""
+    assert message.lease is not None
+    return message.lease.id

@@ -1,0 +1,37 @@
+"""A Celery application; see work.py."""
+
+import os
+from ctypes import CDLL
+
+from celery import Celery
+
+from tests.cluster.task_apps.work import record, wait_for_file, work
+
+app = Celery(broker=os.environ["NODES"].replace("http", "falconq"))
+app.conf.update(
+    task_acks_late=os.environ.get("ACKS", "late") == "late",
+    broker_transport_options={"visibility_timeout": float(os.environ.get("LEASE_S", "10"))},
+)
+
+
+@app.task(name="work", autoretry_for=(RuntimeError,), default_retry_delay=1)
+def celery_work(number):
+    work("celery", number)
+
+
+@app.task(name="note")
+def note(name):
+    record(name)
+
+
+@app.task(name="wait")
+def wait(name):
+    record(name)
+    wait_for_file(name)
+
+
+@app.task(name="block")
+def block(name):
+    """Waits as a C extension does, without yielding to other greenlets."""
+    record(name)
+    wait_for_file(name, lambda seconds: CDLL(None).usleep(int(seconds * 1e6)))
