@@ -108,10 +108,10 @@ def _make_data_dir(settings: Settings) -> None:
         if not os.access(settings.data_dir, os.W_OK | os.X_OK):
             raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
     except (FileExistsError, NotADirectoryError) as error:
-        text = f"data_dir is {settings.data_dir}, and there is a file in its place: name a directory of this node alone"
+        text = f"data_dir is {settings.data_dir}, which is a file; name a directory that only this node uses"
         raise ConfigurationError(text) from error
     except PermissionError as error:
-        text = f"data_dir is {settings.data_dir}, where this user may not write: name another one, or change its owner"
+        text = f"data_dir is {settings.data_dir}, which this user can't write to; name another one, or change its owner"
         raise ConfigurationError(text) from error
 
 

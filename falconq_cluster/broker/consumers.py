@@ -32,7 +32,7 @@ def consumer_info(
     levels = known_topic(views, topic).config.levels
     view = views.consumers.consumer(topic, consumer)
     if view is None:
-        text = f"topic {topic!r} has no consumer {consumer!r}; create it with PUT, or pull for it"
+        text = f"topic {topic!r} has no consumer {consumer!r}; create it with PUT or a pull"
         raise FalconQError("consumer_not_found", text)
     return ConsumerInfo(topic=topic, levels=levels, view=view, log_time_ms=log_time_ms, index=index, is_new=is_new)
 

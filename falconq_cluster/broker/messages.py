@@ -229,7 +229,7 @@ class Messages:
         views = self._proposals.views()
         levels = known_topic(views, request.topic).config.levels
         if request.consumer is not None and not views.consumer_exists(request.topic, request.consumer):
-            text = f"topic {request.topic!r} has no consumer {request.consumer!r}; create it with PUT, or pull for it"
+            text = f"topic {request.topic!r} has no consumer {request.consumer!r}; create it with PUT or a pull"
             raise FalconQError("consumer_not_found", text)
         view = views.messages.explain(
             request.topic,

@@ -188,7 +188,7 @@ class HttpOperation:
             if name[:8].lower() == "falconq-" and name.lower() not in self.own_headers:
                 text = name[:80]
                 known = ", ".join(sorted(each for each in self.readable_headers if each.startswith("FalconQ-")))
-                allowed = f"known here: {known}" if known else "there are none of that kind here"
+                allowed = f"this route takes {known}" if known else "this route takes no FalconQ- headers"
                 raise FalconQError("unknown_field", f"header '{text}' is not known; {allowed}", details={"field": text})
 
     def all_problems(self) -> tuple[str, ...]:

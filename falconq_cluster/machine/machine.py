@@ -286,7 +286,7 @@ def _apply_operation(tx: Transaction, operation: AnyOperation) -> Result:
         case EraseDeleted():
             erase_deleted(tx)
         case Unsupported():
-            return Refused("operation_unknown", "a member did not know the operation; upgrade all nodes")
+            return Refused("operation_unknown", "a member does not support the operation; upgrade all nodes")
         case ApplyRetention():
             apply_retention(tx, operation)
         case Purge():

@@ -49,7 +49,7 @@ def require_readable(version: int, reads: int = LATEST_VERSION) -> None:
     """Checks the version of stored data. Raises: ConfigurationError if only a later release reads it."""
     if version > reads:
         raise ConfigurationError(
-            f"the data is of cluster version {version}, and release {__version__} reads up to {reads}: install the "
+            f"the data has cluster version {version}, and release {__version__} reads up to {reads}: install the "
             f"release that wrote it, or a later one"
         )
 
@@ -58,5 +58,7 @@ def require_version(needed: int, current: int, awaited: Callable[[], list[str]])
     """Raises: FalconQError (operation_unknown) that names the members for whose upgrade the cluster waits."""
     if needed > current:
         names = ", ".join(awaited()) or "a leader"
-        text = f"the cluster is at version {current}, and this needs version {needed}: it waits for {names}"
+        text = (
+            f"the cluster is at version {current}, but this request needs version {needed}; it is waiting for {names}"
+        )
         raise FalconQError("operation_unknown", f"{text}; install this release on all nodes")

@@ -112,7 +112,7 @@ def test_a_start_that_the_system_refuses_names_the_setting_and_what_to_write(tmp
         address = "{}:{}".format(*taken.getsockname())
         for flags, says in (
             (["--http-address", address], f"http_address is {address}: another program listens there"),
-            (["--http-address", "127.0.0.1:0", "--data-dir", str(file)], f"data_dir is {file}, and there is a file"),
+            (["--http-address", "127.0.0.1:0", "--data-dir", str(file)], f"data_dir is {file}, which is a file"),
         ):
             command = [sys.executable, "-m", "falconq_cluster", "serve", "--data-dir", str(tmp_path / "data"), *flags]
             done = subprocess.run(

@@ -190,4 +190,4 @@ class Freshness:
 
 def unconfirmed(error: FalconQError) -> FalconQError:
     """Replaces a refusal that may come from stale state with an error that clients retry."""
-    return FalconQError("not_ready", f"this node may be behind; ask another one. As far as it knows, {error}")
+    return FalconQError("not_ready", f"this node may be behind; try another one. As far as it knows, {error}")

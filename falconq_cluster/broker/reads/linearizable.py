@@ -70,7 +70,7 @@ class LinearizableReads:
         """
         count = len(self._asking) + len(self._next)
         if count >= self._limits.index_waits_max:
-            raise FalconQError("overloaded", f"{count} reads wait for the leader already; repeat a little later")
+            raise FalconQError("overloaded", f"{count} reads already wait for the leader; retry a little later")
         deadline_ms = min(deadline_ms, self._clock.monotonic_ms() + self._limits.no_leader_wait_ms)
         read = Read(self, deadline_ms, done)
         self._metrics.linearizable_count += 1
@@ -110,7 +110,7 @@ class LinearizableReads:
         reads = [*self._asking, *self._next]
         self._asking, self._next = {}, {}
         for read in reads:
-            read.finish(FalconQError("not_ready", "this node is stopping; ask another one"))
+            read.finish(FalconQError("not_ready", "this node is stopping; try another one"))
 
     def _retry(self) -> None:
         self._next = {**self._asking, **self._next}
@@ -157,7 +157,7 @@ class LinearizableReads:
         def reached(is_reached: bool) -> None:  # noqa: FBT001  # the wait's shape
             read.wait = None
             here = self._raft.applied_index
-            text = f"this node has applied entry {here}, not {index} yet, which was committed; ask another node"
+            text = f"this node has applied entry {here}, but not yet the committed entry {index}; try another node"
             read.finish(None if is_reached else FalconQError("index_not_reached", text))
 
         try:

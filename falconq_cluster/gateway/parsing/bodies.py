@@ -20,7 +20,7 @@ T = TypeVar("T", bound=msgspec.Struct)
 
 _UNKNOWN_FIELD = re.compile(r"unknown field `([^`]*)`(?: - at `\$(.*)`)?$", re.DOTALL)
 _MISSING_FIELD = re.compile(r"missing required field `([^`]*)`(?: - at `\$(.*)`)?$", re.DOTALL)
-_PLACE = re.compile(r" - at `\$\.?(.*)`$", re.DOTALL)
+_PATH = re.compile(r" - at `\$\.?(.*)`$", re.DOTALL)
 
 
 class _RepeatedFieldError(ValueError):
@@ -57,7 +57,7 @@ def read_body(data: bytes, shape: type[T], *, depth_max: int, example: str) -> T
         _refuse_repeats(text)
     except _RepeatedFieldError as error:
         name = error.name[:QUOTED_CHARS_MAX]
-        raise bad_field(name, f"field {quoted(error.name)} is there more than once; give it one value") from error
+        raise bad_field(name, f"field {quoted(error.name)} appears more than once; give it one value") from error
     return body
 
 
@@ -100,12 +100,12 @@ def _explain(error: str, shape: type[msgspec.Struct], example: str) -> FalconQEr
     """Turns the decoder's message into an error that names the field."""
     if match := _UNKNOWN_FIELD.search(error):
         name = match[1][:QUOTED_CHARS_MAX]
-        known = f"known here: {', '.join(shape.__struct_encode_fields__)}" if not match[2] else f"send {example}"
+        known = f"the fields are {', '.join(shape.__struct_encode_fields__)}" if not match[2] else f"send {example}"
         return bad_field(name, f"field {quoted(match[1])} is not known; {known}", code="unknown_field")
     if match := _MISSING_FIELD.search(error):
         return bad_field(match[1], f"field '{match[1]}' is missing; send {example}")
-    what = _PLACE.sub("", error).replace("`", "").replace("Expected", "expected", 1)
-    if (place := _PLACE.search(error)) and place[1]:
-        name = place[1][:QUOTED_CHARS_MAX]
-        return bad_field(name, f"field {quoted(place[1])} is not right: {what}")
-    return FalconQError("bad_request", f"the body is not right: {what}; send {example}")
+    what = _PATH.sub("", error).replace("`", "").replace("Expected", "expected", 1)
+    if (path := _PATH.search(error)) and path[1]:
+        name = path[1][:QUOTED_CHARS_MAX]
+        return bad_field(name, f"field {quoted(path[1])} is not valid: {what}")
+    return FalconQError("bad_request", f"the body is not valid: {what}; send {example}")

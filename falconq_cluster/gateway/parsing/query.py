@@ -35,17 +35,17 @@ class Query:
         try:
             pairs = parse_qsl(text, keep_blank_values=True, errors="strict", max_num_fields=QUERY_PARAMETERS_MAX)
         except ValueError as error:
-            message = f"the query string is not readable: it has more than {QUERY_PARAMETERS_MAX} parts or isn't UTF-8"
+            message = f"the query string has more than {QUERY_PARAMETERS_MAX} parameters or isn't UTF-8"
             raise FalconQError("bad_request", message) from error
         names = [parameter.name for parameter in known]
         for name, value in pairs:
             if name not in names:
-                allowed = f"known here: {', '.join(names)}" if known else "there are none here"
+                allowed = f"the parameters are {', '.join(names)}" if known else "this route has no parameters"
                 raise bad_field(
                     name[:QUOTED_CHARS_MAX], f"parameter {quoted(name)} is not known; {allowed}", code="unknown_field"
                 )
             if name in self._values:
-                raise bad_field(name, f"parameter '{name}' is there more than once; give it one value")
+                raise bad_field(name, f"parameter '{name}' appears more than once; give it one value")
             self._values[name] = value
 
     def _value(self, parameter: Parameter) -> str | None:
@@ -90,7 +90,7 @@ class Query:
         if value not in choices:
             raise bad_field(
                 parameter.name,
-                f"parameter '{parameter.name}' is {quoted(value)}; it is one of {', '.join(choices)}",
+                f"parameter '{parameter.name}' is {quoted(value)}; it must be one of {', '.join(choices)}",
             )
         return value
 
@@ -122,6 +122,6 @@ def read_number(value: str, parameter: Number) -> int:
     """Returns a whole number within the parameter's bounds. Raises: bad_request."""
     name, least, most = parameter.name, parameter.least, parameter.most
     if _DIGITS.fullmatch(value) is None or not least <= int(value) <= most:
-        limits = f"from {least} to {most}" if most < NUMBER_MAX else f"from {least} on"
-        raise bad_field(name, f"'{name}' is {quoted(value)}; it is a whole number {limits}")
+        limits = f"from {least} to {most}" if most < NUMBER_MAX else f"of at least {least}"
+        raise bad_field(name, f"'{name}' is {quoted(value)}; it must be a whole number {limits}")
     return int(value)

@@ -138,7 +138,9 @@ def read_message_id(value: str) -> MessageId:
     """Parses the message id of a path. Raises: bad_request."""
     match = _ID.fullmatch(value)
     if match is None or max(int(part) for part in match.groups()) > NUMBER_MAX:
-        raise bad_field("id", f"the message's id is {quoted(value)}; it is as a publish answered it, such as 52.0")
+        raise bad_field(
+            "id", f"the message's id is {quoted(value)}; use the id that the publish returned, such as 52.0"
+        )
     return MessageId(int(match[1]), int(match[2]))
 
 

@@ -273,7 +273,7 @@ def read_condition(if_match: str | None, if_none_match: str | None, *, may_creat
     """Returns the required version, or one of `*_VERSION`. Raises: bad_request, precondition_failed."""
     if if_none_match is not None:
         if not may_create or if_none_match.strip() != "*" or if_match is not None:
-            text = "header 'If-None-Match' must be '*', in a PUT without If-Match that only creates; else use If-Match"
+            text = "header 'If-None-Match' must be '*', and is allowed only in a PUT without If-Match"
             raise bad_field("If-None-Match", text)
         return MISSING_VERSION
     if if_match is None:
@@ -282,8 +282,8 @@ def read_condition(if_match: str | None, if_none_match: str | None, *, may_creat
     if tag == "*":
         return EXISTING_VERSION
     if "," in tag or not tag.endswith('"'):
-        raise bad_field("If-Match", "header 'If-Match' is '*' or one ETag as it was given, with its quotes")
+        raise bad_field("If-Match", "header 'If-Match' must be '*' or one ETag, including its quotes")
     match = _ETAG.fullmatch(tag)
     if match is None:
-        raise FalconQError("precondition_failed", "header 'If-Match' has an ETag that no topic ever had; get it again")
+        raise FalconQError("precondition_failed", "header 'If-Match' has an ETag that no topic ever had; read it again")
     return int(match[1], 16)

@@ -31,7 +31,7 @@ def refusal_of_new(tx: Transaction, topic: TopicState, name: str) -> Refused | N
     most = tx.limits.consumers_per_topic_max
     if len(topic.consumers) >= most:
         text = f"topic {topic.name!r} has {len(topic.consumers)} consumers, and consumers_per_topic_max is {most}"
-        return Refused("overloaded", f"{text}; delete some, or raise it on the nodes")
+        return Refused("overloaded", f"{text}; delete some, or raise that setting on the nodes")
     return None
 
 

@@ -47,7 +47,7 @@ def refusal_of_attempt(tx: Transaction, consumer: ConsumerState | None, attempt:
     if len(attempt) > NAME_CHARS_MAX or len(worker) > NAME_CHARS_MAX:
         return Refused("bad_request", f"an attempt and a worker have at most {NAME_CHARS_MAX} characters each")
     if worker and not is_number(attempt):
-        text = f"the attempts of a worker are whole numbers of up to {DIGITS_MAX} digits, each larger than the last"
+        text = f"a worker's attempts must be whole numbers of up to {DIGITS_MAX} digits, each larger than the last"
         return Refused("bad_request", f"{text}, not {attempt!r}")
     if not attempt:
         return None
@@ -55,8 +55,8 @@ def refusal_of_attempt(tx: Transaction, consumer: ConsumerState | None, attempt:
     if known is None:
         return _refusal_of_more(tx, consumer)
     if worker and int(attempt) < int(known.row.attempt):
-        text = f"worker {worker!r} has gone on to attempt {known.row.attempt}"
-        return Refused("attempt_over", f"{text}; attempt {attempt} is over, and nothing was taken for it")
+        text = f"worker {worker!r} has started attempt {known.row.attempt}"
+        return Refused("attempt_over", f"{text}; attempt {attempt} is over, and no message was taken for it")
     return None
 
 
@@ -98,14 +98,14 @@ def remember(
 def _refusal_of_more(tx: Transaction, consumer: ConsumerState | None) -> Refused | None:
     own_count, limits = 0 if consumer is None else consumer.attempts.count, tx.limits
     if consumer is not None and own_count >= limits.attempts_per_consumer_max:
-        text = f"the attempts of consumer {consumer.name!r} that are remembered count as {own_count}"
+        text = f"the remembered attempts of consumer {consumer.name!r} count as {own_count}"
         text = f"{text}, and attempts_per_consumer_max is {limits.attempts_per_consumer_max}"
     elif tx.state.attempt_count.value >= limits.attempts_max:
-        text = f"those of all consumers count as {tx.state.attempt_count.value}, and attempts_max is"
+        text = f"the attempts of all consumers count as {tx.state.attempt_count.value}, and attempts_max is"
         text = f"{text} {limits.attempts_max}"
     else:
         return None
-    return Refused("attempts_full", f"{text}; name a worker, of which one is remembered, or repeat later")
+    return Refused("attempts_full", f"{text}; set 'worker', which keeps only its last attempt, or retry later")
 
 
 def _forget(tx: Transaction, topic: TopicState, consumer: ConsumerState, attempt: Attempt) -> None:

@@ -30,9 +30,9 @@ def _create(tx: Transaction, operation: CreateToken) -> Done | Refused:
     if known is not None:
         if known.digest == operation.digest:
             return Done()
-        return Refused("already_exists", f"there is a token {name!r}: revoke it first, or choose another name")
+        return Refused("already_exists", f"token {name!r} already exists; revoke it first, or choose another name")
     if len(tokens) >= TOKENS_MAX:
-        return Refused("overloaded", f"there are {TOKENS_MAX} tokens, which is the most: revoke those not in use")
+        return Refused("overloaded", f"there are {TOKENS_MAX} tokens, which is the maximum; revoke unused ones")
     quotas = operation.quotas if isinstance(operation, CreateLimitedToken) else NO_QUOTAS
     row = TokenRow(operation.digest, operation.roles, tx.log_time_ms, operation.expires_ms, quotas)
     tx.state.tokens = {**tokens, name: row}

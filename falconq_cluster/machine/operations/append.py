@@ -230,7 +230,7 @@ def _refusal_of_keys(operation: AppendKeyed) -> Refused | None:
     if operation.count > KEYED_COUNT_MAX:
         return Refused("bad_request", f"an append with keys has at most {KEYED_COUNT_MAX} messages")
     if len(places) != operation.count or places != sorted(set(places)) or places[0] < 0:
-        return Refused("bad_request", f"{operation.count} messages have ascending places in their batch")
+        return Refused("bad_request", f"{operation.count} messages need ascending indexes in their batch")
     if len(sizes) != operation.count or min(sizes) < RECORD_BYTES_MIN or sum(sizes) != len(operation.records):
         return Refused("bad_request", f"{len(operation.records)} bytes are not {operation.count} records")
     return refusal_of_name(DedupeId(key_in_batch(operation.key, places[-1])))
@@ -280,14 +280,14 @@ def _appended(tx: Transaction, topic: TopicState, place: BatchPosition, first_id
 
 
 def _expired(tx: Transaction, not_after_ms: int) -> Refused:
-    return Refused("expired", f"the time to append ran out at {not_after_ms}, it is {tx.log_time_ms}")
+    return Refused("expired", f"the publish's deadline {not_after_ms} passed before {tx.log_time_ms}")
 
 
 def _refusal(tx: Transaction, operation: Append | AppendMany, topic: TopicState | None) -> Refused | None:
     partitions = _DEFAULTS.partitions if topic is None else topic.config.partitions
     if operation.routed_by not in (0, partitions) and (topic is not None or operation.may_create):
         # Even a repeat is routed again first: else a producer's next sequence could pass this one.
-        text = f"topic {operation.topic!r} has {partitions} partitions by now, not {operation.routed_by}"
+        text = f"topic {operation.topic!r} has {partitions} partitions now, not {operation.routed_by}"
         return Refused(PARTITIONS_CHANGED, text)
     if topic is not None:
         return None
@@ -316,7 +316,7 @@ def _refusal_of_part(part: Append | Part, topic: str, config: TopicConfig) -> Re
     if not 0 <= part.level < len(config.levels):
         return Refused(
             "unknown_priority",
-            f"topic {topic!r} has the levels {', '.join(config.levels)}, none is number {part.level}",
+            f"topic {topic!r} has the levels {', '.join(config.levels)}, and none has the number {part.level}",
         )
     # The gateway counted the records as it packed them; counting here would cost every node for every message.
     if part.count < 1 or len(part.records) < part.count * RECORD_BYTES_MIN:
@@ -340,5 +340,5 @@ def _refusal_of_expectation(operation: AppendMany, topic: TopicState | None) -> 
 
 
 def _unknown_partition(topic: str, config: TopicConfig, partition: int) -> Refused:
-    text = f"topic {topic!r} has {config.partitions} partitions, none has the number {partition}"
+    text = f"topic {topic!r} has {config.partitions} partitions, and none has the number {partition}"
     return Refused("unknown_partition", text)

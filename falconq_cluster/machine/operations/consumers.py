@@ -49,7 +49,7 @@ def manage_consumer(tx: Transaction, operation: ConsumerOperation) -> ConsumerSe
     """Applies the operation to the consumer, or changes nothing."""
     topic = tx.state.topics.get(operation.topic)
     if tx.is_expired(operation.not_after_ms):
-        text = f"the time to change the consumer ran out at {operation.not_after_ms}, it is {tx.log_time_ms}"
+        text = f"the deadline {operation.not_after_ms} passed before the consumer was changed"
         return Refused("expired", text)
     if topic is None:
         return Refused("topic_not_found", f"there is no topic {operation.topic[:200]!r}")
@@ -97,7 +97,7 @@ def consumer_mistakes(config: ConsumerConfig) -> list[Mistake]:
         ("expireAfterMs", config.expire_after_ms, EXPIRE_AFTER_MS_MIN, EXPIRE_AFTER_MS_MAX),
     ]
     mistakes = [
-        (name, f"'{name}' is {value}; it is from {least} to {most}, or 0.")
+        (name, f"'{name}' is {value}; it must be from {least} to {most}, or 0.")
         for name, value, least, most in ranges
         if value and not least <= value <= most
     ]
@@ -108,7 +108,7 @@ def start_mistakes(start: Start) -> list[Mistake]:
     """One sentence if the start position is invalid."""
     if 0 <= start.value <= START_MAX and (start.value == 0 or start.kind in (StartKind.OFFSET, StartKind.TIME)):
         return []
-    return [("start", f"'start' has the value {start.value}; an offset or a time is from 0 to {START_MAX}.")]
+    return [("start", f"'start' has the value {start.value}; an offset or a time must be from 0 to {START_MAX}.")]
 
 
 def _missing(topic: TopicState, name: str) -> Refused:
@@ -133,10 +133,10 @@ def _set(tx: Transaction, topic: TopicState, operation: SetConsumer) -> Consumer
         place(tx, topic, consumer, config.start, operation.offsets)
     elif config != consumer.config:
         if config.start != consumer.config.start:
-            text = f"consumer {consumer.name!r} exists and did not start there, so 'start' can't be honoured"
+            text = f"consumer {consumer.name!r} already exists with a different 'start'"
             return Refused("already_exists", f"{text}; move it with seek, or leave 'start' out")
         if config.ordering != consumer.config.ordering and len(consumer.in_flight):
-            text = f"consumer {consumer.name!r} has messages in flight, so its order can't change; settle them first"
+            text = f"consumer {consumer.name!r} has messages in flight, so its ordering can't change; settle them first"
             return Refused("bad_request", text)
         consumer.config = config
         tx.consumer_changed(topic, consumer)
@@ -175,7 +175,7 @@ def _unlink(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> None
 
 def refusal_of_deletion(tx: Transaction) -> Refused | None:
     count, most = len(tx.state.deletions), tx.limits.deletions_max
-    return None if count < most else Refused("overloaded", f"{count} deletions must be erased first; repeat later")
+    return None if count < most else Refused("overloaded", f"{count} deletions must be erased first; retry later")
 
 
 def place(tx: Transaction, topic: TopicState, consumer: ConsumerState, start: Start, offsets: Sequence[int]) -> None:

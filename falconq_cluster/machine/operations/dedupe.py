@@ -227,7 +227,7 @@ def _repeated(operation: Append | AppendMany, dedupe_id: DedupeId, row: DedupeRo
         return Refused(
             KEY_REUSED,
             f"{what} {dedupe_id.name!r} was used for another message, with the id {row.log_index}.{row.first_id}, in "
-            f"partition {row.partition}; give each message its own",
+            f"partition {row.partition}; give each message a unique one",
         )
     if row.places:
         places = msgspec.msgpack.decode(row.places, type=list[BatchPosition])
@@ -303,7 +303,7 @@ def refusal_of_names(tx: Transaction, name: str, topic: TopicState | None) -> Re
         first = of_all[1]
     return Refused(
         "dedupe_full",
-        f"{text}. Use producers with sequences, a shorter window, or raise it on the nodes",
+        f"{text}. Use producers with sequences, a shorter window, or raise that setting on the nodes",
         _retry(tx, first),
     )
 

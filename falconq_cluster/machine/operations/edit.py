@@ -81,11 +81,11 @@ def find_stored(tx: Transaction, topic: TopicState, operation: EditOperation) ->
     if batch.is_cancelled:
         return not_found(operation, "it was cancelled")
     if batch.is_expired(tx.log_time_ms):
-        return not_found(operation, "its time to live is over")
+        return not_found(operation, "it has expired")
     return found
 
 
-def not_found(operation: EditOperation, why: str = "it never had, or the message is not kept any more") -> Refused:
+def not_found(operation: EditOperation, why: str = "it never existed, or is no longer retained") -> Refused:
     """The refusal for a missing message, with the reason."""
     message_id = f"{operation.log_index}.{operation.number}"
     return Refused("message_not_found", f"topic {operation.topic!r} has no message {message_id}: {why}")
@@ -180,7 +180,7 @@ def cancel_message(tx: Transaction, operation: CancelMessage) -> Done | Refused:
 
 def refusal_of_edit(tx: Transaction, operation: EditOperation) -> Refused | None:
     if tx.is_expired(operation.not_after_ms):
-        text = f"the time to change the message ran out at {operation.not_after_ms}, it is {tx.log_time_ms}"
+        text = f"the deadline {operation.not_after_ms} passed before the message was changed"
         return Refused("expired", text)
     if operation.topic not in tx.state.topics:
         return Refused("topic_not_found", f"there is no topic {operation.topic[:200]!r}")
@@ -191,21 +191,23 @@ def refusal_of_edit(tx: Transaction, operation: EditOperation) -> Refused | None
 def _refusal_of_change(tx: Transaction, operation: ChangeMessage) -> Refused | None:
     levels = tx.state.topics[operation.topic].config.levels
     if not -1 <= operation.level < len(levels):
-        text = f"topic {operation.topic!r} has the levels {', '.join(levels)}, none is number {operation.level}"
+        text = (
+            f"topic {operation.topic!r} has the levels {', '.join(levels)}, and none has the number {operation.level}"
+        )
         return Refused("unknown_priority", text)
     if operation.due_ms >= 0 and operation.delay_ms >= 0:
         return Refused("bad_request", "a message is due at a time or after a delay; set only one of them")
     until_ms = tx.log_time_ms + DELAY_MS_MAX
     if not -1 <= operation.due_ms <= until_ms or not -1 <= operation.delay_ms <= DELAY_MS_MAX:
-        text = f"a message waits for 0 to {DELAY_MS_MAX} ms, until {until_ms} at most"
-        return Refused("bad_request", f"{text}, not until {max(operation.due_ms, operation.delay_ms)}")
+        text = f"a delay must be 0 to {DELAY_MS_MAX} ms and end by {until_ms}"
+        return Refused("bad_request", f"{text}, not {max(operation.due_ms, operation.delay_ms)}")
     return None
 
 
 def _no_room(tx: Transaction, size: int) -> Refused | None:
     """Why the entry can't rewrite this many more bytes; its first batch may have any size (P12)."""
     if tx.edit_bytes and tx.edit_bytes + size > tx.limits.edit_bytes_max:
-        return Refused("overloaded", "many messages of large batches are changed at this moment; repeat a little later")
+        return Refused("overloaded", "too many messages of large batches are being changed; retry a little later")
     tx.edit_bytes += size
     return None
 
@@ -272,14 +274,14 @@ def take_stored(
     for consumer in blocked:
         held = consumer.in_flight.get(place[0], place[2])
         if held is None or not held.row.is_blocked:
-            text = "a consumer was handed the message, or is behind it; it can't be changed any more"
+            text = "a consumer has received or passed the message, so it can no longer be changed"
             return Refused("already_delivered", text)
     if any(isinstance(event, ConsumerUnlinked) and event.topic == topic.name for event in tx.events):
         # A message that this entry delivered to it is read only after the entry is applied.
-        return Refused("overloaded", "a consumer of the topic was moved or deleted at this moment; repeat")
+        return Refused("overloaded", "a consumer of the topic was just moved or deleted; retry")
     if len(blocked) > tx.blocked_left:
         text = f"for {len(blocked)} consumers the message is blocked by others of its key or partition"
-        return Refused("overloaded", f"{text}; it can be changed when they are fewer")
+        return Refused("overloaded", f"{text}; retry when fewer consumers are blocked")
     refusal = _no_room(tx, found.batch.size)
     if refusal is None and is_stored_again and topic.quotas.stored_bytes:
         refusal = refusal_of_moved(tx, topic, _size_of(tx, found))  # The tombstone keeps the old size.

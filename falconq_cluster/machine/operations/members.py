@@ -86,11 +86,11 @@ def _add(tx: Transaction, operation: AddMember) -> Done | Refused:
     row, node = tx.state.cluster, operation.node
     changes = row.changes or MemberChanges(0, {})
     if node in changes.leaving:
-        return Refused("already_exists", f"{node} is being removed: add it when it is gone from the cluster")
+        return Refused("already_exists", f"{node} is being removed; add it again once it has left the cluster")
     if changes.addresses.get(node) == operation.address:
         return Done()
     if len(row.members.keys() | changes.addresses.keys() | {node}) > MEMBERS_MAX:
-        return Refused("overloaded", f"there are {MEMBERS_MAX} members, which is the most: remove one first")
+        return Refused("overloaded", f"there are {MEMBERS_MAX} members, which is the maximum; remove one first")
     _change(tx, row, replace(changes, addresses={**changes.addresses, node: operation.address}))
     return Done()
 
@@ -104,7 +104,7 @@ def _remove(tx: Transaction, operation: RemoveMember) -> Done | Refused:
     if node in changes.leaving:
         return Done()
     if not row.members.keys() - {node, *changes.leaving}:
-        return Refused("precondition_failed", f"{node} is the last member: nobody would have the data")
+        return Refused("precondition_failed", f"{node} is the last member, and removing it would lose the data")
     _change(tx, row, replace(changes, leaving=(*changes.leaving, node)))
     return Done()
 

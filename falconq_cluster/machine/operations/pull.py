@@ -45,7 +45,7 @@ def pull(tx: Transaction, operation: Pull) -> Pulled | Refused:
         text = (
             f"consumer {consumer.name!r} has {len(consumer.in_flight)} messages in flight, which consume never returns"
         )
-        return Refused("messages_in_flight", f"{text}; settle them, go on with pull, or seek")
+        return Refused("messages_in_flight", f"{text}; settle them, use pull, or seek")
     demand = Demand(operation.partition, min(operation.count_max, tx.limits.pull_count_max), operation.bytes_max)
     taken = take_next(tx, topic, consumer, demand)
     remember(tx, topic, consumer, (operation.attempt, operation.worker), taken)
@@ -54,7 +54,7 @@ def pull(tx: Transaction, operation: Pull) -> Pulled | Refused:
 
 def _refused_early(tx: Transaction, operation: Pull) -> Refused:
     if tx.is_expired(operation.not_after_ms):
-        return Refused("expired", f"the time to pull ran out at {operation.not_after_ms}, it is {tx.log_time_ms}")
+        return Refused("expired", f"the pull's deadline {operation.not_after_ms} passed before {tx.log_time_ms}")
     return Refused("topic_not_found", f"there is no topic {operation.topic!r}")
 
 
@@ -62,12 +62,12 @@ def _refusal(tx: Transaction, operation: Pull, topic: TopicState, consumer: Cons
     if not ALL_PARTITIONS <= operation.partition < len(topic.partitions):
         return Refused(
             "unknown_partition",
-            f"topic {topic.name!r} has {len(topic.partitions)} partitions, none has the number {operation.partition}",
+            f"topic {topic.name!r} has partitions 0 to {len(topic.partitions) - 1}, not {operation.partition}",
         )
     if operation.count_max < 1:
         return Refused("bad_request", f"a pull takes at least 1 message, not {operation.count_max}")
     if consumer is not None and consumer.config.ordering is not Ordering.NONE:
-        return Refused("bad_request", f"consumer {operation.consumer!r} has an order; pull under leases instead")
+        return Refused("bad_request", f"consumer {operation.consumer!r} is ordered; use pull instead of consume")
     refusal = refusal_of_attempt(tx, consumer, operation.attempt, operation.worker)
     if refusal is not None or consumer is not None:
         return refusal

@@ -21,7 +21,7 @@ def exceeded(whose: str, quota: str, most: int, advice: str) -> str:
 
 def no_room(stored_bytes: int, size: int) -> str:
     """Advice for a refusal: `size` more bytes exceed the quota."""
-    return f"{stored_bytes} bytes are stored, and {size} more don't fit; remove messages or keep less"
+    return f"{stored_bytes} bytes are stored, and {size} more don't fit; remove messages or shorten retention"
 
 
 def refusal_of_stored(topic: TopicState, size: int) -> Refused | None:

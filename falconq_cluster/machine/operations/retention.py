@@ -65,8 +65,10 @@ def refusal_of_full(topic: TopicState, parts: Sequence[Append | Part], now_ms: i
     if overflow == DROP_LOWEST and _may_give_way(topic, parts):
         return None
     text = f"topic {topic.name!r} holds {topic.retained_count} messages of {topic.retained_bytes} bytes"
-    why = "are as many as it keeps" if overflow == REJECT else "may not give way to less urgent ones"
-    return Refused("topic_full", f"{text}, which {why}; consume some, or keep more", _until_room(topic, now_ms))
+    why = "is its retention limit" if overflow == REJECT else "can't be dropped for less urgent ones"
+    return Refused(
+        "topic_full", f"{text}, which {why}; consume some, or raise its retention", _until_room(topic, now_ms)
+    )
 
 
 def _until_room(topic: TopicState, now_ms: int) -> dict[str, int]:
@@ -102,7 +104,7 @@ def purge(tx: Transaction, operation: Purge) -> Purged | Refused:
     """Removes all messages of the topic at once, at the cost of one row for each partition."""
     topic = tx.state.topics.get(operation.topic)
     if tx.is_expired(operation.not_after_ms):
-        return Refused("expired", f"the time to purge ran out at {operation.not_after_ms}, it is {tx.log_time_ms}")
+        return Refused("expired", f"the purge's deadline {operation.not_after_ms} passed before {tx.log_time_ms}")
     if topic is None:
         return Refused("topic_not_found", f"there is no topic {operation.topic[:200]!r}")
     count, size = topic.retained_count, topic.retained_bytes

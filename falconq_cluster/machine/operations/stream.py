@@ -108,10 +108,10 @@ def _refusal(
     tx: Transaction, operation: OpenStream, topic: TopicState, consumer: ConsumerState | None
 ) -> Refused | None:
     if len(operation.nonce) != NONCE_BYTES or operation.stream is StreamKind.NONE:
-        return Refused("bad_request", f"a stream has a kind and a nonce of {NONCE_BYTES} bytes")
+        return Refused("bad_request", f"a stream needs a kind and a nonce of {NONCE_BYTES} bytes")
     delivery_count = 0 if consumer is None else consumer.delivery_number
     if operation.acked_number > delivery_count:
-        text = f"consumer {operation.consumer!r} had {delivery_count} deliveries to streams, and none with the number"
+        text = f"consumer {operation.consumer!r} has had {delivery_count} stream deliveries, so there is no event"
         return Refused("bad_request", f"{text} {operation.acked_number}; connect without Last-Event-ID")
     return None if consumer is not None else refusal_of_pulled(tx, topic, operation.consumer)
 

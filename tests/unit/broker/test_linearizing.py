@@ -148,5 +148,5 @@ def test_reads_are_bounded():
     cluster = settled("n1", "n2", leader="n1", limits=BrokerLimits(index_waits_max=2))
     Reading(cluster["n2"])
     Reading(cluster["n2"])
-    with pytest.raises(FalconQError, match="wait for the leader already"):
+    with pytest.raises(FalconQError, match="already wait for the leader"):
         Reading(cluster["n2"])

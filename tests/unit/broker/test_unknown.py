@@ -63,7 +63,9 @@ def test_an_operation_of_a_later_version_waits_until_the_cluster_has_that_versio
     cluster: Loopback, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Purge, "since", 2)
-    with pytest.raises(FalconQError, match="at version 1, and this needs version 2: it waits for n1") as caught:
+    with pytest.raises(
+        FalconQError, match="at version 1, but this request needs version 2; it is waiting for n1"
+    ) as caught:
         cluster["n2"].submit(Purge(0, "t"))
     assert caught.value.code.code == "operation_unknown"
     cluster.raise_version(3)  # It rises by one at a time.

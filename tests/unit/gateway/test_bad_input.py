@@ -125,8 +125,8 @@ CASES = [
     get(f"{CONSUME}?consumerID=", "consumerID is ''"),
     get(f"{CONSUME}?consumerID=a%00b", "consumerID is"),
     get(f"{CONSUME}?consumerID={'c' * 201}", "consumerID is"),
-    get(f"{CONSUME}?consumerID=c&consumerID=d", "'consumerID' is there more than once"),
-    get(f"{CONSUME}?consumerID=c&batch=0", "'batch' is '0'; it is a whole number from 1 to 1000"),
+    get(f"{CONSUME}?consumerID=c&consumerID=d", "'consumerID' appears more than once"),
+    get(f"{CONSUME}?consumerID=c&batch=0", "'batch' is '0'; it must be a whole number from 1 to 1000"),
     get(f"{CONSUME}?consumerID=c&batch=1001", "'batch' is '1001'"),
     get(f"{CONSUME}?consumerID=c&batch=-1", "'batch' is '-1'"),
     get(f"{CONSUME}?consumerID=c&batch=", "'batch' is ''"),
@@ -145,7 +145,7 @@ CASES = [
     get(f"{CONSUME}?consumerID=c&worker=w&attempt={'1' * 19}", "of up to 18 digits"),
     get(f"{CONSUME}?consumerID=c&leaseMs=5", "parameter 'leaseMs' is not known", **UNKNOWN),
     get(f"{CONSUME}?consumerID=c&consistency=linearizable", "'consistency' is not known", **UNKNOWN),
-    get(f"{CONSUME}?consumerID=%FF", "query string is not readable"),
+    get(f"{CONSUME}?consumerID=%FF", "query string has more than"),
     get(f"{CONSUME}?{'&'.join(f'p{number}=1' for number in range(21))}", "more than 20 parts"),
     get("/topic/-t/consume?consumerID=c", "topic is '-t'"),
     Case("POST", f"{CONSUME}?consumerID=c", 400, "parameters from the query", b"{}"),
@@ -161,7 +161,7 @@ CASES = [
     get(f"{PEEK}?at=yesterday", "'at' is 'yesterday'; write an RFC 3339 time"),
     get(f"{PEEK}?at=2026-02-30T00:00:00Z", "'at' is"),
     get(f"{PEEK}?at=2026-01-01T00:00:00", "'at' is"),
-    get(f"{PEEK}?order=random", "'order' is 'random'; it is one of offset, delivery"),
+    get(f"{PEEK}?order=random", "'order' is 'random'; it must be one of offset, delivery"),
     get(f"{PEEK}?consumerID=c", "parameter 'consumerID' is not known", **UNKNOWN),
     get("/topic/-t/peek", "topic is '-t'"),
     get("/topics?limit=5", "known here: consistency", **UNKNOWN),
@@ -172,7 +172,7 @@ CASES = [
     get(f"{CONSUME}?consumerID=c&max=5&batch=5", "'batch' and 'max' are the same"),
     get(f"{CONSUME}?consumerID=c", "'FalconQ-Prioritty' is not known", headers={"FalconQ-Prioritty": "1"}, **UNKNOWN),
     publish(b'{"message":1}', "'falconq-delay' is not known", headers={"falconq-delay": "5"}, **UNKNOWN),
-    get("/v1/cluster", "there are none of that kind here", headers={"FalconQ-Min-Index": "5"}, **UNKNOWN),
+    get("/v1/cluster", "takes no FalconQ- headers", headers={"FalconQ-Min-Index": "5"}, **UNKNOWN),
     *(
         get(f"{probe}?verbose=1", "parameter 'verbose' is not known", **UNKNOWN)
         for probe in ("/livez", "/readyz", "/v1/health/quorum-critical", "/metrics", "/")

@@ -108,7 +108,7 @@ async def test_a_stream_that_waits_for_acknowledgements_says_so_in_a_comment_and
     rig.service.stream_parts = [StreamFull(5, 5, is_new=True), StreamFull(5, 5, is_new=False)]
     async with rig.session.get(rig.url + EVENTS) as response:
         text = await response.text()
-    assert text.count(": 5 messages are leased and maxInFlight is 5: acknowledge some to go on\n") == 2
+    assert text.count(": 5 messages are leased and maxInFlight is 5: acknowledge some to continue\n") == 2
     assert text.count('event: full\ndata: {"inFlight":5,"maxInFlight":5}\n\n') == 1
 
 

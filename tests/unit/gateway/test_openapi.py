@@ -192,7 +192,7 @@ async def test_a_parameter_that_is_not_declared_is_refused_with_those_that_are(r
             assert response.status == 400, route.pattern
             detail = (await response.json(content_type=None))["detail"]
         known = ", ".join(parameter.name for parameter in operation.parameters)
-        assert detail.endswith(f"known here: {known}" if known else "there are none here"), detail
+        assert detail.endswith(f"the parameters are {known}" if known else "this route has no parameters"), detail
 
 
 async def test_the_document_is_served_and_is_not_sent_again_while_it_is_the_same(

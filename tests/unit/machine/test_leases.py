@@ -76,7 +76,7 @@ def test_a_lease_is_over_when_its_end_is_reached_though_nobody_has_the_message_y
     node.result(lease_pull())
     node.now_ms += 1000
     result = node.result(Settle(0, "t", "c", [SettleItem(Kind.ACK, 0, 0, bytes(16))]))
-    assert result == LeaseSettled(0, [(0, "lease_lost", "the lease was settled, or its time is over")])
+    assert result == LeaseSettled(0, [(0, "lease_lost", "the lease was already settled, or has expired")])
 
 
 def test_an_extended_lease_ends_later() -> None:

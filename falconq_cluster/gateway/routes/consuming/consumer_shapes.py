@@ -149,7 +149,7 @@ def read_consumer_settings(body: ConsumerBody) -> ConsumerSettings:
     """Returns the settings that a body names. Raises: bad_request."""
     after_ms = _given(body.expire_after_ms, 0)
     if after_ms is not None and 0 < after_ms < EXPIRE_AFTER_MS_MIN:
-        text = f"field 'expireAfterMs' is {after_ms}; it is 0 for never, or from {EXPIRE_AFTER_MS_MIN}"
+        text = f"field 'expireAfterMs' is {after_ms}; it must be 0 for never, or at least {EXPIRE_AFTER_MS_MIN}"
         raise bad_field("expireAfterMs", text)
     return ConsumerSettings(
         start=None if body.start is msgspec.UNSET else read_position(body.start, "start"),
@@ -171,13 +171,11 @@ def read_position(value: str | PlaceBody, field: str) -> Start:
     """Converts a position in a body. Raises: bad_request."""
     if isinstance(value, str):
         if value not in _WORDS:
-            text = (
-                f"field '{field}' is {quoted(value)}; it is 'earliest', 'latest', {{\"offset\": …}} or {{\"time\": …}}"
-            )
+            text = f"field '{field}' is {quoted(value)}; use 'earliest', 'latest', {{\"offset\": …}} or {{\"time\": …}}"
             raise bad_field(field, text)
         return Start(_WORDS[value])
     if (value.offset is None) == (value.time is None):
-        raise bad_field(field, f"field '{field}' is an object with one of 'offset' and 'time'")
+        raise bad_field(field, f"field '{field}' must have either 'offset' or 'time'")
     if value.offset is not None:
         return Start(StartKind.OFFSET, value.offset)
     return Start(StartKind.TIME, read_time_ms(value.time or "", f"{field}.time"))

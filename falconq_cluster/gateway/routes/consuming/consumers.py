@@ -249,7 +249,7 @@ def _names(call: Request) -> tuple[str, str]:
 
 async def _refuse_body(call: Request) -> None:
     if await call.body():
-        raise bad_field("body", f"{call.method} {call.route.pattern} has no body; send an empty one")
+        raise bad_field("body", f"{call.method} {call.route.pattern} takes no body; send an empty one")
 
 
 def _answer(info: ConsumerInfo) -> Response:

@@ -164,7 +164,9 @@ def _goodbye(end: StreamEnd) -> bytes:
 
 def _full(full: StreamFull) -> bytes:
     """Reports a full stream: each time as a comment for people who use curl, and once as an event for programs."""
-    text = f"{full.leased_count} messages are leased and maxInFlight is {full.in_flight_max}: acknowledge some to go on"
+    text = (
+        f"{full.leased_count} messages are leased and maxInFlight is {full.in_flight_max}: acknowledge some to continue"
+    )
     data = _encoder.encode({"inFlight": full.leased_count, "maxInFlight": full.in_flight_max})
     return f": {text}\n".encode() + (b"event: full\ndata: " + data + b"\n\n" if full.is_new else b"")
 

@@ -185,8 +185,8 @@ class ClusterRoutes:
         if await self._node.move_leader(body.to):
             return Response(answers.encode_cluster(self._node.status()))
         text = (
-            f"{body.to} did not take over: it may be down, unreachable from the leader or behind its log, see "
-            f"/v1/cluster; the leader is {self._node.leader or 'not known here'}"
+            f"{body.to} did not take over: it may be down, unreachable from the leader or behind its log (see "
+            f"/v1/cluster); the leader is {self._node.leader or 'not known here'}"
         )
         raise FalconQError("leader_not_moved", text)
 

@@ -101,7 +101,7 @@ class MembersRoutes:
         name = read_name(call.variable("member"), "member")
         Query(call.query, call.operation.parameters)
         if await call.body():
-            raise bad_field("body", "this request has no body")
+            raise bad_field("body", "this request takes no body; send an empty one")
         await confirm_token(self._service, call)
         await self._node.remove_member(name, deadline_ms=call.deadline_ms)
         return Response(answers.encode_cluster(self._node.status()))

@@ -172,7 +172,7 @@ class TokenRoutes:
         body = read_body(await call.body(), TokenBody, depth_max=self._json_depth_max, example=_EXAMPLE_TEXT)
         name = read_name(body.name, "name")
         if not 1 <= len(body.roles) <= ROLES_MAX:
-            text = f"'roles' has {len(body.roles)} entries; it has 1 to {ROLES_MAX}, such as {_EXAMPLE_TEXT}"
+            text = f"'roles' has {len(body.roles)} entries; it must have 1 to {ROLES_MAX}, such as {_EXAMPLE_TEXT}"
             raise bad_field("roles", text)
         roles = read_roles(body.roles, field="roles")
         acts_on(token_name=name, roles=list(roles))

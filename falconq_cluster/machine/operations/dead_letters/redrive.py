@@ -54,7 +54,7 @@ def redrive(tx: Transaction, operation: Redrive) -> Redriven | Refused:
     """Starts to move dead letters back, instead of a redrive in progress; the result says how many."""
     topic = tx.state.topics.get(operation.topic)
     if tx.is_expired(operation.not_after_ms):
-        return Refused("expired", f"the time to redrive ran out at {operation.not_after_ms}, it is {tx.log_time_ms}")
+        return Refused("expired", f"the redrive's deadline {operation.not_after_ms} passed before {tx.log_time_ms}")
     if topic is None:
         return Refused("topic_not_found", f"there is no topic {operation.topic[:200]!r}")
     if not 0 <= operation.rate <= RATE_MAX:

@@ -35,14 +35,14 @@ def refusal_of_delays(tx: Transaction, parts: Sequence[Part], topic: TopicState 
     """Why the parts can't be scheduled: invalid times, or too many scheduled messages."""
     for part in parts:
         if not 0 <= part.delay_ms <= DELAY_MS_MAX:
-            return Refused("bad_request", f"a message waits for 0 to {DELAY_MS_MAX} ms, not {part.delay_ms}")
+            return Refused("bad_request", f"a delay must be 0 to {DELAY_MS_MAX} ms, not {part.delay_ms}")
         if not 0 <= part.ttl_ms <= DELAY_MS_MAX:
             return Refused(
-                "bad_request", f"a message lives for 1 to {DELAY_MS_MAX} ms, or 0 for ever, not {part.ttl_ms}"
+                "bad_request", f"a time to live must be 1 to {DELAY_MS_MAX} ms, or 0 for no limit, not {part.ttl_ms}"
             )
         until_ms = tx.log_time_ms + DELAY_MS_MAX
         if not (0 <= part.due_ms <= until_ms and 0 <= part.expires_ms <= until_ms + DELAY_MS_MAX):
-            return Refused("bad_request", f"a message is due until {until_ms} at most, not at {part.due_ms}")
+            return Refused("bad_request", f"a message must be due by {until_ms}, not at {part.due_ms}")
         if part.expires_ms and part.expires_ms <= max(tx.log_time_ms, due_ms_of(tx, part)):
             return Refused("bad_request", f"the message expires at {part.expires_ms}, before it can be delivered")
     count = sum(part.count for part in parts if due_ms_of(tx, part))
@@ -66,7 +66,7 @@ def refusal_of_more(tx: Transaction, topic: TopicState | None, count: int) -> Re
     else:
         return None
     wait_ms = max(0, (tx.state.delays.next_ms or 0) - tx.log_time_ms)
-    detail = f"{text}; repeat when some have become due, or raise it on the nodes"
+    detail = f"{text}; retry when some have become due, or raise that setting on the nodes"
     return Refused("delayed_full", detail, {"retryAfterMs": wait_ms})
 
 

@@ -23,7 +23,7 @@ def ack_and_append(tx: Transaction, operation: AckAndAppend) -> Appended | Appen
         return refused_early(tx, operation.not_after_ms, operation.topic)
     count, most = len(operation.leases), tx.limits.lease_count_max
     if not 1 <= count <= most or operation.append.dedupe_id is None:
-        return Refused("bad_request", f"1 to {most} leases are acknowledged with a key, not {count}")
+        return Refused("bad_request", f"the request needs a key and 1 to {most} leases; it has {count}")
     lost = _lost(tx, operation)
     if lost is not None:
         topic = tx.state.topics.get(operation.append.topic)
@@ -46,6 +46,6 @@ def _lost(tx: Transaction, operation: AckAndAppend) -> Refused | None:
     for number, (partition, offset, nonce) in enumerate(operation.leases):
         held = None if consumer is None else consumer.in_flight.get(partition, offset)
         if held is None or held.phase is not Phase.LEASED or held.row.nonce != nonce:
-            text = f"lease {number + 1} of {len(operation.leases)} was settled, or its time is over"
+            text = f"lease {number + 1} of {len(operation.leases)} was already settled, or has expired"
             return Refused("lease_lost", f"{text}; nothing was acknowledged or published")
     return None

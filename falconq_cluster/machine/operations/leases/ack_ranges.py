@@ -21,7 +21,7 @@ def ack_ranges(tx: Transaction, operation: AckRanges) -> LeaseSettled | Refused:
     if topic is None or tx.is_expired(operation.not_after_ms):
         return refused_early(tx, operation.not_after_ms, operation.topic)
     if operation.count > tx.limits.lease_count_max:
-        return Refused("bad_request", f"at most {tx.limits.lease_count_max} leases are settled at a time")
+        return Refused("bad_request", f"at most {tx.limits.lease_count_max} leases can be settled at a time")
     others = _ack_members(tx, topic, operation)
     if len(others) < operation.count:
         tx.events.append(InFlightChanged(topic.name, operation.consumer))

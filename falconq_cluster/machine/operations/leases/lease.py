@@ -58,7 +58,7 @@ from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import LEASE_RUNS_VERSION
 
 NONCE_BYTES = 16
-_LOST = "the lease was settled, or its time is over"
+_LOST = "the lease was already settled, or has expired"
 REJECTED = "rejected"
 """Reason of a message that was rejected without one."""
 
@@ -134,7 +134,7 @@ def settle(tx: Transaction, operation: Settle) -> LeaseSettled | Refused:
     if topic is None or tx.is_expired(operation.not_after_ms):
         return refused_early(tx, operation.not_after_ms, operation.topic)
     if len(operation.items) > tx.limits.lease_count_max:
-        return Refused("bad_request", f"at most {tx.limits.lease_count_max} leases are settled at a time")
+        return Refused("bad_request", f"at most {tx.limits.lease_count_max} leases can be settled at a time")
     consumer = topic.consumers.get(operation.consumer)
     if consumer is None:
         return LeaseSettled(0, [(place, "lease_lost", _LOST) for place in range(len(operation.items))])
@@ -148,7 +148,7 @@ def settle(tx: Transaction, operation: Settle) -> LeaseSettled | Refused:
             failed.append((place, "lease_lost", _LOST))
             continue
         if drop_if_trimmed(tx, topic, consumer, held):
-            failed.append((place, "lease_lost", "the message was trimmed from its topic"))
+            failed.append((place, "lease_lost", "retention or a purge has removed the message"))
             continue
         if item.kind is SettleKind.ACK and not item.reason and item.priority == -1:  # Fast path: a plain ack.
             drop_in_flight(tx, topic, consumer, held)
@@ -169,7 +169,7 @@ def settle(tx: Transaction, operation: Settle) -> LeaseSettled | Refused:
 def refused_early(tx: Transaction, not_after_ms: int, topic: str) -> Refused:
     """The refusal of an operation whose deadline has passed, or whose topic is missing."""
     if tx.is_expired(not_after_ms):
-        return Refused("expired", f"the time ran out at {not_after_ms}, it is {tx.log_time_ms}")
+        return Refused("expired", f"the request's deadline {not_after_ms} passed before {tx.log_time_ms}")
     return Refused("topic_not_found", f"there is no topic {topic[:200]!r}")
 
 
@@ -181,15 +181,19 @@ def _refusal(
     if len(operation.nonce) != NONCE_BYTES:
         return Refused("bad_request", f"a nonce has {NONCE_BYTES} bytes, not {len(operation.nonce)}")
     if operation.lease_ms and not LEASE_MS_MIN <= operation.lease_ms <= LEASE_MS_MAX:
-        return Refused("bad_request", f"a lease takes {LEASE_MS_MIN} to {LEASE_MS_MAX} ms, not {operation.lease_ms}")
+        return Refused(
+            "bad_request", f"a lease must last {LEASE_MS_MIN} to {LEASE_MS_MAX} ms, not {operation.lease_ms}"
+        )
     if not 0 <= operation.level_min < len(topic.config.levels):
         return Refused("unknown_priority", f"topic {topic.name!r} has no level {operation.level_min}")
     if operation.auto_commit and consumer is not None and consumer.config.ordering is not Ordering.NONE:
-        return Refused("bad_request", f"consumer {operation.consumer!r} has an order, and takes messages under leases")
+        return Refused("bad_request", f"consumer {operation.consumer!r} is ordered, so it can't use autoCommit")
     if operation.stream and (
         consumer is None or (operation.stream is StreamKind.ALONE and consumer.stream != operation.nonce)
     ):
-        return Refused("lease_lost", f"the stream of consumer {operation.consumer!r} is over: another took its place")
+        return Refused(
+            "lease_lost", f"the stream of consumer {operation.consumer!r} has ended or was replaced by another"
+        )
     if operation.attempt or operation.worker:
         if not operation.auto_commit:
             text = "only a pull with autoCommit takes an attempt; leased messages are redelivered without one"
@@ -242,7 +246,7 @@ def _choose(tx: Transaction, topic: TopicState, consumer: ConsumerState, operati
         else:
             everywhere = tx.state.held_count.value
             text = f"all consumers have {everywhere} messages in flight, and held_max is {limits.held_max}"
-        return Refused("leases_full", f"{text}; settle some, or raise it on the nodes")
+        return Refused("leases_full", f"{text}; settle some, or raise that setting on the nodes")
     return taken
 
 
@@ -333,11 +337,11 @@ class _Leasing:
 def _mistake(item: SettleItem, topic: TopicState) -> str | None:
     level_count = len(topic.config.levels)
     if item.kind is SettleKind.REJECT and topic.is_dead_letters:
-        return "dead letters have no dead letters of their own; ack the message, or redrive"
+        return "a dead letter can't be rejected; ack it, or redrive it"
     if len(item.reason) > REASON_CHARS_MAX:
         return f"a reason has at most {REASON_CHARS_MAX} characters, not {len(item.reason)}"
     if item.kind is SettleKind.EXTEND and not LEASE_MS_MIN <= item.ms <= LEASE_MS_MAX:
-        return f"a lease is extended by {LEASE_MS_MIN} to {LEASE_MS_MAX} ms, not {item.ms}"
+        return f"a lease must be extended by {LEASE_MS_MIN} to {LEASE_MS_MAX} ms, not {item.ms}"
     if item.kind is SettleKind.NACK and not -1 <= item.ms <= RETURN_MS_MAX:
         return f"a nack delays a message by 0 to {RETURN_MS_MAX} ms, not {item.ms}"
     if not -1 <= item.priority < level_count:
