@@ -24,7 +24,6 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from rich.table import Table
 
 from tests.sim.ablations.ablations import ABLATIONS, guard_disabled
-from tests.sim.ablations.search import record_again
 from tests.sim.kept import IN_PROOFS, IN_TESTS
 from tests.sim.run import Report, run_seed
 
@@ -66,12 +65,9 @@ def main(
     kept: Annotated[bool, typer.Option(help="First run all seeds that once found something.")] = False,
     lines: Annotated[int, typer.Option(help="Lines of transcript of a failing seed.")] = TRANSCRIPT_LINES,
     trace: Annotated[bool, typer.Option(help="Print each seed's hash.")] = False,
-    find_ablation_seeds: Annotated[bool, typer.Option(help="Only record a seed that catches each ablation.")] = False,
 ) -> None:
     """Runs seeds of the simulated cluster."""
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
-    if find_ablation_seeds:
-        sys.exit(_find_ablation_seeds())
     started = time.monotonic()
     total: Counter[str] = Counter()
     faults: Counter[str] = Counter()
@@ -94,15 +90,6 @@ def main(
                 break
     _show_table(total, faults, failures, time.monotonic() - started)
     sys.exit(1 if failures else 0)
-
-
-def _find_ablation_seeds() -> int:
-    """Return the exit code: 1 if an ablation is caught by no seed."""
-    exit_code = 0
-    for name, trial in record_again():
-        console.print(f"{name}: {trial or 'not caught'}")
-        exit_code |= trial is None
-    return exit_code
 
 
 def _add(total: Counter[str], faults: Counter[str], report: Report) -> None:

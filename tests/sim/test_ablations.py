@@ -24,7 +24,7 @@ def test_a_disabled_guard_fails_a_seed(name: str) -> None:
     assert trial, f"no seed notices the ablation {name}: {ABLATIONS[name].what}"
     assert not re.search(r"TypeError.*argument", violation), f"the patch has the wrong signature: {violation}"
     if trial != recorded().get(name):
-        print(f"{name} needed a search: run `python -m tests.sim --find-ablation-seeds`")
+        print(f"{name} needed a search: run `python -m tests.sim.ablations {name}`")
 
 
 @pytest.mark.parametrize("name", [name for name, ablation in ABLATIONS.items() if ablation.story])

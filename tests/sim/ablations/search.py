@@ -2,7 +2,7 @@
 
 `recorded.json` has one short run for each ablation, which is tried first. Any change of the product or the clients may
 shift what a seed does. Then a bounded search follows, so the test gets slower but still holds, until
-`python -m tests.sim --find-ablation-seeds` records the runs again.
+`python -m tests.sim.ablations` records the runs again.
 """
 
 from __future__ import annotations
@@ -53,13 +53,12 @@ def catches(name: str) -> Iterator[tuple[Trial, str]]:
             yield trial, violation
 
 
-def record_again() -> Iterator[tuple[str, Trial | None]]:
-    """Record for each ablation a trial that fails without its guard and passes with it; None if there is none."""
-    trials = {name: trial for name, trial in recorded().items() if name in SEEDED}
-    for name in SEEDED:
-        found = next((trial for trial, _ in catches(name) if not trial.violation()), None)
-        if found is not None:
-            trials[name] = found
-            lines = [f"  {json.dumps(each)}: {json.dumps(trials[each]._asdict())}" for each in sorted(trials)]
-            RECORD.write_text("{\n" + ",\n".join(lines) + "\n}\n")
-        yield name, found
+def record_again(name: str) -> Trial | None:
+    """Keep the recorded trial if it still catches the ablation, or record one that fails only without the guard."""
+    trials = {each: trial for each, trial in recorded().items() if each in SEEDED}
+    found = next((trial for trial, _ in catches(name) if trial == trials.get(name) or not trial.violation()), None)
+    if found is not None:
+        trials[name] = found
+        lines = [f"  {json.dumps(each)}: {json.dumps(trials[each]._asdict())}" for each in sorted(trials)]
+        RECORD.write_text("{\n" + ",\n".join(lines) + "\n}\n")
+    return found
