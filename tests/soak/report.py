@@ -1,13 +1,10 @@
-"""What a run of the load did, in figures and pictures.
+"""Reports a soak run as tables and pictures.
 
-What lives here: the tables of a run, its pictures as files of their own, and its part of docs/soak.md.
-Rules: figures of the last third stand beside those of the first, since what grows without bound shows there. Of the
-page, only what is below its last heading is written.
+Figures of the last third stand beside those of the first, because unbounded growth shows there.
 """
 
 from __future__ import annotations
 
-import subprocess
 from collections.abc import Callable
 from itertools import zip_longest
 from pathlib import Path
@@ -16,8 +13,6 @@ from chaos.cluster.resources import MIB, Sample, picture
 from tests.soak.bounds import written_bytes
 from tests.soak.run import Report
 
-ROOT = Path(__file__).parents[2]
-HEADING = "## The last run"
 PICTURES: dict[str, tuple[str, Callable[[Sample], float]]] = {
     "memory": ("Memory of each node, MiB", lambda sample: sample.resident_bytes / MIB),
     "store": ("Store of each node, MiB", lambda sample: sample.store_bytes / MIB),
@@ -57,19 +52,6 @@ def table_of(report: Report) -> str:
     ]
     lines += [f"- Example: {example}" for example in report.examples]
     return "\n".join(lines).rstrip() + "\n"
-
-
-def page_of(page: str, report: Report) -> str:
-    """The page with this run as the last one."""
-    shown = "\n\n".join(f"![{title}](soak/{name}.svg)" for name, (title, _) in PICTURES.items())
-    return with_last_run(page, f"{table_of(report)}\n{shown}\n")
-
-
-def with_last_run(page: str, text: str) -> str:
-    """The page with this text below its last heading, and the commit that it is of."""
-    done = subprocess.run(["git", "rev-parse", "--short", "HEAD"], cwd=ROOT, capture_output=True, check=False)
-    commit = done.stdout.decode().strip() or "unknown"  # A source distribution has no history.
-    return f"{page[: page.index(HEADING)]}{HEADING}\n\nAt commit {commit}. {text}"
 
 
 def write_svgs(target: Path, report: Report) -> None:

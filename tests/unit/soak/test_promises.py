@@ -15,7 +15,7 @@ from tests.soak.dead import Dead
 from tests.soak.ordered import ByKey, ByPartition, Growing, Ordered
 from tests.soak.publishing import Ledger
 from tests.soak.queues import DELIVERIES_MAX, LEASE_MS, Jobs
-from tests.soak.report import HEADING, page_of
+from tests.soak.report import table_of
 from tests.soak.run import Plan, Report
 from tests.soak.scripts.client import Client
 from tests.soak.streams import Streams, as_event
@@ -182,11 +182,8 @@ def test_what_was_written_is_told_though_the_journal_was_cut():
     assert written_bytes([]) == 0
 
 
-def test_a_run_is_written_into_the_page_below_what_stands_there():
+def test_the_report_names_the_seed_the_verdict_and_the_kills():
     report = Report(Plan(600, 20, 7), kills={"leader by kill -9": 3}, done={"publish": 1234})
-    page = page_of(f"# A mixed load\n\ntext\n\n{HEADING}\n\nold\n", report)
-    assert page.startswith(f"# A mixed load\n\ntext\n\n{HEADING}\n\nAt commit ")
-    assert "old" not in page
+    page = table_of(report)
     assert "seed 7: 1,234 answers, **no promise broken**" in page
     assert "leader by kill -9: 3" in page
-    assert "(soak/journal.svg)" in page
