@@ -9,6 +9,7 @@ from falconq_cluster.client.errors import ProblemError, ProxyError, UnknownOutco
 from falconq_cluster.client.leased import AsyncLeasedMessage, LeasedMessage
 from falconq_cluster.client.producers.async_producer import AsyncProducer
 from falconq_cluster.client.producers.producer import Producer
+from falconq_cluster.client.spread import AsyncSpreadProducer, Spread, SpreadProducer
 from falconq_cluster.client.workers.async_worker import AsyncWorker
 from falconq_cluster.client.workers.outcomes import RejectMessage, RetryLater
 from falconq_cluster.client.workers.worker import Worker
@@ -17,6 +18,7 @@ __all__ = (
     "AsyncClient",
     "AsyncLeasedMessage",
     "AsyncProducer",
+    "AsyncSpreadProducer",
     "AsyncWorker",
     "Client",
     "Consumer",
@@ -36,6 +38,8 @@ __all__ = (
     "RejectMessage",
     "RetryLater",
     "Settled",
+    "Spread",
+    "SpreadProducer",
     "Topic",
     "UnknownOutcome",
     "Unreachable",

@@ -35,6 +35,7 @@ from falconq_cluster.client.event_stream import PAUSE_S, Following
 from falconq_cluster.client.leased import AsyncLeasedMessage, leased
 from falconq_cluster.client.producers.accumulator import OnDelivery
 from falconq_cluster.client.producers.async_producer import AsyncProducer
+from falconq_cluster.client.spread import AsyncSpreadProducer, Spread
 from falconq_cluster.client.values import Duration, milliseconds, seconds
 from falconq_cluster.client.workers.async_worker import (
     CONCURRENCY,
@@ -193,9 +194,14 @@ class AsyncClient:
             exactly_once=exactly_once,
         )
 
+    def spread_producer(self, spread: Spread, **options: Any) -> AsyncSpreadProducer:
+        """Returns a producer that chooses each message's topic by its key. It has the options of `producer`."""
+        options["memory_bytes_max"] = max(options.get("memory_bytes_max", MEMORY_BYTES_MAX) // len(spread.topics), 1)
+        return AsyncSpreadProducer(spread, lambda topic: self.producer(topic, **options))
+
     def worker(
         self,
-        topic: str,
+        topic: str | Spread,
         consumer: str,
         *,
         concurrency: int = CONCURRENCY,

@@ -14,7 +14,7 @@ from collections.abc import Callable, Generator, Sequence
 from functools import wraps
 from pathlib import Path
 from types import TracebackType
-from typing import Concatenate, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
 from falconq_cluster.client.answers import Consumed, Message
 from falconq_cluster.client.async_client import DELIVERY_S, LOCAL, TIMEOUT_S
@@ -35,6 +35,7 @@ from falconq_cluster.client.event_stream import PAUSE_S, Following
 from falconq_cluster.client.leased import LeasedMessage, leased
 from falconq_cluster.client.producers.accumulator import OnDelivery
 from falconq_cluster.client.producers.producer import Producer
+from falconq_cluster.client.spread import Spread, SpreadProducer
 from falconq_cluster.client.values import Duration, milliseconds, seconds
 from falconq_cluster.client.workers.async_worker import CONCURRENCY, LEASE_MS, STOP_S, WAIT_MS, WorkerOptions
 from falconq_cluster.client.workers.worker import Worker
@@ -171,9 +172,13 @@ class Client:
             ask, topic, linger_ms=milliseconds(linger_ms), on_delivery=on_delivery, exactly_once=exactly_once
         )
 
+    def spread_producer(self, spread: Spread, **options: Any) -> SpreadProducer:
+        """Returns a producer that chooses each message's topic by its key. It has the options of `producer`."""
+        return SpreadProducer(spread, lambda topic: self.producer(topic, **options))
+
     def worker(
         self,
-        topic: str,
+        topic: str | Spread,
         consumer: str,
         *,
         concurrency: int = CONCURRENCY,

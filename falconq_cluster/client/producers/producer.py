@@ -53,7 +53,11 @@ class Producer:
         if not self._collected:
             self._since = time.monotonic()
         self._collected.add(new_message(message, **beside))
-        if self._collected.fills_a_batch or time.monotonic() - self._since >= self._linger_s:
+        self.send_if_due()
+
+    def send_if_due(self) -> None:
+        """Sends the collected messages if they fill a batch or have waited for `linger_ms`."""
+        if self._collected and (self._collected.fills_a_batch or time.monotonic() - self._since >= self._linger_s):
             self._send()
 
     def flush(self) -> None:

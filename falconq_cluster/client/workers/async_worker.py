@@ -19,9 +19,10 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from falconq_cluster.client.answers import Batch, Message, Settled
-from falconq_cluster.client.calls.queues import LEASES_MAX, next_batch
+from falconq_cluster.client.calls.queues import LEASES_MAX, next_batch, pull_topics
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import ProblemError
+from falconq_cluster.client.spread import Spread
 from falconq_cluster.client.tracing import in_trace_of_message
 from falconq_cluster.client.workers.handler_threads import HandlerThreads
 from falconq_cluster.client.workers.leases import PAUSE_S, Leases, Source, is_transient, lease_of
@@ -71,9 +72,12 @@ class WorkerOptions:
 class AsyncWorker:
     """A worker that shares a consumer's messages with other workers."""
 
-    def __init__(self, ask: Ask, topic: str, consumer: str, options: WorkerOptions, *, timeout_s: float) -> None:
+    def __init__(
+        self, ask: Ask, topic: str | Spread, consumer: str, options: WorkerOptions, *, timeout_s: float
+    ) -> None:
         self._ask = ask
-        self._source = Source(topic, consumer)
+        self._spread = topic if isinstance(topic, Spread) else None
+        self._source = Source(topic.name if isinstance(topic, Spread) else topic, consumer)
         self._options = options
         self._timeout_s = timeout_s
         self._handler: Handle | None = None
@@ -174,6 +178,9 @@ class AsyncWorker:
     async def _next_batch(self, last: Batch, count: int) -> Batch:
         """Pulls, and acknowledges the last batch with it if all of its handlers have just returned."""
         options = self._options
+        if self._spread is not None:
+            of_all = partial(pull_topics, self._spread.topics, self._source.consumer, count=count, fair=True)
+            return Batch(await self._ask(of_all(wait_ms=options.wait_ms, lease_ms=options.lease_ms), self._timeout_s))
         pull = partial(next_batch, *self._source, count=count, lease_ms=options.lease_ms)
         done = [lease_of(message) for message in last.deliveries]
         if not (last.leases and self._leases.take_acks(self._source, done)):
@@ -206,7 +213,11 @@ class AsyncWorker:
     def _begin(self, messages: Sequence[Message], handle: Handle) -> None:
         loop = asyncio.get_running_loop()
         lease_ids = [lease_of(message) for message in messages]
-        self._leases.hold(self._source, lease_ids)
+        if self._spread is None:
+            self._leases.hold(self._source, lease_ids)
+        else:
+            for lease_id, message in zip(lease_ids, messages, strict=True):
+                self._leases.hold(self._source._replace(topic=str(message.topic)), [lease_id])
         if self._is_stopped.is_set():
             for lease_id in lease_ids:
                 self._leases.finish(lease_id, Released())

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 from falconq_cluster.client.answers import Message
 from falconq_cluster.client.async_client import AsyncClient
 from falconq_cluster.client.connections.credentials import Credentials
+from falconq_cluster.client.spread import Spread
 from falconq_cluster.client.workers.async_worker import Handle, Middleware, WorkerOptions
 
 Handler = TypeVar("Handler", bound=Callable[[Message], Any])
@@ -21,7 +22,7 @@ class Worker:
     """A worker that shares a consumer's messages with other workers."""
 
     def __init__(
-        self, urls: Sequence[str], topic: str, consumer: str, options: WorkerOptions, credentials: Credentials
+        self, urls: Sequence[str], topic: str | Spread, consumer: str, options: WorkerOptions, credentials: Credentials
     ) -> None:
         self._urls = urls
         self._credentials = credentials
