@@ -54,6 +54,11 @@ def highest(metric: str, by: str, more: str = "") -> str:
     return f"max by ({by}) ({of(metric, more)})"
 
 
+def of_all_shards(metric: str) -> str:
+    """Adds up a value that each shard's leader shows, or all of its nodes alike."""
+    return f"sum({highest(metric, 'shard')})"
+
+
 def largest(expression: str) -> str:
     return f"topk({LARGEST}, {expression})"
 

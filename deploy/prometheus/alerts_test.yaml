@@ -419,3 +419,45 @@ tests:
               summary: a has 14% of its disk left.
               description: New messages are refused (disk_low) before the disks are full; all members fill at the same pace.
               runbook: Delete topics that nobody needs, or enlarge the volumes. Which topic is large is shown by falconq topic list, or GET /v1/topics (stored).
+
+  - name: Healthy shards with logs of different lengths are silent
+    interval: 15s
+    input_series:
+      - series: up{job="falconq", instance="a"}
+        values: 1x60
+      - series: falconq_raft_commit_index{job="falconq", instance="a", shard="shard-0"}
+        values: 900000+10x60
+      - series: falconq_raft_applied_index{job="falconq", instance="a", shard="shard-0"}
+        values: 900000+10x60
+      - series: falconq_raft_commit_index{job="falconq", instance="b", shard="shard-1"}
+        values: 7+10x60
+      - series: falconq_raft_applied_index{job="falconq", instance="b", shard="shard-1"}
+        values: 7+10x60
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+
+  - name: The leader of one shard does not hide that another has none, and the alerts name the shard
+    interval: 15s
+    input_series:
+      - series: up{job="falconq", instance="a"}
+        values: 1x60
+      - series: falconq_raft_is_leader{job="falconq", instance="a", shard="shard-0"}
+        values: 1x60
+      - series: falconq_raft_is_leader{job="falconq", instance="b", shard="shard-1"}
+        values: 0x60
+      - series: falconq_raft_current_term{job="falconq", instance="a", shard="shard-0"}
+        values: 40x60
+      - series: falconq_raft_current_term{job="falconq", instance="b", shard="shard-1"}
+        values: 1+1x60
+      - series: falconq_broker_refused_operations_total{job="falconq", instance="a", shard="shard-0"}
+        values: 0x60
+      - series: falconq_broker_refused_operations_total{job="falconq", instance="b", shard="shard-1"}
+        values: 0+9x60
+    promql_expr_test:
+      - expr: count by (alertname, shard) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="FalconQNoLeader", shard="shard-1"}', value: 1}
+          - {labels: '{alertname="FalconQLeaderChanges", shard="shard-1"}', value: 1}
+          - {labels: '{alertname="FalconQOverloaded", shard="shard-1"}', value: 1}

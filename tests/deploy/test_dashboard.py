@@ -36,7 +36,9 @@ def panels() -> Iterator[tuple[str, dict[str, Any]]]:
 
 def filled(expression: str) -> str:
     """The expression with the variables of a viewer who has chosen everything."""
-    values = {"__rate_interval": "10s", "job": "falconq", "namespace": ".*", "topic": ".*", "instance": ".*"}
+    values = {"__rate_interval": "10s", "job": "falconq"} | dict.fromkeys(
+        ("namespace", "shard", "topic", "instance"), ".*"
+    )
     return re.sub(r"\$(\w+)", lambda found: values[found[1]], expression)
 
 

@@ -1,26 +1,27 @@
 """Is the cluster well, and what goes through it?"""
 
 from deploy.grafana.board import Board
-from deploy.grafana.panels import PUBLISHES, Panel, highest, largest, of, quantile, rate, total
+from deploy.grafana.panels import PUBLISHES, Panel, highest, largest, of, of_all_shards, quantile, rate, total
 
+MEMBERS = highest("falconq_raft_configured_members", "shard")
 CLUSTER = [
     Panel(
         "Leaders",
-        {"leaders": f"sum({of('falconq_raft_is_leader')})"},
-        "One. For a moment there may be none, or an old one that has not noticed.",
+        {"{{shard}}": f"sum by (shard) ({of('falconq_raft_is_leader')})"},
+        "One in each shard. For a moment there may be none, or an old one that has not noticed.",
         alerts=("FalconQNoLeader",),
         colours=((0, "red"), (1, "green"), (2, "orange")),
     ),
     Panel(
         "Members",
-        {"members": f"max({of('falconq_raft_configured_members')})"},
+        {"{{shard}}": MEMBERS},
         "Of three members the cluster can do without one, of five without two.",
         alerts=("FalconQQuorumCritical",),
         colours=((0, "text"),),
     ),
     Panel(
         "Members that are not ready",
-        {"not ready": f"max({of('falconq_raft_configured_members')}) - sum({of('falconq_node_is_ready')})"},
+        {"{{shard}}": f"{MEMBERS} - sum by (shard) ({of('falconq_node_is_ready')})"},
         "None. They are down, or run and do not serve; the answer of their /readyz says why.",
         alerts=("FalconQNodeDown", "FalconQNodeNotReady"),
         colours=((0, "green"), (1, "orange"), (2, "red")),
@@ -28,8 +29,8 @@ CLUSTER = [
     Panel(
         "Leader changes within an hour",
         {
-            "terms": f"max(max_over_time({of('falconq_raft_current_term')}[1h]))"
-            f" - min(min_over_time({of('falconq_raft_current_term')}[1h]))"
+            "{{shard}}": f"max by (shard) (max_over_time({of('falconq_raft_current_term')}[1h]))"
+            f" - min by (shard) (min_over_time({of('falconq_raft_current_term')}[1h]))"
         },
         "A few after a restart. Frequent ones point to a slow disk, network or processor.",
         alerts=("FalconQLeaderChanges",),
@@ -53,7 +54,7 @@ MESSAGES = [
     ),
     Panel(
         "In flight",
-        {"messages": f"max({of('falconq_held_messages')})"},
+        {"messages": of_all_shards("falconq_held_messages")},
         "Leased to workers, or waiting for redelivery; at most `held_max`.",
         alerts=("FalconQLagGrows",),
     ),

@@ -1,7 +1,16 @@
 """The Raft group: who leads, how the log gets on all disks, and what had to be repaired."""
 
-from deploy.grafana.board import Board
-from deploy.grafana.panels import Panel, of, quantile, rate, total
+from functools import partial
+
+from deploy.grafana import panels
+from deploy.grafana.board import Board, Choice
+from deploy.grafana.panels import Panel
+
+CHOSEN = ',shard=~"$shard"'
+of = partial(panels.of, more=CHOSEN)
+quantile = partial(panels.quantile, more=CHOSEN)
+rate = partial(panels.rate, more=CHOSEN)
+total = partial(panels.total, more=CHOSEN)
 
 
 def grown(metric: str) -> str:
@@ -12,7 +21,7 @@ LEADERSHIP = [
     Panel(
         "Who leads",
         {"{{instance}}": of("falconq_raft_is_leader")},
-        "One node at 1. During a change writes wait for up to a second.",
+        "One node of each shard is at 1. During a change writes wait for up to a second.",
         alerts=("FalconQNoLeader", "FalconQLeaderChanges"),
     ),
     Panel(
@@ -30,14 +39,14 @@ LEADERSHIP = [
     Panel(
         "Terms",
         {"{{instance}}": of("falconq_raft_current_term")},
-        "The same on all nodes. Each election begins a new one.",
+        "All nodes of a shard have the same term. Each election begins a new one.",
         alerts=("FalconQLeaderChanges",),
     ),
 ]
 LOG = [
     Panel(
         "Log entries committed",
-        {"entries": f"max(rate({of('falconq_raft_commit_index')}[$__rate_interval]))"},
+        {"{{shard}}": f"max by (shard) (rate({of('falconq_raft_commit_index')}[$__rate_interval]))"},
         "Messages that arrive together share an entry, so there are fewer than messages.",
         "ops",
         alerts=("FalconQNoLeader",),
@@ -45,8 +54,8 @@ LOG = [
     Panel(
         "Entries behind",
         {
-            "{{instance}}": f"max by (instance) (scalar(max({of('falconq_raft_commit_index')}))"
-            f" - {of('falconq_raft_applied_index')})"
+            "{{instance}}": f"max by (instance) (max by (shard) ({of('falconq_raft_commit_index')})"
+            f" - on (shard) group_right () {of('falconq_raft_applied_index')})"
         },
         "What a node has still to apply. Until then it shows old data. Some hundred under load are normal.",
         alerts=("FalconQNodeLags",),
@@ -141,4 +150,5 @@ BOARD = Board(
     "raft",
     "FalconQ: Raft",
     {"Leadership": LEADERSHIP, "Log": LOG, "Journal": JOURNAL, "Repairs": REPAIRS},
+    (Choice("shard", "Shard", "falconq_raft_current_term"),),
 )

@@ -1,7 +1,7 @@
 """Topics and their consumers, by priority: what comes in, what waits, and what goes wrong."""
 
 from deploy.grafana.board import Board, Choice
-from deploy.grafana.panels import Panel, highest, largest, of, rate, total
+from deploy.grafana.panels import Panel, highest, largest, of_all_shards, rate, total
 
 CHOSEN = ',topic=~"$topic"'
 TRAFFIC = [
@@ -97,9 +97,9 @@ CONSUMERS = [
     Panel(
         "Not shown one by one",
         {
-            "topics added up": f"max({of('falconq_topic_summed_topics')})",
-            "consumers added up": f"max({of('falconq_consumer_summed_consumers')})",
-            "consumers left out": f"max({of('falconq_consumer_unshown_consumers')})",
+            "topics added up": of_all_shards("falconq_topic_summed_topics"),
+            "consumers added up": of_all_shards("falconq_consumer_summed_consumers"),
+            "consumers left out": of_all_shards("falconq_consumer_unshown_consumers"),
         },
         "(other) has what is added up. `metrics_topics_max` and `metrics_consumers_max` are the limits.",
         alerts=("FalconQLagNotShown",),

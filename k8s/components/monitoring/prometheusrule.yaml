@@ -19,12 +19,12 @@ spec:
             description: Either all nodes are down, or Prometheus does not reach them; nothing else would be noticed now.
             runbook: Request a node's /readyz. If it responds, fix the scrape job or the network policy; if none does, look at why the processes ended (their logs' last lines, exit codes 70, 74, 78).
         - alert: FalconQNoLeader
-          expr: max by (namespace, job) (falconq_raft_is_leader) < 1
+          expr: max by (namespace, job, shard) (falconq_raft_is_leader) < 1
           for: 30s
           labels:
             severity: critical
           annotations:
-            summary: No node leads; nothing can be published or consumed.
+            summary: No node of {{ $labels.shard }} leads; its topics accept no publish or pull.
             description: There has been no leader for 30 s, although an election takes under a second. Writes are refused with 503 no_leader and lose nothing.
             runbook: Check /readyz on each node; it names who is missing. Bring back members until a majority runs and is connected. Never delete volumes to get there.
         - alert: FalconQQuorumCritical
@@ -33,7 +33,7 @@ spec:
           labels:
             severity: critical
           annotations:
-            summary: With one more node gone, writes stop.
+            summary: With one more node of {{ $labels.shard }} gone, its writes stop.
             description: The leader is connected to just enough members for a majority.
             runbook: Bring back the missing member before anything else; drain, update and restart nothing meanwhile.
         - alert: FalconQNodeDown
@@ -55,7 +55,7 @@ spec:
             description: It has not been ready for five minutes, so the cluster has one node less than it seems to have.
             runbook: Its /readyz says why, in words. While it catches up, its applied index grows; without a leader, see FalconQNoLeader.
         - alert: FalconQNodeLags
-          expr: max by (namespace, job) (falconq_raft_commit_index) - on (namespace, job) group_right () falconq_raft_applied_index > 5000
+          expr: max by (namespace, job, shard) (falconq_raft_commit_index) - on (namespace, job, shard) group_right () falconq_raft_applied_index > 5000
           for: 3m
           labels:
             severity: warning
@@ -64,16 +64,16 @@ spec:
             description: The node applies more slowly than the cluster commits. It shows old data, and its clients wait for their responses.
             runbook: Compare its sync time and CPU with the others'. A member that falls behind the journal gets a snapshot by itself.
         - alert: FalconQLeaderChanges
-          expr: max by (namespace, job) (max_over_time(falconq_raft_current_term[15m]) - min_over_time(falconq_raft_current_term[15m])) > 4
+          expr: max by (namespace, job, shard) (max_over_time(falconq_raft_current_term[15m]) - min_over_time(falconq_raft_current_term[15m])) > 4
           for: 1m
           labels:
             severity: warning
           annotations:
-            summary: The leader changed {{ $value }} times within 15 minutes.
+            summary: The leader of {{ $labels.shard }} changed {{ $value }} times within 15 minutes.
             description: Each change halts writes for up to a second. Restarts cause one each; this is more.
             runbook: Look for slow syncs (FalconQSyncSlow), CPU limits, and packets lost between nodes. Logs have campaign_started, leader_elected and leader_stepped_down, with terms and reasons.
         - alert: FalconQSyncSlow
-          expr: histogram_quantile(0.99, sum by (namespace, job, instance, le) (rate(falconq_journal_sync_seconds_bucket[5m]))) > 0.1
+          expr: histogram_quantile(0.99, sum by (namespace, job, shard, instance, le) (rate(falconq_journal_sync_seconds_bucket[5m]))) > 0.1
           for: 5m
           labels:
             severity: warning
@@ -120,7 +120,7 @@ spec:
             description: More is published than this consumer takes, for ten minutes, and the oldest message has waited for five.
             runbook: Check whether its workers run, and whether they fail. If they are too slow, start more with the same consumer name. If nobody wants the messages any more, delete the consumer.
         - alert: FalconQLagNotShown
-          expr: max by (namespace, job) (falconq_consumer_unshown_consumers) > 0
+          expr: max by (namespace, job, shard) (falconq_consumer_unshown_consumers) > 0
           for: 5m
           labels:
             severity: warning
@@ -129,7 +129,7 @@ spec:
             description: A scrape reads 20,000 levels of partitions, and at most 500 for one consumer. FalconQLagGrows can't see what is beyond.
             runbook: Use GET /v1/topics/{topic}/consumers for the lag of those that matter. Delete consumers that nobody uses, or use fewer partitions in new topics.
         - alert: FalconQUnknownOutcomes
-          expr: sum by (namespace, job) (increase(falconq_broker_unknown_outcomes_total[5m])) > 0
+          expr: sum by (namespace, job, shard) (increase(falconq_broker_unknown_outcomes_total[5m])) > 0
           labels:
             severity: warning
           annotations:
@@ -137,7 +137,7 @@ spec:
             description: Requests timed out while their operations were under way. It may or may not have been applied; with an Idempotency-Key a retry is safe.
             runbook: Look at what else fires now. If nothing does, clients' deadlines are too short for this load.
         - alert: FalconQTwoProcesses
-          expr: sum by (namespace, job, instance) (increase(falconq_raft_refused_processes_total[5m])) > 0
+          expr: sum by (namespace, job, shard, instance) (increase(falconq_raft_refused_processes_total[5m])) > 0
           for: 1m
           labels:
             severity: warning
@@ -146,12 +146,12 @@ spec:
             description: Two processes say that they are the same member; only the one whose disk is on record takes part. Nothing is lost, and the other one never gets ready.
             runbook: The log line second_process_refused names the member and both disks. End the process whose disk is not on record for good, an old pod or machine that was thought dead.
         - alert: FalconQOverloaded
-          expr: sum by (namespace, job) (rate(falconq_broker_refused_operations_total[5m])) > 0
+          expr: sum by (namespace, job, shard) (rate(falconq_broker_refused_operations_total[5m])) > 0
           for: 5m
           labels:
             severity: warning
           annotations:
-            summary: Operations are refused with 429, because too many wait.
+            summary: "{{ $labels.shard }} refuses operations with 429, because too many wait."
             description: More comes in than the cluster can commit.
             runbook: Spread clients over all nodes, publish in batches, find the slow part (FalconQSyncSlow, CPU). The limits are waiting_operations_max and waiting_bytes_max.
         - alert: FalconQRequestsFail
