@@ -26,7 +26,7 @@ class Erased(msgspec.Struct, frozen=True, gc=False):
     """An EraseDeleted or ApplyRetention was applied."""
 
     ranges: tuple[tuple[bytes, bytes], ...]
-    """(start, stop) of the keys that it deleted: nothing is left between them."""
+    """(start, stop) of the keys that it deleted. Only batches that attempts need are left between them."""
     size_bytes: int
     """Size of the packed records that were deleted."""
     is_over: bool

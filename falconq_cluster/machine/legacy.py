@@ -48,6 +48,8 @@ from falconq_cluster.storage.store import Change, Reader
 
 DEFAULTS = TopicConfig(deliveries_max=0, retry=Retry(0, 60_000))
 """Those builds gave a new topic no retention and no limit of deliveries."""
+LIMITS = MachineLimits(trim_seeks_max=1 << 32)
+"""Their commands trimmed without a limit of seeks."""
 _META_FIELDS = 4
 _STAMP, _COMMAND = slice(2, 10), slice(10, None)
 _NEW_COMMAND_AT = len(encode_entry(b"", 0, 0))

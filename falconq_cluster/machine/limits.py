@@ -35,6 +35,8 @@ class MachineLimits:
     """Size of the record batches that one entry rewrites to edit messages; a single batch may be larger."""
     trim_batches_max: int = 400
     """Record batches in which one command trims: each may be in another partition, whose row is a key."""
+    trim_seeks_max: int = 100
+    """Seeks in the store that one command makes to trim, and half as many to erase. Each costs as much as ten keys."""
     blocked_max: int = 100
     """Messages that one entry blocks for ordering: a key each (P12)."""
     consumers_per_topic_max: int = 10_000

@@ -41,6 +41,10 @@ SINGLE_REDRIVE_VERSION = 8
 """One dead letter can be redriven by its id, and a dead-letter topic counts the tombstones that this leaves."""
 LEASE_EACH_VERSION = 8
 """Pulls of one message each share one operation if they arrive together."""
+ERASURE_GAPS_VERSION = 8
+"""Trimmed record batches are erased around those that an attempt still needs."""
+SEEK_BUDGET_VERSION = 8
+"""Commands that trim or erase make a bounded number of seeks in the store."""
 LEGACY_DATA_VERSION = 8
 """Data of builds before 0.1.0 is converted to this version, whose redrive respects their consumer `_redrive`."""
 

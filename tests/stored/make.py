@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import random
 import tarfile
+from collections.abc import Iterator
+from itertools import chain
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -47,6 +49,7 @@ from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, 
 from falconq_cluster.machine.commands.topics import (
     ApplyRetention,
     DeleteTopic,
+    Purge,
     PurgeWithDelayed,
     SetLimitedTopic,
     SetTopic,
@@ -54,10 +57,11 @@ from falconq_cluster.machine.commands.topics import (
 from falconq_cluster.machine.format.pairs import KINDS
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.machine import NO_OP
+from falconq_cluster.machine.machine import NO_OP, Machine
 from falconq_cluster.machine.operations.dedupe import digest_of
 from falconq_cluster.machine.settings import AGED, WEIGHTED, Quotas, Retention, Retry, Scheduler, TopicSettings
 from falconq_cluster.machine.versions import LATEST_VERSION
+from falconq_cluster.machine.views.retention_scan import trim_now
 from falconq_cluster.raft.journal.journal import Journal
 from falconq_cluster.raft.membership.disk_identity import load_or_create_identity
 from falconq_cluster.raft.replica import Replica
@@ -151,10 +155,18 @@ def commands(disk_id: str) -> list[list[AnyOperation]]:
         [RedriveMessage(0, "redriven", 48, 1, 0, 1)],
         [AppendMany(0, "purged", [Part(0, 0, 1, records("80"), delay_ms=10**10)], may_create=True)],
         [PurgeWithDelayed(0, "purged")],
+        [append("gaps", "81"), append("gaps", "82"), Pull(0, "gaps", "reader", -1, 1, 1 << 20, "a")],
+        [Purge(0, "gaps")],
         [append("waited", "81"), PullExisting(0, "waited", "gone", -1, 1, 1000, "")],
         [LeasePullExisting(0, "waited", "gone", 1, 1000, 0, 0, bytes(16), 0)],
         [append("each", "82", "83"), LeaseEach(0, "each", "c", 0, 0, True, [b"a" * 16, b"b" * 16, b"c" * 16])],
     ]
+
+
+def _erasure(machine: Machine) -> Iterator[bytes]:
+    """Yields a last entry, which depends on the state that the others leave."""
+    command = Command("", 0, 0, [trim_now(machine, ["gaps"], machine.log_time_ms)])
+    yield encode_entry(encode_command(command), machine.log_time_ms, machine.elapsed_ms)
 
 
 def write(directory: Path) -> None:
@@ -171,7 +183,7 @@ def write(directory: Path) -> None:
         entries.append(
             encode_entry(encode_command(Command("", 0, 0, operations)), START_MS + number, START_MS + number)
         )
-    for index, entry in enumerate(entries, start=1):
+    for index, entry in enumerate(chain(entries, _erasure(replica.machine)), start=1):
         journal.add(entry, index, 1)
         job = journal.begin_sync()
         for step in job.steps:

@@ -16,12 +16,12 @@ from collections.abc import Callable, Sequence
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.clock import Clock, Timer
 from falconq_cluster.machine.commands.codec import AnyOperation, Command, encode_command
-from falconq_cluster.machine.commands.topics import ApplyRetention, EraseDeleted
+from falconq_cluster.machine.commands.topics import ApplyRetention, EraseDeleted, LevelGaps
 from falconq_cluster.machine.commands.topics import RetentionScan as Found
 from falconq_cluster.machine.events import Event, TopicChanged, TopicOverfull, TopicPurged
 from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.operations.retention import is_over
-from falconq_cluster.machine.views.retention_scan import RetentionScanner
+from falconq_cluster.machine.views.retention_scan import RetentionScanner, retention_command
 from falconq_cluster.raft.ports import RaftView
 
 TOPICS_MAX = 200
@@ -57,7 +57,7 @@ class RetentionSweep:
         self._sweep_timer: Timer | None = None
         self._over: dict[str, None] = {}
         """Topics that may exceed their age or size; each is checked again before it is proposed."""
-        self._found: dict[str, Found] = {}
+        self._found: dict[str, tuple[Found, list[LevelGaps]]] = {}
         """topic -> what its consumers' progress allows to be removed, not proposed yet."""
         self._changed: dict[str, None] = {}
         """Recently changed topics; they are scanned before the round goes on."""
@@ -93,13 +93,18 @@ class RetentionSweep:
             del self._over[name]
         over = [name for name in over if self._is_over(name)]
         scans: list[Found] = []
-        while self._found and sum(found.place_count for found in scans) < PLACES_MAX:
-            scans.append(self._found.pop(next(iter(self._found))))
+        gaps: list[LevelGaps] = []
+        count = 0
+        while self._found and count < PLACES_MAX:
+            found, its_gaps = self._found.pop(next(iter(self._found)))
+            scans.append(found)
+            gaps += its_gaps
+            count += found.place_count + sum(len(level.gaps) for level in its_gaps)
         if not over and not scans:
             return None
         # They may have more to remove than one command can.
         self._changed |= dict.fromkeys([*over, *(found.topic for found in scans)])
-        return ApplyRetention(over, tuple(scans))
+        return retention_command(over, scans, gaps)
 
     def _is_over(self, name: str) -> bool:
         topic = self._machine().state.topics.get(name)
@@ -186,6 +191,7 @@ class RetentionSweep:
                     machine.limits,
                     log_time_ms=self._raft.log_time_ms(),
                     elapsed_ms=self._raft.elapsed_ms(),
+                    version=machine.cluster.version,
                 )
         return None
 
@@ -196,8 +202,8 @@ class RetentionSweep:
         if scan.is_over:
             self._over[topic.name] = None
         found = scan.found
-        if found.place_count:
-            self._found[topic.name] = found
+        if found.place_count or scan.gaps:
+            self._found[topic.name] = found, scan.gaps
 
     def _forget(self) -> None:
         self._over.clear()

@@ -54,7 +54,13 @@ from falconq_cluster.machine.commands.deliver import (
     Settle,
 )
 from falconq_cluster.machine.commands.edit import EditOperation, MessageChanged
-from falconq_cluster.machine.commands.topics import ApplyRetention, EraseDeleted, TopicOperation, TopicResult
+from falconq_cluster.machine.commands.topics import (
+    ApplyRetention,
+    ApplyRetentionWithGaps,
+    EraseDeleted,
+    TopicOperation,
+    TopicResult,
+)
 
 ENTRY_KIND = 0
 """First byte of our log entries; PySyncObj's own no-op has 1."""
@@ -99,6 +105,7 @@ NodeOperation = (
     | DropMember
     | EraseDeleted
     | ApplyRetention
+    | ApplyRetentionWithGaps
     | Expire
     | ReleaseScheduled
     | WithinCapacity

@@ -8,7 +8,7 @@ import msgspec
 
 from falconq_cluster.machine.commands.base import KeysWritten, Operation
 from falconq_cluster.machine.settings import NO_QUOTAS, Quotas, TopicConfig, TopicSettings
-from falconq_cluster.machine.versions import PURGE_DELAYED_VERSION
+from falconq_cluster.machine.versions import ERASURE_GAPS_VERSION, PURGE_DELAYED_VERSION
 
 ANY_VERSION, EXISTING_VERSION, MISSING_VERSION = 0, -1, -2
 """Instead of a version: any or none, any, none."""
@@ -110,6 +110,24 @@ class ApplyRetention(Operation, frozen=True, tag=40):
     """Those that may exceed their age or size."""
     scans: tuple[RetentionScan, ...] = ()
     """Of these or other topics."""
+
+
+class LevelGaps(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The trimmed parts of one level that lie after record batches which attempts still need."""
+
+    topic: str
+    topic_number: int
+    partition: int
+    level: int
+    gaps: list[tuple[int, int]]
+    """Each (start, stop) covers the batches with such base offsets. They are in ascending order."""
+
+
+class ApplyRetentionWithGaps(ApplyRetention, frozen=True, kw_only=True, tag=49):
+    """Apply retention, and also erase these gaps."""
+
+    since: ClassVar[int] = ERASURE_GAPS_VERSION
+    levels: list[LevelGaps]
 
 
 class Purge(Operation, frozen=True, tag=41):

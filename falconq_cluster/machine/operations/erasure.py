@@ -16,7 +16,14 @@ from falconq_cluster.machine.events import Erased
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.state.state import Deletion
 from falconq_cluster.machine.transaction import Transaction
-from falconq_cluster.machine.versions import DELAY_ACCOUNTING_VERSION
+from falconq_cluster.machine.versions import DELAY_ACCOUNTING_VERSION, SEEK_BUDGET_VERSION
+
+_UNLIMITED = 1 << 32
+
+
+def seeks_allowed(tx: Transaction) -> int:
+    """Returns how many seeks in the store one command may make."""
+    return tx.limits.trim_seeks_max if tx.state.cluster.version >= SEEK_BUDGET_VERSION else _UNLIMITED
 
 
 @dataclass(slots=True)
@@ -25,6 +32,7 @@ class _Taken:
 
     keys_left: int
     bytes_max: int
+    seeks_left: int
     size_bytes: int = 0
     ranges: list[tuple[bytes, bytes]] = field(default_factory=list)
 
@@ -35,11 +43,11 @@ class _Taken:
 
 def erase_deleted(tx: Transaction) -> None:
     """Deletes the next keys, and the rows of deletions that are complete."""
-    taken = _Taken(tx.limits.trim_keys_max, tx.limits.trim_bytes_max)
+    taken = _Taken(tx.limits.trim_keys_max, tx.limits.trim_bytes_max, seeks_allowed(tx))
     purged: set[int] = set()
     for number, deletion in list(islice(tx.state.deletions.items(), taken.keys_left)):
         taken.keys_left -= 1  # for the deletion's own row
-        if taken.is_full or tx.made(number):
+        if taken.is_full or taken.seeks_left < 1 or tx.made(number):
             break
         # A topic's deletion covers the keys of its purges, and the store still shows those that this command erased.
         if deletion.is_topic and deletion.topic in purged:
@@ -54,6 +62,7 @@ def _trim_deletion(tx: Transaction, number: int, deletion: Deletion, taken: _Tak
     for first, stop in _ranges(deletion):
         start = max(first, deletion.next_key)
         has_any = False
+        taken.seeks_left -= start < stop
         for key in tx.reader.scan_keys(start, stop):
             waiting = _still_waiting(tx, key)
             if taken.is_full or (waiting is not None and taken.keys_left == 1):

@@ -4,12 +4,13 @@ Rules:
 - Trimming only moves counters, and ends delivery at once; erasing deletes the keys of whole batches later.
 - Both are bounded for each command (P12).
 - The proposer has scanned the consumers (machine/views/retention_scan.py); only newer ones are checked here.
-- Batches in a remembered attempt are not erased before it expires (P13).
+- Batches in a remembered attempt are not erased before it expires (P13), but those around them are.
 - Batches written by the current entry are not in the store yet; a later command erases them.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heapreplace
@@ -19,22 +20,34 @@ from msgspec.structs import replace
 from falconq_cluster.errors import CorruptionError
 from falconq_cluster.machine.commands.append import Append, Part
 from falconq_cluster.machine.commands.base import Refused
-from falconq_cluster.machine.commands.topics import ApplyRetention, Purge, Purged, PurgeWithDelayed, RetentionScan
+from falconq_cluster.machine.commands.topics import (
+    ApplyRetention,
+    ApplyRetentionWithGaps,
+    LevelGaps,
+    Purge,
+    Purged,
+    PurgeWithDelayed,
+    RetentionScan,
+)
 from falconq_cluster.machine.delivery.consumers import drop_if_trimmed
 from falconq_cluster.machine.events import Erased, TopicPurged
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import RecordBatch
 from falconq_cluster.machine.operations.consumers import refusal_of_deletion
 from falconq_cluster.machine.operations.delayed.scheduled import purge_delayed
+from falconq_cluster.machine.operations.erasure import seeks_allowed
 from falconq_cluster.machine.operations.quotas import refusal_of_stored
 from falconq_cluster.machine.settings import DROP_LOWEST, DROP_OLDEST, REJECT, Retention
 from falconq_cluster.machine.state.levels import LevelState, PartitionState
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction, index_of
+from falconq_cluster.machine.versions import SEEK_BUDGET_VERSION
 
 _KEYS_LEAST = 3
 """Keys for a batch, the position of its ids, and its partition's row; a lease and its cursors' row need fewer."""
 
+_SEEKS_TO_ERASE = 2
+"""Erasure scans a level's batches and its records of dead letters."""
 _LEVELS_MAX = 10_000
 """Levels that one command checks, over all topics; the last topic may exceed it."""
 _CONSUMERS_MAX = 20_000
@@ -135,7 +148,11 @@ def _forget_tombstones(tx: Transaction, topic: TopicState, count: int) -> None:
 
 def apply_retention(tx: Transaction, operation: ApplyRetention) -> None:
     """Erases and trims as much as one command may; the next one continues."""
-    work = _Work(tx.limits.trim_keys_max, tx.limits.trim_bytes_max, tx.limits.trim_batches_max)
+    limits, seeks = tx.limits, seeks_allowed(tx)
+    work = _Work(
+        limits.trim_keys_max, limits.trim_bytes_max, limits.trim_batches_max, seeks, erase_seeks_left=seeks // 2
+    )
+    gaps = operation.levels if isinstance(operation, ApplyRetentionWithGaps) else []
     changed: dict[str, TopicState] = {}
     consumers_left, levels_left = _CONSUMERS_MAX, _LEVELS_MAX
     for scan in operation.scans:
@@ -149,6 +166,7 @@ def apply_retention(tx: Transaction, operation: ApplyRetention) -> None:
         _erase(tx, topic, scan, work)
         _release(tx, topic, scan, work)
         Trimming(tx, topic, work).drop_acked(scan)
+    is_swept = all(_erase_gaps(tx, named, work) for named in gaps)
     for topic in (tx.state.topics[name] for name in operation.topics if name in tx.state.topics):
         if levels_left < 1:
             break
@@ -157,7 +175,7 @@ def apply_retention(tx: Transaction, operation: ApplyRetention) -> None:
         Trimming(tx, topic, work).run()
     for topic in changed.values():
         tx.state.watch(topic)
-    is_over = all(
+    is_over = is_swept and all(
         not topic.has_unerased and (topic.config.retention == Retention() or not topic.retained_count)
         for topic in changed.values()
     )
@@ -201,10 +219,17 @@ class _Work:
     keys_left: int
     bytes_left: int
     batches_left: int
+    trim_seeks_left: int = 0
+    erase_seeks_left: int = 0
     erased_bytes: int = 0
     trimmed_count: int = 0
     trimmed_bytes: int = 0
     ranges: list[tuple[bytes, bytes]] = field(default_factory=list)
+
+    @property
+    def may_erase(self) -> bool:
+        """Whether the command can afford to start erasing another level."""
+        return self.keys_left >= _KEYS_LEAST and self.bytes_left > 0 and self.erase_seeks_left > 0
 
 
 def _levels(topic: TopicState) -> Iterator[tuple[_Place, LevelState]]:
@@ -230,38 +255,58 @@ def _erase(tx: Transaction, topic: TopicState, scan: RetentionScan, work: _Work)
     # What this entry wrote is not in the store yet.
     for partition, number, base in [found for found in named if not tx.has_changed(topic, found[0])]:
         level = partition.levels[number]
-        if work.keys_left < _KEYS_LEAST or work.bytes_left <= 0:
+        if not work.may_erase:
             return
         if level.erased_to < base:
             work.keys_left -= 1  # for the partition's row
             tx.partition_changed(topic, partition)
-            _erase_level(tx, topic, level, base, work)
+            level.erased_to = _erase_level(tx, topic, level, [(level.erased_to, base)], work)
+            topic.last_erased = partition.number, number
 
 
-def _erase_level(tx: Transaction, topic: TopicState, level: LevelState, limit: int, work: _Work) -> None:
-    start, stop = keys.batches_from(level.prefix, level.erased_to), keys.batches_from(level.prefix, limit)
+def _erase_gaps(tx: Transaction, named: LevelGaps, work: _Work) -> bool:
+    """Deletes trimmed batches after those that attempts need, and returns whether it got to the end."""
+    topic = tx.state.topics.get(named.topic)
+    if topic is None or topic.number != named.topic_number:
+        return True
+    if not work.may_erase:
+        return False
+    level = topic.partitions[named.partition].levels[named.level]
+    level.swept_to = _erase_level(tx, topic, level, named.gaps, work)
+    topic.last_erased = named.partition, named.level
+    return level.swept_to == named.gaps[-1][1]
+
+
+def _erase_level(
+    tx: Transaction, topic: TopicState, level: LevelState, spans: list[tuple[int, int]], work: _Work
+) -> int:
+    """Deletes the batches whose base offsets are within the spans, and returns the base offset at which it stopped."""
+    start, stop = spans[0][0], spans[-1][1]
+    work.erase_seeks_left -= _SEEKS_TO_ERASE
     dead_lettered = tx.reader.scan_keys(
-        keys.dead_lettered_from(level.prefix, level.erased_to), keys.dead_lettered_from(level.prefix, limit)
+        keys.dead_lettered_from(level.prefix, start), keys.dead_lettered_from(level.prefix, stop)
     )
-    dead_topic = next(dead_lettered, None)
-    level.erased_to = limit
-    for key in tx.reader.scan_keys(start, stop):
+    dead_key = next(dead_lettered, None)
+    for key in tx.reader.scan_keys(keys.batches_from(level.prefix, start), keys.batches_from(level.prefix, stop)):
         batch = keys.read_batch_key(key)
-        while dead_topic is not None and work.keys_left > 0 and keys.read_dead_lettered_offset(dead_topic) < batch.end:
-            tx.delete(dead_topic)
+        while dead_key is not None and work.keys_left > 0 and keys.read_dead_lettered_offset(dead_key) < batch.end:
+            tx.delete(dead_key)
             work.keys_left -= 1
-            dead_topic = next(dead_lettered, None)
+            dead_key = next(dead_lettered, None)
         is_placed = batch.log_index > 0 and not batch.is_cancelled
         if work.keys_left < 1 + is_placed or work.bytes_left <= 0:
-            level.erased_to, stop = batch.base, keys.batches_from(level.prefix, batch.base)
+            stop = batch.base
             break
-        tx.delete(key)
-        if is_placed:
-            tx.delete(keys.placed_key(topic.number, batch))
+        # A batch between two spans stays, but passing it costs as much as deleting it.
         work.keys_left -= 1 + is_placed
         work.bytes_left -= batch.size
-        work.erased_bytes += batch.size
-    work.ranges.append((start, stop))
+        if batch.base < spans[bisect_left(spans, (batch.base + 1,)) - 1][1]:
+            tx.delete(key)
+            if is_placed:
+                tx.delete(keys.placed_key(topic.number, batch))
+            work.erased_bytes += batch.size
+    work.ranges.append((keys.batches_from(level.prefix, start), keys.batches_from(level.prefix, stop)))
+    return stop
 
 
 def _release(tx: Transaction, topic: TopicState, scan: RetentionScan, work: _Work) -> None:
@@ -288,10 +333,15 @@ class Trimming:
     def run(self) -> None:
         """Trim by age, then by size."""
         retention, now_ms = self._topic.config.retention, self._tx.log_time_ms
-        if retention.ms:
-            for place, level in _levels(self._topic):
-                while level.retained_count and _is_over_age(level, retention, now_ms) and self._work.batches_left > 0:
-                    self.drop(place, level, level.retained_count)
+        aged = [
+            each for each in _levels(self._topic) if each[1].retained_count and _is_over_age(each[1], retention, now_ms)
+        ]
+        if self._tx.state.cluster.version >= SEEK_BUDGET_VERSION:
+            # One command can't visit all levels, and the first ones would always have more to trim.
+            aged.sort(key=lambda each: each[1].first_ms)
+        for place, level in aged:
+            while level.retained_count and _is_over_age(level, retention, now_ms) and self._may_drop(place):
+                self.drop(place, level, level.retained_count)
         if is_over_size(self._topic):
             self._trim_to_size()
 
@@ -305,13 +355,17 @@ class Trimming:
             partition = topic.partitions[partition_number]
             level = partition.levels[number]
             needed = _needed_by(newer, partition, number, offset)
-            while level.retained_count and needed > level.first_offset and self._work.batches_left > 0:
+            while level.retained_count and needed > level.first_offset and self._may_drop((partition_number, number)):
                 self.drop((partition_number, number), level, needed - level.first_offset)
+
+    def _may_drop(self, place: _Place) -> bool:
+        """Whether the command can afford another batch of this level. The level's first one costs a seek."""
+        return self._work.batches_left > 0 and (self._work.trim_seeks_left > 0 or place in self._batches)
 
     def _trim_to_size(self) -> None:
         order = [(*self._rank(place, level), place) for place, level in _levels(self._topic) if level.retained_count]
         heapify(order)
-        while order and self._work.batches_left > 0:
+        while order and self._may_drop(order[0][-1]):
             count_over, bytes_over = _over_size(self._topic)
             if not count_over and not bytes_over:
                 return
@@ -342,6 +396,7 @@ class Trimming:
     def first_batch(self, place: _Place, level: LevelState) -> RecordBatch:
         """The batch of the level's oldest retained message, which must exist."""
         if place not in self._batches:
+            self._work.trim_seeks_left -= 1
             self._batches[place] = level.batches(self._tx.reader, level.trimmed_base)
             self._first[place] = self._next(place, level)
         return self._first[place]

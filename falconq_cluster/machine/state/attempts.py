@@ -41,14 +41,6 @@ class Attempt(msgspec.Struct, frozen=True):
         """Whether it has expired at this elapsed time: a repeat is no longer recognized."""
         return self.row.until_ms <= elapsed_ms
 
-    def lowest(self) -> dict[tuple[int, int], int]:
-        """(partition, level) -> base offset of the first batch in its ranges."""
-        lowest: dict[tuple[int, int], int] = {}
-        for named in self.row.ranges:
-            place = named.partition, named.level
-            lowest[place] = min(named.batch_offset, lowest.get(place, named.batch_offset))
-        return lowest
-
 
 class Attempts:
     """The remembered attempts of one consumer, ordered by expiry."""

@@ -72,6 +72,8 @@ class LevelState:
     erased_to: int = 0
     """The store holds no batch of the level below this base offset. Batches from here to `trimmed_base` are trimmed but
     not erased yet."""
+    swept_to: int = field(default=0, compare=False)
+    """Below this base offset, only batches that attempts needed are left. It is not stored, and only guides scans."""
     tail: list[RecordBatch] = field(default_factory=list)
     parts: list[RecordBatch] = field(default_factory=list)
     """Results of the current entry's splits before `tail_from`, in order: the store does not have them yet."""

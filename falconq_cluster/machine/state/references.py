@@ -149,7 +149,8 @@ class References:
             yield "the counts of its partition are missing"
         before = self._level_ends.get(prefix)
         trimmed_count = self._counts(keys.read_topic_number(key), partition, level).trimmed_count
-        if header.before_count > trimmed_count if before is None else header.before_count != before:
+        # Trimmed batches may be missing anywhere, because they are erased around those that attempts need.
+        if header.before_count != before and not (before or 0) <= header.before_count <= trimmed_count:
             yield f"{header.before_count} messages came before it, and {before or 0} are there: batches are missing"
         self._level_ends[prefix] = header.before_count + header.count
 

@@ -149,6 +149,8 @@ class TopicState:
     """Both are totals over all levels and partitions."""
     held_count: InFlightCount = field(kw_only=True)
     """Messages in flight of its consumers."""
+    last_erased: tuple[int, int] = field(default=(0, 0), compare=False)
+    """The (partition, level) at which the next scan resumes erasure. It is not stored, and only guides scans."""
 
     @property
     def has_unerased(self) -> bool:

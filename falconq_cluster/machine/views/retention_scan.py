@@ -13,12 +13,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from falconq_cluster.machine.commands import topics as keeping
-from falconq_cluster.machine.commands.topics import ApplyRetention
+from falconq_cluster.machine.commands.topics import ApplyRetention, ApplyRetentionWithGaps, LevelGaps
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.operations.retention import is_over
 from falconq_cluster.machine.state.levels import LevelState
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
+from falconq_cluster.machine.versions import ERASURE_GAPS_VERSION, LATEST_VERSION
 
 _LEVELS_PER_LOOK = 8
 """Levels that take as long to check as one cursor."""
@@ -29,16 +30,30 @@ class RetentionScanner:
     """Scans one topic; call `look` until `is_done`."""
 
     def __init__(
-        self, topic: TopicState, index: int, limits: MachineLimits, *, log_time_ms: int, elapsed_ms: int
+        self,
+        topic: TopicState,
+        index: int,
+        limits: MachineLimits,
+        *,
+        log_time_ms: int,
+        elapsed_ms: int,
+        version: int = LATEST_VERSION,
     ) -> None:
-        """`index` is the applied index."""
+        """`index` is the applied index, and `version` is the cluster's."""
         self.topic = topic
         self.is_over = False
         """Whether the topic exceeds its limit of age or size."""
         self.is_done = False
         self._index, self._limits = index, limits
         self._log_time_ms, self._elapsed_ms = log_time_ms, elapsed_ms
-        self._erasable: dict[_Place, int] = {}
+        self._may_erase_gaps = version >= ERASURE_GAPS_VERSION
+        self._trimmed: dict[_Place, int] = {}
+        """Maps each level that has something to erase to the base offset below which it is trimmed."""
+        self._kept: dict[_Place, list[tuple[int, int]]] = {}
+        """Maps levels to the (start, stop) base offsets of the trimmed batches that attempts need."""
+        self._erasable: list[tuple[int, int, int]] = []
+        self.gaps: list[LevelGaps] = []
+        """What can be erased after batches that attempts need."""
         self._acked: dict[int, dict[int, int]] = {}
         """partition -> level -> lowest offset that a consumer needs; without levels that have nothing to trim."""
         self._held: list[tuple[str, int, int]] = []
@@ -58,7 +73,9 @@ class RetentionScanner:
         """The results, cut to what one command may do."""
         limits = self._limits
         acked = [(partition, n, offset) for partition, of in self._acked.items() for n, offset in of.items()]
-        erasable = [(*place, base) for place, base in self._erasable.items() if self._level(place).erased_to < base]
+        # A command may end before the last level, so those with the most to trim go first.
+        acked.sort(key=lambda each: self._level(each[:2]).first_offset - each[2])
+        erasable = [each for each in self._erasable if self._level(each[:2]).erased_to < each[2]]
         return keeping.RetentionScan(
             self.topic.name,
             self.topic.number,
@@ -79,7 +96,7 @@ class RetentionScanner:
             for number, level in enumerate(partition.levels):
                 has_trimmed = has_trimmed or level.trimmed_count > 0
                 if level.erased_to < level.trimmed_base:
-                    self._erasable[partition.number, number] = level.trimmed_base
+                    self._trimmed[partition.number, number] = level.trimmed_base
                 if topic.config.retention.acked and consumers and level.retained_count:
                     acked[number] = partition.next_offset
             if acked:
@@ -87,19 +104,38 @@ class RetentionScanner:
         yield 1 + (len(topic.partitions) * len(topic.config.levels) + len(consumers)) // _LEVELS_PER_LOOK
         for consumer in consumers if has_trimmed or self._acked else ():
             yield 1
-            if self._erasable:
+            if self._trimmed:
                 yield from self._see_attempts(consumer)
             if has_trimmed and len(consumer.in_flight):
                 yield self._see_hand(consumer)
             yield from self._see_cursors(consumer)
+        # Erasure takes the levels in turns, so that busy ones can't keep the others waiting.
+        for place in sorted(self._trimmed, key=lambda place: (place < topic.last_erased, place)):
+            kept = sorted(self._kept.get(place, ()))
+            self._erasable.append((*place, kept[0][0] if kept else self._trimmed[place]))
+            if kept and self._may_erase_gaps:
+                self._see_gaps(place, kept)
+                yield 1 + len(kept) // _LEVELS_PER_LOOK
 
     def _see_attempts(self, consumer: ConsumerState) -> Iterator[int]:
         for attempt in list(consumer.attempts):
             if not attempt.is_over(self._elapsed_ms):
-                for place, base in attempt.lowest().items():
-                    if place in self._erasable:
-                        self._erasable[place] = min(base, self._erasable[place])
+                for named in attempt.row.ranges:
+                    place = named.partition, named.level
+                    if named.batch_offset < self._trimmed.get(place, 0):
+                        self._kept.setdefault(place, []).append((named.batch_offset, named.offset + named.count))
                 yield 1 + len(attempt.row.ranges)
+
+    def _see_gaps(self, place: _Place, kept: list[tuple[int, int]]) -> None:
+        """Finds what lies between and after the sorted spans, beyond what earlier commands have erased."""
+        room = self._limits.trim_keys_max // 2 - sum(len(level.gaps) for level in self.gaps)
+        gaps, start, end = [], max(self._level(place).swept_to, kept[0][1]), self._trimmed[place]
+        for first, stop in [*kept, (end, end)]:
+            if start < first:
+                gaps.append((start, first))
+            start = max(start, stop)
+        if gaps and room:
+            self.gaps.append(LevelGaps(self.topic.name, self.topic.number, *place, gaps[:room]))
 
     def _see_hand(self, consumer: ConsumerState) -> int:
         looks = 0
@@ -131,20 +167,26 @@ class RetentionScanner:
         return self.topic.partitions[place[0]].levels[place[1]]
 
 
+def retention_command(over: list[str], scans: list[keeping.RetentionScan], gaps: list[LevelGaps]) -> ApplyRetention:
+    found = tuple(scan for scan in scans if scan.place_count)
+    return ApplyRetentionWithGaps(over, found, levels=gaps) if gaps else ApplyRetention(over, found)
+
+
 def trim_now(machine: Machine, names: Iterable[str], now_ms: int) -> ApplyRetention:
-    """The command for these topics, from complete scans in one call: for tools and tests, which may block."""
-    found, over = [], []
+    """Returns the command for these topics, from complete scans in one call. It is for tests, which may block."""
+    found, over, gaps = [], [], []
     for topic in (machine.state.topics[name] for name in names if name in machine.state.topics):
-        elapsed_ms = now_ms - machine.ahead_ms
-        scan = RetentionScanner(topic, machine.applied_index, machine.limits, log_time_ms=now_ms, elapsed_ms=elapsed_ms)
+        times = {"log_time_ms": now_ms, "elapsed_ms": now_ms - machine.ahead_ms}
+        scan = RetentionScanner(topic, machine.applied_index, machine.limits, version=machine.cluster.version, **times)
         scan.look(1 << 60)
         found.append(scan.found)
+        gaps += scan.gaps
         if scan.is_over:
             over.append(topic.name)
-    return ApplyRetention(over, tuple(scan for scan in found if scan.place_count))
+    return retention_command(over, found, gaps)
 
 
 def is_due(machine: Machine, name: str, now_ms: int) -> bool:
     """Whether there is something to trim or erase."""
     command = trim_now(machine, [name], now_ms)
-    return bool(command.topics or command.scans)
+    return command != ApplyRetention([])

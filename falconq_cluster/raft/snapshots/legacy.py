@@ -23,6 +23,7 @@ from falconq_cluster.machine.commands.codec import CommandError
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import ClusterRow, decode_row, encode_row, unformed
 from falconq_cluster.machine.legacy import (
+    LIMITS,
     apply_legacy_entry,
     batch_keys,
     converted_rows,
@@ -88,7 +89,7 @@ def convert(
         if store.get(keys.META) is None or is_legacy_meta(store.get(keys.META)):
             store.write(converted_rows(store))
             store.flush()
-        machine, count = Machine.load(store), 0
+        machine, count = Machine.load(store, LIMITS), 0
         # After the last step below, the store is ahead of the journal, and no entry is left.
         for entry, index, term in _unapplied(journal, machine):
             try:

@@ -189,7 +189,7 @@ def test_trimming_a_leased_message_ends_its_lease_and_counts_as_lost():
     node.command(trim_now(node.machine, ["t"], node.now_ms))
     # It is refused from the moment it is trimmed, whether its lease was looked at by then or not.
     (failed,) = ack(node, 0)
-    assert (failed[1], "trimmed" in failed[2]) == ("lease_lost", True)
+    assert (failed[1], "removed the message" in failed[2]) == ("lease_lost", True)
     assert lost(node) == 1
     trim(node)
     assert (lost(node), len(node.machine.state.topics["t"].consumers["c"].in_flight)) == (2, 2)
