@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext
+from collections.abc import Callable, Sequence
 
 from falconq_cluster.auth.roles import Role
-from falconq_cluster.broker.api.shares import KeyName, Share
+from falconq_cluster.broker.api.shares import Share
 from falconq_cluster.broker.quotas.usage import Usage
 from falconq_cluster.machine.settings import NO_QUOTAS, Quotas
 
@@ -51,27 +50,6 @@ class Caller:
     def topics(self, role: str) -> tuple[str, ...]:
         """Patterns of the topics for which a token has this role."""
         return tuple(pattern for own, pattern in self._roles if own in (Role.ADMIN, role))
-
-    def check(self, size: int) -> None:
-        """Raises: quota_exceeded if its token may not publish messages of `size` bytes now."""
-        if self.usage is not None:
-            self.usage.check(size)
-
-    def take(self, count: int, size: int) -> None:
-        """Counts published messages of `size` bytes in total. Negative values take back messages that were refused."""
-        if self.usage is not None:
-            self.usage.take(count, size)
-
-    def spend(self, count: int, size: int) -> None:
-        """Checks and counts messages that are about to be published. Raises: quota_exceeded."""
-        self.check(size)
-        self.take(count, size)
-
-    def remembering(self, topic: str, names: Iterable[KeyName]) -> AbstractAsyncContextManager[None]:
-        """Reserves these idempotency keys during a publish, if the token has a key quota. Raises: quota_exceeded."""
-        if self.share is None or self.share.keys is None:
-            return nullcontext()
-        return self.share.keys.reserved(topic, names)
 
     @property
     def has_in_flight_quota(self) -> bool:

@@ -21,9 +21,7 @@ from falconq_cluster.broker.api.message import ChangeRequest, ExplainedMessage, 
 from falconq_cluster.broker.api.messages import (
     IN_FLIGHT_FULL,
     Deliveries,
-    ForwardRequest,
     PartitionInfo,
-    Published,
     PullRequest,
     Settled,
     SettleRequest,
@@ -32,10 +30,10 @@ from falconq_cluster.broker.api.messages import (
     TopicRequest,
     TopicsPullRequest,
 )
+from falconq_cluster.broker.api.publish import ForwardRequest, PublishBatch, PublishResult
 from falconq_cluster.broker.api.reading import PeekRequest, ReplayRequest
 from falconq_cluster.broker.api.shares import Share, ShareLimits
 from falconq_cluster.broker.api.streams import StreamPart, StreamRequest
-from falconq_cluster.broker.appends import Appends
 from falconq_cluster.broker.consumers import consumer_info, consumers_page, offsets_at, seek_operation, set_operation
 from falconq_cluster.broker.dead_letters import dead_letter_page, redrive_info, redrive_operation
 from falconq_cluster.broker.delivery.dispatcher import Dispatcher
@@ -52,9 +50,13 @@ from falconq_cluster.broker.delivery.settling import Settling
 from falconq_cluster.broker.delivery.streams import Stream
 from falconq_cluster.broker.delivery.topic_pulls import TopicsPull
 from falconq_cluster.broker.messages import Messages
+from falconq_cluster.broker.proposals.futures import AwaitedProposals
 from falconq_cluster.broker.proposals.pipeline import Proposals
 from falconq_cluster.broker.proposals.waiters import Cancellable, Outcome, accepted
+from falconq_cluster.broker.publish.publisher import Publisher
+from falconq_cluster.broker.publish.submission import Wrap
 from falconq_cluster.broker.quotas.token_quotas import share_within
+from falconq_cluster.broker.quotas.usage import Account
 from falconq_cluster.broker.reads.freshness import unconfirmed
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
@@ -81,14 +83,18 @@ from falconq_cluster.machine.views.leases import LeasesView
 T = TypeVar("T")
 
 
-class Broker(Appends):
+class Broker:
     """Implements `gateway.ports.Service`; turns the callbacks of the layers below into futures."""
 
     def __init__(self, proposals: Proposals, loop: asyncio.AbstractEventLoop) -> None:
-        super().__init__(proposals, loop)
+        self._proposals = proposals
+        self._waits = AwaitedProposals(proposals, loop)
+        publisher = Publisher(proposals)
+        self.begin_publish = publisher.publish
+        self.check_room = publisher.check_room
         self._pulls = Dispatcher(proposals)
         self.responses = self._pulls.responses
-        self._messages = Messages(proposals, self, asyncio.Lock())
+        self._messages = Messages(proposals, self._waits, asyncio.Lock())
         self._is_ending = False
 
     @property
@@ -109,6 +115,15 @@ class Broker(Appends):
         """How a recent entry moved on; None if it had no request of this node's clients."""
         return self._proposals.outbox.recent.times_of(index)
 
+    async def publish(
+        self, batch: PublishBatch, *, account: Account | None = None, deadline_ms: int, wrap: Wrap | None = None
+    ) -> PublishResult:
+        """Returns when each message is on the disks of a majority or has failed. Raises an error of all messages."""
+        result: PublishResult | FalconQError = await self._waits.answer_to(
+            lambda done: self.begin_publish(batch, account=account, deadline_ms=deadline_ms, done=done, wrap=wrap)
+        )
+        return _unwrapped(result)
+
     async def pull(self, request: PullRequest) -> Deliveries:
         """Leases the next messages, or settles them on delivery if the request auto-commits."""
         if (
@@ -117,7 +132,7 @@ class Broker(Appends):
             and not (request.follows_ack or request.is_consume)
         ):
             await request.share.in_flight.refresh(request.count)
-        answer: Deliveries | FalconQError = await self.answer_to(lambda done: self._pulls.pull(request, done))
+        answer: Deliveries | FalconQError = await self._waits.answer_to(lambda done: self._pulls.pull(request, done))
         if request.follows_ack and isinstance(answer, FalconQError) and IN_FLIGHT in answer.details:
             # The acknowledgements were applied, and an error would hide their results.
             topic, consumer, index = request.topic, request.consumer, self._proposals.raft.applied_index
@@ -129,7 +144,7 @@ class Broker(Appends):
         if request.options.share is not None and request.options.share.in_flight is not None:
             await request.options.share.in_flight.refresh(request.options.count)
         answer: Sequence[Deliveries] | FalconQError
-        answer = await self.answer_to(lambda done: TopicsPull(self._pulls, self._proposals, request, done))
+        answer = await self._waits.answer_to(lambda done: TopicsPull(self._pulls, self._proposals, request, done))
         return _unwrapped(answer)
 
     async def open_stream(self, request: StreamRequest) -> AsyncGenerator[StreamPart, None] | None:
@@ -138,14 +153,14 @@ class Broker(Appends):
         None if it resumes one that another client's stream replaced: what was seen is acknowledged, and that was all.
         """
         if self._proposals.views().topic(request.topic) is None:
-            is_sure = await self.fresh()
+            is_sure = await self._waits.fresh()
             try:
                 known_topic(self._proposals.views(), request.topic)
             except FalconQError as error:
                 if is_sure:
                     raise
                 raise unconfirmed(error) from error
-        stream = Stream(self._proposals, self, request, is_ending=lambda: self._is_ending)
+        stream = Stream(self._proposals, self._waits, self.pull, request, is_ending=lambda: self._is_ending)
         return stream.parts() if await stream.open() else None
 
     def settle(self, request: SettleRequest) -> asyncio.Future[Settled]:
@@ -164,16 +179,20 @@ class Broker(Appends):
         future.add_done_callback(lambda _: settling.cancel())  # This has an effect only if the future was cancelled.
         return future
 
-    async def forward(self, request: ForwardRequest) -> Sequence[Published]:
-        """Acknowledges messages and appends their results, as one."""
+    async def forward(
+        self, request: ForwardRequest, *, account: Account | None = None, deadline_ms: int
+    ) -> PublishResult:
+        """Acknowledges messages and publishes their results in one atomic operation."""
         leases = leases_of(request)
-        results = replace(request.results, idempotency_key=key_of(leases))
-        published = await self.append_all(
-            results, lambda append: AckAndAppend(NO_DEADLINE, request.topic, request.consumer, leases, append)
+        result = await self.publish(
+            replace(request.results, idempotency_key=key_of(leases)),
+            account=account,
+            deadline_ms=deadline_ms,
+            wrap=lambda append: AckAndAppend(NO_DEADLINE, request.topic, request.consumer, leases, append),
         )
-        if not published[0].duplicate:
+        if not result.ranges[0].first.duplicate:
             self._proposals.metrics.count_acked(request.topic, len(leases))
-        return published
+        return result
 
     async def peek(self, request: PeekRequest) -> Deliveries:
         """Reads messages stored on this node without changing anything."""
@@ -211,7 +230,7 @@ class Broker(Appends):
 
     def share(self, limits: ShareLimits) -> Share:
         """Begins to count what a token holds."""
-        return share_within(limits, self._proposals, self)
+        return share_within(limits, self._proposals, self._waits)
 
     def topics(self) -> Sequence[str]:
         """Names of all topics, sorted."""
@@ -224,18 +243,18 @@ class Broker(Appends):
         )
         if request.quotas is not None:
             operation = SetLimitedTopic.of(operation, request.quotas)
-        outcome = await self.outcome(operation, request.deadline_ms)
+        outcome = await self._waits.outcome(operation, request.deadline_ms)
         return topic_set(accepted(outcome, TopicSet), outcome.index)
 
     async def delete_topic(self, topic: str, *, if_version: int, deadline_ms: int) -> int:
         """Deletes the topic and its messages; returns the log index of the deletion."""
-        outcome = await self.outcome(DeleteTopic(NO_DEADLINE, topic, if_version), deadline_ms)
+        outcome = await self._waits.outcome(DeleteTopic(NO_DEADLINE, topic, if_version), deadline_ms)
         accepted(outcome, Done)
         return outcome.index
 
     async def purge_topic(self, topic: str, *, delayed: bool, deadline_ms: int) -> TopicPurge:
         """Removes all messages of the topic, for every consumer. Delayed messages stay unless `delayed` is set."""
-        outcome = await self.outcome((PurgeWithDelayed if delayed else Purge)(NO_DEADLINE, topic), deadline_ms)
+        outcome = await self._waits.outcome((PurgeWithDelayed if delayed else Purge)(NO_DEADLINE, topic), deadline_ms)
         return TopicPurge(accepted(outcome, Purged).count, outcome.index)
 
     async def topic(self, topic: str) -> TopicInfo:
@@ -243,7 +262,7 @@ class Broker(Appends):
         index = self._proposals.raft.applied_index
         view = self._proposals.views().topic(topic)
         if view is None:
-            await self.fresh()
+            await self._waits.fresh()
             index = self._proposals.raft.applied_index
             view = known_topic(self._proposals.views(), topic)
         return topic_info(view, index)
@@ -264,7 +283,7 @@ class Broker(Appends):
 
     async def delete_consumer(self, topic: str, consumer: str, *, deadline_ms: int) -> int:
         """Deletes the consumer and its cursors; returns the log index of the deletion."""
-        outcome = await self.outcome(DeleteConsumer(NO_DEADLINE, topic, consumer), deadline_ms)
+        outcome = await self._waits.outcome(DeleteConsumer(NO_DEADLINE, topic, consumer), deadline_ms)
         accepted(outcome, Done)
         return outcome.index
 
@@ -285,7 +304,7 @@ class Broker(Appends):
                 operation, deadline_ms=deadline_ms, done=lambda outcome: done(self._consumer_after(operation, outcome))
             )
 
-        answer: ConsumerInfo | FalconQError = await self.answer_to(begin)
+        answer: ConsumerInfo | FalconQError = await self._waits.answer_to(begin)
         return _unwrapped(answer)
 
     def _consumer_after(self, operation: ConsumerOperation, outcome: Outcome) -> ConsumerInfo | FalconQError:
@@ -302,13 +321,13 @@ class Broker(Appends):
     async def consumer(self, topic: str, consumer: str) -> ConsumerInfo:
         """The consumer on this node, whose state is refreshed first if the consumer is missing there."""
         if not self._proposals.views().consumer_exists(topic, consumer):
-            await self.fresh()
+            await self._waits.fresh()
         return self._consumer_info(topic, consumer, index=self._proposals.raft.applied_index)
 
     async def consumers_after(self, topic: str, after: str, limit: int) -> tuple[Sequence[ConsumerInfo], bool]:
         """Consumers after this name, sorted by name, and whether there are more."""
         if self._proposals.views().topic(topic) is None:
-            await self.fresh()
+            await self._waits.fresh()
         views, raft = self._proposals.views(), self._proposals.raft
         page = consumers_page(views, topic, after, limit, log_time_ms=raft.log_time_ms(), index=raft.applied_index)
         return page, bool(page) and views.consumers.more_after(topic, page[-1].view.name)
@@ -327,7 +346,7 @@ class Broker(Appends):
 
     async def redrive(self, request: RedriveRequest) -> RedriveInfo:
         """Moves dead letters back to the topic."""
-        outcome = await self.outcome(redrive_operation(request), request.deadline_ms)
+        outcome = await self._waits.outcome(redrive_operation(request), request.deadline_ms)
         return redrive_info(accepted(outcome, Redriven), outcome.index)
 
     async def redrive_message(self, topic: str, message: MessageId, *, deadline_ms: int) -> RedriveInfo:
@@ -347,7 +366,7 @@ class Broker(Appends):
         """
         if not self._proposals.is_running:
             raise FalconQError("not_ready", "this node is starting or stopping; ask another one")
-        refusal: FalconQError | None = await self.answer_to(
+        refusal: FalconQError | None = await self._waits.answer_to(
             lambda done: self._proposals.linearizable.confirm(deadline_ms, done)
         )
         if refusal is not None:
@@ -355,7 +374,9 @@ class Broker(Appends):
 
     async def wait_index(self, index: int, deadline_ms: int) -> None:
         """Returns once this node has applied `index`. Raises: FalconQError (index_not_reached, overloaded)."""
-        is_reached: bool = await self.answer_to(lambda done: self._proposals.index_waits.wait(index, deadline_ms, done))
+        is_reached: bool = await self._waits.answer_to(
+            lambda done: self._proposals.index_waits.wait(index, deadline_ms, done)
+        )
         if not is_reached:
             here = self._proposals.raft.applied_index
             message = f"this node has applied entry {here}, not {index} yet; repeat, or ask another node"

@@ -39,6 +39,8 @@ class BrokerLimits:
     waiting_operations_max: int = 20_000
     """Operations that have no sequence yet."""
     waiting_bytes_max: int = 64 * MIB
+    publish_wait_ms_max: int = 1_000
+    """New publishes are refused while operations wait longer than this for a command. 0 means no limit."""
     merge_count_max: int = 256
     """Messages in one record batch; reading one message reads its whole batch."""
     merge_bytes_max: int = 65_536

@@ -270,6 +270,9 @@ class Settings(FromAllSources):
     publishes_max: int = Field(
         0, ge=0, description="Publishes in progress, counted once for each KiB (429 beyond it). 0 means no limit."
     )
+    publish_wait_ms_max: int = Field(
+        1_000, ge=0, description="Time a publish may queue behind others (429 beyond it). 0 means no limit."
+    )
     heavy_requests_max: int = Field(
         8,
         ge=1,

@@ -20,6 +20,7 @@ from falconq_cluster.errors import FalconQError
 JSON = "application/json"
 COMPACT = "application/vnd.falconq.records"
 NDJSON = "application/x-ndjson"
+JSONL = "application/jsonl"
 NUMBER_MAX = 2**63 - 1
 PARTITION_MAX = 2**16 - 1
 

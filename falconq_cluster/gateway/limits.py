@@ -21,6 +21,7 @@ class GatewayLimits:
     connections_max: int
     requests_max: int
     publishes_max: int
+    publish_wait_ms_max: int
     heavy_requests_max: int
     keepalive_ms: int
     slow_request_ms: int

@@ -19,14 +19,8 @@ from falconq_cluster.broker.api.dead_letters import DeadLetterPage, DeadLettersR
 from falconq_cluster.broker.api.entry_times import EntryTimes
 from falconq_cluster.broker.api.message import ChangeRequest, ExplainedMessage, ExplainRequest, MessageId
 from falconq_cluster.broker.api.messages import (
-    AppendedRange,
-    AtomicRequest,
     Deliveries,
-    ForwardRequest,
-    PackedMessages,
     PartitionInfo,
-    Published,
-    PublishRequest,
     PullRequest,
     Settled,
     SettleRequest,
@@ -35,19 +29,14 @@ from falconq_cluster.broker.api.messages import (
     TopicRequest,
     TopicsPullRequest,
 )
+from falconq_cluster.broker.api.publish import ForwardRequest, PublishBatch, PublishResult
 from falconq_cluster.broker.api.reading import PeekRequest, ReplayRequest
 from falconq_cluster.broker.api.response_budget import ResponseBudget
 from falconq_cluster.broker.api.shares import Share, ShareLimits
 from falconq_cluster.broker.api.streams import StreamPart, StreamRequest
+from falconq_cluster.broker.quotas.usage import Account
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.views.leases import LeasesView
-
-
-class Proposed(Protocol):
-    """Messages that were proposed and have no result yet."""
-
-    async def results(self) -> Sequence[Published | FalconQError]:
-        """One result per message, in their order. Cancelling drops the results, not the messages."""
 
 
 class Begun(Protocol):
@@ -65,54 +54,24 @@ class Service(Protocol):
     def entry_times(self, index: int) -> EntryTimes | None:
         """How a recent log entry moved on; None if it carried no request of this node."""
 
-    async def publish(self, request: PublishRequest) -> Published:
-        """Returns once the message is on a majority's disks. Cancelling drops the result, not the message."""
+    async def publish(self, batch: PublishBatch, *, account: Account | None, deadline_ms: int) -> PublishResult:
+        """Charges the account, and returns when each message is on the disks of a majority or has failed.
+
+        An error that applies to the whole batch is raised. Cancelling drops the result, but may not stop the messages.
+        """
 
     def begin_publish(
         self,
-        topic: str,
-        message: bytes,
-        priority: str | int | None,
-        partition_key: str | None,
+        batch: PublishBatch,
         *,
+        account: Account | None,
         deadline_ms: int,
-        done: Callable[[Published | FalconQError], None],
-    ) -> Begun | None:
-        """The same without a task, for a message with nothing beside it; `done` is called later, once.
+        done: Callable[[PublishResult | FalconQError], None],
+    ) -> Begun:
+        """Publishes without a task. `done` is called later, once. Raises: overloaded, quota_exceeded."""
 
-        None when the node doesn't know the topic. Raises: FalconQError when nothing was proposed.
-        """
-
-    def check_room(self, size: int) -> None:
-        """Raises: overloaded when the proposal queue has no room for `size` more bytes."""
-
-    async def publish_plain(
-        self,
-        topic: str,
-        messages: PackedMessages,
-        *,
-        deadline_ms: int,
-        is_short: bool,
-        key: str | None = None,
-        is_atomic: bool = False,
-        may_decline: bool = True,
-    ) -> Sequence[Published | FalconQError] | Sequence[AppendedRange] | None:
-        """Appends messages with nothing beside them: one result each, or with `is_short` ranges if all are stored.
-
-        `key` is that of the batch: then each message is appended at most once. With `is_atomic`, all or none are.
-
-        With `may_decline`, None when the topic is unknown here or a message does not fit it: they have to be published
-        one by one. Raises: FalconQError when none was proposed.
-        """
-
-    async def propose_all(self, requests: Sequence[PublishRequest]) -> Proposed:
-        """Proposes each message separately, in order. Raises: overloaded when none was proposed."""
-
-    async def publish_atomic(self, request: AtomicRequest) -> Sequence[Published]:
-        """Returns once all messages are on a majority's disks.
-
-        On an error none is ever stored, except with unknown_outcome (504).
-        """
+    def check_room(self, size: int, account: Account | None) -> None:
+        """Refuses a publish of `size` bytes before it is parsed, if possible. Raises: overloaded, quota_exceeded."""
 
     async def pull(self, request: PullRequest) -> Deliveries:
         """Leases or consumes the next messages. Raises: topic_not_found, unknown_priority, leases_full."""
@@ -134,11 +93,8 @@ class Service(Protocol):
     def settle(self, request: SettleRequest) -> Awaitable[Settled]:
         """Settles or extends each lease separately, ahead of any later pull. Raises: topic_not_found."""
 
-    async def forward(self, request: ForwardRequest) -> Sequence[Published]:
-        """Settles all leases and stores all results, or changes nothing.
-
-        Raises: as publish_atomic, and topic_not_found, lease_lost.
-        """
+    async def forward(self, request: ForwardRequest, *, account: Account | None, deadline_ms: int) -> PublishResult:
+        """Settles all leases and stores all results, or changes nothing. Raises: as `publish`, and lease_lost."""
 
     async def peek(self, request: PeekRequest) -> Deliveries:
         """Reads messages stored on this node; no cursor moves."""

@@ -21,7 +21,7 @@ import structlog
 from aiohttp import web
 from msgspec.structs import replace
 
-from falconq_cluster.broker.api.messages import Published
+from falconq_cluster.broker.api.publish import Published, PublishResult
 from falconq_cluster.broker.quotas.admission import AdmissionControl
 from falconq_cluster.broker.quotas.usage import Usage, Usages
 from falconq_cluster.clock import Clock
@@ -41,9 +41,7 @@ from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.ports import Begun, NodeStatus, Service, TokenService
 from falconq_cluster.gateway.rendering.answers import created_answer, published_answer
 from falconq_cluster.gateway.rendering.problems import NO_ROUTE, defect, problem
-from falconq_cluster.gateway.routes.basic import PUBLISH
-from falconq_cluster.gateway.routes.publishing.messages import PUBLISH as CREATE
-from falconq_cluster.gateway.routes.publishing.plain_publish import PlainPublishes
+from falconq_cluster.gateway.routes.publish import BASIC_PUBLISH, PUBLISH, LanePublishes
 from falconq_cluster.gateway.routes.routes import all_routes
 from falconq_cluster.gateway.telemetry.requests import GENERAL, AnsweredRequests, RequestTracing
 from falconq_cluster.machine.operations.quotas import QUOTA_EXCEEDED
@@ -51,7 +49,7 @@ from falconq_cluster.telemetry import Metrics
 
 log = structlog.get_logger(__name__)
 
-Ending = Published | FalconQError | Response
+Ending = PublishResult | FalconQError | Response
 LEAVE_MS = 300
 """How long a stopping node still serves open connections. A busy client's next request arrives sooner."""
 LEAVE_POLL_S = 0.02
@@ -116,8 +114,8 @@ class Gateway:
                 is_draining=lambda: self._is_draining,
             )
         )
-        self._publishes = PlainPublishes(service, json_depth_max=limits.json_depth_max)
-        self._published = {PUBLISH.id: published_answer, CREATE.id: created_answer}
+        self._publishes = LanePublishes(service, json_depth_max=limits.json_depth_max)
+        self._published = {BASIC_PUBLISH.id: published_answer, PUBLISH.id: created_answer}
         """The function that builds the response, for each operation that publishes one message."""
         self._has_lane = has_lane
         heads = Heads(self.router, line_bytes_max=min(limits.request_line_bytes_max, limits.header_bytes_max))
@@ -341,8 +339,9 @@ class Gateway:
             self._leave(connection)
         connection.answered(closes=self._is_draining)
 
-    def _end(self, connection: LaneConnection, head: Head, started_ns: int, answer: Ending) -> None:
-        """Writes the answer of a plain publish."""
+    def _end(self, connection: LaneConnection, head: Head, started_ns: int, ending: Ending) -> None:
+        """Writes the response to a publish that has no task."""
+        answer = ending.single() if isinstance(ending, PublishResult) else ending
         if isinstance(answer, Published):
             answer = self._published[head.operation.id](answer)
         elif isinstance(answer, FalconQError):

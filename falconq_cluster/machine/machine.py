@@ -14,7 +14,7 @@ from typing import assert_never
 import msgspec
 
 from falconq_cluster.machine.commands.access import CreateToken, RevokeToken
-from falconq_cluster.machine.commands.append import Append, AppendKeyed, AppendMany, ReleaseScheduled
+from falconq_cluster.machine.commands.append import Append, AppendEach, AppendKeyed, AppendMany, ReleaseScheduled
 from falconq_cluster.machine.commands.base import Done, Refused, Unsupported
 from falconq_cluster.machine.commands.capacity import WithinCapacity, limits_within
 from falconq_cluster.machine.commands.cluster import (
@@ -236,7 +236,7 @@ class Machine:
 
 def _apply_operation(tx: Transaction, operation: AnyOperation) -> Result:
     match operation:  # The frequent ones first: cases are tried in turn.
-        case AppendKeyed():
+        case AppendKeyed() | AppendEach():
             return append_keyed(tx, operation)
         case Append():
             return append(tx, operation)

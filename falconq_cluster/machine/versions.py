@@ -45,6 +45,8 @@ ERASURE_GAPS_VERSION = 8
 """Trimmed record batches are erased around those that an attempt still needs."""
 SEEK_BUDGET_VERSION = 8
 """Commands that trim or erase make a bounded number of seeks in the store."""
+APPEND_EACH_VERSION = 8
+"""Messages with unrelated idempotency keys share one operation if they arrive together."""
 LEGACY_DATA_VERSION = 8
 """Data of builds before 0.1.0 is converted to this version, whose redrive respects their consumer `_redrive`."""
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from falconq_cluster.machine.commands.access import CreateLimitedToken, CreateToken
-from falconq_cluster.machine.commands.append import Append, AppendDeduped, AppendMany, DedupeId, Part
+from falconq_cluster.machine.commands.append import Append, AppendDeduped, AppendEach, AppendMany, DedupeId, Part
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.cluster import AddMember, Form, OpenOrigin, RaiseVersion
 from falconq_cluster.machine.commands.codec import AnyOperation, Command, encode_command, encode_entry
@@ -85,6 +85,13 @@ def records(*messages: str, key: str | None = None) -> bytes:
 
 def append(topic: str, *messages: str, partition: int = 0, level: int = 0, key: str | None = None) -> Append:
     return Append(0, topic, partition, level, len(messages), records(*messages, key=key), may_create=True)
+
+
+def append_each(topic: str, *keys: str, delay_ms: int = 0) -> AppendEach:
+    """Returns an operation with one message for each key."""
+    packed = [records(f'"{key}"') for key in keys]
+    each = {"keys": list(keys), "digests": [digest_of((0, one)) for one in packed], "sizes": list(map(len, packed))}
+    return AppendEach(0, topic, 0, 0, len(keys), b"".join(packed), may_create=True, timing=(delay_ms, 0, 0, 0), **each)
 
 
 def lease(topic: str, consumer: str, count: int) -> LeasePull:
@@ -160,6 +167,7 @@ def commands(disk_id: str) -> list[list[AnyOperation]]:
         [append("waited", "81"), PullExisting(0, "waited", "gone", -1, 1, 1000, "")],
         [LeasePullExisting(0, "waited", "gone", 1, 1000, 0, 0, bytes(16), 0)],
         [append("each", "82", "83"), LeaseEach(0, "each", "c", 0, 0, True, [b"a" * 16, b"b" * 16, b"c" * 16])],
+        [append_each("keyed-each", "a", "b"), append_each("keyed-each", "b", "c", "d", delay_ms=10**10)],
     ]
 
 

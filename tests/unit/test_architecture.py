@@ -106,11 +106,7 @@ CALLBACK_LAYERS = ("machine", "storage", "broker", "raft")
 MAY_AWAIT = (
     "broker/broker",
     "broker/proposals/futures",
-    "broker/appends",
-    "broker/batches",
-    "broker/plain_batches",
     "broker/consumers",
-    "broker/publish",
     "broker/quotas/admission",
     "raft/transport",
     "raft/disk_worker",

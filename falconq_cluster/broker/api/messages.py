@@ -22,105 +22,6 @@ EMPTY, PAUSED, IN_FLIGHT_FULL = "empty", "paused", "in_flight_full"
 """Why a consumer got nothing."""
 
 
-class Producer(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """A producer, and the sequence of the message it publishes."""
-
-    id: str
-    sequence: int
-    """1, 2, 3 … in each topic."""
-
-
-class PublishRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """One message for one topic."""
-
-    topic: str
-    message: bytes
-    """The message as JSON text, kept byte for byte."""
-    priority: str | int | None = None
-    """A level's name or position (higher is more urgent); None is the least urgent."""
-    partition_key: str | None = None
-    partition: int | None = None
-    """Overrides the key; None picks one by the key, or round robin without a key."""
-    headers: bytes | None = None
-    """A JSON object, kept byte for byte."""
-    idempotency_key: str | None = None
-    """The message is appended once, however often it is published with this key."""
-    producer: Producer | None = None
-    """Deduplicates by sequence instead; never together with a key."""
-    expected_last_offset: int | None = None
-    """Append only if this is the last offset of `partition`, which must be set; -1 for an empty partition."""
-    delay_ms: int = 0
-    """Time until the message enters its level."""
-    due_ms: int = 0
-    """When the message enters its level, in ms since 1970; never together with `delay_ms`."""
-    expires_ms: int = 0
-    """When it expires, in ms since 1970; never together with `ttl_ms`."""
-    ttl_ms: int = 0
-    """Time from then on during which it may be delivered; 0 for ever."""
-    traceparent: str | None = None
-    """Delivered as a header, unless the headers have their own; repeats may differ in it."""
-    deadline_ms: int
-
-    @property
-    def size(self) -> int:
-        """Bytes of message, headers and key, as the quotas of a token count them."""
-        return len(self.message) + len(self.headers or b"") + len(self.partition_key or "")
-
-
-class AtomicRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """Messages for one topic, of which all or none are appended."""
-
-    topic: str
-    messages: Sequence[PublishRequest]
-    """They have no idempotency keys and producers of their own."""
-    idempotency_key: str | None = None
-    deadline_ms: int
-
-
-class PackedMessages(msgspec.Struct, frozen=True, gc=False):
-    """Messages for one topic that have no times, producers or partitions of their own: one item each in all lists."""
-
-    records: list[bytes]
-    priorities: list[str | int | None]
-    partition_keys: list[str | None]
-    has_binary: bool = False
-
-
-class Published(msgspec.Struct, frozen=True, gc=False):
-    """A message that a majority has on disk, and its position.
-
-    The position is None for a repeat of a producer's sequence when only a later one is remembered.
-    """
-
-    topic: str
-    partition: int | None
-    offset: int | None
-    priority: str | None
-    """Name of the level."""
-    id: str | None
-    index: int
-    """Log index of the command that appended it; without a position, that of this repeat."""
-    timestamp_ms: int | None
-    due_ms: int | None = None
-    """When it enters its level and gets its offset; None if it was not delayed."""
-    duplicate: bool = False
-    """Whether an earlier publish appended it."""
-
-
-class AppendedRange(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """Consecutive messages of a batch that a majority has on disk."""
-
-    partition: int
-    priority: str
-    """Name of the level."""
-    offset: int
-    """Of the first message; those of the others follow."""
-    count: int
-    id: str
-    """Of the first message; the number after its dot grows by one for each of the others."""
-    index: int
-
-
 class StreamTag(msgspec.Struct, frozen=True, gc=False):
     """Identifies an event stream."""
 
@@ -207,16 +108,6 @@ class SettleRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     consumer: str
     actions: list[LeaseAction]
     deadline_ms: int
-
-
-class ForwardRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """Messages of one consumer to acknowledge, and the messages that came of them."""
-
-    topic: str
-    consumer: str
-    lease_ids: Sequence[str]
-    results: AtomicRequest
-    """Without an idempotency key: the leases are one."""
 
 
 class FailedAction(msgspec.Struct, frozen=True, gc=False):

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Protocol
 
+from falconq_cluster.errors import FalconQError
+
 KeyName = tuple[str, bool]
 """(idempotency key or producer id, whether it is a producer's)."""
+Release = Callable[[], None]
+"""A function that ends a reservation."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -26,10 +29,15 @@ class ShareLimits:
 
 
 class KeyQuota(Protocol):
-    """Room for keys in the topics to which a token may publish."""
+    """The limit on the deduplication keys that a token's topics remember."""
 
-    def reserved(self, topic: str, names: Iterable[KeyName]) -> AbstractAsyncContextManager[None]:
-        """Holds room while they are published. Raises: quota_exceeded if the new ones among them don't fit."""
+    def try_reserve(self, topic: str, names: Collection[KeyName]) -> Release | None:
+        """Reserves room for the keys as if all were new. Returns None if they do not fit."""
+
+    def reserve_new(
+        self, topic: str, names: Collection[KeyName], done: Callable[[Release | FalconQError], None]
+    ) -> None:
+        """Looks the keys up and reserves room for the new ones. `done` is called later, perhaps with quota_exceeded."""
 
 
 class InFlightQuota(Protocol):

@@ -18,11 +18,11 @@ from msgspec.structs import replace
 from falconq_cluster.broker.api.messages import (
     ActionKind,
     FailedAction,
-    ForwardRequest,
     Settled,
     SettleRequest,
     lease_id,
 )
+from falconq_cluster.broker.api.publish import ForwardRequest
 from falconq_cluster.broker.proposals.partitioner import level_of
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE

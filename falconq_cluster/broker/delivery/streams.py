@@ -12,19 +12,19 @@ Rules:
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
 from msgspec.structs import replace
 
 from falconq_cluster.broker.api.messages import Deliveries, PullRequest, StreamTag
 from falconq_cluster.broker.api.streams import SeenDelivery, StreamEnd, StreamFull, StreamPart, StreamRequest
 from falconq_cluster.broker.delivery.results import known_topic
+from falconq_cluster.broker.proposals.futures import AwaitedProposals
 from falconq_cluster.broker.proposals.partitioner import level_of
 from falconq_cluster.broker.proposals.pipeline import Proposals
 from falconq_cluster.broker.proposals.waiters import Outcome, accepted
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Refused
-from falconq_cluster.machine.commands.codec import ClientOperation
 from falconq_cluster.machine.commands.deliver import (
     LeaseSettled,
     OpenStream,
@@ -56,17 +56,6 @@ RESUME_COUNT = 500
 T = TypeVar("T")
 
 
-class StreamOwner(Protocol):
-    """The part of `Broker` that a stream uses."""
-
-    async def pull(self, request: PullRequest) -> Deliveries: ...
-
-    async def outcome(self, operation: ClientOperation, deadline_ms: int) -> Outcome: ...
-
-    async def rest(self, ms: int) -> None:
-        """Pauses for `ms`."""
-
-
 def _is_ahead(operation: OpenStream, outcome: Outcome) -> bool:
     """Returns whether the client's event id is ahead of the consumer, as happens after a deletion or a restore."""
     is_refused = isinstance(outcome.result, Refused) and outcome.result.code == "bad_request"
@@ -77,10 +66,17 @@ class Stream:
     """One event stream; `open` it, then read its `parts`."""
 
     def __init__(
-        self, proposals: Proposals, service: StreamOwner, request: StreamRequest, *, is_ending: Callable[[], bool]
+        self,
+        proposals: Proposals,
+        waits: AwaitedProposals,
+        pull: Callable[[PullRequest], Awaitable[Deliveries]],
+        request: StreamRequest,
+        *,
+        is_ending: Callable[[], bool],
     ) -> None:
         self._proposals = proposals
-        self._service = service
+        self._waits = waits
+        self._pull_messages = pull
         self._request = request
         self._is_ending = is_ending
         self._kind = StreamKind.SHARED if request.is_shared else StreamKind.ALONE
@@ -118,7 +114,7 @@ class Stream:
             acked_nonce=b"" if seen is None else seen.stream,
         )
         while True:
-            outcome = await self._service.outcome(operation, request.deadline_ms)
+            outcome = await self._waits.outcome(operation, request.deadline_ms)
             if _is_ahead(operation, outcome):
                 if not self._proposals.views().consumer_exists(request.topic, request.consumer):
                     return False
@@ -187,7 +183,7 @@ class Stream:
             if IN_FLIGHT in error.details and self._resume_ms is not None:
                 return StreamEnd(RESUME)  # Resuming acknowledges, which makes room within the quota.
             if not self._is_ending():
-                await self._service.rest(RETRY_PAUSE_MS)
+                await self._waits.rest(RETRY_PAUSE_MS)
             return StreamEnd(RESUME) if error.code.code in MAY_HAVE_DELIVERED else None
 
     async def _pull(self) -> Deliveries:
@@ -200,7 +196,7 @@ class Stream:
             wait_ms = max(min(wait_ms, self._extend_ms - now_ms), 0)
         if self._resume_ms is not None:
             wait_ms = max(min(wait_ms, self._resume_ms - now_ms), 0)
-        taken = await self._service.pull(
+        taken = await self._pull_messages(
             PullRequest(
                 topic=request.topic,
                 consumer=request.consumer,
@@ -233,6 +229,6 @@ class Stream:
             positions = held[start : start + most]
             items = [SettleItem(SettleKind.EXTEND, *position, self._nonce, self._lease_ms) for position in positions]
             operation = Settle(NO_DEADLINE, request.topic, request.consumer, items)
-            outcome = await self._service.outcome(operation, self._extend_ms + step_ms)
+            outcome = await self._waits.outcome(operation, self._extend_ms + step_ms)
             for number, _, _ in accepted(outcome, LeaseSettled).failed:
                 self._held.pop(positions[number], None)

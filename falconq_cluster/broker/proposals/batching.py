@@ -108,6 +108,8 @@ def batch_operations(
         if single is None or (single is not operation and not may_delay_many(operation.topic)):
             for place in _places(operation):
                 open_merges.pop(place, None)
+            if isinstance(operation, AppendMany) and operation.expected:
+                open_merges.clear()  # A later message of any level would change the offset that it expects.
             batched.append(BatchedOperation(replace(operation, not_after_ms=not_after_ms), [waiter]))
             continue
         place = (operation.topic, single.partition, single.level)

@@ -8,10 +8,7 @@ from typing import TypeVar
 
 from falconq_cluster.broker.proposals.pipeline import Proposals
 from falconq_cluster.broker.proposals.waiters import Cancellable, Outcome
-from falconq_cluster.broker.reads.freshness import unconfirmed
-from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.codec import ClientOperation
-from falconq_cluster.machine.settings import TopicConfig
 
 T = TypeVar("T")
 
@@ -47,26 +44,3 @@ class AwaitedProposals:
         future: asyncio.Future[bool] = self._loop.create_future()
         self._proposals.freshness.when_fresh(lambda is_sure: None if future.done() else future.set_result(is_sure))
         return await future
-
-    async def composed(self, topic: str, compose: Callable[[TopicConfig], T]) -> tuple[T, TopicConfig]:
-        """Calls `compose` with the topic's settings; returns its result and the settings. Raises: FalconQError."""
-        try:
-            config = self._config_to_publish(topic)
-            return compose(config), config
-        except FalconQError as error:
-            if self._proposals.views().topic(topic) is not None:
-                raise
-            # The topic may have been created through another node a moment ago.
-            if not await self.fresh() and self._proposals.views().topic(topic) is None:
-                raise unconfirmed(error) from error
-            config = self._config_to_publish(topic)
-            return compose(config), config
-
-    def _config_to_publish(self, name: str) -> TopicConfig:
-        config = self._proposals.topic_config(name)
-        if config is not None:
-            return config
-        if not self._proposals.limits.auto_create:
-            message = f"there is no topic {name!r}, and this cluster does not create topics by publishing"
-            raise FalconQError("topic_not_found", message)
-        return TopicConfig()

@@ -68,6 +68,8 @@ class Outbox:
         self._metrics = metrics
         self._waiting: OrderedDict[Waiter, None] = OrderedDict()
         self._waiting_bytes = 0
+        self._last_wait_ms = 0
+        """How long the first operation of the latest command had waited."""
         self._promised_count = 0
         """Operations that were promised room and have not come yet."""
         self._outstanding: deque[_Outstanding] = deque()
@@ -109,9 +111,22 @@ class Outbox:
             text = f"{waiting} operations of {self._waiting_bytes} bytes wait here already; repeat a little later"
             raise FalconQError("overloaded", text)
 
-    def promise(self, count: int) -> None:
+    def check_wait(self) -> None:
+        """Raises: overloaded while commands are made, but operations wait too long for them.
+
+        An election or a stalled disk makes no commands, so it does not count as overload.
+        """
+        most_ms = self._limits.publish_wait_ms_max
+        if 0 < most_ms < self._last_wait_ms and self._waiting:
+            wait_ms = self._clock.monotonic_ms() - next(iter(self._waiting)).submitted_ms
+            if wait_ms > most_ms:
+                self._metrics.overloaded_count += 1
+                text = f"earlier requests have waited {wait_ms} ms at this node, and publish_wait_ms_max is {most_ms}"
+                raise FalconQError("overloaded", f"{text}; nothing was stored, retry shortly")
+
+    def promise(self, count: int, size: int) -> None:
         """Reserves room for `count` operations until they are submitted or withdrawn. Raises: overloaded."""
-        self.check_room(count, 0)
+        self.check_room(count, size)
         self._promised_count += count
 
     def withdraw(self, count: int) -> None:
@@ -140,7 +155,15 @@ class Outbox:
             self._promised_count -= 1
         else:
             self.check_room(1, size)
-        waiter = Waiter(self, operation, size_bytes=size, partitions=partitions, deadline_ms=deadline_ms, done=done)
+        waiter = Waiter(
+            self,
+            operation,
+            size_bytes=size,
+            partitions=partitions,
+            submitted_ms=self._clock.monotonic_ms(),
+            deadline_ms=deadline_ms,
+            done=done,
+        )
         self._waiting[waiter] = None
         self._waiting_bytes += size
         self._deadlines.add(waiter, deadline_ms)
@@ -243,6 +266,7 @@ class Outbox:
 
     def _batch_one(self) -> None:
         now_ms, made_ns = self._clock.monotonic_ms(), self._clock.monotonic_ns()
+        self._last_wait_ms = now_ms - next(iter(self._waiting)).submitted_ms
         operations = batch_operations(
             self._take(),
             self._limits,

@@ -25,7 +25,10 @@ _TURNS_MAX = 10_000
 
 
 def level_of(priority: str | int | None, levels: Sequence[str]) -> int:
-    """The position of a level, from its name or position; None is the least urgent. Raises: unknown_priority."""
+    """Returns the position of a level, given by name or position. None is the least urgent. Raises: unknown_priority.
+
+    A name may differ in case, unless that makes it ambiguous.
+    """
     if priority is None:
         return 0
     if isinstance(priority, int):
@@ -33,6 +36,8 @@ def level_of(priority: str | int | None, levels: Sequence[str]) -> int:
             return priority
     elif priority in levels:
         return levels.index(priority)
+    elif len(alike := [number for number, name in enumerate(levels) if name.lower() == priority.lower()]) == 1:
+        return alike[0]
     known = ", ".join(repr(level) for level in levels)
     message = f"priority {priority!r} is not a level of the topic: use {known}, or 0 to {len(levels) - 1}"
     raise FalconQError("unknown_priority", message)

@@ -22,7 +22,7 @@ from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.codec import ClientOperation, Result
 
 
-class Outcome(msgspec.Struct, frozen=True, gc=False):
+class Outcome(msgspec.Struct, frozen=True):
     """The outcome of an operation."""
 
     result: Result | FalconQError
@@ -35,13 +35,18 @@ class Outcome(msgspec.Struct, frozen=True, gc=False):
 ResultT = TypeVar("ResultT", bound=Result)
 
 
+def error_of(refused: Refused) -> FalconQError:
+    """Converts a refusal of the state machine to the error that a client gets."""
+    return FalconQError(refused.code, refused.detail, details=dict(refused.details))
+
+
 def accepted(outcome: Outcome, kind: type[ResultT]) -> ResultT:
     """The result of an operation that took effect. Raises: FalconQError when it did not, or may not have."""
     result = outcome.result
     if isinstance(result, FalconQError):
         raise result
     if isinstance(result, Refused):
-        raise FalconQError(result.code, result.detail, details=dict(result.details))
+        raise error_of(result)
     if not isinstance(result, kind):
         message = f"an operation was answered with {type(result).__name__}, not {kind.__name__}"
         raise TypeError(message)
@@ -75,6 +80,7 @@ class Waiter:
         "operation",
         "partitions",
         "size_bytes",
+        "submitted_ms",
     )
 
     def __init__(
@@ -84,6 +90,7 @@ class Waiter:
         *,
         size_bytes: int,
         partitions: int,
+        submitted_ms: int,
         deadline_ms: int,
         done: Callable[[Outcome], None],
     ) -> None:
@@ -93,6 +100,7 @@ class Waiter:
         self.size_bytes = size_bytes
         self.partitions = partitions
         """Most partitions that the operation touches."""
+        self.submitted_ms = submitted_ms
         self.deadline_ms = deadline_ms
         self.is_cancelled = False
         self.keeps_route = False

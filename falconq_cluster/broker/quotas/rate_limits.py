@@ -82,7 +82,7 @@ class TopicRates:
         self._clock = clock
         self._rates: dict[str, Rates] = {}
 
-    def limits(self, topic: str) -> bool:
+    def is_limited(self, topic: str) -> bool:
         """Whether the topic has such a quota."""
         return self._of(topic) is not None
 

@@ -10,18 +10,15 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import AsyncIterator, Hashable, Iterable, Iterator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Callable, Collection, Hashable, Sequence
+from functools import partial
 from typing import TypeVar
 
-from falconq_cluster.broker.api.messages import ForwardRequest, PublishRequest
-from falconq_cluster.broker.api.shares import KeyName, Share, ShareLimits
-from falconq_cluster.broker.delivery.leases import key_of, leases_of
+from falconq_cluster.broker.api.shares import KeyName, Release, Share, ShareLimits
 from falconq_cluster.broker.proposals.futures import AwaitedProposals
 from falconq_cluster.broker.proposals.pipeline import Proposals
 from falconq_cluster.broker.quotas.rate_limits import refusal
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.commands.append import key_in_batch
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.deliver import Settle
 from falconq_cluster.machine.operations.quotas import IN_FLIGHT, REMEMBERED_KEYS
@@ -44,26 +41,6 @@ def share_within(limits: ShareLimits, proposals: Proposals, waits: AwaitedPropos
     if limits.in_flight_max:
         share.in_flight = _InFlightQuota(limits.whose, limits.in_flight_max, limits.consume_patterns, proposals, waits)
     return share
-
-
-def keys_of(*requests: PublishRequest) -> Iterator[KeyName]:
-    """What is remembered of independent publishes."""
-    for request in requests:
-        if request.producer is not None:
-            yield request.producer.id, True
-        elif request.idempotency_key is not None:
-            yield request.idempotency_key, False
-
-
-def keys_of_batch(key: str | None, count: int, *, is_atomic: bool) -> Iterator[KeyName]:
-    """What is remembered of a batch of `count` messages with this key."""
-    if key is not None:
-        yield from [(key, False)] if is_atomic else ((key_in_batch(key, place), False) for place in range(count))
-
-
-def keys_of_forward(request: ForwardRequest) -> Iterator[KeyName]:
-    """What is remembered of a forward, in the topic of its results."""
-    yield key_of(leases_of(request)), False
 
 
 class _SummedQuota(ABC):
@@ -113,42 +90,49 @@ class _KeyQuota(_SummedQuota):
         self._expiry_ms = 0
         """Elapsed time at which the next keys are forgotten; unknown if it is past."""
 
-    @asynccontextmanager
-    async def reserved(self, topic: str, names: Iterable[KeyName]) -> AsyncIterator[None]:
-        wanted = {(topic, name) for name in names}
-        if not self._fits(topic, wanted):
-            wanted = await self._unknown(wanted)
-            if not self._fits(topic, wanted):
-                await self._waits.fresh()  # The first publish may have gone through another node a moment ago.
-                wanted = await self._unknown(wanted)
-                if not self._fits(topic, wanted):
-                    raise self._refusal(len(wanted))
-        self._reserved.update(wanted)
-        try:
-            yield
-        finally:
-            for each in wanted:
-                _subtract(self._reserved, each, 1)
-            if wanted:
-                self._recount(topic)
-
-    def _fits(self, topic: str, wanted: set[tuple[str, KeyName]]) -> bool:
+    def try_reserve(self, topic: str, names: Collection[KeyName]) -> Release | None:
+        wanted = [(topic, name) for name in names]
         new_count = sum(each not in self._reserved for each in wanted)
-        if not new_count:
-            return True
-        self._recount(topic)
-        return self._total + len(self._reserved) + new_count <= self._most
+        if new_count:
+            self._recount(topic)
+            if self._total + len(self._reserved) + new_count > self._most:
+                return None
+        self._reserved.update(wanted)
+        return partial(self._release, topic, wanted)
 
-    async def _unknown(self, wanted: set[tuple[str, KeyName]]) -> set[tuple[str, KeyName]]:
-        """Those that are not remembered."""
-        unknown, views = set(), self._recount()
-        for number, (topic, name) in enumerate(wanted, 1):
-            if not views.remembers(topic, name[0], is_producer=name[1]):
-                unknown.add((topic, name))
-            if number % LOOKUPS_PER_ITERATION == 0:
-                await self._waits.rest(0)
-                views = self._recount()
-        return unknown
+    def _release(self, topic: str, reserved: list[tuple[str, KeyName]]) -> None:
+        for each in reserved:
+            _subtract(self._reserved, each, 1)
+        self._recount(topic)
+
+    def reserve_new(
+        self, topic: str, names: Collection[KeyName], done: Callable[[Release | FalconQError], None]
+    ) -> None:
+        def decide(new: Collection[KeyName]) -> None:
+            done(self.try_reserve(topic, new) or self._refusal(len(new)))
+
+        def try_locally(new: Collection[KeyName]) -> None:
+            if (release := self.try_reserve(topic, new)) is not None:
+                done(release)
+            else:
+                # The first attempt of a retried publish may have gone through another node a moment ago.
+                self._proposals.freshness.when_fresh(lambda _: self._find_new(topic, list(new), set(), decide))
+
+        self._proposals.clock.call_later(0, partial(self._find_new, topic, list(names), set(), try_locally))
+
+    def _find_new(
+        self, topic: str, left: list[KeyName], new: set[KeyName], done: Callable[[Collection[KeyName]], None]
+    ) -> None:
+        """Moves the keys that the topic does not remember from `left` to `new`, a few in each loop iteration."""
+        views = self._recount()
+        for _ in range(min(len(left), LOOKUPS_PER_ITERATION)):
+            name, is_producer = left.pop()
+            if not views.remembers(topic, name, is_producer=is_producer):
+                new.add((name, is_producer))
+        if left:
+            self._proposals.clock.call_later(0, partial(self._find_new, topic, left, new, done))
+        else:
+            done(new)
 
     def _count(self, views: QuotaUsage, topic: str) -> int:
         count = 0

@@ -87,9 +87,16 @@ class Usage:
                 raise refusal(self.whose, STORED_BYTES, most, no_room(self._stored_bytes, size))
 
     def take(self, count: int, size: int) -> None:
-        """Counts published messages, of `size` bytes together."""
+        """Counts `count` published messages of `size` bytes in total."""
         self._stored_bytes += size
         self._rates.take(count, size)
+
+
+class Account(Protocol):
+    """The quotas that a request is charged to. `auth.caller.Caller` implements this."""
+
+    usage: Usage | None
+    share: Share | None
 
 
 class Counted(Protocol):

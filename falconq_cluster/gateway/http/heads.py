@@ -44,7 +44,7 @@ _LEFT_TO_AIOHTTP = frozenset(
 """These headers change how the request or the connection is read."""
 _SINGLE = SINGLETON_HEADERS | {"connection"}
 _OF_BROWSERS = frozenset(("origin", "sec-fetch-site"))
-_PLAIN = frozenset(("content-type", "accept"))
+_PLAIN = frozenset(("content-type", "accept", "idempotency-key", "traceparent", "tracestate"))
 """Routes read these headers, but the lane's own publish handles them too."""
 
 

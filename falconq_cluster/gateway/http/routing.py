@@ -20,11 +20,10 @@ import msgspec
 from falconq_cluster.auth.caller import Caller
 from falconq_cluster.broker.api.messages import (
     Deliveries,
-    ForwardRequest,
-    Published,
     Settled,
     SettleRequest,
 )
+from falconq_cluster.broker.api.publish import ForwardRequest, Published
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import JSON, HttpOperation
 

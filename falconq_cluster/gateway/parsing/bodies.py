@@ -14,7 +14,7 @@ import msgspec
 
 from falconq_cluster.errors import QUOTED_CHARS_MAX, FalconQError, bad_field, quoted
 from falconq_cluster.gateway.parsing.json_bounds import depth_exceeds
-from falconq_cluster.text import EncodingError, decode
+from falconq_cluster.text import EncodingError, decode, to_utf8
 
 T = TypeVar("T", bound=msgspec.Struct)
 
@@ -39,11 +39,19 @@ def body_text(data: bytes) -> str:
         raise FalconQError("bad_request", str(error)) from error
 
 
+def utf8_body(data: bytes) -> bytes:
+    """Drops a byte order mark, and converts a body that it marks as UTF-16. Raises: bad_request."""
+    try:
+        return to_utf8(data)
+    except EncodingError as error:
+        raise FalconQError("bad_request", str(error)) from error
+
+
 def read_body(data: bytes, shape: type[T], *, depth_max: int, example: str) -> T:
     """Decodes and validates a body. Raises: bad_request, unknown_field."""
     text = body_text(data)
     try:
-        body = _decode(text, shape)
+        body = decode_struct(text, shape)
     except msgspec.ValidationError as error:
         raise _explain(str(error), shape, example) from error
     except msgspec.DecodeError as error:
@@ -61,14 +69,14 @@ def read_body(data: bytes, shape: type[T], *, depth_max: int, example: str) -> T
     return body
 
 
-def _decode(text: str, shape: type[T]) -> T:
+def decode_struct(text: str | bytes, shape: type[T]) -> T:
     """Decodes the body, accepting a number such as 600000.0 where a whole number is expected."""
     try:
         return msgspec.json.decode(text, type=shape)
     except msgspec.ValidationError as error:
         if "got `float`" not in str(error):
             raise
-    return msgspec.json.decode(msgspec.json.encode(_decode_whole_floats(text)), type=shape)
+    return msgspec.json.decode(msgspec.json.encode(decode_whole_floats(text)), type=shape)
 
 
 def _whole_if_exact(text: str) -> float | int:
@@ -76,7 +84,7 @@ def _whole_if_exact(text: str) -> float | int:
     return int(number) if number.is_integer() and abs(number) < 2**53 else number
 
 
-_decode_whole_floats = msgspec.json.Decoder(float_hook=_whole_if_exact).decode
+decode_whole_floats = msgspec.json.Decoder(float_hook=_whole_if_exact).decode
 
 
 def _without_repeats(pairs: list[tuple[str, object]]) -> dict[str, object]:

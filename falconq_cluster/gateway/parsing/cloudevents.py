@@ -1,4 +1,4 @@
-"""CloudEvents 1.0 as publish requests: structured mode, binary mode, and batches.
+"""Reads CloudEvents 1.0 in structured mode, in binary mode and in batches.
 
 Rules:
 - The formats follow https://github.com/cloudevents/spec, v1.0.2: HTTP binding and JSON format.
@@ -20,7 +20,7 @@ from urllib.parse import unquote
 
 import msgspec
 
-from falconq_cluster.broker.api.messages import PublishRequest
+from falconq_cluster.broker.api.publish import Options, PublishBatch
 from falconq_cluster.errors import FalconQError, bad_field, quoted
 from falconq_cluster.gateway.declarations import Number
 from falconq_cluster.gateway.parsing.fields import media_type
@@ -99,9 +99,11 @@ UNTIMED = Timing()
 _NAME = re.compile(r"[a-z0-9]{1,100}", re.ASCII)
 """CloudEvents recommends at most 20 characters and allows more."""
 _TIME = re.compile(r"\d{4}-\d\d-\d\d[Tt]\d\d:\d\d:\d\d(\.\d+)?([Zz]|[+-]\d\d:\d\d)", re.ASCII)
+_QUOTED = re.compile(r'"(?:[^"\\]|\\.)*+"')
+_ESCAPED = re.compile(r"\\(.)")
 _DIGEST_BYTES = 16
 _KEY_PREFIX = "ce "
-"""With a space, which an `Idempotency-Key` can't have."""
+"""The space keeps these keys apart from every `Idempotency-Key`."""
 
 _event_decoder: msgspec.json.Decoder[dict[str, msgspec.Raw]] = msgspec.json.Decoder(dict[str, msgspec.Raw])
 _value_decoder: msgspec.json.Decoder[str | bool | int | None] = msgspec.json.Decoder(str | bool | int | None)
@@ -114,7 +116,7 @@ def check_structured(content_type: str, wanted: str) -> None:
     kind, *parameters = (part.strip().lower() for part in content_type.split(";"))
     charsets = [part.partition("=")[2].strip('"') for part in parameters if part.startswith("charset=")]
     if kind != wanted or any(charset not in ("utf-8", "utf8") for charset in charsets):
-        message = f"Content-Type is {quoted(content_type)}; events are taken here as '{wanted}' in UTF-8"
+        message = f"Content-Type is {quoted(content_type)}; this route accepts events as '{wanted}' in UTF-8"
         raise FalconQError("unsupported_media_type", message)
 
 
@@ -125,7 +127,7 @@ def refuse_key(keys: Sequence[str]) -> None:
 
 
 def binary_attributes(headers: Sequence[tuple[str, str]]) -> dict[str, str]:
-    """The attributes in `ce-` headers; empty unless at least one required attribute is present.
+    """Returns the attributes in `ce-` headers, or none unless at least one required attribute is present.
 
     Raises: bad_request for a repeated or undecodable header (HTTP binding section 3.1.3.2).
     """
@@ -135,29 +137,28 @@ def binary_attributes(headers: Sequence[tuple[str, str]]) -> dict[str, str]:
     for header, value in headers:
         name = header.removeprefix(PREFIX)
         if name in attributes:
-            raise bad_field(header, f"header '{header}' is there more than once; give it one value")
+            raise bad_field(header, f"header '{header}' appears more than once; give it one value")
         if name in (DATA, DATA_BASE64, DATA_TYPE):
             raise bad_field(
                 header, f"header '{header}' is not allowed: the body is the data and 'Content-Type' its type"
             )
         try:
-            attributes[name] = unquote(value, errors="strict")
+            attributes[name] = unquote(_without_quotes(value), errors="strict")
             attributes[name].encode()
         except UnicodeError as error:
             raise bad_field(header, f"header '{header}' is not UTF-8 once percent-decoded") from error
     return attributes
 
 
+def _without_quotes(value: str) -> str:
+    """Unescapes a header value that is one quoted string (RFC 9110, 5.6.4), as older senders write it."""
+    return _ESCAPED.sub(r"\1", value[1:-1]) if _QUOTED.fullmatch(value) else value
+
+
 def read_binary(
-    attributes: Mapping[str, str],
-    body: bytes,
-    topic: str,
-    *,
-    depth_max: int,
-    deadline_ms: int,
-    timing: Timing = UNTIMED,
-) -> PublishRequest:
-    """Converts an event in binary mode to a publish request. Raises: bad_request."""
+    batch: PublishBatch, attributes: Mapping[str, str], body: bytes, depth_max: int, timing: Timing = UNTIMED
+) -> None:
+    """Adds an event in binary mode to the batch. Raises: bad_request."""
     content_type = attributes.get(DATA_TYPE, "")
     message, encoding = body or b"null", None
     # Without a type, JSON is JSON: the official SDKs send it so by default, and read it so.
@@ -166,14 +167,11 @@ def read_binary(
     elif body:
         message, how = raw_message(body, content_type)
         encoding = how.get("encoding")
-    request = _request(attributes, message, encoding, topic, deadline_ms)
-    return _timed(request, attributes, timing)
+    _add(batch, attributes, message, encoding, timing)
 
 
-def read_structured(
-    data: bytes, topic: str, *, depth_max: int, deadline_ms: int, timing: Timing = UNTIMED
-) -> PublishRequest:
-    """Converts an event in the JSON format to a publish request. Raises: bad_request."""
+def read_structured(batch: PublishBatch, data: bytes, depth_max: int, timing: Timing = UNTIMED) -> None:
+    """Adds an event in the JSON format to the batch. Raises: bad_request."""
     try:
         event = _event_decoder.decode(data)
         data.decode()
@@ -190,22 +188,22 @@ def read_structured(
     if content is not None and base64 is not None:
         raise bad_field(DATA, f"the event has both '{DATA}' and '{DATA_BASE64}'; give one of them")
     if base64 is not None and bytes(base64) != b"null":
-        request = _request(attributes, _checked_base64(bytes(base64)), "base64", topic, deadline_ms)
+        _add(batch, attributes, _checked_base64(bytes(base64)), "base64", timing)
     else:
-        request = _request(attributes, b"null" if content is None else bytes(content), None, topic, deadline_ms)
-    return _timed(request, attributes, timing)
+        _add(batch, attributes, b"null" if content is None else bytes(content), None, timing)
 
 
-def batch_key(keys: Sequence[str | None]) -> str:
-    """The idempotency key of an atomic batch: a hash of its events' keys in their order.
+def batch_key(batch: PublishBatch) -> str:
+    """Returns the idempotency key of an atomic batch of events: a hash of their keys in their order.
 
-    Raises: bad_request if an event occurs twice: it is appended once, so the batch can't be appended as it is.
+    Raises: bad_request if an event occurs twice, because it can be appended only once.
     """
+    keys = [options.idempotency_key for options in batch.options.values()]
     first: dict[str | None, int] = {}
-    for place, key in enumerate(keys):
-        if first.setdefault(key, place) != place:
-            text = f"it has source and id of message {first[key]}; a batch that is all or nothing has each event once"
-            raise bad_field("id", text).at_place(place)
+    for index, key in enumerate(keys):
+        if first.setdefault(key, index) != index:
+            text = f"it has the source and id of message {first[key]}, and an atomic batch may have each event once"
+            raise bad_field("id", text).at_place(index)
     return f"ces {blake2b(_encoder.encode(keys), digest_size=_DIGEST_BYTES).hexdigest()}"
 
 
@@ -218,64 +216,52 @@ def _is_json_text(body: bytes) -> bool:
     return True
 
 
-def refusal_of_event(error: FalconQError, request: PublishRequest) -> FalconQError:
-    """The broker's refusal; an event's key, which its client has never seen, becomes its source and id."""
-    key = request.idempotency_key or ""
-    if error.code.code != "key_reused" or not key.startswith(_KEY_PREFIX):
+def error_of_event(error: FalconQError, key: str | None) -> FalconQError:
+    """Rewords an error that names the key of an event, which the client has never seen, in terms of source and id."""
+    if error.code.code != "key_reused" or key is None or not key.startswith(_KEY_PREFIX):
         return error
     text = error.message.replace(f"idempotency key {key!r} was", "source and id of the event were")
     return FalconQError(error.code.code, text, details=error.details)
 
 
-def _timed(request: PublishRequest, attributes: Mapping[str, str], timing: Timing) -> PublishRequest:
-    return msgspec.structs.replace(
-        request,
-        delay_ms=_time_of(attributes, DELAY_ATTRIBUTE, DELAY, timing.delay_ms),
-        ttl_ms=_time_of(attributes, TTL_ATTRIBUTE, TTL, timing.ttl_ms),
-        due_ms=timing.due_ms,
-        expires_ms=timing.expires_ms,
-    )
-
-
-def _time_of(attributes: Mapping[str, str], attribute: Number, header: Number, beside: int | None) -> int:
-    """The attribute's value, otherwise the header's; 0 without both. Raises: bad_request if they differ."""
+def _time_of(attributes: Mapping[str, str], attribute: Number, header: Number, in_header: int | None) -> int:
+    """Returns the attribute's value, or else the header's, or else 0. Raises: bad_request if they differ."""
     text = attributes.get(attribute.name)
     own = None if text is None else read_number(text, attribute)
-    if own is not None and beside is not None and own != beside:
-        names = f"header '{header.name}' is {beside} and attribute '{attribute.name}' is {own}"
+    if own is not None and in_header is not None and own != in_header:
+        names = f"header '{header.name}' is {in_header} and attribute '{attribute.name}' is {own}"
         raise bad_field(header.name, f"{names}; give one of them")
-    return (beside if own is None else own) or 0
+    return (in_header if own is None else own) or 0
 
 
-def _request(
-    attributes: Mapping[str, str], message: bytes, encoding: str | None, topic: str, deadline_ms: int
-) -> PublishRequest:
+def _add(
+    batch: PublishBatch, attributes: Mapping[str, str], message: bytes, encoding: str | None, timing: Timing
+) -> None:
     _check(attributes)
     key = attributes.get(PARTITION_KEY)
     if key is not None and not 1 <= len(key) <= PARTITION_KEY_CHARS_MAX:
         raise bad_field(
             PARTITION_KEY, f"'{PARTITION_KEY}' is {quoted(key)}; a key has 1 to {PARTITION_KEY_CHARS_MAX} characters"
         )
-    # A fixed order, so that a repeat with reordered attributes has the same headers.
+    # The order is fixed, so that a retry with reordered attributes has the same headers.
     names = [*REQUIRED, *sorted(name for name in attributes if name not in (*REQUIRED, DATA_TYPE))]
     headers = {f"{PREFIX}{name}": attributes[name] for name in names}
     if DATA_TYPE in attributes:
         headers["contentType"] = attributes[DATA_TYPE]
     if encoding is not None:
         headers["encoding"] = encoding
-    return PublishRequest(
-        topic=topic,
-        message=message,
-        priority=level_of_text(attributes.get(PRIORITY)),
-        partition_key=key,
-        headers=_encoder.encode(headers),
+    options = Options(
+        delay_ms=_time_of(attributes, DELAY_ATTRIBUTE, DELAY, timing.delay_ms),
+        ttl_ms=_time_of(attributes, TTL_ATTRIBUTE, TTL, timing.ttl_ms),
+        due_ms=timing.due_ms,
+        expires_ms=timing.expires_ms,
         idempotency_key=_key(attributes),
-        deadline_ms=deadline_ms,
     )
+    batch.add(message, level_of_text(attributes.get(PRIORITY)), key, _encoder.encode(headers), options)
 
 
 def _key(attributes: Mapping[str, str]) -> str:
-    """The idempotency key from source and id; its space keeps it apart from every `Idempotency-Key`."""
+    """Returns the idempotency key of an event, which is a hash of its source and id."""
     both = _encoder.encode((attributes["source"], attributes["id"]))
     return f"{_KEY_PREFIX}{blake2b(both, digest_size=_DIGEST_BYTES).hexdigest()}"
 
@@ -293,10 +279,10 @@ def _check(attributes: Mapping[str, str]) -> None:
     for name in REQUIRED:
         if not attributes.get(name):
             raise bad_field(
-                name, f"an event has the attribute '{name}', and not empty; as a header it is '{PREFIX}{name}'"
+                name, f"an event needs a value for the attribute '{name}'; as a header it is '{PREFIX}{name}'"
             )
     if attributes["specversion"] != SPECVERSION:
-        text = f"'specversion' is {quoted(attributes['specversion'])}; events are taken as '{SPECVERSION}'"
+        text = f"'specversion' is {quoted(attributes['specversion'])}; the supported version is '{SPECVERSION}'"
         raise bad_field("specversion", text)
     _check_count(len(attributes))
     for name, value in attributes.items():
@@ -321,13 +307,13 @@ def _check_count(count: int) -> None:
 
 
 def _text(name: str, raw: bytes) -> str | None:
-    """An attribute's value as canonical text (CloudEvents section 2.4.1, type system); None for null."""
+    """Returns an attribute's value as canonical text (CloudEvents section 2.4.1), or None for null."""
     _check_name(name)
     try:
         value = _value_decoder.decode(raw)
     except msgspec.MsgspecError as error:
         raise bad_field(
-            name[:100], f"attribute {quoted(name)} is a string, a boolean or a whole number: {error}"
+            name[:100], f"attribute {quoted(name)} must be a string, a boolean or a whole number: {error}"
         ) from error
     if isinstance(value, bool):
         return "true" if value else "false"
@@ -357,5 +343,5 @@ def _checked_base64(raw: bytes) -> bytes:
     try:
         b64decode(msgspec.json.decode(raw, type=str), validate=True)
     except (msgspec.MsgspecError, ValueError) as error:
-        raise bad_field(DATA_BASE64, f"'{DATA_BASE64}' is a string in base64: {error}") from error
+        raise bad_field(DATA_BASE64, f"'{DATA_BASE64}' must be a string in base64: {error}") from error
     return raw

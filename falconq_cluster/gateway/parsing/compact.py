@@ -1,8 +1,7 @@
-"""Batches in the compact form: records as they will be stored (docs/compact.md).
+"""Reads a batch in the compact form, whose records are already packed as they will be stored.
 
-Rules:
-- A record is held to the limits of a message in JSON. One mistake refuses the whole batch, and names its record.
-- Each JSON text is checked alone, since answers embed it unchecked.
+A record has the same limits as a message in JSON. One invalid record refuses the whole batch. Each JSON text is
+validated by itself, because responses embed it without another check.
 """
 
 from __future__ import annotations
@@ -12,21 +11,22 @@ import struct
 
 import msgspec
 
-from falconq_cluster.broker.api.messages import PackedMessages
+from falconq_cluster.broker.api.publish import Priority, PublishBatch
 from falconq_cluster.errors import FalconQError, bad_field
+from falconq_cluster.gateway.parsing.batch import check_count
 from falconq_cluster.gateway.parsing.json_bounds import check_large, depth_exceeds
 from falconq_cluster.gateway.parsing.publish import PARTITION_KEY_CHARS_MAX, check_headers
 from falconq_cluster.machine.format.records import LENGTHS, NO_HEADERS, NO_KEY
 
 RECORDS_PER_ITERATION, BYTES_PER_ITERATION = 1_000, 262_144
-"""Checked in one loop iteration: about 1 ms, and 4 ms if all have headers."""
+"""One loop iteration validates this much: in about 1 ms, or 4 ms if all records have headers."""
 
 _json = msgspec.json.Decoder(msgspec.Raw).decode
 _UNREADABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
 
-async def read_compact(body: bytes, priority: str | int | None, *, count_max: int, depth_max: int) -> PackedMessages:
-    """The messages, all with this priority. Raises: bad_request."""
+async def read_compact(batch: PublishBatch, body: bytes, priority: Priority, *, count_max: int, depth_max: int) -> None:
+    """Fills the empty batch with messages that all have this priority. Raises: bad_request."""
     reader = _Records(body)
     while True:
         try:
@@ -37,12 +37,12 @@ async def read_compact(body: bytes, priority: str | int | None, *, count_max: in
         if await _is_too_deep(texts, depth_max - 1):
             raise bad_field("message", f"a message is nested deeper than {depth_max - 1} levels; flatten it")
         count = len(reader.records)
-        if not 1 <= count <= count_max:
-            has = f"more than {count_max}" if count else "no"
-            raise bad_field("body", f"the body has {has} messages; such a batch has 1 to {count_max}")
+        check_count(count, count_max)
         if reader.position == len(body):
-            keys = list(map(reader.keys.get, range(count)))
-            return PackedMessages(reader.records, [priority] * count, keys, has_binary=reader.json_count < count)
+            batch.records, batch.priorities = reader.records, [priority] * count
+            batch.partition_keys = list(map(reader.keys.get, range(count)))
+            batch.has_binary = reader.json_count < count
+            return
         await asyncio.sleep(0)
 
 
@@ -61,10 +61,10 @@ class _Records:
         self.position = self.json_count = 0
         self.records: list[bytes] = []
         self.keys: dict[int, str] = {}
-        """By the number of a record that has one."""
+        """The partition keys, by the index of their record."""
 
     def read_some(self) -> list[bytes]:
-        """Reads for one loop iteration; returns the messages that are JSON. Raises: bad_request, of the next record."""
+        """Reads the records of one loop iteration and returns their JSON messages. Raises: bad_request."""
         body, position, records, unpack, size = (
             self._body,
             self.position,
@@ -96,7 +96,7 @@ class _Records:
                         text.decode()
                     texts.append(text)
                 if key_length != NO_KEY or headers_length != NO_HEADERS:
-                    end = self._read_beside(end, key_length, headers_length)
+                    end = self._read_key_and_headers(end, key_length, headers_length)
                 records.append(body[position:end])
                 position = end
         except struct.error as error:
@@ -108,7 +108,7 @@ class _Records:
         self.json_count += len(texts)
         return texts
 
-    def _read_beside(self, start: int, key_length: int, headers_length: int) -> int:
+    def _read_key_and_headers(self, start: int, key_length: int, headers_length: int) -> int:
         """Checks key and headers, which begin at this byte; returns the record's end."""
         middle = start + (0 if key_length == NO_KEY else key_length)
         end = middle + (0 if headers_length == NO_HEADERS else headers_length)

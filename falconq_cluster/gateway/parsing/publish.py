@@ -1,9 +1,7 @@
-"""Validation of publish bodies and request headers.
+"""Reads the JSON form of one message, and the request headers of a publish.
 
-Rules:
-- Names and numbers are valid after this step; unknown, repeated or ambiguous fields are refused by name.
-- A message's JSON bytes are kept unchanged.
-- Checks that need the topic's configuration are left to the broker.
+Unknown, repeated and conflicting fields are refused by name. A message's JSON is kept byte for byte. The broker makes
+the checks that depend on the topic's settings.
 """
 
 from __future__ import annotations
@@ -14,10 +12,13 @@ from typing import Annotated
 
 import msgspec
 
+from falconq_cluster.broker.api.publish import Options, Producer, PublishBatch
 from falconq_cluster.errors import QUOTED_CHARS_MAX, FalconQError, bad_field, quoted
 from falconq_cluster.gateway.declarations import IDEMPOTENCY_KEY, NAME_SCHEMA, NUMBER_MAX, PARTITION_MAX, Text, describe
+from falconq_cluster.gateway.parsing.bodies import decode_struct, decode_whole_floats, too_deep
 from falconq_cluster.gateway.parsing.fields import read_name
 from falconq_cluster.gateway.parsing.json_bounds import depth_exceeds
+from falconq_cluster.gateway.parsing.raw import read_times
 from falconq_cluster.machine.operations.delayed.scheduled import DELAY_MS_MAX
 
 PARTITION_KEY_CHARS_MAX = 256
@@ -51,7 +52,7 @@ class ProducerBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     sequence: Annotated[int, describe("Sequence number: 1, 2, 3 … in each topic."), msgspec.Meta(ge=1, le=SEQUENCE_MAX)]
 
 
-class PublishBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class PublishBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, gc=False):
     """One message to publish."""
 
     message: Annotated[msgspec.Raw, describe("Message body: any JSON, kept byte for byte.")]
@@ -110,21 +111,22 @@ class PublishBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 
 _FIELD_TOKENS = tuple(f'"{name}"'.encode() for name in PublishBody.__struct_encode_fields__)
+_INTEGER_FIELDS = {"priority", "partitionID", "delayMs", "ttlMs", "expectedLastOffset"}
 _publish_decoder = msgspec.json.Decoder(PublishBody)
 _name_decoder = msgspec.json.Decoder(str)
-_producer_decoder = msgspec.json.Decoder(ProducerBody)
+_fields_decoder = msgspec.json.Decoder(dict[str, msgspec.Raw])
 _headers_decoder: msgspec.json.Decoder[dict[str, str]] = msgspec.json.Decoder(dict[str, str])
 
 
 def read_idempotency_key(values: Sequence[str]) -> str | None:
-    """The key of the `Idempotency-Key` header; None without the header. Raises: bad_request.
+    """Returns the key in the `Idempotency-Key` header, or None without the header. Raises: bad_request.
 
     `"a"` and `a` are one key, because the header's draft standard quotes it and most clients do not.
     """
     if not values:
         return None
     if len(values) > 1:
-        raise bad_field("Idempotency-Key", "header 'Idempotency-Key' is there more than once; give it one value")
+        raise bad_field("Idempotency-Key", "header 'Idempotency-Key' appears more than once; give it one value")
     key = values[0]
     if len(key) > 2 and key[0] == key[-1] == '"':  # noqa: PLR2004
         key = key[1:-1]
@@ -137,29 +139,78 @@ def read_idempotency_key(values: Sequence[str]) -> str | None:
     return key
 
 
-def read_producer(raw: bytes) -> tuple[str, int] | None:
-    """(id, sequence) of the publish body's `producer`, None without one. Raises: bad_request, unknown_field."""
+def read_producer(raw: bytes) -> Producer | None:
+    """Returns the `producer` of a publish body, or None if it has none. Raises: bad_request, unknown_field."""
     if raw in (b"", b"null"):
         return None
     try:
-        producer = _producer_decoder.decode(raw)
+        producer = decode_struct(raw, ProducerBody)
     except msgspec.ValidationError as error:
         code = "unknown_field" if "unknown field" in str(error) else "bad_request"
         text = str(error).replace("`", "'")
-        raise bad_field("producer", f'field \'producer\' is {{"id": …, "sequence": 1 …}}: {text}', code=code) from error
+        raise bad_field(
+            "producer", f'field \'producer\' must be {{"id": …, "sequence": 1 …}}: {text}', code=code
+        ) from error
     if repeated_name(raw, {}) is not None:
         raise bad_field("producer", "field 'producer' has a name more than once; give it one value")
-    return read_name(producer.id, "producer.id"), producer.sequence
+    return Producer(id=read_name(producer.id, "producer.id"), sequence=producer.sequence)
+
+
+def read_message(
+    batch: PublishBatch, data: bytes, depth_max: int, *, key: str | None = None, allows_two_partitions: bool = False
+) -> None:
+    """Validates one message in JSON and adds it to the batch. `key` is the message's own idempotency key."""
+    body = read_publish(data, depth_max=depth_max)
+    options = read_options(body, batch, key=key, allows_two_partitions=allows_two_partitions)
+    headers = bytes(body.headers) if body.headers else None
+    batch.add(bytes(body.message), body.priority, body.partition_key, None if headers == b"null" else headers, options)
+
+
+def read_options(
+    body: PublishBody, batch: PublishBatch, *, key: str | None = None, allows_two_partitions: bool = False
+) -> Options | None:
+    """Returns the options of a message of this batch, or None if it has none. Raises: bad_request, unknown_field."""
+    producer = read_producer(bytes(body.producer)) if body.producer else None
+    if body.expected_last_offset is not None:
+        if body.partition is None:
+            raise bad_field(
+                "expectedLastOffset", "'expectedLastOffset' applies to one partition; add its 'partitionID'"
+            )
+        if body.delay_ms or body.due_at is not None:
+            raise bad_field("delayMs", "a delayed message has no offset yet; give 'delayMs' or 'expectedLastOffset'")
+    due_ms = expires_ms = 0
+    if body.due_at is not None or body.expires_at is not None:
+        times = (body.due_at, body.expires_at, body.delay_ms, body.ttl_ms)
+        due_ms, expires_ms = read_times(*times, ("dueAt", "expiresAt"))
+    if body.partition is not None and body.partition_key is not None and not allows_two_partitions:
+        raise bad_field("partitionID", "fields 'partitionKey' and 'partitionID' exclude each other; send one of them")
+    if producer is not None and batch.is_atomic:
+        text = "an atomic batch is deduplicated by its 'Idempotency-Key' and a forward by its leases; remove 'producer'"
+        raise bad_field("producer", text)
+    if producer is not None and (key or batch.idempotency_key):
+        raise bad_field("producer", "the request has both an 'Idempotency-Key' and a 'producer'; give one of them")
+    if body.partition is None and not (key or producer or body.delay_ms or body.ttl_ms or due_ms or expires_ms):
+        return None
+    return Options(
+        partition=body.partition,
+        delay_ms=body.delay_ms or 0,
+        ttl_ms=body.ttl_ms or 0,
+        due_ms=due_ms,
+        expires_ms=expires_ms,
+        idempotency_key=key,
+        producer=producer,
+        expected_last_offset=body.expected_last_offset,
+    )
 
 
 def read_publish(data: bytes, *, depth_max: int) -> PublishBody:
-    """The publish body; its headers are a JSON object of strings or empty. Raises: bad_request, unknown_field."""
+    """Decodes one message, and validates its encoding, depth and headers. Raises: bad_request, unknown_field."""
     if not data:
         raise FalconQError(
             "bad_request", 'the body is empty; send JSON such as {"message": "hello", "priority": "high"}'
         )
     try:
-        body = _publish_decoder.decode(data)
+        body = _decode(data)
         if not data.isascii():
             data.decode()  # The decoder keeps the message raw and has not checked its encoding.
     except msgspec.ValidationError as error:
@@ -169,12 +220,27 @@ def read_publish(data: bytes, *, depth_max: int) -> PublishBody:
     except msgspec.DecodeError as error:
         raise _not_json(data, error) from error
     except RecursionError as error:
-        raise FalconQError("bad_request", f"the body is nested deeper than {depth_max} levels; flatten it") from error
+        raise too_deep(depth_max) from error
     if depth_exceeds(data, depth_max):
-        raise FalconQError("bad_request", f"the body is nested deeper than {depth_max} levels; flatten it")
+        raise too_deep(depth_max)
     _refuse_repeated_fields(data, body)
-    check_headers(bytes(body.headers))
+    if body.headers:
+        check_headers(bytes(body.headers))
     return body
+
+
+def _decode(data: bytes) -> PublishBody:
+    """Accepts `600000.0` for an integer, and leaves the numbers inside the message as they are."""
+    try:
+        return _publish_decoder.decode(data)
+    except msgspec.ValidationError as error:
+        if "got `float`" not in str(error) or not data.lstrip().startswith(b"{"):
+            raise
+    fields = _fields_decoder.decode(data)
+    for name in _INTEGER_FIELDS & fields.keys():
+        if len(fields[name]) <= QUOTED_CHARS_MAX:
+            fields[name] = msgspec.Raw(msgspec.json.encode(decode_whole_floats(fields[name])))
+    return _publish_decoder.decode(msgspec.json.encode(fields))
 
 
 def _not_utf8(error: UnicodeDecodeError) -> FalconQError:
@@ -202,24 +268,30 @@ def _explain(error: str) -> FalconQError:
     what, _, _ = error.partition(" - at ")
     what = what.replace("`", "").replace("Expected", "expected", 1)
     if match := _FIELD_OF_ERROR.search(error):
-        return bad_field(match[1], f"field '{match[1]}' is not right: {what}")
-    return FalconQError("bad_request", f'the body is not right: {what}; send {{"message": …}}')
+        return bad_field(match[1], f"field '{match[1]}' is invalid: {what}")
+    return FalconQError("bad_request", f'the body is invalid: {what}; send {{"message": …}}')
 
 
 def _refuse_repeated_fields(data: bytes, body: PublishBody) -> None:
     """Raises: bad_request if a field of the body is repeated; repeats inside the message are allowed."""
-    if data.count(b'"') - bytes(body.message).count(b'"') == _NAME_QUOTES:
-        return  # The only name is that of the message, as in most bodies.
+    # Fast path: the body has exactly the strings that its most common fields account for.
+    priority, quote_count = body.priority, data.count(b'"') - bytes(body.message).count(b'"')
+    string_count = 1 + (priority is not None) + (type(priority) is str) + 2 * (body.partition_key is not None)
+    if body.headers:
+        string_count += 1
+        quote_count -= bytes(body.headers).count(b'"')
+    if quote_count == _NAME_QUOTES * (string_count + (body.delay_ms is not None) + (body.ttl_ms is not None)):
+        return
     if len(data) <= _COUNTED_BYTES and max(map(data.count, _FIELD_TOKENS)) <= 1 and b"\\u" not in data:
         return  # A repeated field would be counted twice, unless it was written with escapes.
     raw = (("message", body.message), ("headers", body.headers), ("producer", body.producer))
     name = repeated_name(data, {name: bytes(value) for name, value in raw if bytes(value)})
     if name is not None:
-        raise bad_field(name, f"field '{name}' is there more than once; give it one value")
+        raise bad_field(name, f"field '{name}' appears more than once; give it one value")
 
 
 def repeated_name(data: bytes, values: Mapping[str, bytes]) -> str | None:
-    """The first repeated name found in a valid JSON object, None without one.
+    """Returns the first repeated name in a valid JSON object, or None.
 
     `values` has the last value, byte for byte, of each name whose value may be an object or array, so that these are
     skipped without parsing. A value that differs from it is not the last one of its name.
@@ -254,7 +326,7 @@ def check_headers(raw: bytes) -> None:
     try:
         headers = _headers_decoder.decode(raw)
     except msgspec.ValidationError as error:
-        raise bad_field("headers", f"field 'headers' is an object of strings: {error}") from error
+        raise bad_field("headers", f"field 'headers' must be an object of strings: {error}") from error
     if len(headers) * _PAIR_QUOTES != quote_count:
         raise bad_field("headers", "field 'headers' has a name more than once; give it one value")
     for name, value in headers.items():
@@ -268,8 +340,11 @@ def check_headers(raw: bytes) -> None:
 
 TRACEPARENT = Text(
     name="traceparent",
-    text="Trace of the message, by W3C Trace Context; returned among its headers; an invalid one is ignored.",
+    text="The W3C trace context, which is delivered among the message's headers. An invalid value is ignored.",
 )
+TRACESTATE = Text(name="tracestate", text="Vendor data of the trace context, which is delivered with `traceparent`.")
+TRACESTATE_CHARS_MAX = 512
+"""W3C Trace Context (3.3.1.5) asks that at least this much is passed on."""
 
 _TRACEPARENT = re.compile(
     r"(?!ff)(?P<version>[0-9a-f]{2})-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?P<more>-[0-9a-zA-Z_.-]{0,100})?",
@@ -278,8 +353,16 @@ _TRACEPARENT = re.compile(
 
 
 def read_traceparent(values: Sequence[str]) -> str | None:
-    """The `traceparent` header; None if it is absent, repeated or invalid."""
+    """Returns the `traceparent` header, or None if it is absent, repeated or invalid."""
     match = _TRACEPARENT.fullmatch(values[0].strip()) if len(values) == 1 else None
     if match is None or (match["version"] == "00" and match["more"] is not None):
         return None
     return match[0]
+
+
+def read_tracestate(values: Sequence[str]) -> str | None:
+    """Joins the `tracestate` headers, and drops the entries beyond the limit. Returns None for other than ASCII."""
+    state = ",".join(filter(None, values))
+    if len(state) > TRACESTATE_CHARS_MAX:
+        state = state[: TRACESTATE_CHARS_MAX + 1].rpartition(",")[0]
+    return state if state and state.isascii() and state.replace("\t", " ").isprintable() else None

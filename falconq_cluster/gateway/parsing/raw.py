@@ -1,8 +1,7 @@
-"""Raw request bodies as messages, with the headers for their level and timing.
+"""Turns a raw request body into a message, and reads the headers that carry its priority and timing.
 
-Rules:
-- A message is always JSON: UTF-8 text and forms become strings, all other bodies base64 strings.
-- The message's headers `contentType` and `encoding` record the original type and the encoding.
+A stored message is always JSON: UTF-8 text and forms become strings, and all other bodies base64 strings. The message's
+headers `contentType` and `encoding` record the original type and the encoding.
 """
 
 from __future__ import annotations
@@ -18,6 +17,7 @@ from falconq_cluster.gateway.http.routing import Request
 from falconq_cluster.gateway.parsing.fields import CURL_SAYS_FORM, FORM, media_type
 from falconq_cluster.gateway.parsing.query import read_number, read_time_ms
 from falconq_cluster.machine.operations.delayed.scheduled import DELAY_MS_MAX
+from falconq_cluster.text import EncodingError, to_utf8
 
 PRIORITY_DIGITS_MAX = 5
 """Digits of the largest level number that a JSON body accepts."""
@@ -44,9 +44,9 @@ class Timing:
 def read_times(
     due_at: str | None, expires_at: str | None, delay_ms: int | None, ttl_ms: int | None, names: tuple[str, str]
 ) -> tuple[int, int]:
-    """(due time, time of expiry) in ms since 1970, 0 for an absent one; `names` are those of the two times.
+    """Returns the due time and the expiry time in ms since 1970, or 0 where absent. `names` are their field names.
 
-    Raises: bad_request, also for a time beside the duration that says the same.
+    Raises: bad_request, also if a time is given together with the duration that it replaces.
     """
     for name, time, duration in ((names[0], due_at, delay_ms), (names[1], expires_at, ttl_ms)):
         if time is not None and duration is not None:
@@ -68,21 +68,21 @@ def read_timing(call: Request) -> Timing:
 
 
 def single_header(call: Request, name: str) -> str | None:
-    """The header's value, None if it is absent. Raises: bad_request if it is repeated."""
+    """Returns the header's value, or None if it is absent. Raises: bad_request if it is repeated."""
     values = call.headers(name)
     if len(values) > 1:
-        raise bad_field(name, f"header '{name}' is there more than once; give it one value")
+        raise bad_field(name, f"header '{name}' appears more than once; give it one value")
     return values[0] if values else None
 
 
 def raw_message(body: bytes, content_type: str) -> tuple[bytes, dict[str, str]]:
-    """(message as JSON, message headers with its content type and encoding).
+    """Returns the message as JSON, and the headers that record its content type and encoding.
 
-    Raises: unsupported_media_type for JSON that is called a form, since a form percent-encodes its braces.
+    Raises: unsupported_media_type for JSON that is sent as a form, since a form percent-encodes its braces.
     """
     headers = {"contentType": content_type}
     name = media_type(content_type)
-    if name == FORM and body.lstrip()[:1] in (b"{", b"["):
+    if name == FORM and _starts_like_json(body):
         text = f"the body is JSON and 'Content-Type' says '{FORM}'; send 'Content-Type: application/json'"
         raise FalconQError("unsupported_media_type", text + CURL_SAYS_FORM)
     if (name.startswith("text/") and not name.endswith(("/json", "+json"))) or name == FORM:
@@ -93,8 +93,15 @@ def raw_message(body: bytes, content_type: str) -> tuple[bytes, dict[str, str]]:
     return _encoder.encode(b64encode(body).decode()), headers | {"encoding": "base64"}
 
 
+def _starts_like_json(body: bytes) -> bool:
+    try:
+        return to_utf8(body).lstrip()[:1] in (b"{", b"[")
+    except EncodingError:
+        return False
+
+
 def level_of_text(value: str | None) -> str | int | None:
-    """A level's number if the text is one, otherwise its name."""
+    """Returns the text as a level's number if it is one, and otherwise as its name."""
     if value is not None and value.isascii() and value.isdigit() and len(value) <= PRIORITY_DIGITS_MAX:
         return int(value)
     return value

@@ -13,11 +13,10 @@ from collections.abc import Sequence
 import msgspec
 
 from falconq_cluster.broker.api.messages import (
-    AppendedRange,
     PartitionInfo,
-    Published,
     TopicInfo,
 )
+from falconq_cluster.broker.api.publish import Published, PublishedRange
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.routing import NO_HEADERS, Response
 from falconq_cluster.gateway.parsing.topic_settings import shown_settings
@@ -75,9 +74,13 @@ def encode_results(results: Sequence[Published | FalconQError]) -> bytes:
     return _encoder.encode([_problem(each) if isinstance(each, FalconQError) else _published(each) for each in results])
 
 
-def encode_ranges(ranges: Sequence[AppendedRange]) -> bytes:
-    shown = [RangeAnswer(each.partition, each.priority, each.offset, each.count, each.id) for each in ranges]
-    return encode(BatchResultsAnswer(count=sum(each.count for each in ranges), ranges=shown))
+def encode_ranges(ranges: Sequence[PublishedRange]) -> bytes:
+    """Encodes the ranges of a batch in which every message has an offset."""
+    shown = []
+    for each in ranges:
+        _, partition, offset, priority, first_id, *_ = msgspec.structs.astuple(each.first)
+        shown.append(RangeAnswer(partition, priority, offset, len(each.indexes), first_id))
+    return encode(BatchResultsAnswer(count=sum(each.count for each in shown), ranges=shown))
 
 
 def join_results(pieces: Sequence[bytes]) -> bytes:

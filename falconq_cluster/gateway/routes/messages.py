@@ -282,9 +282,12 @@ class SingleMessageRoutes:
             due_ms=due_ms,
             deadline_ms=call.deadline_ms,
         )
-        call.caller.check(1)  # The message is stored again; its size is known only afterwards.
+        usage = call.caller.usage
+        if usage is not None:
+            usage.check(1)  # The message is stored again; its size is known only afterwards.
         changed = await self._service.change_message(request)
-        call.caller.take(0, len(changed.message))
+        if usage is not None:
+            usage.take(0, len(changed.message))
         if not call.caller.may(Role.CONSUME, topic):  # It may be another publisher's.
             changed = msgspec.structs.replace(
                 changed, message=b"null", headers=None, partition_key=None, consumers=(), has_more=False

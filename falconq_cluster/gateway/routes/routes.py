@@ -25,8 +25,8 @@ from falconq_cluster.gateway.routes.operating.cluster import BackupRoutes, Clust
 from falconq_cluster.gateway.routes.operating.members import MembersRoutes
 from falconq_cluster.gateway.routes.operating.tokens import TokenRoutes
 from falconq_cluster.gateway.routes.operating.watching import WatchRoutes
-from falconq_cluster.gateway.routes.publishing.batches import IN_FLIGHT_MESSAGES, BatchRoutes
-from falconq_cluster.gateway.routes.publishing.messages import MessageRoutes
+from falconq_cluster.gateway.routes.publish import PublishRoutes
+from falconq_cluster.gateway.routes.publish_batch import BatchRoutes
 from falconq_cluster.gateway.routes.pull import PullRoutes
 from falconq_cluster.gateway.routes.topics import TopicRoutes
 from falconq_cluster.telemetry import Metrics
@@ -45,20 +45,14 @@ def all_routes(
     """Creates each route with its handler."""
     routes: list[Route] = []
     gate = LoadGate(clock, units=limits.heavy_requests_max)
-    basic = BasicRoutes(service, gate, json_depth_max=limits.json_depth_max)
+    basic = BasicRoutes(service, gate)
     operations = ClusterRoutes(node, metrics, is_draining, json_depth_max=limits.json_depth_max)
     members = MembersRoutes(service, node, json_depth_max=limits.json_depth_max)
     backups = BackupRoutes(service, node, is_draining)
     topics = TopicRoutes(service, gate, json_depth_max=limits.json_depth_max)
-    messages = MessageRoutes(service, gate, json_depth_max=limits.json_depth_max)
+    publishes = PublishRoutes(service, gate, json_depth_max=limits.json_depth_max)
     message = SingleMessageRoutes(service, json_depth_max=limits.json_depth_max)
-    batches = BatchRoutes(
-        service,
-        gate,
-        LoadGate(clock, units=IN_FLIGHT_MESSAGES),
-        json_depth_max=limits.json_depth_max,
-        batch_bytes_max=limits.batch_bytes_max,
-    )
+    batches = BatchRoutes(service, gate, clock, limits)
     watching = WatchRoutes(service, node, clock, is_draining, limits.watchers_max)
     pages = (watching, ActivityRoutes(service, node, clock), DashboardRoutes(node), DocsRoutes(lambda: routes))
     events = EventRoutes(service)
@@ -70,9 +64,9 @@ def all_routes(
     queues = (consumers, HeldLeaseRoutes(service), dead_letters, pulls, acks, forward, events)
     tokens = TokenRoutes(tokens_service, service, json_depth_max=limits.json_depth_max)
     groups = (
+        publishes,
         basic,
         topics,
-        messages,
         message,
         DelayedRoutes(service, gate),
         batches,

@@ -40,12 +40,11 @@ from falconq_cluster.broker.api.entry_times import EntryTimes
 from falconq_cluster.broker.api.messages import (
     ActionKind,
     Deliveries,
-    ForwardRequest,
     LeaseAction,
     Message,
-    Published,
     lease_id,
 )
+from falconq_cluster.broker.api.publish import ForwardRequest, Published
 from falconq_cluster.broker.delivery.leases import read_lease_id
 from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError

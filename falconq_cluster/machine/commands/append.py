@@ -8,6 +8,7 @@ from typing import ClassVar
 import msgspec
 
 from falconq_cluster.machine.commands.base import KeysWritten, Operation, Refused
+from falconq_cluster.machine.versions import APPEND_EACH_VERSION
 
 DEDUPE_KEYS_MAX = 4
 """Keys that one deduplicated append writes beside its messages: its own row, the one that it replaces, and two of a
@@ -107,6 +108,29 @@ class AppendKeyed(Append, frozen=True, kw_only=True, tag=52):
         """A record batch and a key for each message at most, and two for each generation that is dropped."""
         del partitions
         return KeysWritten(2 * self.count + 2 * DROPPED_MAX, 3, (self.topic, self.partition))
+
+
+class AppendEach(Append, frozen=True, kw_only=True, tag=80):
+    """Append messages that have unrelated idempotency keys: each by itself, and at most once."""
+
+    since: ClassVar[int] = APPEND_EACH_VERSION
+    keys: list[str]
+    """The keys are distinct."""
+    digests: list[bytes]
+    """See `DedupeId.digest`."""
+    sizes: list[int]
+    """The size of each record, in bytes."""
+    timing: tuple[int, int, int, int]
+    """The last four fields of `Part` apply to all messages."""
+
+    def size_bytes(self) -> int:
+        return len(self.records) + len(self.topic) + 80 + sum(map(len, self.keys)) + self.count * _DEDUPE_BYTES
+
+    def keys_written(self, partitions: int) -> KeysWritten:
+        """Counts as `AppendKeyed` does, and a due time for each message that may be delayed."""
+        del partitions
+        each = 3 if any(self.timing) else 2
+        return KeysWritten(each * self.count + 2 * DROPPED_MAX, 3, (self.topic, self.partition))
 
 
 class Appended(msgspec.Struct, frozen=True, tag=True):

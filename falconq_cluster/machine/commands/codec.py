@@ -18,6 +18,7 @@ from falconq_cluster.machine.commands.access import TokenOperation
 from falconq_cluster.machine.commands.append import (
     Append,
     AppendDeduped,
+    AppendEach,
     Appended,
     AppendedKeyed,
     AppendedMany,
@@ -78,6 +79,7 @@ ClientOperation = (
     Append
     | AppendDeduped
     | AppendKeyed
+    | AppendEach
     | AppendMany
     | EditOperation
     | Pull

@@ -10,10 +10,15 @@ Rules:
 
 from __future__ import annotations
 
+from itertools import accumulate, pairwise
+
+from msgspec.structs import replace
+
 from falconq_cluster.machine.commands.append import (
     KEYED_COUNT_MAX,
     Append,
     AppendDeduped,
+    AppendEach,
     Appended,
     AppendedKeyed,
     AppendedMany,
@@ -32,6 +37,7 @@ from falconq_cluster.machine.format.keys import RecordBatch
 from falconq_cluster.machine.format.records import RECORD_BYTES_MIN, BatchHeader, pack_batch
 from falconq_cluster.machine.format.rows import PlacedRow
 from falconq_cluster.machine.operations.dedupe import (
+    DIGEST_BYTES,
     KEY_REUSED,
     digest_of,
     first_result,
@@ -79,7 +85,7 @@ def append(tx: Transaction, operation: Append) -> Appended | Duplicate | Refused
     return appended
 
 
-def append_keyed(tx: Transaction, operation: AppendKeyed) -> AppendedKeyed | Refused:
+def append_keyed(tx: Transaction, operation: AppendKeyed | AppendEach) -> AppendedKeyed | Refused:
     """Stores the messages whose keys are new, in one record batch, and leaves the others out.
 
     Every key is remembered as if its message had been appended alone.
@@ -102,6 +108,10 @@ def append_keyed(tx: Transaction, operation: AppendKeyed) -> AppendedKeyed | Ref
             if repeated is not None:
                 others[number] = repeated
     new = [number for number in range(operation.count) if number not in others]
+    if new and isinstance(operation, AppendEach) and any(operation.timing):
+        refusal = refusal_of_delays(tx, [_of_records(operation, [records[number] for number in new])], topic)
+        if refusal is not None:
+            return AppendedKeyed(None, others | dict.fromkeys(new, refusal))
     room = make_room(tx, topic, len(new))
     appended = None
     if room:
@@ -117,7 +127,7 @@ def append_keyed(tx: Transaction, operation: AppendKeyed) -> AppendedKeyed | Ref
 
 
 def _store_records(
-    tx: Transaction, topic: TopicState, operation: AppendKeyed, records: dict[int, bytes]
+    tx: Transaction, topic: TopicState, operation: AppendKeyed | AppendEach, records: dict[int, bytes]
 ) -> tuple[Appended | None, dict[int, Refused]]:
     """Stores the records in one batch or, if the topic is too full for all, those that fit, one by one.
 
@@ -133,15 +143,13 @@ def _store_records(
         part = _of_records(operation, [records[number] for number in group])
         refusal = refusal_of_full(topic, [part], tx.log_time_ms) if is_limited else None
         if refusal is None:
-            places.append(store(tx, topic, part))
+            places.append(delay(tx, topic, part) if due_ms_of(tx, part) else store(tx, topic, part))
         else:
             refused |= dict.fromkeys(group, refusal)
     if not places:
         return None, refused
     # They follow each other without a gap.
-    whole = BatchPosition(
-        places[0].partition, places[0].level, places[0].base_offset, sum(place.count for place in places)
-    )
+    whole = replace(places[0], count=sum(place.count for place in places))
     return _appended(tx, topic, whole, first_id), refused
 
 
@@ -225,40 +233,37 @@ def store(
     return BatchPosition(partition.number, part.level, base, count)
 
 
-def _refusal_of_keys(operation: AppendKeyed) -> Refused | None:
-    places, sizes = operation.places, operation.sizes
-    if operation.count > KEYED_COUNT_MAX:
+def _refusal_of_keys(operation: AppendKeyed | AppendEach) -> Refused | None:
+    count, sizes = operation.count, operation.sizes
+    if count > KEYED_COUNT_MAX:
         return Refused("bad_request", f"an append with keys has at most {KEYED_COUNT_MAX} messages")
-    if len(places) != operation.count or places != sorted(set(places)) or places[0] < 0:
-        return Refused("bad_request", f"{operation.count} messages need ascending indexes in their batch")
-    if len(sizes) != operation.count or min(sizes) < RECORD_BYTES_MIN or sum(sizes) != len(operation.records):
-        return Refused("bad_request", f"{len(operation.records)} bytes are not {operation.count} records")
+    if len(sizes) != count or min(sizes) < RECORD_BYTES_MIN or sum(sizes) != len(operation.records):
+        return Refused("bad_request", f"{len(operation.records)} bytes are not {count} records")
+    if isinstance(operation, AppendEach):
+        names, digests = operation.keys, operation.digests
+        if not count == len(names) == len(set(names)) == list(map(len, digests)).count(DIGEST_BYTES) == len(digests):
+            return Refused("bad_request", f"{count} messages need distinct keys and digests of {DIGEST_BYTES} bytes")
+        return refusal_of_name(DedupeId(min(names, key=len))) or refusal_of_name(DedupeId(max(names, key=len)))
+    places = operation.places
+    if len(places) != count or places != sorted(set(places)) or places[0] < 0:
+        return Refused("bad_request", f"{count} messages need ascending indexes in their batch")
     return refusal_of_name(DedupeId(key_in_batch(operation.key, places[-1])))
 
 
-def _messages_of(operation: AppendKeyed) -> tuple[list[DedupeId], list[bytes]]:
-    """What makes each message happen once, and its record."""
-    ids: list[DedupeId] = []
-    records: list[bytes] = []
-    start = 0
-    for place, size in zip(operation.places, operation.sizes, strict=True):
-        record = operation.records[start : start + size]
-        start += size
-        ids.append(DedupeId(key_in_batch(operation.key, place), digest=digest_of((operation.level, record))))
-        records.append(record)
-    return ids, records
+def _messages_of(operation: AppendKeyed | AppendEach) -> tuple[list[DedupeId], list[bytes]]:
+    """Returns the deduplication id and the record of each message."""
+    records = [operation.records[start:end] for start, end in pairwise(accumulate(operation.sizes, initial=0))]
+    if isinstance(operation, AppendEach):
+        names, digests = operation.keys, operation.digests
+    else:
+        names = [key_in_batch(operation.key, place) for place in operation.places]
+        digests = [digest_of((operation.level, record)) for record in records]
+    return [DedupeId(name, 0, digest) for name, digest in zip(names, digests, strict=True)], records
 
 
-def _of_records(operation: AppendKeyed, records: list[bytes]) -> Append:
-    return Append(
-        not_after_ms=operation.not_after_ms,
-        topic=operation.topic,
-        partition=operation.partition,
-        level=operation.level,
-        count=len(records),
-        records=b"".join(records),
-        may_create=operation.may_create,
-    )
+def _of_records(operation: AppendKeyed | AppendEach, records: list[bytes]) -> Part:
+    timing = operation.timing if isinstance(operation, AppendEach) else ()
+    return Part(operation.partition, operation.level, len(records), b"".join(records), *timing)
 
 
 def _has_size_limit(topic: TopicState) -> bool:

@@ -133,11 +133,11 @@ def remember_each(tx: Transaction, ids: Sequence[DedupeId], topic: TopicState, a
             digest=dedupe_id.digest,
             partition=appended.partition,
             level=appended.level,
-            base_offset=appended.base_offset + place,
+            base_offset=appended.base_offset if appended.due_ms else appended.base_offset + place,
             count=1,
             first_id=appended.first_id + place,
             places=b"",
-            due_ms=0,
+            due_ms=appended.due_ms,
             until_ms=until_ms,
         )
         _keep(tx, topic.number, generation, dedupe_id, row)

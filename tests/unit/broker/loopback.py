@@ -26,6 +26,7 @@ from falconq_cluster.machine.commands.codec import (
 from falconq_cluster.machine.commands.deliver import Pull
 from falconq_cluster.machine.format.records import iter_records, pack_record
 from falconq_cluster.machine.machine import NO_OP, Applied, Machine
+from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.raft.frames import Frame, decode_frame, encode_frame
 from falconq_cluster.raft.leadership.read_index import Told
 from falconq_cluster.raft.progress import EntryProgress
@@ -307,6 +308,10 @@ class Loopback:
         command = encode_command(Command("", 0, 0, [RaiseVersion(version)]))
         self.tail.append((self.term, encode_entry(command, START_MS, START_MS)))
         self.settle()
+
+    def raise_to_latest(self) -> None:
+        for version in range(self.lead.machine.cluster.version + 1, LATEST_VERSION + 1):
+            self.raise_version(version)
 
     def advance(self, ms: int, *, grain_ms: int = 10) -> None:
         """Let time pass, and happen what happens."""

@@ -8,13 +8,13 @@ from typing import Any, TypeVar
 
 import pytest
 
-from falconq_cluster.broker.api.messages import PackedMessages, Published, PublishRequest
+from falconq_cluster.broker.api.publish import Published
 from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.settings import TopicConfig
 from falconq_cluster.machine.state.state import new_topic
+from tests.publishing import SentMessage, batch_of
 from tests.unit.broker.loopback import Loopback
 from tests.unit.broker.manual_clock import START_MS
 
@@ -40,12 +40,26 @@ class Rig:
         async with asyncio.timeout(60):
             return await task
 
-    def request(self, message: str = '"a"', **kwargs: Any) -> PublishRequest:
-        fields: dict[str, Any] = {"topic": "t", "deadline_ms": self.cluster.clock.now_ms + 5_000} | kwargs
-        return PublishRequest(message=message.encode(), **fields)
+    @property
+    def deadline_ms(self) -> int:
+        return self.cluster.clock.now_ms + 5_000
+
+    def request(self, message: str = '"a"', **kwargs: Any) -> SentMessage:
+        return SentMessage(message=message.encode(), **{"topic": "t"} | kwargs)
+
+    async def send(self, message: SentMessage, node: str = "n1") -> Published:
+        """Publishes one message without moving the cluster."""
+        (result,) = await self.send_all([message], node)
+        if isinstance(result, FalconQError):
+            raise result
+        return result
+
+    async def send_all(self, messages: Sequence[SentMessage], node: str = "n1", **kwargs: Any) -> list[Any]:
+        """Publishes a batch without moving the cluster, and returns the outcome of each message."""
+        return (await self.services[node].publish(batch_of(messages, **kwargs), deadline_ms=self.deadline_ms)).each()
 
     async def publish(self, message: str = '"a"', node: str = "n1", **kwargs: Any) -> Published:
-        return await self.run(self.services[node].publish(self.request(message, **kwargs)))
+        return await self.run(self.send(self.request(message, **kwargs), node))
 
     async def refused(self, work: Coroutine[Any, Any, object], *, advance_ms: int = 0) -> str:
         with pytest.raises(FalconQError) as caught:
@@ -57,8 +71,3 @@ class Rig:
         for node in self.cluster.nodes.values():
             topic = new_topic(name, 1 + len(node.machine.state.topics), START_MS, config, node.machine.state.held_count)
             node.machine.state.topics[name] = topic
-
-
-def packed(messages: Sequence[PublishRequest]) -> PackedMessages:
-    records = [pack_record(each.message, each.partition_key) for each in messages]
-    return PackedMessages(records, [each.priority for each in messages], [each.partition_key for each in messages])

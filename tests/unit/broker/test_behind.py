@@ -8,7 +8,6 @@ import pytest
 
 from falconq_cluster.broker.delivery.dispatcher import Dispatcher
 from falconq_cluster.broker.limits import BrokerLimits
-from falconq_cluster.broker.proposals.futures import AwaitedProposals
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.settings import TopicConfig
 from tests.unit.broker.loopback import settled
@@ -30,29 +29,28 @@ def test_a_pull_is_refused_for_good_only_if_a_leader_confirms_the_state(leader: 
 
 @CASES
 async def test_a_publish_is_refused_for_good_only_if_a_leader_confirms_the_state(leader: str | None, code: str) -> None:
-    cluster = settled("n1", "n2", leader="n1", limits=LIMITS)
-    cluster.elect(leader)
-    proposals = AwaitedProposals(cluster["n2"].proposals, asyncio.get_running_loop())
-    composing = asyncio.create_task(proposals.composed("t", lambda config: config))
-    await asyncio.sleep(0)
-    cluster.advance(LIMITS.fresh_wait_ms + 100)
+    rig = Rig("n1", "n2", limits=LIMITS)
+    rig.cluster.elect(leader)
     with pytest.raises(FalconQError, match="there is no topic") as raised:
-        await composing
+        await rig.run(rig.send(rig.request(), "n2"), advance_ms=LIMITS.fresh_wait_ms + 100)
     assert raised.value.code.code == code
 
 
 async def test_a_batch_is_refused_as_a_whole_after_one_wait() -> None:
     rig = Rig("n1", "n2", limits=LIMITS)
     rig.cluster.elect(None)
-    batch = rig.services["n2"].propose_all([rig.request()] * 3)
+    batch = rig.send_all([rig.request()] * 3, "n2")
     assert await rig.refused(asyncio.wait_for(batch, 5), advance_ms=LIMITS.fresh_wait_ms + 100) == "not_ready"
 
 
 async def test_a_topic_that_arrives_during_the_wait_counts() -> None:
     rig = Rig("n1", "n2", limits=LIMITS)
     rig.cluster.elect(None)
-    composing = asyncio.create_task(rig.services["n2"].composed("t", lambda config: config.partitions))
+    publishing = asyncio.create_task(rig.send(rig.request(partition=2), "n2"))
     await asyncio.sleep(0)
+    rig.cluster.settle()
     rig.add_topic("t", TopicConfig(3))
     rig.cluster.advance(LIMITS.fresh_wait_ms + 100)
-    assert await composing == (3, TopicConfig(3))
+    rig.cluster.elect("n1")
+    rig.cluster.settle()
+    assert (await publishing).partition == 2

@@ -1,4 +1,4 @@
-"""Batches and large pulls: what is proposed at once, what is refused whole, what becomes of each message."""
+"""Large pulls: how much is proposed and read at once."""
 
 from __future__ import annotations
 
@@ -7,112 +7,17 @@ from unittest.mock import patch
 
 import pytest
 
-from falconq_cluster.broker import batches as service_batches
-from falconq_cluster.broker.api.messages import ActionKind, LeaseAction, Message, Published, PullRequest, SettleRequest
+from falconq_cluster.broker.api.messages import ActionKind, LeaseAction, Message, PullRequest, SettleRequest
 from falconq_cluster.broker.delivery import dispatcher as pulls
 from falconq_cluster.broker.limits import BrokerLimits
-from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.format.records import skip_records
 from falconq_cluster.machine.views import reading
 from tests.unit.broker import test_pulls
-from tests.unit.broker.loopback import append, stored
+from tests.unit.broker.loopback import append
 from tests.unit.broker.service_rig import Rig
 from tests.unit.broker.test_leases import Worker
 
 MESSAGES = [f'"{number}"' for number in range(30)]
-
-
-async def proposed(rig: Rig, *messages: str) -> list[Published | FalconQError]:
-    async def whole() -> list[Published | FalconQError]:
-        return await (await rig.services["n1"].propose_all([rig.request(message) for message in messages])).results()
-
-    return await rig.run(whole())
-
-
-async def test_each_message_of_a_batch_has_its_own_outcome_in_the_order_of_the_batch():
-    rig = Rig("n1")
-    requests = [rig.request('"a"'), rig.request('"b"', priority="none such"), rig.request('"c"')]
-    batch = await rig.services["n1"].propose_all(requests)
-    first, second, third = await rig.run(batch.results())
-    assert isinstance(first, Published)
-    assert isinstance(third, Published)
-    assert (first.offset, third.offset) == (0, 1)
-    assert isinstance(second, FalconQError)
-    assert second.code.code == "unknown_priority"
-
-
-async def test_a_batch_goes_to_a_topic_that_another_node_has_just_made():
-    rig = Rig("n1", "n2")
-    batch = asyncio.ensure_future(rig.services["n2"].propose_all([rig.request('"a"', priority="urgent")]))
-    await asyncio.sleep(0)
-    (refused,) = await rig.run((await rig.run(asyncio.wait_for(batch, 60))).results())
-    assert isinstance(refused, FalconQError)
-
-
-async def test_of_a_large_batch_a_bounded_number_is_on_the_way_and_all_are_appended_in_their_order(
-    monkeypatch: pytest.MonkeyPatch,
-):
-    monkeypatch.setattr(service_batches, "ON_THE_WAY_MAX", 100)
-    rig = Rig("n1")
-    outbox = rig.cluster["n1"].proposals.outbox
-    messages = [f'"{number}"' for number in range(420)]
-    work = asyncio.ensure_future(proposed(rig, *messages))
-    most = 0
-    while not work.done():
-        await asyncio.sleep(0)
-        most = max(most, outbox.waiting_count)
-        rig.cluster.settle()
-    assert [result.offset for result in await work if isinstance(result, Published)] == list(range(420))
-    assert most <= 100
-    assert stored(rig.cluster["n1"]) == messages
-
-
-async def test_a_batch_for_which_there_is_no_room_is_refused_whole_and_one_alone_is_always_taken():
-    rig = Rig("n1", limits=BrokerLimits(waiting_operations_max=10))
-    outbox = rig.cluster["n1"].proposals.outbox
-    waiting = await rig.services["n1"].propose_all([rig.request(message) for message in MESSAGES])
-    assert outbox.waiting_count == len(MESSAGES)
-    with pytest.raises(FalconQError) as caught:
-        await rig.services["n1"].propose_all([rig.request('"late"')])
-    assert caught.value.code.code == "overloaded"
-    with pytest.raises(FalconQError):
-        rig.services["n1"].check_room(0)
-    assert outbox.waiting_count == len(MESSAGES)
-    assert all(isinstance(result, Published) for result in await rig.run(waiting.results()))
-    assert stored(rig.cluster["n1"]) == MESSAGES
-    assert len(await proposed(rig, '"later"')) == 1
-
-
-async def test_room_that_was_promised_is_kept_from_others_and_given_back_when_it_is_not_used():
-    rig = Rig("n1", limits=BrokerLimits(waiting_operations_max=60))
-    outbox = rig.cluster["n1"].proposals.outbox
-    requests = [rig.request('"a"') for _ in range(55)]
-    first = asyncio.get_running_loop().create_task(rig.services["n1"].propose_all(requests))
-    await asyncio.sleep(0)
-    assert 0 < outbox.waiting_count < 55
-    outbox.check_room(5, 0)
-    with pytest.raises(FalconQError):
-        outbox.check_room(6, 0)
-    await asyncio.sleep(0)
-    first.cancel()
-    await asyncio.wait([first])
-    await rig.run(asyncio.sleep(0))
-    broken = [rig.request('"b"', partition=99) for _ in range(60)]
-    batch = await rig.services["n1"].propose_all(broken)
-    assert {type(result) for result in await batch.results()} == {FalconQError}
-    outbox.check_room(60, 0)
-
-
-async def test_a_client_that_goes_cancels_what_was_not_sent_of_its_batch():
-    rig = Rig("n1")
-    batch = await rig.services["n1"].propose_all([rig.request(message) for message in MESSAGES])
-    waiting = asyncio.ensure_future(batch.results())
-    await asyncio.sleep(0)
-    waiting.cancel()
-    await asyncio.wait([waiting])
-    assert rig.cluster["n1"].proposals.outbox.waiting_count == 0
-    rig.cluster.settle()
-    assert stored(rig.cluster["n1"]) == []
 
 
 class Heavy(test_pulls.Rig):
@@ -243,7 +148,7 @@ def test_a_large_pull_that_can_not_be_proposed_leaves_its_messages_to_the_polls_
 async def test_messages_that_come_back_in_any_order_are_read_in_one_go(monkeypatch: pytest.MonkeyPatch):
     rig = Rig("n1")
     service = rig.services["n1"]
-    await rig.run((await service.propose_all([rig.request(message) for message in MESSAGES])).results())
+    await rig.run(rig.send_all([rig.request(message) for message in MESSAGES]))
 
     async def pulled() -> list[Message]:
         deadline_ms = rig.cluster.clock.now_ms + 5_000
@@ -271,9 +176,8 @@ async def test_messages_that_come_back_in_any_order_are_read_in_one_go(monkeypat
 
 async def test_the_pulls_of_one_entry_share_a_scan_and_those_of_the_next_have_another():
     rig = Rig("n1")
-    await proposed(rig, *MESSAGES)
-    like = rig.request("0")
-    request = PullRequest(topic=like.topic, consumer="c", deadline_ms=like.deadline_ms)
+    await rig.run(rig.send_all([rig.request(message) for message in MESSAGES]))
+    request = PullRequest(topic="t", consumer="c", deadline_ms=rig.deadline_ms)
 
     async def five() -> list[str]:
         taken = await asyncio.gather(*(rig.services["n1"].pull(request) for _ in range(5)))

@@ -10,7 +10,8 @@ from typing import Any, TypeVar
 import pytest
 
 from falconq_cluster.broker.api.message import ChangeRequest, ExplainedMessage, ExplainRequest, MessageId
-from falconq_cluster.broker.api.messages import Published, PullRequest, TopicRequest
+from falconq_cluster.broker.api.messages import PullRequest, TopicRequest
+from falconq_cluster.broker.api.publish import Published
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.settings import TopicConfig, TopicSettings
@@ -151,8 +152,9 @@ async def test_what_a_node_does_not_have_yet_it_makes_sure_of_first():
     published = await rig.publish(delay_ms=1_000)
     cluster = rig.cluster
     behind = cluster["n2"].proposals.raft.applied_index
-    late = asyncio.ensure_future(rig.services["n1"].publish(rig.request(delay_ms=1_000)))
+    late = asyncio.ensure_future(rig.send(rig.request(delay_ms=1_000)))
     await asyncio.sleep(0)
+    cluster.clock.run_due()
     assert cluster.lead.step()
     cluster.commit()
     cluster["n1"].apply()

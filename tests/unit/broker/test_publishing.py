@@ -9,11 +9,13 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from falconq_cluster.broker.api.messages import AtomicRequest, Producer, PublishRequest, PullRequest
+from falconq_cluster.broker.api.messages import PullRequest
+from falconq_cluster.broker.api.publish import Producer
 from falconq_cluster.broker.api.reading import PeekRequest
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.settings import TopicConfig
+from tests.publishing import SentMessage
 from tests.unit.broker.service_rig import Rig
 
 TRACE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
@@ -42,16 +44,14 @@ async def test_a_repeat_in_another_trace_is_the_same_message_and_keeps_the_first
         first = await rig.publish(traceparent=TRACE, **kind)
         for trace in (OTHER_TRACE, TRACE, None):
             assert await rig.publish(traceparent=trace, **kind) == replace(first, duplicate=True)
-        other = rig.services["n1"].publish(rig.request('"b"', traceparent=TRACE, **kind))
+        other = rig.send(rig.request('"b"', traceparent=TRACE, **kind))
         assert await rig.refused(other) == "key_reused"
     messages = (await rig.services["n1"].peek(PeekRequest(topic="t", batch=9))).messages
     assert [json.loads(message.headers or b"") for message in messages] == [{"traceparent": TRACE}] * 2
 
 
-def atomic(rig: Rig, *messages: PublishRequest, key: str | None = None) -> AtomicRequest:
-    return AtomicRequest(
-        topic="t", messages=messages, idempotency_key=key, deadline_ms=rig.cluster.clock.now_ms + 5_000
-    )
+def atomic(rig: Rig, *messages: SentMessage, key: str | None = None, node: str = "n1") -> Any:
+    return rig.send_all(messages, node, key=key, is_atomic=True)
 
 
 async def test_an_atomic_batch_is_one_operation_whose_messages_are_told_their_own_places():
@@ -60,7 +60,7 @@ async def test_an_atomic_batch_is_one_operation_whose_messages_are_told_their_ow
     before = len(rig.cluster.committed)
     places = [("high", 0), ("low", 1), ("high", 0), ("low", 0)]
     messages = [rig.request(f'"{n}"', priority=p, partition=q) for n, (p, q) in enumerate(places)]
-    answers = await rig.run(rig.services["n2"].publish_atomic(atomic(rig, *messages)))
+    answers = await rig.run(atomic(rig, *messages, node="n2"))
     assert len(rig.cluster.committed) - before == 1
     assert [(answer.priority, answer.partition) for answer in answers] == places
     assert [answer.offset for answer in answers] == [0, 0, 1, 2]
@@ -76,11 +76,11 @@ async def test_a_repeated_atomic_batch_gets_the_first_places_wherever_turns_woul
     rig = Rig("n1", "n2")
     rig.add_topic("t", TopicConfig(partitions=3))
     messages = [rig.request(f'"{n}"') for n in range(5)]
-    first = await rig.run(rig.services["n1"].publish_atomic(atomic(rig, *messages, key="k")))
+    first = await rig.run(atomic(rig, *messages, key="k"))
     traced = [replace(message, traceparent=TRACE) for message in messages]
-    again = await rig.run(rig.services["n2"].publish_atomic(atomic(rig, *traced, key="k")))
+    again = await rig.run(atomic(rig, *traced, key="k", node="n2"))
     assert again == [replace(answer, duplicate=True) for answer in first]
-    other = rig.services["n1"].publish_atomic(atomic(rig, *messages[:4], rig.request('"x"'), key="k"))
+    other = atomic(rig, *messages[:4], rig.request('"x"'), key="k")
     assert await rig.refused(other) == "key_reused"
     assert len(stored_in(rig, 3)) == 5
 
@@ -97,32 +97,31 @@ def stored_in(rig: Rig, partitions: int) -> list[bytes]:
 async def test_one_message_that_cant_be_appended_leaves_none_of_an_atomic_batch(last: dict[str, Any]):
     rig = Rig("n1")
     messages = [rig.request('"a"'), rig.request('"b"', **last)]
-    code = await rig.refused(rig.services["n1"].publish_atomic(atomic(rig, *messages, key="k")))
+    code = await rig.refused(atomic(rig, *messages, key="k"))
     assert code in ("unknown_priority", "unknown_partition", "offset_conflict")
     assert stored_in(rig, 1) == []
     # Its key is free.
-    assert not (await rig.run(rig.services["n1"].publish_atomic(atomic(rig, rig.request(), key="k"))))[0].duplicate
+    assert not (await rig.run(atomic(rig, rig.request(), key="k")))[0].duplicate
 
 
 async def test_an_atomic_batch_becomes_record_batches_like_merged_appends_and_no_more_than_fit_a_command():
     limits = BrokerLimits(merge_count_max=2, merge_bytes_max=100)
     rig = Rig("n1", limits=limits)
-    await rig.run(rig.services["n1"].publish_atomic(atomic(rig, *(rig.request(f'"{n}"') for n in range(5)))))
+    await rig.run(atomic(rig, *(rig.request(f'"{n}"') for n in range(5))))
     large = [rig.request('"' + "x" * 60 + '"') for _ in range(2)]
-    await rig.run(rig.services["n1"].publish_atomic(atomic(rig, *large)))
+    await rig.run(atomic(rig, *large))
     (level, _) = rig.cluster["n1"].machine.state.topics["t"].partitions[0].levels
     assert [batch.record_count for batch in level.tail] == [2, 2, 1, 1, 1]
     many = [rig.request('"a"') for _ in range(2 * MachineLimits().append_parts_max + 1)]
-    assert await rig.refused(rig.services["n1"].publish_atomic(atomic(rig, *many))) == "body_too_large"
+    assert await rig.refused(atomic(rig, *many)) == "body_too_large"
 
 
 async def test_a_publish_that_expects_another_last_offset_changes_nothing():
     rig = Rig("n1")
-    service = rig.services["n1"]
     first = await rig.publish(partition=0, expected_last_offset=-1, idempotency_key="k")
     assert first.offset == 0
     for expected in (-1, 1):
-        refused = service.publish(rig.request(partition=0, expected_last_offset=expected))
+        refused = rig.send(rig.request(partition=0, expected_last_offset=expected))
         assert await rig.refused(refused) == "offset_conflict"
     second = await rig.publish(partition=0, expected_last_offset=0, producer=Producer(id="p", sequence=1))
     assert second.offset == 1
@@ -176,7 +175,7 @@ async def test_many_that_are_due_at_once_come_in_by_more_than_one_command():
     rig = Rig("n1")
     count = MachineLimits().release_keys_max
     for _ in range(count // 100):
-        works = [rig.services["n1"].publish(rig.request(delay_ms=1_000)) for _ in range(100)]
+        works = [rig.send(rig.request(delay_ms=1_000)) for _ in range(100)]
         await rig.run(asyncio.wait_for(asyncio.gather(*works), 60))
     rig.cluster.advance(2_000)
     assert len(stored_in(rig, 1)) == 100
@@ -187,7 +186,7 @@ async def test_many_that_are_due_at_once_come_in_by_more_than_one_command():
 async def test_an_atomic_batch_may_have_delayed_messages():
     rig = Rig("n1")
     messages = [rig.request('"a"'), rig.request('"b"', delay_ms=100), rig.request('"c"')]
-    answers = await rig.run(rig.services["n1"].publish_atomic(atomic(rig, *messages)))
+    answers = await rig.run(atomic(rig, *messages))
     assert [(answer.offset, answer.due_ms is None) for answer in answers] == [(0, True), (None, False), (1, True)]
     rig.cluster.advance(200)
     assert stored_in(rig, 1) == [b'"a"', b'"c"', b'"b"']

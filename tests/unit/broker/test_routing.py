@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from falconq_cluster.broker.api.messages import AtomicRequest, Published
+from falconq_cluster.broker.api.publish import Published
 from falconq_cluster.broker.proposals.partitioner import partition_of_key
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import Append, AppendDeduped, Appended, AppendMany, DedupeId, Part
@@ -19,7 +19,7 @@ from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.operations.dedupe import digest_of
 from falconq_cluster.machine.settings import TopicSettings
 from tests.unit.broker.loopback import Ask, Loopback, Member, settled
-from tests.unit.broker.service_rig import Rig, packed
+from tests.unit.broker.service_rig import Rig
 
 KEYS = ("ash", "elm", "fir", "oak", "yew")
 
@@ -120,26 +120,16 @@ def test_the_machine_stores_no_message_that_was_routed_by_another_number() -> No
     assert not isinstance(placed.outcome.result, Refused)
 
 
-@pytest.mark.parametrize("kind", ["plain", "plain and atomic", "atomic"])
+@pytest.mark.parametrize("kind", ["plain", "keyed", "atomic"])
 async def test_a_batch_that_was_under_way_when_partitions_are_added_is_routed_again(kind: str) -> None:
     rig = Rig("n1", "n2")
     await rig.publish()
     rig.cluster["n1"].submit(with_partitions(7))
     rig.cluster["n1"].step()
-    deadline_ms = rig.cluster.clock.now_ms + 5_000
     keys = [KEYS[number % len(KEYS)] for number in range(20)]
     messages = [rig.request(str(number), partition_key=key) for number, key in enumerate(keys)]
-    service = rig.services["n2"]
-    if kind != "atomic":
-        results = await rig.run(
-            service.publish_plain(
-                "t", packed(messages), deadline_ms=deadline_ms, is_short=False, is_atomic=kind != "plain"
-            )
-        )
-    else:
-        request = AtomicRequest(topic="t", messages=messages, deadline_ms=deadline_ms)
-        results = await rig.run(service.publish_atomic(request))
-    assert results is not None
+    key = "k" if kind == "keyed" else None
+    results = await rig.run(rig.send_all(messages, "n2", key=key, is_atomic=kind == "atomic"))
     places = [(result.partition, result.offset) for result in results if isinstance(result, Published)]
     assert [partition for partition, _ in places] == [partition_of_key(key, 7) for key in keys]
     for key in KEYS:

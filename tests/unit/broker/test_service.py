@@ -7,7 +7,8 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from falconq_cluster.broker.api.messages import Producer, PullRequest, TopicRequest
+from falconq_cluster.broker.api.messages import PullRequest, TopicRequest
+from falconq_cluster.broker.api.publish import Producer
 from falconq_cluster.broker.api.reading import PeekRequest
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.broker.proposals.partitioner import partition_of_key
@@ -31,7 +32,7 @@ async def test_a_publish_through_a_follower_says_where_the_message_is():
 async def test_many_publishes_at_one_moment_get_different_offsets_from_one_command():
     rig = Rig("n1")
     before = len(rig.cluster.committed)
-    works = [rig.services["n1"].publish(rig.request(f'"{n}"')) for n in range(100)]
+    works = [rig.send(rig.request(f'"{n}"')) for n in range(100)]
     answers = await rig.run(asyncio.wait_for(asyncio.gather(*works), 60))
     assert sorted(answer.offset or 0 for answer in answers) == list(range(100))
     assert len(rig.cluster.committed) - before == 1
@@ -61,7 +62,7 @@ async def test_a_key_outlives_a_change_of_leader():
 async def test_the_same_key_with_another_message_is_refused():
     rig = Rig("n1")
     await rig.publish(idempotency_key="k")
-    assert await rig.refused(rig.services["n1"].publish(rig.request('"b"', idempotency_key="k"))) == "key_reused"
+    assert await rig.refused(rig.send(rig.request('"b"', idempotency_key="k"))) == "key_reused"
 
 
 async def test_an_older_sequence_is_a_repeat_without_a_place_and_a_gap_is_refused():
@@ -70,7 +71,7 @@ async def test_an_older_sequence_is_a_repeat_without_a_place_and_a_gap_is_refuse
         assert not (await rig.publish(producer=Producer(id="p", sequence=sequence))).duplicate
     old = await rig.publish(producer=Producer(id="p", sequence=1))
     assert (old.duplicate, old.offset, old.partition, old.id) == (True, None, None, None)
-    gap = rig.services["n1"].publish(rig.request(producer=Producer(id="p", sequence=4)))
+    gap = rig.send(rig.request(producer=Producer(id="p", sequence=4)))
     assert await rig.refused(gap) == "sequence_gap"
 
 
@@ -102,7 +103,7 @@ async def test_a_topic_that_was_made_elsewhere_a_moment_ago_is_known_to_a_publis
 
 async def test_publishing_makes_no_topic_when_that_is_off():
     rig = Rig("n1", limits=BrokerLimits(auto_create=False))
-    assert await rig.refused(rig.services["n1"].publish(rig.request())) == "topic_not_found"
+    assert await rig.refused(rig.send(rig.request())) == "topic_not_found"
     assert rig.services["n1"].topics() == []
 
 
@@ -114,7 +115,7 @@ async def test_a_key_picks_its_partition_and_messages_without_one_take_turns():
     for key in ("a", "b", "ü", ""):
         assert (await rig.publish(partition_key=key)).partition == partition_of_key(key, 4)
     assert (await rig.publish(partition_key="a", partition=3)).partition == 3
-    assert await rig.refused(rig.services["n1"].publish(rig.request(partition=4))) == "unknown_partition"
+    assert await rig.refused(rig.send(rig.request(partition=4))) == "unknown_partition"
 
 
 async def test_a_topic_is_set_shown_listed_and_deleted():
@@ -151,7 +152,7 @@ async def test_a_topic_is_set_shown_listed_and_deleted():
 
 async def test_a_key_that_is_too_long_is_refused():
     rig = Rig("n1")
-    assert await rig.refused(rig.services["n1"].publish(rig.request(partition_key="k" * 70_000))) == "bad_request"
+    assert await rig.refused(rig.send(rig.request(partition_key="k" * 70_000))) == "bad_request"
 
 
 async def test_an_answer_over_several_partitions_has_no_single_place():
@@ -267,7 +268,7 @@ async def test_a_cancelled_publish_and_consume_break_nothing():
     consume = PullRequest(
         is_consume=True, topic="t", consumer="c", wait_ms=1_000, deadline_ms=rig.cluster.clock.now_ms + 5_000
     )
-    works = [service.publish(rig.request('"1"')), service.pull(consume), service.wait_index(10**9, 10_000)]
+    works = [rig.send(rig.request('"1"')), service.pull(consume), service.wait_index(10**9, 10_000)]
     tasks = [asyncio.ensure_future(work) for work in works]
     await asyncio.sleep(0)
     for task in tasks:

@@ -1,25 +1,21 @@
-"""A service that records what it is asked, and answers by its fields."""
+"""A service that records its requests. Publishes go through a real broker; other responses come from its fields."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
 
 from msgspec.structs import replace
 
 from falconq_cluster.broker.api.entry_times import EntryTimes
 from falconq_cluster.broker.api.messages import (
-    AtomicRequest,
     DeliveredSlice,
     Deliveries,
     FailedAction,
-    ForwardRequest,
     Message,
-    PackedMessages,
     PartitionInfo,
-    Published,
-    PublishRequest,
     PullRequest,
     Settled,
     SettleRequest,
@@ -28,14 +24,20 @@ from falconq_cluster.broker.api.messages import (
     TopicRequest,
     TopicsPullRequest,
 )
+from falconq_cluster.broker.api.publish import ForwardRequest, PublishBatch, PublishResult
 from falconq_cluster.broker.api.reading import PeekRequest, ReplayRequest
 from falconq_cluster.broker.api.response_budget import ResponseBudget
 from falconq_cluster.broker.api.shares import Share, ShareLimits
 from falconq_cluster.broker.api.streams import StreamEnd, StreamPart, StreamRequest
+from falconq_cluster.broker.broker import Broker
+from falconq_cluster.broker.quotas.usage import Account
 from falconq_cluster.errors import FalconQError
+from falconq_cluster.machine.commands.topics import SetTopic
 from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.settings import TopicConfig, with_settings
+from falconq_cluster.machine.settings import TopicConfig, TopicSettings, with_settings
 from falconq_cluster.machine.views.reading import RecordSlice
+from tests.publishing import SentMessage, messages_of
+from tests.unit.broker.loopback import Loopback, settled
 from tests.unit.gateway.message_service import RecordingMessages
 
 RAW_HOST = "h"
@@ -46,7 +48,7 @@ TOPIC = TopicInfo(
     topic="orders", config=TopicConfig(4, ("low", "high")), created_ms=TIME_MS, version=(12 << 20) + 1, index=12
 )
 Request = (
-    PublishRequest
+    SentMessage
     | PullRequest
     | StreamRequest
     | SettleRequest
@@ -65,16 +67,6 @@ def slice_of(message: Message, expires_ms: int = 0) -> DeliveredSlice:
     return DeliveredSlice(stored, message.priority, message.delivery_count, b"\xab" * 16, expires_ms)
 
 
-@dataclass
-class RecordedBatch:
-    """A batch whose outcomes are known."""
-
-    outcomes: list[Published | FalconQError]
-
-    async def results(self) -> list[Published | FalconQError]:
-        return self.outcomes
-
-
 class RecordingService(RecordingMessages):
     """Answers every request the same way and keeps what it was asked."""
 
@@ -83,7 +75,8 @@ class RecordingService(RecordingMessages):
         self.requests: list[Request] = []
         self.responses = ResponseBudget(256 << 20)
         self.entries: dict[int, EntryTimes] = {}
-        self.batches: list[AtomicRequest] = []
+        self.batches: list[PublishBatch] = []
+        """The atomic batches."""
         self.deleted: list[tuple[str, int]] = []
         self.waited_for: list[int] = []
         self.confirmed_count = 0
@@ -92,7 +85,6 @@ class RecordingService(RecordingMessages):
         self.hold: Callable[[], Awaitable[None]] | None = None
         self.cancelled_count = 0
         self.messages: list[Message] = [MESSAGE]
-        self.is_duplicate = False
         self.reason = "empty"
         self.is_lost = False
         self.has_more = False
@@ -101,10 +93,7 @@ class RecordingService(RecordingMessages):
         self.stream_parts: list[StreamPart] = []
         """After the first ones."""
         self.ended_streams = 0
-        self.is_place_forgotten = False
         self.asked_rooms: list[int] = []
-        self.is_full = False
-        self.is_full_when_proposed = False
         self.on_read: Callable[[], object] = lambda: None
         self.stored = 0
         """Bytes that each topic of a token holds, by its patterns."""
@@ -123,76 +112,66 @@ class RecordingService(RecordingMessages):
     def entry_times(self, index: int) -> EntryTimes | None:
         return self.entries.get(index)
 
-    async def publish(self, request: PublishRequest) -> Published:
-        await self._receive(request)
-        is_known = not self.is_place_forgotten
-        return Published(
-            topic=request.topic,
-            partition=(request.partition or 0) if is_known else None,
-            offset=4 if is_known else None,
-            priority="high" if is_known else None,
-            id="9.0" if is_known else None,
-            index=9,
-            timestamp_ms=TIME_MS if is_known else None,
-            duplicate=self.is_duplicate,
-        )
+    @cached_property
+    def cluster(self) -> Loopback:
+        """A cluster of one node, which moves only when a publish is released."""
+        cluster = settled("n1", leader="n1")
+        cluster.raise_to_latest()
+        return cluster
+
+    @cached_property
+    def broker(self) -> Broker:
+        return Broker(self.cluster.lead.proposals, asyncio.get_running_loop())
+
+    @property
+    def next_index(self) -> int:
+        """The log index that the next publish gets."""
+        return len(self.cluster.committed) + 1
+
+    def add_topic(self, name: str, **settings: Any) -> None:
+        self.cluster.lead.submit(SetTopic(0, name, 0, is_change=False, given=TopicSettings(**settings)))
+        self.cluster.settle()
+
+    async def publish(self, batch: PublishBatch, *, account: Account | None, deadline_ms: int) -> PublishResult:
+        results: list[PublishResult | FalconQError] = []
+        await self.begin_publish(batch, account=account, deadline_ms=deadline_ms, done=results.append)
+        if isinstance(results[0], FalconQError):
+            raise results[0]
+        return results[0]
 
     def begin_publish(
         self,
-        topic: str,
-        message: bytes,
-        priority: str | int | None,
-        partition_key: str | None,
+        batch: PublishBatch,
         *,
+        account: Account | None,
         deadline_ms: int,
-        done: Callable[[Published | FalconQError], None],
+        done: Callable[[PublishResult | FalconQError], None],
     ) -> asyncio.Task[None]:
+        """Admits the batch at once. `hold` and `error` then act before the cluster applies it."""
         if self.error is not None and not isinstance(self.error, FalconQError):
             raise self.error
-        request = PublishRequest(
-            topic=topic, message=message, priority=priority, partition_key=partition_key, deadline_ms=deadline_ms
-        )
+        results: list[PublishResult | FalconQError] = []
+        deadline_ms = self.cluster.clock.now_ms + 10_000  # The gateway has another clock.
+        pending = self.broker.begin_publish(batch, account=account, deadline_ms=deadline_ms, done=results.append)
+        if batch.is_atomic:
+            self.batches.append(batch)
 
-        async def publish() -> None:
+        async def finish() -> None:
             try:
-                done(await self.publish(request))
+                for message in messages_of(batch):
+                    await self._receive(message)
+                self.cluster.settle()
+                done(results[0])
             except FalconQError as error:
                 done(error)
+            finally:
+                pending.cancel()
 
-        return asyncio.get_running_loop().create_task(publish())
+        return asyncio.get_running_loop().create_task(finish())
 
-    def check_room(self, size: int) -> None:
+    def check_room(self, size: int, account: Account | None) -> None:
         self.asked_rooms.append(size)
-        if self.is_full:
-            raise FalconQError("overloaded", "there is no room")
-
-    async def publish_plain(
-        self,
-        topic: str,
-        messages: PackedMessages,
-        *,
-        deadline_ms: int,
-        is_short: bool,
-        key: str | None = None,
-        is_atomic: bool = False,
-        may_decline: bool = True,
-    ) -> None:
-        """Every batch is published message by message."""
-
-    async def propose_all(self, requests: Sequence[PublishRequest]) -> RecordedBatch:
-        if self.is_full_when_proposed:
-            raise FalconQError("overloaded", "there is no room")
-        results: list[Published | FalconQError] = []
-        for request in requests:
-            try:
-                results.append(await self.publish(request))
-            except FalconQError as error:
-                results.append(error)
-        return RecordedBatch(results)
-
-    async def publish_atomic(self, request: AtomicRequest) -> Sequence[Published]:
-        self.batches.append(request)
-        return [await self.publish(message) for message in request.messages]
+        self.broker.check_room(size, account)
 
     def _slices(self, expires_ms: int = 0) -> list[DeliveredSlice]:
         return [slice_of(message, expires_ms) for message in self.messages]
@@ -229,8 +208,8 @@ class RecordingService(RecordingMessages):
         finally:
             self.ended_streams += 1
 
-    async def forward(self, request: ForwardRequest) -> Sequence[Published]:
-        return await self.publish_atomic(request.results)
+    async def forward(self, request: ForwardRequest, *, account: Account | None, deadline_ms: int) -> PublishResult:
+        return await self.publish(request.results, account=account, deadline_ms=deadline_ms)
 
     async def settle(self, request: SettleRequest) -> Settled:
         await self._receive(request)

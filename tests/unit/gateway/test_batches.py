@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from falconq_cluster.broker.api.messages import PublishRequest
-from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.routes.basic import publish_request
-from falconq_cluster.gateway.routes.publishing import batches
+from falconq_cluster.gateway.parsing.batch import BYTES_PER_ITERATION
+from falconq_cluster.gateway.parsing.publish import read_message
+from falconq_cluster.gateway.routes import publish_batch
+from tests.publishing import SentMessage
 from tests.unit.gateway.rig import Rig, running_gateway
 
 PATH = "/v1/topics/t/messages:batch"
@@ -24,8 +24,8 @@ async def post(rig: Rig, body: bytes, headers: dict[str, str] = JSON) -> tuple[i
         return response.status, await response.json()
 
 
-def published(rig: Rig) -> list[PublishRequest]:
-    return [request for request in rig.service.requests if isinstance(request, PublishRequest)]
+def published(rig: Rig) -> list[SentMessage]:
+    return [request for request in rig.service.requests if isinstance(request, SentMessage)]
 
 
 @pytest.mark.parametrize(
@@ -39,7 +39,7 @@ def published(rig: Rig) -> list[PublishRequest]:
 async def test_an_array_and_lines_are_the_same_messages_in_their_order(body: bytes, headers: dict[str, str]):
     async with running_gateway() as rig:
         status, answer = await post(rig, body, headers)
-        assert (status, [result["offset"] for result in answer["results"]]) == (200, [4, 4])
+        assert (status, [result["offset"] for result in answer["results"]]) == (200, [0, 1])
         assert [(r.message, r.priority) for r in published(rig)] == [(b"1", None), (b'{"a":  2}', "high")]
 
 
@@ -55,9 +55,9 @@ async def test_each_message_is_judged_for_itself():
 
 async def test_what_the_broker_refuses_is_a_result_and_no_error_of_the_request():
     async with running_gateway() as rig:
-        rig.service.error = FalconQError("no_leader", "there is none")
+        rig.service.cluster.disks_low = ["n1"]
         status, answer = await post(rig, b'[{"message": 1}, {"message": 2}]')
-        assert (status, [result["code"] for result in answer["results"]]) == (200, ["no_leader", "no_leader"])
+        assert (status, [result["code"] for result in answer["results"]]) == (200, ["disk_low", "disk_low"])
         assert all(result["retryable"] for result in answer["results"])
 
 
@@ -111,16 +111,12 @@ async def post_atomic(rig: Rig, body: bytes, headers: dict[str, str] = JSON) -> 
 
 async def test_an_atomic_batch_is_one_request_with_one_key():
     async with running_gateway() as rig:
-        body = b'[{"message": 1}, {"message": 2, "partitionID": 1, "expectedLastOffset": -1}]'
+        body = b'[{"message": 1}, {"message": 2, "partitionID": 0, "expectedLastOffset": -1}]'
         status, _, answer = await post_atomic(rig, body, JSON | {"Idempotency-Key": "k"})
-        assert (status, [result["offset"] for result in answer["results"]]) == (200, [4, 4])
+        assert (status, [result["offset"] for result in answer["results"]]) == (200, [0, 1])
         (batch,) = rig.service.batches
-        assert (batch.idempotency_key, [message.idempotency_key for message in batch.messages]) == (
-            "k all",
-            [None, None],
-        )
-        assert [message.expected_last_offset for message in batch.messages] == [None, -1]
-        rig.service.is_duplicate = True
+        assert batch.idempotency_key == "k all"
+        assert [message.expected_last_offset for message in published(rig)] == [None, -1]
         _, headers, _ = await post_atomic(rig, body, JSON | {"Idempotency-Key": "k"})
         assert headers["Idempotency-Replayed"] == "true"
 
@@ -165,13 +161,13 @@ async def test_large_messages_are_judged_in_several_turns_of_the_loop(monkeypatc
         turns += 1
         asyncio.get_running_loop().call_soon(count)
 
-    def judge(*args: Any, **named: Any) -> PublishRequest:
+    def judge(*args: Any, **named: Any) -> None:
         judged_in.append(turns)
-        return publish_request(*args, **named)
+        read_message(*args, **named)
 
-    monkeypatch.setattr(batches, "publish_request", judge)
+    monkeypatch.setattr(publish_batch, "read_message", judge)
     async with running_gateway(batch_bytes_max=1 << 20) as rig:
         asyncio.get_running_loop().call_soon(count)
-        body = json.dumps([{"message": "x" * batches.BYTES_PER_ITERATION}] * 4).encode()
+        body = json.dumps([{"message": "x" * BYTES_PER_ITERATION, "priority": None}] * 4).encode()
         status, _ = await post(rig, body)
     assert (status, len(set(judged_in))) == (200, 4)

@@ -11,7 +11,7 @@ import pytest
 from cloudevents.core.bindings import http
 from cloudevents.core.v1.event import CloudEvent
 
-from falconq_cluster.broker.api.messages import PublishRequest
+from tests.publishing import SentMessage
 from tests.unit.gateway.rig import Rig, running_gateway
 
 PATH = "/v1/topics/t/messages"
@@ -26,8 +26,8 @@ async def post(rig: Rig, body: bytes, headers: dict[str, str], path: str = PATH)
         return response.status, await response.json()
 
 
-def requests_of(rig: Rig) -> list[PublishRequest]:
-    return [request for request in rig.service.requests if isinstance(request, PublishRequest)]
+def requests_of(rig: Rig) -> list[SentMessage]:
+    return [request for request in rig.service.requests if isinstance(request, SentMessage)]
 
 
 @pytest.mark.parametrize(
@@ -54,8 +54,8 @@ async def test_an_event_of_the_sdk_is_the_same_message_in_binary_and_structured_
         data,
     )
     async with running_gateway() as rig:
-        for sent in (http.to_binary_event(event), http.to_structured_event(event)):
-            assert (await post(rig, sent.body, sent.headers))[0] == 201
+        for number, sent in enumerate((http.to_binary_event(event), http.to_structured_event(event))):
+            assert (await post(rig, sent.body, sent.headers, f"/v1/topics/t{number}/messages"))[0] == 201
         binary, structured = requests_of(rig)
     assert json.loads(binary.message) == json.loads(structured.message)
     assert binary.headers == structured.headers
@@ -75,10 +75,10 @@ async def test_an_event_of_the_sdk_is_the_same_message_in_binary_and_structured_
 async def test_an_event_without_a_type_is_the_same_message_in_each_mode_too(data: Any, message: Any):
     event = CloudEvent(dict(ATTRIBUTES), data)
     async with running_gateway() as rig:
-        for sent in (http.to_binary_event(event), http.to_structured_event(event)):
+        for sent, status in ((http.to_binary_event(event), 201), (http.to_structured_event(event), 200)):
             arguments: dict[str, Any] = {"data": sent.body, "headers": sent.headers}
             async with rig.session.post(rig.url + PATH, skip_auto_headers=["Content-Type"], **arguments) as response:
-                assert response.status == 201, await response.text()
+                assert response.status == status, await response.text()
         binary, structured = requests_of(rig)
     assert json.loads(binary.message) == json.loads(structured.message) == message
     assert binary.headers == structured.headers
@@ -110,7 +110,7 @@ async def test_an_event_may_have_no_data_and_attributes_of_each_type():
     event = ATTRIBUTES | {"n": -5, "b": True, "c": False, "none": None}
     async with running_gateway() as rig:
         assert (await post(rig, json.dumps(event).encode(), STRUCTURED))[0] == 201
-        assert (await post(rig, b"", HEADERS | {"Content-Type": "text/plain"}))[0] == 201
+        assert (await post(rig, b"", HEADERS | {"Content-Type": "text/plain", "ce-id": "other"}))[0] == 201
         structured, binary = requests_of(rig)
     assert (structured.message, binary.message) == (b"null", b"null")
     assert json.loads(structured.headers or b"") == HEADERS | {"ce-n": "-5", "ce-b": "true", "ce-c": "false"}
@@ -170,8 +170,8 @@ async def test_what_is_no_event_is_refused(body: bytes, headers: dict[str, str],
     [
         ("?atomic=true", {"Idempotency-Key": "k"}, [], "source and id are the key"),
         ("", {"Idempotency-Key": "k"}, [], "source and id are the key"),
-        ("?atomic=true", {}, [ATTRIBUTES], "message 1: it has source and id of message 0"),
-        ("?atomic=true", {}, [{"id": "x"}], "message 1: an event has the attribute"),
+        ("?atomic=true", {}, [ATTRIBUTES], "message 1: it has the source and id of message 0"),
+        ("?atomic=true", {}, [{"id": "x"}], "message 1: an event needs a value for the attribute"),
         ("", {"FalconQ-Ttl-Ms": "5"}, [], "FalconQ-Ttl-Ms"),
     ],
 )
@@ -195,9 +195,8 @@ async def test_an_atomic_batch_of_events_has_one_key_of_all_sources_and_ids_in_t
         [first, second | {"id": "3"}],
     ]
     async with running_gateway() as rig:
-        for events in batches:
-            status, answer = await post(rig, json.dumps(events).encode(), BATCH, f"{PATH}:batch?atomic=true")
-            assert (status, len(answer["results"])) == (200, len(events))
+        results = [await post(rig, json.dumps(each).encode(), BATCH, f"{PATH}:batch?atomic=true") for each in batches]
+        assert [status for status, _ in results] == [200, 422, 200, 200, 200]
         await post(rig, json.dumps(first).encode(), STRUCTURED)
         keys = [batch.idempotency_key for batch in rig.service.batches]
         single = requests_of(rig)[-1].idempotency_key
@@ -223,7 +222,9 @@ async def test_attributes_or_headers_say_when_an_event_may_be_given(
     binary = {f"ce-{name}": str(value) for name, value in attributes.items()}
     async with running_gateway() as rig:
         assert (await post(rig, json.dumps(ATTRIBUTES | attributes).encode(), STRUCTURED | headers))[0] == 201
-        assert (await post(rig, b"", HEADERS | binary | headers | {"Content-Type": "text/plain"}))[0] == 201
+        assert (await post(rig, b"", HEADERS | binary | headers | {"Content-Type": "text/plain", "ce-id": "other"}))[
+            0
+        ] == 201
         found = requests_of(rig)
     assert [(request.delay_ms, request.ttl_ms) for request in found] == [timing, timing]
 
@@ -252,3 +253,11 @@ async def test_times_of_an_event_that_are_no_numbers_or_differ_are_refused(
         status, answer = await post(rig, json.dumps(ATTRIBUTES | attributes).encode(), STRUCTURED | headers)
         assert (status, says in answer["detail"]) == (400, True), answer["detail"]
         assert rig.service.requests == []
+
+
+async def test_a_quoted_header_value_is_the_value_without_its_quotes():
+    async with running_gateway() as rig:
+        quoted = {"ce-specversion": '"1.0"', "ce-id": '"a b"', "ce-subject": r'"say \"%C3%A4\""'}
+        encoded = {"ce-id": "a%20b", "ce-subject": "say%20%22%C3%A4%22"}
+        assert [(await post(rig, b"", HEADERS | each))[0] for each in (quoted, encoded)] == [201, 200]
+        assert json.loads(requests_of(rig)[0].headers or b"")["ce-subject"] == 'say "ä"'

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from msgspec import Raw
 
 from falconq_cluster.broker.api.messages import Deliveries
+from falconq_cluster.broker.api.publish import PublishBatch
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import COMPACT
 from falconq_cluster.gateway.parsing.compact import read_compact
@@ -195,7 +196,8 @@ async def test_what_does_not_go_with_the_form_is_refused() -> None:
 def test_damaged_records_are_refused_or_could_have_been_published_as_json(damage: dict[int, int]) -> None:
     body = bytes(damage.get(place, byte) for place, byte in enumerate(MIXED))
     try:
-        messages = asyncio.run(read_compact(body, None, count_max=9, depth_max=8))
+        messages = PublishBatch("t")
+        asyncio.run(read_compact(messages, body, None, count_max=9, depth_max=8))
     except FalconQError:
         return
     assert b"".join(messages.records) == body

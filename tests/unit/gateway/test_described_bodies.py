@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from jsonschema_rs import Draft202012Validator
 
+from falconq_cluster.broker.api.publish import PublishBatch
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.parsing.cloudevents import EXAMPLE, STRUCTURED_SCHEMA, read_structured
 from falconq_cluster.gateway.parsing.publish import PublishBody, read_producer, read_publish
@@ -71,7 +72,7 @@ def test_a_field_of_a_publish_is_described_as_it_is_judged(rig: Rig, name: str) 
 )
 def test_the_document_allows_every_event_that_is_taken(name: str) -> None:
     def read(data: bytes, *, depth_max: int) -> None:
-        read_structured(data, "t", depth_max=depth_max, deadline_ms=0)
+        read_structured(PublishBatch("t"), data, depth_max)
 
     validator = Draft202012Validator(json.loads(json.dumps(STRUCTURED_SCHEMA)))
     values = [*VALUES, "2026-01-31T12:00:00Z", "AAE=", 2**31 - 1, 2**31, -(2**31)]

@@ -8,9 +8,11 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from falconq_cluster.broker.api.publish import PublishBatch
 from falconq_cluster.gateway.parsing.cloudevents import read_binary
 from falconq_cluster.gateway.parsing.raw import raw_message
 from falconq_cluster.gateway.rendering.formats import Form, form_of
+from tests.publishing import messages_of
 from tests.unit.gateway.recording_service import MESSAGE
 from tests.unit.gateway.rig import Rig
 
@@ -85,7 +87,9 @@ async def test_an_event_without_data_comes_back_raw_without_a_body(
 ) -> None:
     attributes = {"specversion": "1.0", "id": "1", "source": "/s", "type": "t"}
     attributes |= {} if content_type is None else {"datacontenttype": content_type}
-    event = read_binary(attributes, body, "orders", depth_max=8, deadline_ms=0)
+    batch = PublishBatch("orders")
+    read_binary(batch, attributes, body, 8)
+    (event,) = messages_of(batch)
     rig.service.messages = [replace(MESSAGE, message=event.message, headers=event.headers)]
     status, found, headers = await ask(rig, PULL, RAW)
     assert (status, found, headers["Content-Type"], headers["ce-id"]) == (200, body, content_type or RAW, "1")

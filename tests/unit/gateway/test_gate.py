@@ -123,31 +123,37 @@ async def post(rig: Rig, body: bytes) -> tuple[int, str, str]:
 
 async def test_a_batch_for_which_there_is_no_room_is_refused_whole_before_it_is_read() -> None:
     async with running_gateway() as rig:
-        rig.service.is_full = True
+        node = rig.service.cluster.lead
+        node.proposals.outbox.promise(node.limits.waiting_operations_max, 0)
         assert await post(rig, b"this is no batch") == (429, "overloaded", "1")
         assert rig.service.asked_rooms == [0]
-        rig.service.is_full = False
+        node.proposals.outbox.withdraw(1)
         assert (await post(rig, b'[{"message": 1}]'))[0] == 200
-        # The service takes no plain batch here, so that the batch goes the long way, too.
-        assert rig.service.asked_rooms == [0, 0, *2 * [len(b'[{"message": 1}]')]]
+        assert rig.service.asked_rooms == [0, 0, len(b'[{"message": 1}]')]
+        assert await post(rig, b'[{"message": 1}, {"message": 2, "priority": 1}]') == (429, "overloaded", "1")
 
 
-async def test_a_batch_for_which_there_is_no_room_any_more_is_refused_whole() -> None:
-    async with running_gateway() as rig:
-        rig.service.is_full_when_proposed = True
-        assert await post(rig, b'[{"message": 1}, {"message": 2}]') == (429, "overloaded", "1")
-        assert rig.service.requests == []
+async def test_a_batch_that_queues_too_long_is_refused_unread(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("falconq_cluster.gateway.routes.publish_batch.ADMITTED_BYTES", 20)
+    async with running_gateway(publish_wait_ms_max=20) as rig:
+        release = asyncio.Event()
+        rig.service.hold = release.wait
+        admitted = [asyncio.create_task(post(rig, b'[{"message": 1}]')) for _ in range(2)]
+        await until(lambda: len(rig.service.requests) == 2)
+        assert await post(rig, b"this is no batch") == (429, "overloaded", "1")
+        release.set()
+        assert [status for status, _, _ in await asyncio.gather(*admitted)] == [200] * 2
 
 
 async def test_batches_wait_for_those_on_their_way_and_single_publishes_do_not(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("falconq_cluster.gateway.routes.routes.IN_FLIGHT_MESSAGES", 3)
-    async with running_gateway() as rig:
+    monkeypatch.setattr("falconq_cluster.gateway.routes.publish_batch.IN_FLIGHT_UNITS", 1)
+    async with running_gateway(publish_wait_ms_max=0) as rig:
         release = asyncio.Event()
         rig.service.hold = release.wait  # type: ignore[assignment]
         batches = [asyncio.create_task(post(rig, b'[{"message": 1}, {"message": 2}]')) for _ in range(3)]
-        await until(lambda: len(rig.service.asked_rooms) == 9 and len(rig.service.requests) == 1)
+        await until(lambda: len(rig.service.asked_rooms) == 6 and len(rig.service.requests) == 1)
         single = asyncio.create_task(rig.session.post(f"{rig.url}/topic/t/publish", json={"message": 3}))
         await until(lambda: len(rig.service.requests) == 2)
         release.set()

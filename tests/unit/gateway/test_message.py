@@ -218,8 +218,10 @@ async def test_a_refusal_is_answered_with_its_code(rig: Rig, method: str, code: 
 
 async def test_a_publish_says_where_its_message_is_found(rig: Rig) -> None:
     path = "/v1/topics/orders/messages"
-    status, _, headers = await ask(rig, "POST", path, {"message": 1})
-    assert (status, headers["Location"]) == (201, ONE)
-    rig.service.is_place_forgotten = True
-    status, _, headers = await ask(rig, "POST", path, {"message": 1})
-    assert (status, "Location" in headers) == (201, False)
+    first, second = ({"message": 1, "producer": {"id": "p", "sequence": number}} for number in (1, 2))
+    index = rig.service.next_index
+    status, _, headers = await ask(rig, "POST", path, first)
+    assert (status, headers["Location"]) == (201, f"{path}/{index}.0")
+    await ask(rig, "POST", path, second)
+    status, _, headers = await ask(rig, "POST", path, first)
+    assert (status, "Location" in headers) == (200, False)

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from falconq_cluster.broker.api.messages import PublishRequest
 from falconq_cluster.gateway.parsing.fields import FORM
 from falconq_cluster.gateway.parsing.raw import raw_message
+from tests.publishing import SentMessage
 from tests.unit.gateway.rig import running_gateway
 
 PATH = "/v1/topics/t/messages"
@@ -21,15 +21,15 @@ JSON = {"Content-Type": "application/json"}
 async def test_a_json_body_asks_for_the_same_as_the_seed_route_and_is_answered_with_201():
     body = b'{"message":[1,  2],"priority":1,"partitionKey":"k","headers":{"a":"b"}}'
     async with running_gateway() as rig:
-        for path, status in (("/topic/t/publish", 200), (PATH, 201)):
+        for path, status in (("/topic/u/publish", 200), (PATH, 201)):
             sent = {"Content-Type": "application/json", "Idempotency-Key": "i"}
             async with rig.session.post(rig.url + path, data=body, headers=sent) as response:
                 assert response.status == status
-                assert (await response.json())["offset"] == 4
+                assert (await response.json())["offset"] == 0
         seed, resource = rig.service.requests
-        assert isinstance(seed, PublishRequest)
-        assert isinstance(resource, PublishRequest)
-        same = ("topic", "message", "priority", "partition_key", "partition", "headers", "idempotency_key", "producer")
+        assert isinstance(seed, SentMessage)
+        assert isinstance(resource, SentMessage)
+        same = ("message", "priority", "partition_key", "partition", "headers", "idempotency_key", "producer")
         assert [getattr(seed, name) for name in same] == [getattr(resource, name) for name in same]
 
 
@@ -53,7 +53,7 @@ async def test_a_raw_body_is_the_message_and_its_headers_say_how(
         async with rig.session.post(rig.url + PATH, data=body, headers=headers) as response:
             assert response.status == 201
         (request,) = rig.service.requests
-    assert isinstance(request, PublishRequest)
+    assert isinstance(request, SentMessage)
     assert json.loads(request.message) == message
     wanted = {"contentType": content_type} | ({} if encoding is None else {"encoding": encoding})
     assert json.loads(request.headers or b"") == wanted
@@ -66,14 +66,14 @@ async def test_a_priority_of_digits_is_a_number():
         async with rig.session.post(rig.url + PATH, data=b"a", headers=headers):
             pass
         (request,) = rig.service.requests
-    assert isinstance(request, PublishRequest)
+    assert isinstance(request, SentMessage)
     assert request.priority == 1
 
 
 async def test_a_repeat_is_marked_as_one():
     async with running_gateway() as rig:
-        rig.service.is_duplicate = True
         headers = {"Content-Type": "text/plain", "Idempotency-Key": "i"}
+        (await rig.session.post(rig.url + PATH, data=b"a", headers=headers)).release()
         async with rig.session.post(rig.url + PATH, data=b"a", headers=headers) as response:
             assert (response.status, response.headers["Idempotency-Replayed"]) == (200, "true")
 
@@ -118,13 +118,13 @@ async def test_a_key_in_quotes_is_the_key_without_them():
         for key in ('"a-1"', "a-1", '"', '"a'):
             sent = {"Content-Type": "application/json", "Idempotency-Key": key}
             async with rig.session.post(rig.url + PATH, data=b'{"message":1}', headers=sent) as response:
-                assert response.status == 201
-        keys = [request.idempotency_key for request in rig.service.requests if isinstance(request, PublishRequest)]
+                assert response.status == (200 if key == "a-1" else 201)
+        keys = [request.idempotency_key for request in rig.service.requests if isinstance(request, SentMessage)]
     assert keys == ["a-1", "a-1", '"', '"a']
 
 
 async def test_a_partition_and_a_key_that_chooses_one_exclude_each_other_under_v1_alone():
-    body = b'{"message":1,"partitionID":2,"partitionKey":"k"}'
+    body = b'{"message":1,"partitionID":0,"partitionKey":"k"}'
     async with running_gateway() as rig:
         for path, status in (("/topic/t/publish", 200), (PATH, 400)):
             sent = {"Content-Type": "application/json"}
@@ -159,20 +159,20 @@ async def test_a_message_may_wait_for_its_time_and_have_one(
         async with rig.session.post(rig.url + PATH, data=body, headers=headers) as response:
             assert response.status == 201
         (request,) = rig.service.requests
-    assert isinstance(request, PublishRequest)
+    assert isinstance(request, SentMessage)
     assert (request.delay_ms, request.ttl_ms) == times
 
 
 @pytest.mark.parametrize(
     ("body", "headers"),
     [
-        (b'{"message":1,"dueAt":"2027-01-01T00:00:00Z","expiresAt":"2027-01-02T00:00:00Z"}', {}),
+        (b'{"message":1,"dueAt":"2024-01-01T00:00:00Z","expiresAt":"2024-01-02T00:00:00Z"}', {}),
         (
             b"a",
             {
                 "Content-Type": "text/plain",
-                "FalconQ-Due-At": "2027-01-01T00:00:00Z",
-                "FalconQ-Expires-At": "2027-01-02T00:00:00Z",
+                "FalconQ-Due-At": "2024-01-01T00:00:00Z",
+                "FalconQ-Expires-At": "2024-01-02T00:00:00Z",
             },
         ),
     ],
@@ -182,8 +182,8 @@ async def test_a_message_may_name_its_times(body: bytes, headers: dict[str, str]
         async with rig.session.post(rig.url + PATH, data=body, headers=headers or JSON) as response:
             assert response.status == 201
         (request,) = rig.service.requests
-    assert isinstance(request, PublishRequest)
-    assert (request.due_ms, request.expires_ms) == (1_798_761_600_000, 1_798_848_000_000)
+    assert isinstance(request, SentMessage)
+    assert (request.due_ms, request.expires_ms) == (1_704_067_200_000, 1_704_153_600_000)
 
 
 @pytest.mark.parametrize(

@@ -8,9 +8,11 @@ from typing import Any
 import pytest
 
 from falconq_cluster import __version__
-from falconq_cluster.broker.api.messages import Producer, PublishRequest, PullRequest
+from falconq_cluster.broker.api.messages import PullRequest
+from falconq_cluster.broker.api.publish import Producer
 from falconq_cluster.broker.api.reading import PeekRequest
 from falconq_cluster.errors import FalconQError
+from tests.publishing import SentMessage
 from tests.unit.gateway.recording_service import MESSAGE, TIME_MS
 from tests.unit.gateway.rig import Rig, exchange, running_gateway
 
@@ -29,14 +31,15 @@ SHOWN_MESSAGE = {
 }
 
 
-def published(rig: Rig) -> PublishRequest:
+def published(rig: Rig) -> SentMessage:
     (request,) = rig.service.requests
-    assert isinstance(request, PublishRequest)
+    assert isinstance(request, SentMessage)
     return request
 
 
 async def test_a_publish_says_where_the_message_is(rig: Rig) -> None:
     body = {"message": "hello", "priority": "high"}
+    index = rig.service.next_index
     async with rig.session.post(f"{rig.url}/topic/orders/publish", json=body) as response:
         assert response.status == 200
         assert response.content_type == "application/json"
@@ -44,15 +47,15 @@ async def test_a_publish_says_where_the_message_is(rig: Rig) -> None:
             "status": "message committed",
             "topic": "orders",
             "partitionID": 0,
-            "offset": 4,
+            "offset": 0,
             "priority": "high",
-            "id": "9.0",
-            "index": 9,
-            "timestamp": TIME,
+            "id": f"{index}.0",
+            "index": index,
+            "timestamp": "2023-11-14T22:13:21.000Z",
             "duplicate": False,
             "dueAt": None,
         }
-        assert response.headers["FalconQ-Index"] == "9"
+        assert response.headers["FalconQ-Index"] == str(index)
         assert response.headers["FalconQ-Node"] == "n1"
         assert response.headers["FalconQ-Leader"] == "n2"
         assert "Date" in response.headers
@@ -98,6 +101,7 @@ async def test_absent_and_null_fields_leave_the_choice_to_the_broker(rig: Rig) -
 
 async def test_all_fields_of_a_publish_reach_the_broker(rig: Rig) -> None:
     body = {"message": 1, "priority": 0, "partitionKey": "ä", "partitionID": 3, "headers": {}}
+    rig.service.add_topic("t.A_-", partitions=4)
     async with rig.session.post(f"{rig.url}/topic/t.%41_-/publish", json=body) as response:
         assert response.status == 200
     request = published(rig)
@@ -110,29 +114,30 @@ async def test_a_key_and_a_producer_reach_the_broker(rig: Rig) -> None:
     async with rig.session.post(url, json={"message": 1}, headers={"Idempotency-Key": key}) as response:
         assert response.status == 200, await response.text()
         assert "Idempotency-Replayed" not in response.headers
-    async with rig.session.post(url, json={"message": 1, "producer": {"id": "p", "sequence": 7}}) as response:
+    async with rig.session.post(url, json={"message": 1, "producer": {"id": "p", "sequence": 1}}) as response:
         assert response.status == 200, await response.text()
     async with rig.session.post(url, json={"message": 1, "producer": None}) as response:
         assert response.status == 200, await response.text()
-    requests = [request for request in rig.service.requests if isinstance(request, PublishRequest)]
+    requests = [request for request in rig.service.requests if isinstance(request, SentMessage)]
     assert [request.idempotency_key for request in requests] == [key, None, None]
-    assert [request.producer for request in requests] == [None, Producer(id="p", sequence=7), None]
+    assert [request.producer for request in requests] == [None, Producer(id="p", sequence=1), None]
 
 
 async def test_a_repeat_says_so_in_its_body_and_in_a_header(rig: Rig) -> None:
-    rig.service.is_duplicate = True
-    async with rig.session.post(f"{rig.url}/topic/t/publish", json={"message": 1}) as response:
+    url, sent = f"{rig.url}/topic/t/publish", {"Idempotency-Key": "k"}
+    first = await (await rig.session.post(url, json={"message": 1}, headers=sent)).json()
+    async with rig.session.post(url, json={"message": 1}, headers=sent) as response:
         assert response.status == 200
         assert response.headers["Idempotency-Replayed"] == "true"
-        body = await response.json()
-    assert (body["duplicate"], body["offset"], body["id"], body["timestamp"]) == (True, 4, "9.0", TIME)
+        assert await response.json() == first | {"duplicate": True}
 
 
 async def test_a_repeat_whose_place_is_not_known_has_null_for_it(rig: Rig) -> None:
-    rig.service.is_duplicate = rig.service.is_place_forgotten = True
-    async with rig.session.post(f"{rig.url}/topic/t/publish", json={"message": 1}) as response:
-        assert response.status == 200
-        body = await response.json()
+    for sequence in (1, 2, 1):
+        sent = {"message": 1, "producer": {"id": "p", "sequence": sequence}}
+        async with rig.session.post(f"{rig.url}/topic/t/publish", json=sent) as response:
+            assert response.status == 200
+            body = await response.json()
     assert {name for name, value in body.items() if value is None} == {
         "partitionID", "offset", "priority", "id", "timestamp", "dueAt",
     }  # fmt: skip

@@ -272,13 +272,15 @@ async def test_each_topic_of_a_waiting_pull_counts_among_the_polls_of_its_token(
 
 
 async def test_a_node_that_lags_catches_up_before_it_refuses(tenants: Tenants, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def catch_up() -> None:
+    freshness = tenants.cluster["n2"].proposals.freshness
+
+    def catch_up(done: Any) -> None:
         monkeypatch.undo()
-        await tenants.brokers[1].fresh()
+        freshness.when_fresh(done)
 
     def lag() -> None:
         monkeypatch.setattr(tenants.cluster["n2"], "apply", lambda: 0)
-        monkeypatch.setattr(tenants.brokers[1], "fresh", catch_up)
+        monkeypatch.setattr(freshness, "when_fresh", catch_up)
 
     await tenants.fill("shop.0")
     held = leases(await tenants.pull("shop.0"))

@@ -11,10 +11,11 @@ from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 
 from falconq_cluster.broker.api.entry_times import EntryTimes
-from falconq_cluster.broker.api.messages import Deliveries, Published
+from falconq_cluster.broker.api.messages import Deliveries
+from falconq_cluster.broker.api.publish import Published
 from falconq_cluster.gateway.http.routing import Response, Route
 from falconq_cluster.gateway.rendering.answers import published_answer
-from falconq_cluster.gateway.routes.basic import PUBLISH
+from falconq_cluster.gateway.routes.publish import BASIC_PUBLISH
 from falconq_cluster.gateway.routes.pull import PULL
 from falconq_cluster.gateway.telemetry.requests import AnsweredRequests
 from falconq_cluster.gateway.telemetry.slow_log import LINES_MAX
@@ -31,7 +32,7 @@ async def unused(_: object) -> Response:
     raise AssertionError("nothing is routed here")
 
 
-PUBLISHING = Route(("POST",), "/topic/{topic}/publish", unused, PUBLISH)
+PUBLISHING = Route(("POST",), "/topic/{topic}/publish", unused, BASIC_PUBLISH)
 PULLING = Route(("POST",), "/v1/topics/{topic}/consumers/{consumer}/pull", unused, PULL)
 PUBLISHED = published_answer(
     Published(topic="t", partition=0, offset=0, priority="low", id="9.0", index=9, timestamp_ms=1)

@@ -23,7 +23,7 @@ from falconq_cluster.gateway.http.routing import Response
 from falconq_cluster.gateway.telemetry.tracing import _actions_of
 from tests.collector import Collector, running_collector
 from tests.unit.gateway.recording_service import MESSAGE
-from tests.unit.gateway.rig import Rig, running_gateway
+from tests.unit.gateway.rig import Rig, running_gateway, until
 
 TRACE, SPAN = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"
 RECORDED = {"traceparent": f"00-{TRACE}-{SPAN}-01"}
@@ -41,7 +41,8 @@ async def traced(ratio: float = 0, *, has_lane: bool = True) -> AsyncIterator[tu
         assert tracing is not None
         async with running_gateway(tracing=tracing, has_lane=has_lane) as rig:
             now_ns = time.monotonic_ns() + 10**12
-            rig.service.entries[9] = EntryTimes(9, now_ns, now_ns + 1, now_ns + 2, now_ns + 3, now_ns + 4)
+            index = rig.service.next_index
+            rig.service.entries[index] = EntryTimes(index, now_ns, now_ns + 1, now_ns + 2, now_ns + 3, now_ns + 4)
             yield rig, collector
         await asyncio.to_thread(tracing.stop, 60)
 
@@ -57,15 +58,17 @@ async def test_a_publish_has_a_span_for_each_part_of_its_time_and_shares_one_wit
     has_lane: bool,
 ):
     async with traced(has_lane=has_lane) as (rig, collector):
-        assert [await post(rig, PUBLISH, **RECORDED) for _ in range(2)] == [201, 201]
+        index = rig.service.next_index
+        rig.service.hold = lambda: until(lambda: len(rig.service.requests) == 2)
+        assert await asyncio.gather(*(post(rig, PUBLISH, **RECORDED) for _ in range(2))) == [201, 201]
     one = ["POST /v1/topics/{topic}/messages", "  queue", "  replicate", "    sync", "  apply"]
     assert collector.tree(TRACE, SPAN) == one * 2
     [entry] = collector.named("log entry")
-    assert (entry.parent, entry.attributes) == ("", {"falconq.log.index": 9})
+    assert (entry.parent, entry.attributes) == ("", {"falconq.log.index": index})
     requests = collector.named("POST /v1/topics/{topic}/messages")
     assert entry.links == [span.id for span in requests]
     assert [span.links for span in collector.named("replicate")] == [[entry.id]] * 2
-    assert requests[0].attributes == {
+    assert min((each.attributes for each in requests), key=lambda each: each["messaging.message.id"]) == {
         "http.request.method": "POST",
         "http.route": "/v1/topics/{topic}/messages",
         "http.response.status_code": 201,
@@ -74,7 +77,7 @@ async def test_a_publish_has_a_span_for_each_part_of_its_time_and_shares_one_wit
         "messaging.destination.name": "t",
         "messaging.operation.name": "publish",
         "messaging.operation.type": "send",
-        "messaging.message.id": "9.0",
+        "messaging.message.id": f"{index}.0",
         "messaging.destination.partition.id": "0",
     }
 
@@ -194,7 +197,7 @@ async def test_the_span_of_an_ack_within_a_pull_ends_with_its_log_entry_and_not_
     async with traced() as (rig, collector):
         rig.service.messages = [replace(MESSAGE, headers=json.dumps(RECORDED).encode())]
         await post(rig, PULL, {"max": 1})
-        rig.service.entries[15] = rig.service.entries[9]
+        rig.service.entries[15] = rig.service.entries[rig.service.next_index]
         await post(rig, PULL, {"ack": [LEASE]})
         await post(rig, PUBLISH, **RECORDED)
     [ack], [apply] = collector.named("ack t"), collector.named("apply")

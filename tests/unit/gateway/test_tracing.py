@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from falconq_cluster.broker.api.messages import PublishRequest
+from tests.publishing import SentMessage
 from tests.unit.gateway.rig import running_gateway
 
 ID = "0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
@@ -39,6 +39,6 @@ async def test_a_raw_body_has_a_trace_too_and_two_are_none():
             async with rig.session.post(rig.url + "/v1/topics/t/messages", data=b"a", headers=headers) as response:
                 assert response.status == 201
         first, second = rig.service.requests
-    assert isinstance(first, PublishRequest)
-    assert isinstance(second, PublishRequest)
+    assert isinstance(first, SentMessage)
+    assert isinstance(second, SentMessage)
     assert (first.traceparent, second.traceparent) == (VALID[0], None)

@@ -1,0 +1,1 @@
+"""The publish path: admission, coalescing, planning and submission."""

@@ -1,0 +1,148 @@
+"""Merges the single publishes that arrive for a topic in one loop iteration into one batch.
+
+They then share a plan, their operations and their waiters, and each still gets its own outcome. Every other publish
+passes through unchanged. All of them are submitted in the next loop iteration, in the order of their arrival.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import structlog
+
+from falconq_cluster.broker.api.publish import PublishBatch, PublishedRange, PublishResult
+from falconq_cluster.broker.proposals.pipeline import Proposals
+from falconq_cluster.broker.publish.planner import Planner
+from falconq_cluster.broker.publish.submission import Done, Submission, Wrap
+from falconq_cluster.broker.publish.trace_context import stored_records
+from falconq_cluster.errors import FalconQError
+
+DEADLINE_GRAIN_MS = 100
+"""Merged publishes get the earliest of their deadlines, so these may differ only by this much."""
+
+_FIRST = (0,)
+
+
+class PendingPublish:
+    """One caller's batch, from its admission to its result."""
+
+    __slots__ = ("batch", "deadline_ms", "done", "group", "release", "wrap")
+
+    def __init__(self, batch: PublishBatch, deadline_ms: int, done: Done, wrap: Wrap | None) -> None:
+        self.batch = batch
+        self.deadline_ms = deadline_ms
+        self.done: Done | None = done
+        """The callback is None once the publish is finished or cancelled."""
+        self.wrap = wrap
+        self.group: _Group | None = None
+        self.release: Callable[[], None] | None = None
+        """This function returns what the publish has reserved of its token's quota."""
+
+    def finish(self, result: PublishResult | FalconQError) -> None:
+        """Reports the result, unless the publish was cancelled."""
+        done, self.done, self.group = self.done, None, None
+        if done is None:
+            return
+        try:
+            if self.release is not None:
+                self.release()
+            done(result)
+        except Exception:  # noqa: BLE001  # One caller's bug must not cost the others their results.
+            structlog.get_logger().exception("waiter_failed", index=0)
+
+    def cancel(self) -> None:
+        """Drops the result. The messages are withdrawn too if they are not in a command yet and share no operation."""
+        if self.done is None:
+            return
+        group, self.done, self.group = self.group, None, None
+        if self.release is not None:
+            self.release()
+        if group is not None and group.submission is not None and not any(each.done for each in group.members):
+            group.submission.cancel()
+
+
+class _Group:
+    """The publishes that are submitted as one batch."""
+
+    __slots__ = ("members", "submission")
+
+    def __init__(self) -> None:
+        self.members: list[PendingPublish] = []
+        self.submission: Submission | None = None
+
+    def finish(self, result: PublishResult | FalconQError) -> None:
+        members, self.submission = self.members, None
+        if isinstance(result, FalconQError) or len(members) == 1:
+            for member in members:
+                member.finish(result)
+            return
+        for stored in result.ranges:
+            for index, published in zip(stored.indexes, stored.each(), strict=True):
+                members[index].finish(PublishResult([PublishedRange(published, _FIRST)], {}))
+        for index, error in result.errors.items():
+            members[index].finish(PublishResult([], {0: error}))
+
+
+class Coalescer:
+    """Collects the admitted publishes of one node."""
+
+    def __init__(self, proposals: Proposals) -> None:
+        self._proposals = proposals
+        self._planner = Planner(proposals.limits, proposals.views)
+        self._groups: list[_Group] = []
+        self._open: dict[tuple[str, int], _Group] = {}
+        """The groups that accept more single publishes, by topic and rounded deadline."""
+
+    def add(self, pending: PendingPublish) -> None:
+        batch = pending.batch
+        key = batch.topic, pending.deadline_ms // DEADLINE_GRAIN_MS
+        is_single = len(batch.records) == 1 and not (
+            batch.is_atomic or batch.errors or batch.has_binary or batch.idempotency_key
+        )
+        group = self._open.get(key) if is_single else None
+        if group is None:
+            if not self._groups:
+                self._proposals.clock.call_later(0, self._submit_all)
+            group = _Group()
+            self._groups.append(group)
+            # An unknown topic or a rate limit refuses a whole batch, so each publish must meet those alone.
+            proposals = self._proposals
+            if is_single and proposals.topic_config(batch.topic) and not proposals.rates.is_limited(batch.topic):
+                self._open[key] = group
+        group.members.append(pending)
+        pending.group = group
+
+    def _submit_all(self) -> None:
+        groups, self._groups, self._open = self._groups, [], {}
+        for group in groups:
+            group.members = [each for each in group.members if each.done is not None]
+            try:
+                if group.members:
+                    self._submit(group)
+            except Exception:  # noqa: BLE001  # A bug in one batch must not leave the other batches waiting.
+                structlog.get_logger().exception("waiter_failed", index=0)
+                group.finish(FalconQError("internal", "internal error; the node's log has the details"))
+
+    def _submit(self, group: _Group) -> None:
+        members, first = group.members, group.members[0]
+        if len(members) == 1:
+            batch, records, deadline_ms = first.batch, stored_records(first.batch), first.deadline_ms
+        else:
+            batch, records = _merged([each.batch for each in members])
+            deadline_ms = min([each.deadline_ms for each in members])
+        group.submission = Submission(
+            self._proposals, self._planner, batch, records, deadline_ms=deadline_ms, done=group.finish, wrap=first.wrap
+        )
+        group.submission.start()
+
+
+def _merged(singles: list[PublishBatch]) -> tuple[PublishBatch, list[bytes]]:
+    """Returns one batch with all these messages, and their records as they are stored."""
+    batch = PublishBatch(
+        singles[0].topic,
+        [each.records[0] for each in singles],
+        [each.priorities[0] for each in singles],
+        [each.partition_keys[0] for each in singles],
+        {index: each.options[0] for index, each in enumerate(singles) if each.options},
+    )
+    return batch, [stored_records(each)[0] for each in singles]

@@ -1,0 +1,273 @@
+"""Turns a batch into append operations. The planner does no I/O.
+
+It routes each message to a partition and a level, and collects the messages of each into runs. A run becomes one
+record batch. It ends when it is full, or at a message with other options, so messages keep their order. Each run is
+one operation, except that all runs of an atomic batch are the parts of a single one.
+
+The planner validates everything that depends on the topic's settings, and the state machine validates it again.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable, Iterator, Sequence
+from itertools import accumulate
+
+import msgspec
+
+from falconq_cluster.broker.api.publish import NO_OPTIONS, Options, Priority, PublishBatch
+from falconq_cluster.broker.limits import BrokerLimits
+from falconq_cluster.broker.proposals.batching import TIMED_BYTES_MAX, TIMED_COUNT_MAX
+from falconq_cluster.broker.proposals.partitioner import RoundRobin, level_of, partition_of_key
+from falconq_cluster.errors import FalconQError
+from falconq_cluster.machine.commands.append import (
+    KEYED_COUNT_MAX,
+    Append,
+    AppendDeduped,
+    AppendEach,
+    AppendKeyed,
+    AppendMany,
+    DedupeId,
+    Part,
+)
+from falconq_cluster.machine.commands.base import NO_DEADLINE
+from falconq_cluster.machine.limits import MachineLimits
+from falconq_cluster.machine.operations.dedupe import digest_of
+from falconq_cluster.machine.settings import TopicConfig
+from falconq_cluster.machine.views.topics import Views
+
+Timing = tuple[int, int, int, int]
+"""Delay, time to live, due time and expiry time, in the order of `Part`."""
+Planned = tuple[Append | AppendMany, Sequence[int]]
+"""An operation and the indexes of its messages in the batch."""
+
+_UNTIMED: Timing = (0, 0, 0, 0)
+_DEFAULTS = TopicConfig()
+_PARTS_MAX = MachineLimits().append_parts_max
+
+
+class _Shape(msgspec.Struct, frozen=True, gc=False):
+    """What the messages of one run have in common."""
+
+    timing: Timing
+    is_routed: bool
+    """Whether the planner chooses the partition."""
+    keyed_as: type[AppendKeyed | AppendEach] | None
+    """The operation for several messages with idempotency keys, or None if they have none."""
+    count_max: int
+    bytes_max: int
+
+
+class _Run(msgspec.Struct, gc=False):
+    partition: int
+    level: int
+    shape: _Shape
+    indexes: list[int]
+
+
+class Planner:
+    """The planning state of one node."""
+
+    def __init__(self, limits: BrokerLimits, views: Callable[[], Views]) -> None:
+        self.limits = limits
+        self.views = views
+        self.round_robin = RoundRobin()
+        self.plain = _Shape(_UNTIMED, True, None, limits.merge_count_max, limits.merge_bytes_max)
+
+
+class Plan:
+    """The operations that append some messages of a batch, and the errors of those that do not fit the topic."""
+
+    __slots__ = ("_batch", "_planner", "_records", "_runs", "config", "errors")
+
+    def __init__(
+        self,
+        planner: Planner,
+        batch: PublishBatch,
+        records: list[bytes],
+        indexes: Sequence[int],
+        config: TopicConfig | None,
+    ) -> None:
+        """`records` are those of the batch as they are stored. `config` is None if the topic does not exist."""
+        self._planner = planner
+        self._batch = batch
+        self._records = records
+        self._runs: list[_Run] = []
+        self.config = config or _DEFAULTS
+        self.errors: dict[int, FalconQError] = {}
+        if config is None and not planner.limits.auto_create:
+            text = f"there is no topic {batch.topic!r}, and this cluster does not create topics by publishing"
+            self.errors = dict.fromkeys(indexes, FalconQError("topic_not_found", text))
+            return
+        for run in self._group(indexes):
+            self._runs += self._split(run) if len(run.indexes) > 1 else (run,)
+        if batch.is_atomic and self.errors:
+            index, error = next(iter(self.errors.items()))
+            self.errors = dict.fromkeys(indexes, error.at_place(index))
+        elif batch.is_atomic and len(self._runs) > _PARTS_MAX:
+            self.errors = dict.fromkeys(indexes, self._too_many_parts())
+
+    @property
+    def operation_count(self) -> int:
+        return int(not self.errors) if self._batch.is_atomic else len(self._runs)
+
+    @property
+    def has_shared_operations(self) -> bool:
+        """Whether any operation carries more than one message."""
+        return self._batch.is_atomic or any(len(run.indexes) > 1 for run in self._runs)
+
+    def operations(self) -> Iterator[Planned]:
+        """Yields the operations in order. Each is built only when it is needed, so the caller can spread the work."""
+        if not self._batch.is_atomic:
+            for run in self._runs:
+                yield self._operation(run), run.indexes
+        elif not self.errors:
+            yield self._atomic_operation()
+
+    def _group(self, indexes: Sequence[int]) -> list[_Run]:
+        batch, config = self._batch, self.config
+        priorities, all_options, is_atomic = batch.priorities, batch.options, batch.is_atomic
+        has_one_partition = config.partitions == 1
+        usual = self._planner.plain if batch.idempotency_key is None else self._shape(NO_OPTIONS)
+        levels: dict[Priority, int] = {}
+        own_keys: set[str] = set()
+        runs: list[_Run] = []
+        open_runs: dict[object, _Run] = {}
+        for index in indexes:
+            options, priority = all_options.get(index), priorities[index]
+            try:
+                partition = 0 if has_one_partition and options is None else self._partition(index, options)
+                level = levels.get(priority)
+                if level is None:
+                    level = levels[priority] = level_of(priority, config.levels)
+            except FalconQError as error:
+                self.errors[index] = error
+                continue
+            shape = usual
+            if options is not None:
+                shape = self._shape(options)
+                if not is_atomic and (options.expected_last_offset is not None or options.idempotency_key in own_keys):
+                    open_runs.clear()  # The outcome depends on earlier messages, so no later one may pass this one.
+                if options.idempotency_key is not None:
+                    own_keys.add(options.idempotency_key)
+            # An atomic batch has a limited number of parts, so it keeps one run open for each timing.
+            target = (partition, level, shape.timing) if is_atomic else (partition, level)
+            run = open_runs.get(target)
+            if run is not None and shape.count_max > 1 and (run.shape is shape or run.shape == shape):
+                run.indexes.append(index)
+            else:
+                run = open_runs[target] = _Run(partition, level, shape, [index])
+                runs.append(run)
+        return runs
+
+    def _partition(self, index: int, options: Options | None) -> int:
+        topic, count = self._batch.topic, self.config.partitions
+        if options is not None and options.partition is not None:
+            if options.partition >= count:
+                text = f"topic {topic!r} has partitions 0 to {count - 1}, not {options.partition}"
+                raise FalconQError("unknown_partition", text)
+            return options.partition
+        key = self._batch.partition_keys[index]
+        return self._planner.round_robin.take(topic, count) if key is None else partition_of_key(key, count)
+
+    def _shape(self, options: Options) -> _Shape:
+        batch, planner = self._batch, self._planner
+        timing = options.delay_ms, options.ttl_ms, options.due_ms, options.expires_ms
+        count_max, bytes_max = planner.plain.count_max, planner.plain.bytes_max
+        if batch.is_atomic:
+            return _Shape(timing, True, None, count_max, bytes_max)
+        keyed_as: type[AppendKeyed | AppendEach] | None = None
+        if options.producer is not None or options.expected_last_offset is not None:
+            count_max = 1
+        elif options.idempotency_key is not None or batch.idempotency_key is not None:
+            # `AppendKeyed` is the smaller one, but it derives keys and digests itself and has no timing.
+            is_simple = options.idempotency_key is None and batch.traceparent is None and timing == _UNTIMED
+            keyed_as = AppendKeyed if is_simple else AppendEach
+            count_max = min(count_max, KEYED_COUNT_MAX) if planner.views().version >= keyed_as.since else 1
+        if timing != _UNTIMED:
+            # Near the limits on delayed messages each one is accepted or refused by itself.
+            has_room = planner.views().may_delay_many(batch.topic, planner.limits.capacity)
+            count_max, bytes_max = min(count_max, TIMED_COUNT_MAX if has_room else 1), min(bytes_max, TIMED_BYTES_MAX)
+        return _Shape(timing, options.partition is None, keyed_as, count_max, bytes_max)
+
+    def _split(self, run: _Run) -> Iterator[_Run]:
+        """Yields the run in pieces of bounded size, because reading one message reads its whole record batch."""
+        indexes, shape = run.indexes, run.shape
+        starts = [0, *accumulate(map(len, map(self._records.__getitem__, indexes)))]
+        start = 0
+        while start < len(indexes):
+            fitting = bisect_right(starts, starts[start] + shape.bytes_max) - 1
+            end = min(max(fitting, start + 1), start + shape.count_max)
+            yield _Run(run.partition, run.level, shape, indexes[start:end])
+            start = end
+
+    def _operation(self, run: _Run) -> Append | AppendMany:
+        batch, shape, indexes = self._batch, run.shape, run.indexes
+        records = list(map(self._records.__getitem__, indexes))
+        part = run.partition, run.level, len(records), b"".join(records)
+        may_create, routed_by = self._planner.limits.auto_create, self.config.partitions if shape.is_routed else 0
+        fields = NO_DEADLINE, batch.topic, *part, may_create, routed_by
+        if shape is self._planner.plain:
+            return Append(*fields)
+        if shape.keyed_as is not None and len(indexes) > 1:
+            sizes = list(map(len, records))
+            if shape.keyed_as is AppendKeyed:
+                return AppendKeyed(*fields, key=batch.idempotency_key or "", places=indexes, sizes=sizes)
+            keys = [batch.key_of(index) or "" for index in indexes]
+            digests = [digest_of((run.level, batch.records[index])) for index in indexes]
+            return AppendEach(*fields, keys=keys, digests=digests, sizes=sizes, timing=shape.timing)
+        expected = self._expected(indexes[:1])
+        needs_parts = bool(expected) or shape.timing != _UNTIMED
+        dedupe_id = self._dedupe_id(indexes[0], run.level, needs_digest=needs_parts)
+        if needs_parts:
+            parts = [Part(*part, *shape.timing)]
+            return AppendMany(NO_DEADLINE, batch.topic, parts, may_create, expected, dedupe_id, routed_by)
+        return Append(*fields) if dedupe_id is None else AppendDeduped(*fields, dedupe_id=dedupe_id)
+
+    def _dedupe_id(self, index: int, level: int, *, needs_digest: bool) -> DedupeId | None:
+        batch = self._batch
+        producer, key = batch.options.get(index, NO_OPTIONS).producer, batch.key_of(index)
+        if producer is None and key is None:
+            return None
+        # The digest leaves the trace context out. Without one, each node can compute it from the stored record.
+        record = batch.records[index]
+        digest = digest_of((level, record)) if needs_digest or record is not self._records[index] else b""
+        return DedupeId(key or "", 0, digest) if producer is None else DedupeId(producer.id, producer.sequence, digest)
+
+    def _expected(self, indexes: Sequence[int]) -> tuple[tuple[int, int], ...]:
+        """Returns the distinct pairs of partition and expected last offset."""
+        given = (self._batch.options.get(index, NO_OPTIONS) for index in indexes)
+        pairs = {(each.partition or 0, last) for each in given if (last := each.expected_last_offset) is not None}
+        return tuple(sorted(pairs))
+
+    def _atomic_operation(self) -> Planned:
+        batch = self._batch
+        parts: list[Part] = []
+        levels: dict[int, int] = {}
+        for run in self._runs:
+            packed = b"".join(map(self._records.__getitem__, run.indexes))
+            parts.append(Part(run.partition, run.level, len(run.indexes), packed, *run.shape.timing))
+            levels |= dict.fromkeys(run.indexes, run.level)
+        dedupe_id = None
+        if batch.idempotency_key is not None:
+            compared = zip(map(levels.__getitem__, range(len(levels))), batch.records, strict=True)
+            dedupe_id = DedupeId(batch.idempotency_key, digest=digest_of(*compared))
+        is_routed = sum(each.partition is not None for each in batch.options.values()) < len(levels)
+        operation = AppendMany(
+            not_after_ms=NO_DEADLINE,
+            topic=batch.topic,
+            parts=parts,
+            may_create=self._planner.limits.auto_create,
+            expected=self._expected(list(batch.options)),
+            dedupe_id=dedupe_id,
+            routed_by=self.config.partitions if is_routed else 0,
+        )
+        return operation, list(levels)
+
+    def _too_many_parts(self) -> FalconQError:
+        level_count = len({(run.partition, run.level) for run in self._runs})
+        text = (
+            f"the batch needs {len(self._runs)} record batches for {level_count} combinations of partition and "
+            f"priority, and an atomic batch has at most {_PARTS_MAX}; use fewer partitions or several requests"
+        )
+        return FalconQError("body_too_large", text)

@@ -1,0 +1,211 @@
+"""Proposes the operations of one batch, in order, and collects their outcomes.
+
+A batch that the node has no room for is refused as a whole, before anything is proposed. The work of a large batch is
+spread over several loop iterations. If the topic gains partitions meanwhile, the state machine refuses the operations
+that were routed by the old number, and their messages are planned again in their order (P16).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+
+from falconq_cluster.broker.api.publish import PublishBatch, Published, PublishedRange, PublishResult
+from falconq_cluster.broker.proposals.pipeline import Proposals
+from falconq_cluster.broker.proposals.waiters import Outcome, Waiter, error_of
+from falconq_cluster.broker.publish.planner import Plan, Planned, Planner
+from falconq_cluster.broker.reads.freshness import unconfirmed
+from falconq_cluster.errors import FalconQError
+from falconq_cluster.machine.commands.append import Appended, AppendedKeyed, AppendedMany, AppendMany, Duplicate
+from falconq_cluster.machine.commands.base import Refused
+from falconq_cluster.machine.commands.codec import ClientOperation, Result
+from falconq_cluster.machine.operations.append import PARTITIONS_CHANGED
+from falconq_cluster.machine.versions import BINARY_VERSION, require_version
+
+WORK_PER_ITERATION = 2_000
+"""One loop iteration submits this many messages, which takes 1 to 3 ms."""
+OPERATION_WORK = 20
+"""An operation costs as much as this many messages."""
+OUTSTANDING_MAX = 1_000
+"""A batch has at most this many operations without an outcome. Applying them at once takes about 10 ms."""
+
+Done = Callable[[PublishResult | FalconQError], None]
+"""The callback of a publish. An error instead of a result applies to all messages."""
+Wrap = Callable[[AppendMany], ClientOperation]
+"""A function that embeds the append of an atomic batch in another operation."""
+
+
+class Submission:
+    """One batch between planning and its result."""
+
+    _plan: Plan
+    _operations: Iterator[Planned]
+
+    def __init__(
+        self,
+        proposals: Proposals,
+        planner: Planner,
+        batch: PublishBatch,
+        records: list[bytes],
+        *,
+        deadline_ms: int,
+        done: Done,
+        wrap: Wrap | None = None,
+    ) -> None:
+        """`records` are those of the batch as they are stored."""
+        self._proposals = proposals
+        self._planner = planner
+        self._batch = batch
+        self._records = records
+        self._deadline_ms = deadline_ms
+        self._done: Done | None = done
+        self._wrap = wrap
+        self._result = PublishResult([], batch.errors.copy())
+        self._waiters: list[Waiter] = []
+        self._misrouted: list[int] = []
+        self._unsubmitted_count = 0
+        """The outbox holds room for this many operations of the plan."""
+        self._outstanding_count = 0
+        self._is_step_due = False
+        self._keeps_route = False
+
+    def start(self) -> None:
+        """Submits the first operations. `done` may be called within this call."""
+        batch = self._batch
+        indexes = range(len(batch.records))
+        self._start([index for index in indexes if index not in batch.errors] if batch.errors else indexes)
+
+    def cancel(self) -> None:
+        """Withdraws the operations that are not in a command yet. `done` is never called."""
+        self._done = None
+        self._proposals.outbox.withdraw(self._unsubmitted_count)
+        self._unsubmitted_count = 0
+        for waiter in self._waiters:
+            waiter.cancel()
+
+    def _start(self, indexes: Sequence[int], is_fresh: bool | None = None) -> None:  # noqa: FBT001
+        """`is_fresh` says whether the leader confirmed this node's state, and is None before that was requested."""
+        if self._done is None:
+            return
+        proposals, batch = self._proposals, self._batch
+        config = proposals.topic_config(batch.topic)
+        plan = Plan(self._planner, batch, self._records, indexes, config)
+        if config is None and plan.errors and is_fresh is None:
+            # The topic may have been created through another node a moment ago.
+            proposals.freshness.when_fresh(partial(self._start, indexes))
+            return
+        try:
+            if config is None and plan.errors and not is_fresh:
+                raise unconfirmed(next(iter(plan.errors.values())))
+            if batch.has_binary:
+                require_version(BINARY_VERSION, proposals.views().version, proposals.raft.awaited_upgrades)
+            count = plan.operation_count
+            if count:
+                if not self._waiters:
+                    proposals.rates.check(batch.topic)
+                proposals.outbox.promise(count, sum(map(len, self._records)))
+        except FalconQError as error:
+            if not self._waiters:
+                self._finish(error)
+                return
+            # Other messages of the batch may be stored by now, so only these ones fail.
+            plan.errors, count = dict.fromkeys(indexes, error), 0
+        self._result.errors.update(plan.errors)
+        self._plan, self._operations, self._unsubmitted_count = plan, plan.operations(), count
+        # The outbox reroutes only single messages. Those must not overtake the ones that are planned again here.
+        self._keeps_route = plan.has_shared_operations
+        self._step()
+
+    def _step(self) -> None:
+        """Submits the operations of one loop iteration."""
+        self._is_step_due = False
+        work = 0
+        while self._unsubmitted_count and work < WORK_PER_ITERATION and self._outstanding_count < OUTSTANDING_MAX:
+            append, indexes = next(self._operations)
+            work += OPERATION_WORK + len(indexes)
+            self._unsubmitted_count -= 1
+            operation = self._wrap(append) if self._wrap is not None and isinstance(append, AppendMany) else append
+            done = partial(self._applied, indexes)
+            try:
+                waiter = self._proposals.submit(operation, deadline_ms=self._deadline_ms, done=done, is_promised=True)
+            except FalconQError as error:
+                self._proposals.outbox.withdraw(1)
+                if error.code.code == "not_ready" and not self._waiters:
+                    self._finish(error)
+                self._record(error, 0, indexes)
+            else:
+                waiter.keeps_route = self._keeps_route
+                self._waiters.append(waiter)
+                self._outstanding_count += 1
+        self._advance()
+
+    def _applied(self, indexes: Sequence[int], outcome: Outcome) -> None:
+        self._outstanding_count -= 1
+        result = outcome.result
+        if isinstance(result, Refused) and result.code == PARTITIONS_CHANGED:
+            self._misrouted += indexes
+        else:
+            self._record(result, outcome.index, indexes)
+        self._advance()
+
+    def _advance(self) -> None:
+        if self._unsubmitted_count:
+            if not self._is_step_due and self._outstanding_count < OUTSTANDING_MAX:
+                self._is_step_due = True
+                self._proposals.clock.call_later(0, self._step)
+        elif self._outstanding_count:
+            return
+        elif self._misrouted:
+            misrouted, self._misrouted = sorted(self._misrouted), []
+            self._start(misrouted)
+        elif self._batch.is_atomic and self._result.errors:
+            self._finish(self._result.errors[0])
+        else:
+            self._finish(self._result)
+
+    def _finish(self, result: PublishResult | FalconQError) -> None:
+        done, self._done = self._done, None
+        if self._unsubmitted_count:
+            self.cancel()
+        if done is not None:
+            done(result)
+
+    def _record(self, result: Result | FalconQError, log_index: int, indexes: Sequence[int]) -> None:
+        """Adds the outcome of the messages of one operation to the batch's result."""
+        if isinstance(result, Appended | AppendedMany):
+            self._add_ranges(result, log_index, indexes, is_duplicate=False)
+        elif isinstance(result, AppendedKeyed):
+            others = result.others
+            if result.appended is not None:
+                new = [index for number, index in enumerate(indexes) if number not in others] if others else indexes
+                self._add_ranges(result.appended, log_index, new, is_duplicate=False)
+            for number, other in others.items():
+                self._record(other, log_index, indexes[number : number + 1])
+        elif isinstance(result, Duplicate) and result.first is not None:
+            self._add_ranges(result.first, result.first_index, indexes, is_duplicate=True)
+        elif isinstance(result, Duplicate):
+            forgotten = Published(result.topic, None, None, None, None, log_index, None, duplicate=True)
+            self._result.ranges.append(PublishedRange(forgotten, indexes))
+        else:
+            assert isinstance(result, Refused | FalconQError)
+            error = error_of(result) if isinstance(result, Refused) else result
+            self._result.errors.update(dict.fromkeys(indexes, error))
+
+    def _add_ranges(
+        self, appended: Appended | AppendedMany, log_index: int, indexes: Sequence[int], *, is_duplicate: bool
+    ) -> None:
+        start = 0
+        for part in appended.places if isinstance(appended, AppendedMany) else (appended,):
+            first = Published(
+                appended.topic,
+                part.partition,
+                None if part.due_ms else part.base_offset,
+                self._plan.config.levels[part.level],
+                f"{log_index}.{appended.first_id + start}",
+                log_index,
+                appended.timestamp_ms,
+                part.due_ms or None,
+                is_duplicate,
+            )
+            self._result.ranges.append(PublishedRange(first, indexes[start : start + part.count]))
+            start += part.count

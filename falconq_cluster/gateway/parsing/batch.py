@@ -1,0 +1,117 @@
+"""Reads the body of a batch: a JSON array or one message on each line.
+
+Most bodies are decoded and validated at once. A body that is large or has any irregularity is split and read message
+by message, over several loop iterations, so that each invalid message gets its own error.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from operator import attrgetter
+from typing import cast
+
+import msgspec
+
+from falconq_cluster.broker.api.publish import PublishBatch
+from falconq_cluster.errors import FalconQError, bad_field
+from falconq_cluster.gateway.parsing.json_bounds import check_large, depth_exceeds, split_array, split_lines
+from falconq_cluster.gateway.parsing.publish import PublishBody, check_headers, read_options
+from falconq_cluster.machine.format.records import pack_bare, pack_record
+
+AT_ONCE_BYTES_MAX = 1024 * 1024
+"""A body of this size is decoded in about 4 ms."""
+AT_ONCE_CHECKS_MAX, AT_ONCE_HEADERS_BYTES_MAX = 1_000, 131_072
+"""This many distinct headers, or messages with options, are validated in about 4 ms."""
+MESSAGES_PER_ITERATION, BYTES_PER_ITERATION = 100, 65_536
+"""Reading message by message takes about 1 ms for either, so heartbeats continue in between."""
+
+_STRING_QUOTES = 2
+_array_decoder = msgspec.json.Decoder(list[PublishBody])
+_line_decoder = msgspec.json.Decoder(PublishBody)
+_option_fields = attrgetter("partition", "delay_ms", "ttl_ms", "due_at", "expires_at", "expected_last_offset")
+_NO_OPTION_FIELDS = _option_fields(PublishBody(msgspec.Raw()))
+
+
+def read_at_once(batch: PublishBatch, body: bytes, *, is_lines: bool, count_max: int, depth_max: int) -> bool:
+    """Fills the empty batch. Returns False, with the batch unchanged, if the body must be read message by message."""
+    if len(body) > AT_ONCE_BYTES_MAX:
+        return False
+    try:
+        if is_lines:
+            lines = body.split(b"\n", count_max)
+            bodies = [] if b"\n" in lines[-1] else [_line_decoder.decode(line) for line in lines if line]
+        else:
+            bodies = _array_decoder.decode(body)
+        if not body.isascii():
+            body.decode()
+        return 1 <= len(bodies) <= count_max and _fill(batch, body, bodies, depth_max)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, FalconQError):
+        return False
+
+
+def _fill(batch: PublishBatch, body: bytes, bodies: list[PublishBody], depth_max: int) -> bool:
+    messages = cast("list[bytes]", [each.message for each in bodies])  # These views can be joined like bytes.
+    priorities, keys = [each.priority for each in bodies], [each.partition_key for each in bodies]
+    headers = [bytes(each.headers) if each.headers else None for each in bodies]
+    given = list(filter(None, headers))
+    texts = b"".join(messages + given)
+    # The decoder accepts a repeated field. Its name would be one more string than the decoded values account for.
+    key_count = len(keys) - keys.count(None)
+    string_count = len(bodies) + _string_count(priorities) + 2 * key_count + len(given)
+    surplus = body.count(b'"') - texts.count(b'"') - _STRING_QUOTES * string_count
+    special: dict[int, PublishBody] = {}
+    if surplus:
+        special = {
+            n: each for n, each in enumerate(bodies) if each.producer or _option_fields(each) != _NO_OPTION_FIELDS
+        }
+    distinct = set(given)
+    if len(special) + len(distinct) > AT_ONCE_CHECKS_MAX or sum(map(len, distinct)) > AT_ONCE_HEADERS_BYTES_MAX:
+        return False
+    for each in special.values():
+        surplus -= _STRING_QUOTES * (_string_count(list(_option_fields(each))) + bool(each.producer))
+        surplus -= bytes(each.producer).count(b'"')
+    if surplus or b"null" in distinct or depth_exceeds(texts, depth_max - 1):
+        return False
+    for text in distinct:
+        check_headers(text)
+    batch.options = {n: options for n, each in special.items() if (options := read_options(each, batch)) is not None}
+    batch.records = list(map(pack_record, messages, keys, headers)) if key_count or given else pack_bare(messages)
+    batch.priorities, batch.partition_keys = priorities, keys
+    return True
+
+
+def _string_count(values: list[str | int | None]) -> int:
+    """Counts the JSON strings of fields with these values: each name, and each value that is text."""
+    return len(values) - values.count(None) + list(map(type, values)).count(str)
+
+
+async def read_in_steps(
+    batch: PublishBatch,
+    body: bytes,
+    read: Callable[[PublishBatch, bytes, int], None],
+    *,
+    is_lines: bool,
+    count_max: int,
+    depth_max: int,
+) -> None:
+    """Fills the batch by calling `read` with each message and its depth limit. Raises: bad_request."""
+    parts = await (split_lines if is_lines else split_array)(body, count_max)
+    check_count(len(parts), count_max)
+    step_bytes = 0
+    for number, part in enumerate(parts, 1):
+        try:
+            read(batch, part, await check_large(part, depth_max))
+        except FalconQError as error:
+            batch.add_error(error)
+        step_bytes += len(part)
+        if number % MESSAGES_PER_ITERATION == 0 or step_bytes >= BYTES_PER_ITERATION:
+            step_bytes = 0
+            await asyncio.sleep(0)
+
+
+def check_count(count: int, count_max: int) -> None:
+    """Raises: bad_request if a batch has no messages or too many."""
+    if not 1 <= count <= count_max:
+        has = f"more than {count_max}" if count else "no"
+        raise bad_field("body", f"the body has {has} messages; this kind of batch needs 1 to {count_max}")

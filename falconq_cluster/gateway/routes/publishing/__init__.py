@@ -1,1 +1,0 @@
-"""Routes that publish, and that read or change what was published."""
