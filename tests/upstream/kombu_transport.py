@@ -1,6 +1,6 @@
 """Kombu's tests for all transports, with connections to FalconQ Cluster.
 
-Rules: it runs in kombu's source tree, and takes every class of `t/integration/common.py` unchanged.
+It runs in kombu's source tree, and takes every class of `t/integration/common.py` unchanged.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
-"""A published suite, from its source distribution, against real nodes.
+"""Runs a published suite, unchanged and from its source distribution, against real nodes.
 
-Rules:
-- No line of a suite is changed, and none is in this repository.
-- Its tests mostly wait, so shares of them run at the same time, each with a node and a Redis (for results) of its own.
+The tests mostly wait, so shares of them run at the same time. Each share has its own node, and a Redis for results.
 """
 
 from __future__ import annotations
@@ -34,10 +32,11 @@ SHARE_SECONDS = 1200
 class Suite:
     name: str
     tests: str
-    """A path in its source tree."""
+    """The path of the tests in the source tree."""
     share_count: int
+    passed_min: int
     not_applicable: Mapping[str, str]
-    """Pattern of test ids -> why these can't pass."""
+    """For each pattern of test ids, the reason why those tests can't pass."""
 
     @property
     def tree(self) -> Path:
@@ -60,7 +59,7 @@ def prepare(python: str) -> None:
 
 
 def run_share(suite: Suite, number: int, arguments: Sequence[str]) -> list[tuple[str, str, str]]:
-    """(test, outcome, reason) of each report, in their order; what pytest printed is shown if it failed."""
+    """Returns the test, outcome and reason of each report, in order. It prints pytest's output after a failure."""
     log = BUILD / f"{suite.name}.{number}.log"
     outcomes = log.with_suffix(".ndjson")
     outcomes.write_text("")
