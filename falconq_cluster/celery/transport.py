@@ -116,7 +116,7 @@ class Transport(virtual.Transport):
         return __version__
 
     def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:  # noqa: FBT001, FBT002 (kombu)
-        """Returns the URL with the token mreceivers."""
+        """Returns the URL with the token masked."""
         head, at, hosts = uri.rpartition("@")
         return uri if include_password or not at else f"{head.partition('://')[0]}://:{mask}@{hosts}"
 

@@ -18,7 +18,7 @@ from tests.cluster.processes import node_environment
 from tests.cluster.waiting import DEADLINE_SECONDS
 from tests.deploy.tools import leave_out
 
-TESTED_ELSEWHERE = {"start.md", "cli.md", "client.md", "celery.md", "tasks.md", "proxies.md"}
+TESTED_ELSEWHERE = {"start.md", "cli.md", "client.md", "tasks.md", "proxies.md"}
 GUIDES = sorted({page.name for page in DOCS.glob("*.md") if "```sh\n" in page.read_text()} - TESTED_ELSEWHERE)
 END = "--- end of a block\n"
 STRICT_CURL = 'curl() { command curl --fail-with-body "$@"; }\n'
