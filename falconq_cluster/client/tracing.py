@@ -27,7 +27,7 @@ Handle = Callable[[Message], Any]
 def trace_headers() -> Mapping[str, str]:
     """Returns the headers that identify the current span, or none if there is no span."""
     found: dict[str, str] = {}
-    if HAS_TRACES and trace.get_current_span().get_span_context().is_valid:
+    if HAS_TRACES and (span := trace.get_current_span()) is not trace.INVALID_SPAN and span.get_span_context().is_valid:
         TraceContextTextMapPropagator().inject(found)
     return found
 
@@ -38,23 +38,19 @@ def in_trace_of_message(handle: Handle, topic: str, consumer: str, *, is_async: 
         return handle
 
     def handled(message: Message) -> Any:
-        if not _has_trace(message):
+        if message.headers is None or TRACEPARENT not in message.headers:
             return handle(message)
         with _processing(message, topic, consumer):
             return handle(message)
 
     async def awaited(message: Message) -> None:
-        if not _has_trace(message):
+        if message.headers is None or TRACEPARENT not in message.headers:
             await handle(message)
             return
         with _processing(message, topic, consumer):
             await handle(message)
 
     return awaited if is_async else handled
-
-
-def _has_trace(message: Message) -> bool:
-    return message.headers is not None and TRACEPARENT in message.headers
 
 
 def _processing(message: Message, topic: str, consumer: str) -> AbstractContextManager[object]:

@@ -21,18 +21,21 @@ Moment = datetime | str
 BINARY = (bytes, bytearray, memoryview)
 
 _ALWAYS_VALID = frozenset((str, int, bool, type(None)))
+_SEQUENCES = (list, tuple, set, frozenset)
 _check_json = msgspec.json.Decoder(msgspec.Raw).decode
 
 
 def check_json(value: object) -> None:
     """Raises: ValueError for NaN, infinity and an invalid `msgspec.Raw`; TypeError for bytes within a value."""
+    if type(value) in _ALWAYS_VALID:
+        return
     items: Collection[object] = ()
     if isinstance(value, dict):
         items = value.values()
     elif isinstance(value, float):
         if not math.isfinite(value):
             raise ValueError(f"JSON has no number {value}; replace it with None or a string")
-    elif isinstance(value, list | tuple | set | frozenset):
+    elif isinstance(value, _SEQUENCES):
         items = value
     elif isinstance(value, msgspec.Raw):
         try:
@@ -41,7 +44,7 @@ def check_json(value: object) -> None:
             raise ValueError(f"the msgspec.Raw is not one JSON value: {error}") from error
     elif isinstance(value, BINARY):
         raise TypeError("JSON has no bytes; publish them as the whole message, or encode them as a string")
-    elif type(value) not in _ALWAYS_VALID:
+    else:
         # Structs and dataclasses declare their bytes, so a reader can decode them. Unknown types fail when encoded.
         plain = msgspec.to_builtins(value, enc_hook=lambda _: None)
         items = (plain,) if isinstance(plain, dict | list | tuple | float) else ()

@@ -84,7 +84,7 @@ def encode_message(new: NewMessage) -> bytes:
         new = replace(new, headers=headers)
     else:
         check_json(new.message)
-    if (new.delay_ms, new.ttl_ms, new.due_at, new.expires_at) != (None, None, None, None):
+    if not (new.delay_ms is None and new.ttl_ms is None and new.due_at is None and new.expires_at is None):
         delay_ms, ttl_ms = milliseconds(new.delay_ms), milliseconds(new.ttl_ms)
         new = replace(
             new, delay_ms=delay_ms, ttl_ms=ttl_ms, due_at=rfc3339(new.due_at), expires_at=rfc3339(new.expires_at)

@@ -11,8 +11,9 @@ from __future__ import annotations
 import inspect
 import logging
 from asyncio import CancelledError
+from bisect import bisect_right
 from collections.abc import Callable, Generator, Sequence
-from itertools import chain
+from itertools import accumulate, chain
 
 import msgspec
 
@@ -45,13 +46,10 @@ class Collected:
     def __init__(self) -> None:
         self._waiting: list[Waiting] = []
         self.byte_count = 0
+        self.fills_a_batch = False
 
     def __len__(self) -> int:
         return len(self._waiting)
-
-    @property
-    def fills_a_batch(self) -> bool:
-        return len(self._waiting) >= COUNT_MAX or self.byte_count >= BYTES_MAX
 
     def add(self, new: NewMessage) -> None:
         """Raises: TypeError or ValueError if JSON cannot carry the message."""
@@ -61,16 +59,16 @@ class Collected:
         line = encode_message(new).replace(b"\n", b" ")
         self._waiting.append(Waiting(new, line))
         self.byte_count += len(line)
+        self.fills_a_batch = len(self._waiting) >= COUNT_MAX or self.byte_count >= BYTES_MAX
 
     def take(self) -> list[Waiting]:
         """Removes and returns the next batch, which has at least one message."""
-        count = taken_bytes = 0
-        for each in self._waiting[:COUNT_MAX]:
-            if count and taken_bytes + len(each.line) > BYTES_MAX:
-                break
-            count, taken_bytes = count + 1, taken_bytes + len(each.line)
-        batch, self._waiting = self._waiting[:count], self._waiting[count:]
-        self.byte_count -= taken_bytes
+        totals = list(accumulate([len(each.line) for each in self._waiting[:COUNT_MAX]]))
+        count = max(bisect_right(totals, BYTES_MAX), 1)
+        batch = self._waiting[:count]
+        del self._waiting[:count]
+        self.byte_count -= totals[count - 1]
+        self.fills_a_batch = len(self._waiting) >= COUNT_MAX or self.byte_count >= BYTES_MAX
         return batch
 
 
@@ -84,7 +82,7 @@ def deliver(
     todo = [list(batch)]
     while todo:
         part = todo.pop(0)
-        lines = b"\n".join(each.line for each in part)
+        lines = b"\n".join([each.line for each in part])
         result: Failures | ProblemError
         try:
             result = yield publish_lines(topic, lines, key=new_key() if exactly_once else None)

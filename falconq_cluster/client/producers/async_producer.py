@@ -97,8 +97,9 @@ class AsyncProducer:
                 if not self._collected.fills_a_batch:
                     await self._linger()
                 self._is_urgent.clear()
+                collected_bytes = self._collected.byte_count
                 batch = self._collected.take()
-                self._sent_bytes = sum(len(each.line) for each in batch)
+                self._sent_bytes = collected_bytes - self._collected.byte_count
                 await self._deliver(batch)
                 self._sent_bytes = 0
                 self._done_count += len(batch)

@@ -24,7 +24,7 @@ from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import ProblemError
 from falconq_cluster.client.spread import Spread
 from falconq_cluster.client.tracing import in_trace_of_message
-from falconq_cluster.client.workers.handler_threads import HandlerThreads
+from falconq_cluster.client.workers.handler_threads import Ended, HandlerThreads
 from falconq_cluster.client.workers.leases import PAUSE_S, Leases, Source, is_transient, lease_of
 from falconq_cluster.client.workers.outcomes import RejectMessage, Released, RetryLater
 from falconq_cluster.client.workers.signals import handle_signals
@@ -84,8 +84,8 @@ class AsyncWorker:
         self._middleware: list[Callable[[Message, Handle], Any]] = []
         self._threads: HandlerThreads | None = None
         self._leases = Leases(options.lease_ms)
-        self._running: dict[str, asyncio.Future[None]] = {}
-        """The future of each running handler, by lease id."""
+        self._running: dict[str, asyncio.Task[None] | None] = {}
+        """The task of each running handler, by lease id. A handler in a thread has none."""
         self._requested_count = 0
         """The number of messages that the pulls in progress may return."""
         self._has_outcomes = asyncio.Event()
@@ -152,6 +152,7 @@ class AsyncWorker:
     async def _pull(self, handle: Handle) -> None:
         options = self._options
         last = Batch()
+        lease_ids: list[str] = []
         while not self._is_stopped.is_set():
             free_count = min(options.concurrency - len(self._running) - self._requested_count, options.pull_max)
             if free_count <= 0:
@@ -160,7 +161,7 @@ class AsyncWorker:
                 continue
             self._requested_count += free_count
             try:
-                last = await self._next_batch(last, free_count)
+                last = await self._next_batch(last, lease_ids, free_count)
             except ProblemError as error:
                 if not is_transient(error):
                     raise
@@ -169,20 +170,20 @@ class AsyncWorker:
                 continue
             finally:
                 self._requested_count -= free_count
-            self._begin(last.deliveries, handle)
+            lease_ids = [lease_of(message) for message in last.deliveries]
+            self._begin(last.deliveries, lease_ids, handle)
             if len(last.deliveries) == free_count:  # More messages are waiting, so gather another full batch.
                 self._has_moved.clear()
                 self._gather()
                 await self._has_moved.wait()
 
-    async def _next_batch(self, last: Batch, count: int) -> Batch:
-        """Pulls, and acknowledges the last batch with it if all of its handlers have just returned."""
+    async def _next_batch(self, last: Batch, done: Sequence[str], count: int) -> Batch:
+        """Pulls, and acknowledges the last batch, whose leases are `done`, if all its handlers have just returned."""
         options = self._options
         if self._spread is not None:
             of_all = partial(pull_topics, self._spread.topics, self._source.consumer, count=count, fair=True)
             return Batch(await self._ask(of_all(wait_ms=options.wait_ms, lease_ms=options.lease_ms), self._timeout_s))
         pull = partial(next_batch, *self._source, count=count, lease_ms=options.lease_ms)
-        done = [lease_of(message) for message in last.deliveries]
         if not (last.leases and self._leases.take_acks(self._source, done)):
             return await self._ask(pull(ack=(), wait_ms=options.wait_ms), self._timeout_s)
         batch = None
@@ -210,9 +211,8 @@ class AsyncWorker:
         self._has_moved.set()  # The pull wakes first, so that it can carry the acks.
         self._has_outcomes.set()
 
-    def _begin(self, messages: Sequence[Message], handle: Handle) -> None:
+    def _begin(self, messages: Sequence[Message], lease_ids: Sequence[str], handle: Handle) -> None:
         loop = asyncio.get_running_loop()
-        lease_ids = [lease_of(message) for message in messages]
         if self._spread is None:
             self._leases.hold(self._source, lease_ids)
         else:
@@ -223,7 +223,7 @@ class AsyncWorker:
                 self._leases.finish(lease_id, Released())
             self._wake()
         elif self._threads is not None:
-            self._running.update((lease_id, loop.create_future()) for lease_id in lease_ids)
+            self._running.update(dict.fromkeys(lease_ids))
             self._threads.begin(messages)
         else:
             for lease_id, message in zip(lease_ids, messages, strict=True):
@@ -232,22 +232,26 @@ class AsyncWorker:
 
     def _task_ended(self, message: Message, task: asyncio.Task[None]) -> None:
         if not task.cancelled():
-            self._ended(message, task.exception())
+            self._ended([(message, task.exception())])
         elif self._is_stopped.is_set() or task.cancelling():
-            self._ended(message, Released())
+            self._ended([(message, Released())])
         else:
             # A release would redeliver the message at once and forever, because it does not count as a failure.
-            self._ended(message, RuntimeError("the handler awaited something that was cancelled"))
+            self._ended([(message, RuntimeError("the handler awaited something that was cancelled"))])
 
-    def _ended(self, message: Message, error: BaseException | None) -> None:
-        """Records the outcome of a handler."""
-        if isinstance(error, Exception) and not isinstance(error, RejectMessage | RetryLater):
-            log.error("The handler of topic %s failed for message %s.", self._source.topic, message.id, exc_info=error)
-        lease_id = lease_of(message)
-        self._leases.finish(lease_id, error)
-        end = self._running.pop(lease_id)
-        if not end.done():
-            end.set_result(None)
+    def _ended(self, ended: Iterable[Ended]) -> None:
+        """Records the outcomes of handlers."""
+        topic, acks = self._source.topic, []
+        for message, error in ended:
+            lease_id = lease_of(message)
+            del self._running[lease_id]
+            if error is None:
+                acks.append(lease_id)
+                continue
+            if isinstance(error, Exception) and not isinstance(error, RejectMessage | RetryLater):
+                log.error("The handler of topic %s failed for message %s.", topic, message.id, exc_info=error)
+            self._leases.finish(lease_id, error)
+        self._leases.acknowledge(self._source, acks)
         self._gather()
 
     async def _keep_leases(self) -> None:
@@ -261,8 +265,8 @@ class AsyncWorker:
                 except ProblemError as error:
                     result = error
                 for lease_id in leases.complete(request, result):
-                    if self._threads is None:
-                        self._running[lease_id].cancel()
+                    if (task := self._running[lease_id]) is not None:
+                        task.cancel()
                 self._has_moved.set()
             self._has_outcomes.clear()
             with suppress(TimeoutError):
@@ -272,21 +276,23 @@ class AsyncWorker:
     async def _finish(self, keeping: asyncio.Task[None]) -> None:
         """Lets handlers end, cancels those that take too long, and waits until `keeping` has settled everything."""
         self._is_stopped.set()
-        if running := list(self._running.values()):
-            # A thread can't be cancelled, so its message stays leased until it ends.
-            await asyncio.wait(running, timeout=None if self._threads else self._options.stop_s)
-            for task in running:
-                task.cancel()
-            await asyncio.wait(running, timeout=CANCEL_S)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(self._timeout_s + PAUSE_S):
-                while not (keeping.done() or self._leases.is_settled):
-                    self._has_moved.clear()
-                    await self._has_moved.wait()
+        # A thread can't be cancelled, so its message stays leased until it ends.
+        await self._wait_until(lambda: not self._running, None if self._threads else self._options.stop_s)
+        for task in filter(None, self._running.values()):
+            task.cancel()
+        await self._wait_until(lambda: not self._running, CANCEL_S)
+        await self._wait_until(lambda: keeping.done() or self._leases.is_settled, self._timeout_s + PAUSE_S)
         if count := len(self._leases):
             log.warning(
                 "%d messages of topic %s were not settled; their leases will expire.", count, self._source.topic
             )
+
+    async def _wait_until(self, condition: Callable[[], bool], timeout_s: float | None) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while not condition():
+                    self._has_moved.clear()
+                    await self._has_moved.wait()
 
 
 def chained(handler: Handle | None, middleware: Sequence[Callable[[Message, Handle], Any]]) -> tuple[Handle, bool]:

@@ -16,8 +16,8 @@ from typing import Any
 
 from falconq_cluster.client.answers import Message
 
-OnEnded = Callable[[Message, BaseException | None], None]
-"""This callback takes a message and the exception of its handler, if there was one."""
+Ended = tuple[Message, BaseException | None]
+"""A message, and the exception of its handler if there was one."""
 
 
 class HandlerThreads:
@@ -26,14 +26,16 @@ class HandlerThreads:
     It needs no lock: each flag is cleared before its queue is read, and checked after that queue is appended to.
     """
 
-    def __init__(self, function: Callable[[Message], Any], *, count: int, on_ended: OnEnded) -> None:
+    def __init__(
+        self, function: Callable[[Message], Any], *, count: int, on_ended: Callable[[list[Ended]], None]
+    ) -> None:
         """The pool must be created in the event loop, where it also calls `on_ended`."""
         self._function = function
         self._on_ended = on_ended
         self._loop = asyncio.get_running_loop()
         self._threads = ThreadPoolExecutor(count, thread_name_prefix="falconq-handler")
         self._waiting: deque[Message] = deque()
-        self._ended: deque[tuple[Message, BaseException | None]] = deque()
+        self._ended: deque[Ended] = deque()
         self._is_thread_called = False
         self._is_loop_called = False
 
@@ -59,10 +61,12 @@ class HandlerThreads:
                 message = self._waiting.popleft()
             except IndexError:
                 return
-            self._call_thread()
+            if not self._is_thread_called:
+                self._call_thread()
             error: BaseException | None = None
             try:
-                _check_finished(self._function(message))
+                if (result := self._function(message)) is not None:
+                    _check_finished(result)
             except BaseException as raised:  # noqa: BLE001 (the loop decides)
                 error = raised
             self._ended.append((message, error))
@@ -75,14 +79,11 @@ class HandlerThreads:
     def _report(self) -> None:
         """Reports the ended handlers in the event loop, and raises `SystemExit` if one of them did."""
         self._is_loop_called = False
-        fatal: BaseException | None = None
-        while self._ended:
-            message, error = self._ended.popleft()
-            self._on_ended(message, error)
+        ended = [self._ended.popleft() for _ in range(len(self._ended))]
+        self._on_ended(ended)
+        for _, error in ended:
             if error is not None and not isinstance(error, Exception):
-                fatal = error
-        if fatal is not None:
-            raise fatal
+                raise error
 
 
 def _check_finished(result: object) -> None:

@@ -92,10 +92,15 @@ class Leases:
         """Records an outcome, as `Outcomes.add` reads it. It is ignored if the lease is lost or already has one."""
         with self._lock:
             if (source := self._held.pop(lease_id, None)) is not None:
-                self._unsettled_count += 1
                 self._outcomes[source].add(lease_id, error)
-                if not self.has_outcomes:
-                    self._settle_at = time.monotonic() + self._linger_s
+                self._add_unsettled(1)
+
+    def acknowledge(self, source: Source, lease_ids: Iterable[str]) -> None:
+        """Works like `finish` without an error for each of these leases of one source."""
+        with self._lock:
+            if held := [lease_id for lease_id in lease_ids if self._held.pop(lease_id, None) is not None]:
+                self._outcomes[source].ack += held
+                self._add_unsettled(len(held))
 
     def flush(self) -> None:
         """Makes the waiting outcomes due now."""
@@ -158,6 +163,11 @@ class Leases:
         for failed in lost:
             log.warning("A message of topic %s lost its lease while it was processed: %s", topic, failed.detail)
         return [failed.id for failed in lost]
+
+    def _add_unsettled(self, count: int) -> None:
+        self._unsettled_count += count
+        if not self.has_outcomes:
+            self._settle_at = time.monotonic() + self._linger_s
 
     def _plan_extensions(self) -> None:
         by_source = defaultdict(list)
