@@ -78,8 +78,8 @@ power-loss: $(VENV)/.installed ## All nodes lose power at once TIMES times (defa
 soak: $(VENV)/.installed ## A mixed load of all features for SECONDS (default 600) on nodes that are killed
 	$(BIN)/python -m tests.soak --seconds $(or $(SECONDS),600) $(ARGS)
 
-stress: $(VENV)/.installed ## 80 % of the highest rate for SECONDS (default an hour) while leaders are killed, into build/stress
-	$(BIN)/python -m tests.stress --seconds $(or $(SECONDS),3600) $(ARGS)
+stress: $(VENV)/.installed ## 1.5 million messages a minute for SECONDS (default 600) while leaders are killed, into build/stress
+	$(BIN)/python -m tests.stress --seconds $(or $(SECONDS),600) $(ARGS)
 
 bench: $(VENV)/.installed ## Speed beside NATS and RabbitMQ, if installed; ARGS=growth or ARGS=overload for the others; needs wrk
 	$(BIN)/python -m bench $(ARGS)

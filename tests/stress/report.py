@@ -1,6 +1,6 @@
-"""Turns a stress run into a Markdown page with tables and pictures.
+"""Judges a stress run, and turns it into a Markdown page with tables and pictures.
 
-Whatever could grow or slow down is shown for the first and for the last third of the run.
+Whatever could grow or slow down is compared between the first and the last third of the run.
 """
 
 from __future__ import annotations
@@ -13,14 +13,24 @@ from pathlib import Path
 
 from chaos.cluster.resources import MIB, Point, chart, highest, picture
 from falconq_cluster.bench.figures import longest
-from falconq_cluster.bench.picture import picture as latencies
+from falconq_cluster.bench.picture import picture as latency_picture
+from tests.stress.clients import (
+    CONCURRENCY,
+    LATENCIES,
+    LINGER_MS,
+    MESSAGE_BYTES,
+    NORMAL,
+    TIMED_EVERY,
+    URGENT,
+    URGENT_EVERY,
+)
 from tests.stress.costs import Costs
 from tests.stress.run import SAMPLES, Counts, Report
 
 PICTURES = {
-    "messages": "Messages a minute: published and consumed",
-    "queue": "Messages that were acknowledged and not delivered yet",
-    "latency": "Latency of publishes from when they were due; a dashed line is a leader that was killed",
+    "messages": "Messages a minute",
+    "backlog": "Messages that were due and not handled yet",
+    **LATENCIES,
     "cpu": "CPU time for each message, µs",
     "sync": "Mean time of a journal sync, µs",
     "memory": "Memory of each node, MiB",
@@ -31,28 +41,31 @@ COSTS = {
     "clients": "CPU time of the clients for each message",
     "sync": "time of a journal sync",
 }
+LOAD = (
+    f"Messages have {MESSAGE_BYTES} bytes, and one in {URGENT_EVERY} is urgent. Each priority has a producer, which "
+    f"lingers for {LINGER_MS} ms. One worker has a concurrency of {CONCURRENCY:,}. One message in {TIMED_EVERY} is "
+    "timed."
+)
 MINUTE_S = 60
+BACKLOG_GROWTH_S = 1.0
+"""The median backlog is level if it grows by fewer messages than are due in this time."""
+MEMORY_GROWTH = 1.25
 
 
 def minutes(counts: Sequence[Counts]) -> list[Point]:
-    """How many messages a minute there were between two samples."""
+    """Returns the messages a minute between each two samples."""
     return [
-        Point(after.seconds, name, MINUTE_S * (getattr(after, key) - getattr(before, key)) / took)
+        Point(after.seconds, name, MINUTE_S * (getattr(after, name) - getattr(before, name)) / took)
         for before, after in pairwise(counts)
         if (took := after.seconds - before.seconds)
-        for name, key in (("published", "acknowledged"), ("consumed", "came"))
+        for name in ("stored", "handled")
     ]
 
 
-def queued(counts: Sequence[Counts]) -> list[Point]:
-    """Messages that were acknowledged and not delivered yet."""
-    return [Point(each.seconds, "queue", each.waiting) for each in counts]
-
-
 def costs(before: Counts, after: Counts) -> dict[str, float]:
-    """Mean costs between two samples, in microseconds."""
+    """Returns the mean costs between two samples, in microseconds."""
     used = Costs(*(late - early for early, late in zip(before.costs, after.costs, strict=True)))
-    messages = max(1, after.acknowledged - before.acknowledged)
+    messages = max(1, after.handled - before.handled)
     return {
         "nodes": 1e6 * used.node_cpu_s / messages,
         "clients": 1e6 * used.client_cpu_s / messages,
@@ -64,80 +77,109 @@ def cost_points(counts: Sequence[Counts], *names: str) -> list[Point]:
     return [
         Point(after.seconds, name, costs(before, after)[name])
         for before, after in pairwise(counts)
-        if after.acknowledged > before.acknowledged
+        if after.handled > before.handled
         for name in names
     ]
 
 
-def most(points: Sequence[Point], *, after: float, until: float) -> float:
-    """The highest value within a part of the run, given in parts of it."""
-    length = max((point.seconds for point in points), default=0.0)
-    return max((p.value for p in points if after * length <= p.seconds <= until * length), default=0.0)
+def thirds(counts: Sequence[Counts]) -> tuple[Sequence[Counts], Sequence[Counts]]:
+    """Returns the samples of the first and of the last third."""
+    size = max(1, len(counts) // 3) + 1
+    return counts[:size], counts[-size:]
+
+
+def backlogs(report: Report) -> list[float]:
+    return [statistics.median(each.due - each.handled for each in part) for part in thirds(report.counts)]
+
+
+def sizes_mib(report: Report, field: str) -> list[float]:
+    return [highest(report.samples, attrgetter(field), after=part / 3, until=(part + 1) / 3) / MIB for part in (0, 2)]
+
+
+def held_a_minute(report: Report) -> float:
+    """Returns the messages a minute that were both acknowledged to the producer and handled within the time."""
+    last = report.counts[-1]
+    return MINUTE_S * min(last.stored, last.handled) / last.seconds
+
+
+def failures(report: Report) -> list[str]:
+    """Returns the promises that the run broke, and the goals that it missed."""
+    plan = report.plan
+    backlog, memory = backlogs(report), sizes_mib(report, "resident_bytes")
+    urgent, normal = (report.latencies[level].operations() for level in (URGENT, NORMAL))
+    goal = MINUTE_S * plan.rate
+    goals = {
+        f"fewer than {goal:,} messages a minute were held": held_a_minute(report) >= goal,
+        "the backlog grew": backlog[1] <= backlog[0] + BACKLOG_GROWTH_S * plan.rate,
+        "the nodes' memory grew": memory[1] <= MEMORY_GROWTH * memory[0],
+        # Priorities matter only while there is a backlog, which the 99th percentile shows and the median does not.
+        "urgent messages did not wait less than others": urgent and normal and urgent[0].p99_ms < normal[0].p99_ms,
+    }
+    return report.broken + [text for text, is_met in goals.items() if not is_met]
 
 
 def table_of(report: Report) -> str:
-    """The run as Markdown."""
-    plan, [publishes] = report.plan, report.figures.operations()
-    verdict = "**promises were broken**" if report.broken else "**nothing acknowledged was lost**, stores equal"
-    done = f"{plan.seconds:.0f} s: {report.acknowledged:,} messages acknowledged, {verdict}"
-    rates = [point.value for point in minutes(report.counts) if point.name == "published"] or [0.0]
-    pause, sent_ms = longest(report.figures.pauses), report.sent_latencies.percentile_ms
-    unknown = report.published - report.acknowledged - report.refused
+    """Returns the verdict and the figures as Markdown."""
+    passed = "**Passed:** nothing acknowledged was lost, the backlog and memory stayed level, and the stores are equal."
+    pause = longest(report.latencies["stored-from-sent"].pauses)
     lines = [
-        f"{done}. Leaders killed: {report.kills}.",
+        *([f"**Failed:** {text}.\n" for text in failures(report)] or [f"{passed}\n"]),
+        LOAD,
         "",
         "| | |",
         "|---|---:|",
-        f"| highest rate before, messages a second | {report.highest:,.0f} |",
-        f"| held from then on ({plan.share:.0%} of it) | {plan.share * report.highest:,.0f} |",
-        f"| published a minute, median | {statistics.median(rates):,.0f} |",
-        f"| connections | {plan.connections} |",
-        f"| latency from when a publish was due: p50, p99 | {publishes.p50_ms:.1f} ms, {publishes.p99_ms:.1f} ms |",
-        f"| latency from when it was sent: p50, p99 | {sent_ms(50):.1f} ms, {sent_ms(99):.1f} ms |",
-        f"| longest time without an acknowledgement | {pause.ms if pause else 0:,.0f} ms |",
-        f"| publishes that were due and never sent | {report.not_sent:,} |",
-        f"| publishes that were refused (429, 503) | {report.refused:,} |",
-        f"| publishes without an answer, which may be stored or not | {unknown:,} |",
+        f"| seconds | {report.plan.seconds:,.0f} |",
+        f"| messages a minute, stored and handled | {held_a_minute(report):,.0f} |",
+        f"| messages in all | {report.stored_count:,} |",
+        f"| leaders killed | {len(report.kills)} |",
+        f"| longest time without a stored message | {pause.ms if pause else 0:,.0f} ms |",
+        f"| messages that a handler got again | {report.redelivered_count:,} |",
         "",
-        "| at most | in the first third | in the last third |",
+        "| latency, ms | p50 | p90 | p99 | max |",
+        "|---|---:|---:|---:|---:|",
+        *(
+            _row(title.lower(), each.p50_ms, each.p90_ms, each.p99_ms, each.max_ms, digits=1)
+            for name, title in LATENCIES.items()
+            for each in report.latencies[name].operations()
+        ),
+        "",
+        "| | first third | last third |",
         "|---|---:|---:|",
+        _row("median backlog, messages", *backlogs(report)),
     ]
-    queue = queued(report.counts)
-    waited = (most(queue, after=part / 3, until=(part + 1) / 3) for part in (0, 2))
-    lines.append(f"| messages that waited | {' | '.join(f'{count:,.0f}' for count in waited)} |")
-    for name, value in (("memory", "resident_bytes"), ("store", "store_bytes"), ("journal", "journal_bytes")):
-        sizes = (highest(report.samples, attrgetter(value), after=part / 3, until=(part + 1) / 3) for part in (0, 2))
-        lines.append(f"| {name} of a node, MiB | {' | '.join(f'{size / MIB:.0f}' for size in sizes)} |")
-    counts, third = report.counts, min(len(report.counts) - 1, max(1, len(report.counts) // 3))
-    first, last = costs(counts[0], counts[third]), costs(counts[-1 - third], counts[-1])
-    lines += ["", "| mean, µs | in the first third | in the last third |", "|---|---:|---:|"]
-    lines += [f"| {title} | {first[name]:,.0f} | {last[name]:,.0f} |" for name, title in COSTS.items()]
-    lines += [""] + [f"BROKEN by {count:,} messages: {promise}" for promise, count in report.broken.items()]
-    return "\n".join(lines).rstrip() + "\n"
+    for name, field in (("memory", "resident_bytes"), ("store", "store_bytes"), ("journal", "journal_bytes")):
+        lines.append(_row(f"largest {name} of a node, MiB", *sizes_mib(report, field)))
+    first, last = (costs(part[0], part[-1]) for part in thirds(report.counts))
+    lines += [_row(f"{title}, µs", first[name], last[name]) for name, title in COSTS.items()]
+    return "\n".join(lines) + "\n"
+
+
+def _row(title: str, *values: float, digits: int = 0) -> str:
+    return f"| {title} | {' | '.join(f'{value:,.{digits}f}' for value in values)} |"
 
 
 def page_of(report: Report) -> str:
-    """The tables, and the pictures that `write_svgs` puts beside the page."""
+    """Returns the tables, and links to the pictures that `write_svgs` puts beside the page."""
     shown = "\n\n".join(f"**{title}**\n\n![{title}]({name}.svg)" for name, title in PICTURES.items())
-    return f"{table_of(report)}\n{shown}\n"
+    return f"{table_of(report)}\nA dashed line marks a leader that was killed.\n\n{shown}\n"
 
 
 def write_svgs(target: Path, report: Report) -> None:
-    """One picture a file."""
-    figures = report.figures
-    every = max(1, int(figures.seconds / SAMPLES))
+    """Writes one file for each picture."""
+    seconds = report.plan.seconds
+    every = max(1, int(seconds / SAMPLES))
     samples = [sample for sample in report.samples if int(sample.seconds) % every == 0]
     drawn = {
         "messages": chart(minutes(report.counts)),
-        "queue": chart(queued(report.counts)),
-        "latency": latencies(
-            "Latency of a publish", seconds=figures.seconds, points=figures.points(), events=figures.events
-        ),
+        "backlog": chart([Point(each.seconds, "backlog", each.due - each.handled) for each in report.counts]),
         "cpu": chart(cost_points(report.counts, "nodes", "clients")),
         "sync": chart(cost_points(report.counts, "sync")),
         "memory": picture(samples, lambda sample: sample.resident_bytes / MIB),
         "store": picture(samples, lambda sample: sample.store_bytes / MIB),
     }
+    for name, title in LATENCIES.items():
+        points = report.latencies[name].points()
+        drawn[name] = latency_picture(title, seconds=seconds, points=points, events=report.kills)
     assert drawn.keys() == PICTURES.keys()
     for name, text in drawn.items():
         (target / f"{name}.svg").write_text(f"{text.rstrip()}\n")

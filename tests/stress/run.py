@@ -1,15 +1,12 @@
-"""One run of the stress: the highest rate is measured, then held in part while leaders are killed.
+"""One stress run: the clients hold a rate while leaders are killed, and the nodes are sampled.
 
-What lives here: the order of a run, and what is sampled meanwhile.
-Rules: after the load the cluster is made whole, consumers take what is left, the ledger is judged, and the stores are
-compared byte for byte.
+After the load, the worker takes what is left, the ledger is checked, and the stores are compared byte for byte.
 """
 
 from __future__ import annotations
 
 import asyncio
 import random
-import time
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
@@ -19,40 +16,42 @@ from typing import NamedTuple
 from rich.console import Console
 
 from chaos.cluster.resources import Sample, watch
-from falconq_cluster.bench.figures import Event, Figures, Latencies
+from falconq_cluster.bench.figures import Event, Figures
+from falconq_cluster.client import AsyncClient
 from tests.cluster.clients import Http
 from tests.cluster.harness import Cluster
+from tests.cluster.waiting import until
 from tests.soak.kills import whole
-from tests.stress.clients import CONSUMERS, TOPIC, Clients
+from tests.stress.clients import CONCURRENCY, CONSUMER, LEASE_MS, NORMAL, TOPIC, URGENT, Clients
 from tests.stress.costs import CostMeter, Costs
 
-CONNECTIONS = 256
-"""With too few, a slightly slower response builds a queue in the client, and that queue is what gets measured."""
-WARM_UP_S = 2.0
+SETTINGS = {"levels": [NORMAL, URGENT], "retention": {"acked": True}, "maxInFlight": 10_000}
+SURPLUS = 1.01
+"""A little more than the goal is due, because the last messages are still on their way when the time ends."""
+LATE_S = 1.0
+"""After the end, the producer may take this long to send the last messages that were due."""
 DOWN_S = (0.5, 3.0)
 SAMPLES = 240
-"""Points of a picture."""
+"""The number of points in a picture."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What is to be run."""
+    """The goal of a run."""
 
     seconds: float
-    share: float
-    """Part of the highest rate that is held."""
-    kill_every: float
-    measure_seconds: float
-    connections: int = CONNECTIONS
+    rate: int
+    """The number of messages a second that must be published and handled."""
+    kills: int
 
 
 class Counts(NamedTuple):
-    """What clients had been told until a moment, and what it had cost."""
+    """The number of messages up to a moment, and what they have cost."""
 
     seconds: float
-    acknowledged: int
-    came: int
-    waiting: int
+    due: int
+    stored: int
+    handled: int
     costs: Costs
 
 
@@ -61,82 +60,77 @@ class Report:
     """What a run did and found."""
 
     plan: Plan
-    figures: Figures
-    highest: float = 0.0
-    """Publishes a second, beside consumers that keep up."""
-    sent_latencies: Latencies = field(default_factory=Latencies)
+    latencies: dict[str, Figures]
     counts: list[Counts] = field(default_factory=list)
+    """The last of these is taken when the time ends."""
     samples: list[Sample] = field(default_factory=list)
-    published: int = 0
-    acknowledged: int = 0
-    refused: int = 0
-    not_sent: int = 0
-    """Publishes that were due when all publishers waited for answers, until the end."""
-    kills: int = 0
-    broken: dict[str, int] = field(default_factory=dict)
+    kills: list[Event] = field(default_factory=list)
+    stored_count: int = 0
+    redelivered_count: int = 0
+    broken: list[str] = field(default_factory=list)
+    """The findings of the ledger."""
 
 
 async def run(directory: Path, plan: Plan, console: Console) -> Report:
-    """Raises: AssertionError when stores differ or a good request is refused."""
-    report = Report(plan, Figures(plan.seconds))
+    """Raises `AssertionError` if the stores differ."""
     async with Http() as http:
         cluster = Cluster(directory, http)
         try:
             cluster.start()
             await cluster.wait_ready()
-            leader = await cluster.leader()
-            settings = {"retention": {"acked": True}}
-            made = await http.call("PUT", f"{leader.url}/v1/topics/{TOPIC}", json=settings)
-            assert made.status < 300, made
-            clients = Clients([node.url for node in cluster.nodes.values()], Figures(plan.seconds))
-            async with asyncio.TaskGroup() as group:
-                publishers = [group.create_task(clients.publish(number)) for number in range(plan.connections)]
-                for number in range(CONSUMERS):
-                    group.create_task(clients.consume(number))
-                report.highest = await _highest(clients, plan)
-                console.print(f"at most {report.highest:,.0f} messages a second; {plan.share:.0%} of it from now on")
-                clients.hold(plan.share * report.highest)
-                clients.measure(report.figures)
-                async with _watched(cluster, clients, report):
-                    await _kill_leaders(cluster, clients, report, console)
-                report.not_sent = clients.stop_publishing()
-                await whole(cluster)
-                await asyncio.gather(*publishers)
-                await cluster.converge()
-                clients.stop_consuming()
+            report = await _load(cluster, plan, console)
             await cluster.compare_stores()
         finally:
             cluster.close()
-    ledger = clients.ledger
-    report.figures.end(plan.seconds)
-    report.sent_latencies = clients.sent_latencies
-    report.published, report.acknowledged = ledger.published_count, ledger.acknowledged_count
-    report.refused, report.broken = ledger.refused_count, ledger.broken()
     return report
 
 
-async def _highest(clients: Clients, plan: Plan) -> float:
-    """What publishers get done when none of them waits, as far as consumers keep up."""
-    await asyncio.sleep(WARM_UP_S)
-    ledger, began = clients.ledger, time.monotonic()
-    acknowledged, came = ledger.acknowledged_count, ledger.came_count
-    await asyncio.sleep(plan.measure_seconds)
-    return min(ledger.acknowledged_count - acknowledged, ledger.came_count - came) / (time.monotonic() - began)
+async def _load(cluster: Cluster, plan: Plan, console: Console) -> Report:
+    urls = [node.url for node in cluster.nodes.values()]
+    clients = Clients(plan.rate * SURPLUS, plan.seconds)
+    report = Report(plan, clients.latencies)
+    async with AsyncClient(urls) as sender, AsyncClient(urls) as receiver, asyncio.TaskGroup() as group:
+
+        async def is_drained() -> bool:
+            consumer = await receiver.consumer(TOPIC, CONSUMER)
+            return not (consumer.lag_count or consumer.in_flight or consumer.returned)
+
+        await sender.put_topic(TOPIC, SETTINGS)
+        await sender.put_consumer(TOPIC, CONSUMER)
+        worker = receiver.worker(TOPIC, CONSUMER, concurrency=CONCURRENCY, lease_ms=LEASE_MS)
+        worker.handler(clients.handle)
+        group.create_task(worker.run())
+        publishing = group.create_task(clients.publish(sender, until_s=plan.seconds + LATE_S))
+        async with _watched(cluster, clients, report):
+            await _kill_leaders(cluster, clients, report, console)
+            await asyncio.sleep(plan.seconds - clients.now_s)
+        await publishing
+        await until("the worker has acknowledged all messages", is_drained)
+        worker.stop()
+    await cluster.converge()
+    page = await cluster.http.get(await cluster.leader(), f"/topics/{TOPIC}/partitions")
+    ledger = clients.ledger
+    report.broken = ledger.broken(appended_count=sum(each["nextOffset"] for each in page.body["partitions"]))
+    report.stored_count, report.redelivered_count = ledger.stored.count(1), len(ledger.redelivered)
+    return report
 
 
 @asynccontextmanager
 async def _watched(cluster: Cluster, clients: Clients, report: Report) -> AsyncGenerator[None]:
-    """What clients were told and what nodes use is sampled meanwhile."""
+    """Samples the clients' counts and the nodes' resources, and takes the counts once more at the end."""
+    meter = CostMeter(cluster)
 
     async def count() -> None:
-        meter = CostMeter(cluster)
+        now = (clients.now_s, clients.due_count, *clients.ledger.counts())
+        report.counts.append(Counts(*now, await meter.read()))
+
+    async def keep_counting() -> None:
         while True:
-            ledger, costs = clients.ledger, await meter.read()
-            told = (ledger.acknowledged_count, ledger.came_count, ledger.waiting_count)
-            report.counts.append(Counts(clients.now_s, *told, costs))
+            await count()
             await asyncio.sleep(max(1.0, report.plan.seconds / SAMPLES))
 
-    watchers = [asyncio.create_task(count()), asyncio.create_task(watch(list(cluster.nodes.values()), report.samples))]
+    nodes = list(cluster.nodes.values())
+    watchers = [asyncio.create_task(keep_counting()), asyncio.create_task(watch(nodes, report.samples))]
     try:
         yield
     finally:
@@ -145,22 +139,20 @@ async def _watched(cluster: Cluster, clients: Clients, report: Report) -> AsyncG
         for watcher in watchers:
             with suppress(asyncio.CancelledError):
                 await watcher
+    await count()
 
 
 async def _kill_leaders(cluster: Cluster, clients: Clients, report: Report, console: Console) -> None:
-    """Until the time is over. The next kill waits until the cluster is whole again."""
+    """Kills the leader at even intervals. A kill waits until the cluster is whole again."""
     plan = report.plan
-    while clients.now_s + plan.kill_every + max(DOWN_S) < plan.seconds:
-        await asyncio.sleep(plan.kill_every)
+    for number in range(1, plan.kills + 1):
+        await asyncio.sleep(number * plan.seconds / (plan.kills + 1) - clients.now_s)
         leader = await cluster.leader()
-        report.figures.events.append(Event(round(clients.now_s, 1), leader.name))
+        report.kills.append(Event(round(clients.now_s, 1), leader.name))
         leader.kill()
-        report.kills += 1
         await asyncio.sleep(random.uniform(*DOWN_S))
         leader.start()
         await whole(cluster)
-        clients.spread()
-        ledger = clients.ledger
-        done = f"{ledger.acknowledged_count:,} acknowledged, {ledger.waiting_count:,} of them wait"
-        console.print(f"{clients.now_s:.0f} s: {done}")
-    await asyncio.sleep(max(0.0, plan.seconds - clients.now_s))
+        _, handled_count = clients.ledger.counts()
+        backlog = f"{handled_count:,} messages are handled, and {clients.due_count - handled_count:,} more are due"
+        console.print(f"{clients.now_s:.0f} s: {leader.name} was killed and is back; {backlog}.", highlight=False)

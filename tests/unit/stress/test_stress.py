@@ -1,85 +1,91 @@
-"""`make stress`: the ledger notices what is wrong, and the page shows it."""
+"""`make stress` notices each broken promise and missed goal, and its page shows them."""
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
+from chaos.cluster.resources import MIB, Sample
 from falconq_cluster.bench.figures import Event, Figures
-from tests.stress.clients import Ledger
+from falconq_cluster.client import UnknownOutcome
+from tests.stress.clients import LATENCIES, URGENT, Ledger
 from tests.stress.costs import Costs
-from tests.stress.report import PICTURES, minutes, page_of, write_svgs
+from tests.stress.report import PICTURES, failures, page_of, write_svgs
 from tests.stress.run import Counts, Plan, Report
 
 
-def ledger(came: list[int]) -> Ledger:
-    """0 and 1 were acknowledged, 2 was refused, nobody knows of 3."""
-    made = Ledger()
-    numbers = [made.begin() for _ in range(4)]
-    made.acknowledge(numbers[0])
-    made.acknowledge(numbers[1])
-    made.refuse(numbers[2])
-    for number in came:
-        made.receive(number)
+def ledger(handled):
+    """Messages 0 to 2 were sent and acknowledged, and 3 was never sent."""
+    made = Ledger(4)
+    made.sent_count = 3
+    made.stored[:3] = b"\1\1\1"
+    for number in handled:
+        made.handled[number] = 1
     return made
 
 
-@pytest.mark.parametrize("came", [[0, 1], [1, 3, 0]])
-def test_what_has_no_known_outcome_may_come_or_not(came: list[int]) -> None:
-    assert ledger(came).broken() == {}
+@pytest.mark.parametrize(
+    ("handled", "appended_count", "broken"),
+    [
+        ([0, 1, 2], 3, []),
+        ([1], 3, ["2 acknowledged messages were lost"]),
+        ([0, 1, 2], 5, ["2 messages were stored twice"]),
+        ([0, 1, 2, 3], 3, ["1 messages arrived that were never sent"]),
+    ],
+)
+def test_each_broken_promise_is_noticed(handled, appended_count, broken):
+    assert ledger(handled).broken(appended_count=appended_count) == broken
+
+
+def test_a_failed_publish_fails_the_run():
+    made = ledger([0, 1, 2])
+    made.errors.append(UnknownOutcome("no response"))
+    assert made.broken(appended_count=3) == ["1 publishes failed"]
+
+
+def test_counts_include_messages_behind_a_gap():
+    made = ledger([0, 2])
+    assert made.counts() == made.counts() == (3, 2)
+    made.handled[1] = 1
+    assert made.counts() == (3, 3)
+
+
+def report(*, rate=100, last_backlog=10, last_mib=100, urgent_s=0.008):
+    latencies = {name: Figures(120) for name in LATENCIES}
+    for name, figures in latencies.items():
+        figures.answered(name, began_s=0.0, now_s=urgent_s if name == URGENT else 0.5)
+    counts = [
+        Counts(0, 10, 0, 0, Costs(1, 1, 10, 1)),
+        Counts(60, 6010, 6000, 6000, Costs(1.6, 1.6, 110, 1.02)),
+        Counts(120, 12_000 + last_backlog, 12_000, 12_000, Costs(2.8, 2.2, 210, 1.32)),
+    ]
+    samples = [Sample(0, "n1", 100 * MIB, 0, 0, 0), Sample(120, "n1", last_mib * MIB, 0, 0, 0)]
+    return Report(Plan(120, rate, 1), latencies, counts, samples, [Event(60, "n1")], stored_count=12_000)
 
 
 @pytest.mark.parametrize(
-    ("came", "promise"),
+    ("change", "failure"),
     [
-        ([0, 3], "nothing acknowledged is lost"),
-        ([0, 1, 1], "a message comes once"),
-        ([0, 1, 3, 3, 3], "a message comes once"),
-        ([0, 1, 2], "what was refused is not there"),
-        ([0, 1, 4], "nothing comes that nobody published"),
+        ({"rate": 101}, "fewer than 6,060 messages a minute were held"),
+        ({"last_backlog": 300}, "the backlog grew"),
+        ({"last_mib": 130}, "the nodes' memory grew"),
+        ({"urgent_s": 0.5}, "urgent messages did not wait less than others"),
     ],
 )
-def test_each_broken_promise_is_noticed(came: list[int], promise: str) -> None:
-    assert ledger(came).broken() == {promise: 1}
+def test_each_missed_goal_is_noticed(change, failure):
+    assert failures(report(**change)) == [failure]
+    assert f"**Failed:** {failure}." in page_of(report(**change))
 
 
-def test_a_message_waits_from_its_acknowledgement_until_it_comes() -> None:
-    made = Ledger()
-    numbers = [made.begin() for _ in range(3)]
-    made.acknowledge(numbers[0])
-    made.receive(numbers[1])
-    made.acknowledge(numbers[1])
-    made.receive(numbers[2])
-    assert made.waiting_count == 1
-    made.receive(numbers[0])
-    made.receive(numbers[0])
-    assert made.waiting_count == 0
-
-
-def test_the_page_has_the_run_and_its_pictures(tmp_path: Path) -> None:
-    figures = Figures(120)
-    figures.answered("publish", began_s=1.0, now_s=1.5)
-    figures.events.append(Event(60, "n1"))
-    counts = [
-        Counts(0, 0, 0, 0, Costs(1, 1, 10, 1)),
-        Counts(60, 3000, 2990, 10, Costs(1.3, 1.6, 110, 1.02)),
-        Counts(120, 9000, 9000, 0, Costs(2.5, 2.2, 210, 1.32)),
-    ]
-    report = Report(
-        Plan(120, 0.8, 5, 5), figures, highest=100, counts=counts, published=9001, acknowledged=9000, kills=1
-    )
-    assert [point.value for point in minutes(counts) if point.name == "published"] == [3000, 6000]
-    report.sent_latencies.add(0.008)
-    page = page_of(report)
-    assert "9,000 messages acknowledged, **nothing acknowledged was lost**" in page
-    assert "| published a minute, median | 4,500 |" in page
-    assert "was due: p50, p99 | 499.7 ms, 499.7 ms |" in page
-    assert "was sent: p50, p99 | 8.0 ms, 8.0 ms |" in page
-    assert "| CPU time of all nodes for each message | 100 | 200 |" in page
-    assert "| time of a journal sync | 200 | 3,000 |" in page
-    write_svgs(tmp_path, report)
+def test_the_page_has_the_run_and_its_pictures(tmp_path):
+    made = report()
+    page = page_of(made)
+    assert page.startswith("**Passed:**")
+    assert "| messages a minute, stored and handled | 6,000 |" in page
+    assert "| from due to handled | 499.7 | 499.7 | 499.7 | 500.0 |" in page
+    assert "| CPU time of all nodes for each message, µs | 100 | 200 |" in page
+    assert "| time of a journal sync, µs | 200 | 3,000 |" in page
+    write_svgs(tmp_path, made)
     assert {file.stem for file in tmp_path.iterdir()} == PICTURES.keys()
     assert all(f"({name}.svg)" in page for name in PICTURES)
-    report.broken["nothing acknowledged is lost"] = 2
-    assert "BROKEN by 2 messages: nothing acknowledged is lost" in page_of(report)
+    made.broken.append("2 acknowledged messages were lost")
+    assert failures(made) == made.broken
