@@ -260,6 +260,7 @@ def explained_message(topic: str, view: MessageView, levels: Sequence[str], inde
         id=message.id,
         message=message.message,
         priority=levels[message.level],
+        level=message.level,
         offset=None if message.offset < 0 else message.offset,
         partition=message.partition,
         timestamp_ms=message.timestamp_ms or None,

@@ -48,6 +48,8 @@ class Parameter:
     is_required: bool = False
     example: str | int | None = None
     """A working value; examples omit parameters without one."""
+    alias: str = ""
+    """A deprecated second name of a query parameter."""
 
     def schema(self) -> dict[str, object]:
         return {"type": "string"}
@@ -64,6 +66,12 @@ class Number(Parameter):
     def schema(self) -> dict[str, object]:
         bounds = {"minimum": self.least, "maximum": self.most, "default": self.default}
         return {"type": "integer"} | {name: value for name, value in bounds.items() if value is not None}
+
+
+def page_size(items: str, *, most: int, default: int) -> Number:
+    """Declares `max`, the size of one page of a list."""
+    text = f"Maximum number of {items} in the response."
+    return Number(name="max", alias="limit", text=text, least=1, most=most, default=default)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

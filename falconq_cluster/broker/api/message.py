@@ -74,6 +74,7 @@ class ExplainedMessage(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """JSON text, as published."""
     priority: str
     """Name of the level."""
+    level: int
     offset: int | None
     """None while it is delayed."""
     partition: int

@@ -38,12 +38,8 @@ class Query:
             message = f"the query string has more than {QUERY_PARAMETERS_MAX} parameters or isn't UTF-8"
             raise FalconQError("bad_request", message) from error
         names = [parameter.name for parameter in known]
-        for name, value in pairs:
-            if name not in names:
-                allowed = f"the parameters are {', '.join(names)}" if known else "this route has no parameters"
-                raise bad_field(
-                    name[:QUOTED_CHARS_MAX], f"parameter {quoted(name)} is not known; {allowed}", code="unknown_field"
-                )
+        for given, value in pairs:
+            name = given if given in names else _name_of_alias(given, known)
             if name in self._values:
                 raise bad_field(name, f"parameter '{name}' appears more than once; give it one value")
             self._values[name] = value
@@ -100,6 +96,17 @@ class Query:
         if value is None:
             return None
         return read_query_time_ms(value, name)
+
+
+def _name_of_alias(alias: str, known: Sequence[Parameter]) -> str:
+    """Returns the name of the parameter that has this alias. Raises: unknown_field."""
+    for parameter in known:
+        if alias and parameter.alias == alias:
+            return parameter.name
+    names = ", ".join(parameter.name for parameter in known)
+    allowed = f"the parameters are {names}" if known else "this route has no parameters"
+    text = f"parameter {quoted(alias)} is not known; {allowed}"
+    raise bad_field(alias[:QUOTED_CHARS_MAX], text, code="unknown_field")
 
 
 def read_query_time_ms(value: str, name: str) -> int:

@@ -18,7 +18,7 @@ from falconq_cluster.gateway.rendering.times import rfc3339
 from falconq_cluster.machine.format.records import LENGTHS, NO_HEADERS, NO_KEY, as_json, iter_records
 
 _MESSAGE = (
-    b'{"id":"%d.%%d","message":%%b,"priority":%b,"offset":%%d,"partitionID":%d,"timestamp":"%b",'
+    b'{"id":"%d.%%d","message":%%b,"priority":%b,"level":%d,"offset":%%d,"partitionID":%d,"timestamp":"%b",'
     b'"headers":%%b,"deliveryCount":%d%b}'
 )
 """The template is filled twice: with what a slice has in common, and then for each message."""
@@ -50,7 +50,8 @@ def _json_objects(delivered: DeliveredSlice, names: bytes, *, shows_leases: bool
         lease = _LEASE % (stored.partition, delivered.nonce.hex().encode(), rfc3339(delivered.expires_ms).encode())
     last = lease + names.replace(b"%", b"%%")
     priority, time = _encoder.encode(delivered.priority).replace(b"%", b"%%"), rfc3339(stored.timestamp_ms).encode()
-    template = _MESSAGE % (stored.log_index, priority, stored.partition, time, delivered.delivery_count, last)
+    common = stored.log_index, priority, stored.level, stored.partition, time, delivered.delivery_count, last
+    template = _MESSAGE % common
     messages, metadata = _json_parts(stored.records)
     offsets = range(stored.offset, stored.offset + stored.count)
     columns = [count(stored.first_id), messages, offsets, metadata, *([offsets] if delivered.expires_ms else [])]

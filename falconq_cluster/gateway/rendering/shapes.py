@@ -54,6 +54,7 @@ class MessageAnswer(msgspec.Struct, frozen=True):
     id: Annotated[str, describe("Permanent message id.")]
     message: Annotated[msgspec.Raw, describe("The JSON body, byte for byte as published.")]
     priority: Annotated[str, describe("Name of its priority level.")]
+    level: Annotated[int, describe("Number of its priority level; 0 is the least urgent.")]
     offset: Annotated[int, describe("Offset in its partition.")]
     partition: Annotated[int, describe("Partition number.")] = msgspec.field(name="partitionID")
     timestamp: Annotated[str, describe("Time of the append, by the cluster's clock.", format="date-time")]

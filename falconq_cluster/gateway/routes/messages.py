@@ -29,8 +29,8 @@ from falconq_cluster.gateway.declarations import (
     HttpOperation,
     HttpReply,
     Name,
-    Number,
     describe,
+    page_size,
 )
 from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.bodies import read_body
@@ -93,6 +93,7 @@ class ExplainedMessageAnswer(msgspec.Struct, frozen=True):
     id: Annotated[str, describe("Permanent message id.")]
     message: Annotated[msgspec.Raw, describe("The JSON as it was published, byte for byte.")]
     priority: Annotated[str, describe("Name of its priority level.")]
+    level: Annotated[int, describe("Number of its priority level; 0 is the least urgent.")]
     offset: Annotated[int | None, describe("Offset in its partition; null while the message is scheduled.")]
     partition: Annotated[int, describe("Its partition.")] = msgspec.field(name="partitionID")
     timestamp: Annotated[
@@ -151,6 +152,7 @@ def shown_message(message: ExplainedMessage) -> ExplainedMessageAnswer:
         id=message.id,
         message=msgspec.Raw(message.message),
         priority=message.priority,
+        level=message.level,
         offset=message.offset,
         partition=message.partition,
         timestamp=_time(message.timestamp_ms),
@@ -177,9 +179,7 @@ def _time(time_ms: int | None) -> str | None:
 
 COUNT_MAX = 1000
 CONSUMER = Name(name="consumer", text="Consumer whose delivery state is shown; default: all consumers, page by page.")
-MAX = Number(
-    name="max", text="Maximum number of consumers in the response.", least=1, most=COUNT_MAX, default=CONSUMERS_SHOWN
-)
+MAX = page_size("consumers", most=COUNT_MAX, default=CONSUMERS_SHOWN)
 AFTER = Name(name="after", text="Last consumer on the previous page; not allowed with `consumer`.")
 CHANGE_EXAMPLE = '{"priority": "high"}'
 _PROBLEMS = ("topic_not_found", "message_not_found")

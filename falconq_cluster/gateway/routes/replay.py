@@ -17,6 +17,7 @@ from falconq_cluster.gateway.declarations import (
     HttpReply,
     Number,
     Text,
+    page_size,
 )
 from falconq_cluster.gateway.http.gate import LoadGate
 from falconq_cluster.gateway.http.routing import Request, Response
@@ -45,9 +46,7 @@ FROM = Text(
     pattern="^(offset:[0-9]{1,19}|time:.+)$",
     example="offset:0",
 )
-MAX = Number(
-    name="max", text="Maximum number of messages in the response.", least=1, most=COUNT_MAX, default=COUNT_DEFAULT
-)
+MAX = page_size("messages", most=COUNT_MAX, default=COUNT_DEFAULT)
 PARTITION = Number(
     name="partitionID",
     text="Partition number; required if the topic has several partitions.",

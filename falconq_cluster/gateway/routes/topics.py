@@ -25,8 +25,8 @@ from falconq_cluster.gateway.declarations import (
     HttpOperation,
     HttpReply,
     Name,
-    Number,
     Text,
+    page_size,
 )
 from falconq_cluster.gateway.http.access import forbidden
 from falconq_cluster.gateway.http.gate import LoadGate
@@ -45,9 +45,7 @@ READ = ("GET", "HEAD")
 COUNT_DEFAULT = 100
 COUNT_MAX = 1000
 
-MAX = Number(
-    name="max", text="Maximum number of topics in the response.", least=1, most=COUNT_MAX, default=COUNT_DEFAULT
-)
+MAX = page_size("topics", most=COUNT_MAX, default=COUNT_DEFAULT)
 AFTER = Name(name="after", text="Last name on the previous page.")
 IF_MATCH = Text(
     name="If-Match",

@@ -28,6 +28,7 @@ EXPLAINED = ExplainedMessage(
     id="9.0",
     message=b'{"a": [1,  2.50, "\xc3\xa4"]}',
     priority="high",
+    level=1,
     offset=4,
     partition=0,
     timestamp_ms=TIME_MS,

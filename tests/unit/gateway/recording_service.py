@@ -63,7 +63,8 @@ def slice_of(message: Message, expires_ms: int = 0) -> DeliveredSlice:
     """Packs one message as the store has it."""
     log_index, number = map(int, message.id.split("."))
     record = pack_record(message.message, message.partition_key, message.headers)
-    stored = RecordSlice(message.partition, 0, message.offset, 1, log_index, number, message.timestamp_ms, record)
+    level = int(message.priority == "high")
+    stored = RecordSlice(message.partition, level, message.offset, 1, log_index, number, message.timestamp_ms, record)
     return DeliveredSlice(stored, message.priority, message.delivery_count, b"\xab" * 16, expires_ms)
 
 

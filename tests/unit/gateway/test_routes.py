@@ -22,6 +22,7 @@ SHOWN_MESSAGE = {
     "id": "9.0",
     "message": {"a": [1, 2.5, "ä"]},
     "priority": "high",
+    "level": 1,
     "offset": 4,
     "partitionID": 0,
     "timestamp": TIME,

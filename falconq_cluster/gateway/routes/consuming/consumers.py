@@ -17,7 +17,7 @@ from falconq_cluster.gateway.declarations import (
     HttpOperation,
     HttpReply,
     Name,
-    Number,
+    page_size,
 )
 from falconq_cluster.gateway.http.gate import LoadGate
 from falconq_cluster.gateway.http.routing import Request, Response, Route
@@ -44,9 +44,7 @@ READ = ("GET", "HEAD")
 COUNT_DEFAULT = 100
 COUNT_MAX = 1000
 
-MAX = Number(
-    name="max", text="Maximum number of consumers in the response.", least=1, most=COUNT_MAX, default=COUNT_DEFAULT
-)
+MAX = page_size("consumers", most=COUNT_MAX, default=COUNT_DEFAULT)
 AFTER = Name(name="after", text="Last name on the previous page.")
 
 
