@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.machine.commands.codec import decode_command, decode_entry
+from falconq_cluster.machine.commands.deliver import Pull
 from falconq_cluster.machine.commands.topics import ApplyRetention, Purge, Purged, SetTopic
 from falconq_cluster.machine.format.keys import BATCH, prefix_end
 from falconq_cluster.machine.settings import Retention, TopicSettings
+from falconq_cluster.machine.versions import ERASURE_GAPS_VERSION
 from tests.unit.broker.loopback import Loopback, Member, append, pull, settled
 
 INTERVAL_MS = BrokerLimits().trim_interval_ms
@@ -126,3 +128,18 @@ def test_more_topics_than_one_look_takes_are_all_looked_at():
     cluster.settle()
     cluster.advance(10_000 + 6 * LOOK_MS)
     assert stored(cluster["n1"]) == 0
+
+
+def test_a_purge_frees_every_batch_but_the_one_that_an_attempt_needs():
+    cluster = settled("n1", "n2", leader="n1")
+    for version in range(2, ERASURE_GAPS_VERSION + 1):
+        cluster.raise_version(version)
+    publish(cluster, *"abcdef")
+    cluster["n2"].submit(Pull(0, "t", "c", -1, 1, 1 << 20, "first"))
+    cluster.settle()
+    cluster["n2"].submit(Purge(0, "t"))
+    cluster.advance(2 * LOOK_MS)
+    assert [stored(node) for node in cluster.nodes.values()] == [1, 1]
+    before = trims_of(cluster)
+    cluster.advance(3 * LOOK_MS)
+    assert trims_of(cluster) == before
