@@ -26,7 +26,7 @@ async def old_program(node, topic):
     explained = await send(node, "GET", f"{topic}/messages/{published[0]['id']}?limit=1")
     consumers = (await send(node, "GET", f"{topic}/consumers?limit=1"))["consumers"]
     topics = (await send(node, "GET", "/v1/topics?limit=1"))["topics"]
-    levels = [[each["level"] for each in found] for found in (pulled, consumed, replayed, [explained])]
+    levels = [[each["level"] for each in found] for found in (published, pulled, consumed, replayed, [explained])]
     return levels, len(explained["consumers"]), len(consumers), len(topics)
 
 

@@ -147,6 +147,8 @@ class Published(msgspec.Struct, frozen=True, gc=False):
     due_ms: int | None = None
     duplicate: bool = False
     """Whether an earlier publish appended the message."""
+    level: int | None = None
+    """The number of the priority."""
 
 
 class PublishedRange(msgspec.Struct, frozen=True, gc=False):
@@ -161,11 +163,11 @@ class PublishedRange(msgspec.Struct, frozen=True, gc=False):
         count = len(self.indexes)
         if count == 1:
             return [self.first]
-        topic, partition, offset, priority, first_id, index, time_ms, due_ms, duplicate = astuple(self.first)
+        topic, partition, offset, priority, first_id, index, time_ms, due_ms, duplicate, level = astuple(self.first)
         start = int(first_id.partition(".")[2])
         offsets = [None] * count if offset is None else range(offset, offset + count)
         return [
-            Published(topic, partition, own, priority, f"{index}.{number}", index, time_ms, due_ms, duplicate)
+            Published(topic, partition, own, priority, f"{index}.{number}", index, time_ms, due_ms, duplicate, level)
             for number, own in enumerate(offsets, start)
         ]
 

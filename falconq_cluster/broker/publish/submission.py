@@ -206,6 +206,7 @@ class Submission:
                 appended.timestamp_ms,
                 part.due_ms or None,
                 is_duplicate,
+                part.level,
             )
             self._result.ranges.append(PublishedRange(first, indexes[start : start + part.count]))
             start += part.count

@@ -95,6 +95,7 @@ def _published(published: Published) -> PublishAnswer:
         published.partition,
         published.offset,
         published.priority,
+        published.level,
         published.id,
         published.index,
         None if published.timestamp_ms is None else rfc3339(published.timestamp_ms),

@@ -33,6 +33,7 @@ class PublishAnswer(msgspec.Struct, frozen=True):
     partition: Annotated[int | None, describe("Partition number.")] = msgspec.field(name="partitionID")
     offset: Annotated[int | None, describe("Offset in its partition; null while the message is scheduled.")]
     priority: Annotated[str | None, describe("Name of its priority level.")]
+    level: Annotated[int | None, describe("Number of its priority level; 0 is the least urgent.")]
     id: Annotated[str | None, describe("Permanent message id.")]
     index: Annotated[int, describe("Log index of the append; for a duplicate without a position, that of the retry.")]
     timestamp: Annotated[str | None, describe("Time of the append, by the cluster's clock.", format="date-time")]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.machine.commands.codec import decode_command, decode_entry
-from falconq_cluster.machine.commands.deliver import Pull
 from falconq_cluster.machine.commands.topics import ApplyRetention, Purge, Purged, SetTopic
 from falconq_cluster.machine.format.keys import BATCH, prefix_end
 from falconq_cluster.machine.settings import Retention, TopicSettings
@@ -135,7 +134,7 @@ def test_a_purge_frees_every_batch_but_the_one_that_an_attempt_needs():
     for version in range(2, ERASURE_GAPS_VERSION + 1):
         cluster.raise_version(version)
     publish(cluster, *"abcdef")
-    cluster["n2"].submit(Pull(0, "t", "c", -1, 1, 1 << 20, "first"))
+    cluster["n2"].submit(pull(1, attempt="first"))
     cluster.settle()
     cluster["n2"].submit(Purge(0, "t"))
     cluster.advance(2 * LOOK_MS)

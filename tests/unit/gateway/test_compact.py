@@ -90,8 +90,8 @@ async def test_other_forms_show_a_binary_message_like_one_with_a_raw_body() -> N
 
 def declared(each: Any, *, shows_lease: bool) -> MessageAnswer:
     """Builds the struct that the OpenAPI document declares for a message."""
-    fields: Any = each.id, Raw(each.message), each.priority, each.offset, each.partition, rfc3339(each.timestamp_ms)
-    fields += Raw(each.headers or b"null"), each.partition_key, each.delivery_count
+    fields: Any = each.id, Raw(each.message), each.priority, int(each.priority == "high"), each.offset, each.partition
+    fields += rfc3339(each.timestamp_ms), Raw(each.headers or b"null"), each.partition_key, each.delivery_count
     lease = each.lease_id and LeaseAnswer(each.lease_id, rfc3339(each.expires_ms))
     return DeliveryAnswer(*fields, lease) if shows_lease else MessageAnswer(*fields)
 

@@ -17,6 +17,7 @@ SHOWN = {
     "id": "9.0",
     "message": {"a": [1, 2.5, "ä"]},
     "priority": "high",
+    "level": 1,
     "offset": 4,
     "partitionID": 0,
     "timestamp": "2026-01-01T00:00:00.123Z",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import codecs
 import json
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -57,6 +58,21 @@ async def test_a_body_with_a_byte_order_mark_is_read(rig: Rig, encoding: str, pa
 async def test_marked_json_that_curl_sends_as_a_form_is_refused(rig: Rig, encoding: str):
     status, _ = await post(rig, PATH, ALARM.encode(encoding), {"Content-Type": "application/x-www-form-urlencoded"})
     assert status == 415
+
+
+async def test_the_saved_example_files_are_stored_whole(rig: Rig):
+    message, lines, spellings = (
+        (Path(__file__).parents[2] / "inputs" / name).read_bytes()
+        for name in ("message-bom.json", "batch-bom.ndjson", "batch-spellings.json")
+    )
+    assert (await post(rig, PATH, message, {"Content-Type": "application/x-www-form-urlencoded"}))[0] == 415
+    status, published = await post(rig, PATH, message)
+    assert (status, published["priority"], published["level"]) == (201, "high", 1)
+    await post(rig, BATCH, lines, {"Content-Type": NDJSON})
+    assert [json.loads(each.message) for each in stored(rig)] == ["alarm", "first", "second"]
+    # The rig's clock is in 2023, and a delay can be at most a year.
+    results = (await post(rig, BATCH, spellings.replace(b"2026", b"2024")))[1]["results"]
+    assert [each["priority"] for each in results] == ["low", "low", "low", "high"]
 
 
 async def test_a_raw_body_keeps_its_byte_order_mark(rig: Rig):

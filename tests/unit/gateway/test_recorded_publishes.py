@@ -125,7 +125,7 @@ class Node:
             names = ("Location", "Idempotency-Replayed", "Preference-Applied", "FalconQ-Index")
             shown = {name: response.headers[name] for name in names if name in response.headers}
             # The wording of errors may change; their codes and details may not.
-            parsed = json.loads(await response.read() or "null", object_hook=without_wording)
+            parsed = json.loads(await response.read() or "null", object_hook=comparable)
             return {"status": response.status, "headers": shown, "body": parsed}
 
     async def send(self, case: Case) -> dict[str, Any]:
@@ -156,9 +156,10 @@ class Node:
         }
 
 
-def without_wording(fields: dict[str, Any]) -> dict[str, Any]:
-    wording = ("detail", "title", "error", "message") if "code" in fields else ()
-    return {name: value for name, value in fields.items() if name not in wording}
+def comparable(fields: dict[str, Any]) -> dict[str, Any]:
+    """Leaves out the wording of errors, and the `level` of a result, which 0.1.0 did not show."""
+    left_out = ("detail", "title", "error", "message") if "code" in fields else ("level",)
+    return {name: value for name, value in fields.items() if name not in left_out}
 
 
 @asynccontextmanager

@@ -50,6 +50,7 @@ async def test_a_publish_says_where_the_message_is(rig: Rig) -> None:
             "partitionID": 0,
             "offset": 0,
             "priority": "high",
+            "level": 1,
             "id": f"{index}.0",
             "index": index,
             "timestamp": "2023-11-14T22:13:21.000Z",
@@ -140,7 +141,7 @@ async def test_a_repeat_whose_place_is_not_known_has_null_for_it(rig: Rig) -> No
             assert response.status == 200
             body = await response.json()
     assert {name for name, value in body.items() if value is None} == {
-        "partitionID", "offset", "priority", "id", "timestamp", "dueAt",
+        "partitionID", "offset", "priority", "level", "id", "timestamp", "dueAt",
     }  # fmt: skip
     assert body["duplicate"] is True
 
