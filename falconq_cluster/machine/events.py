@@ -104,7 +104,7 @@ class ConsumerExpired(msgspec.Struct, frozen=True, gc=False):
 
 
 class KeysExpired(msgspec.Struct, frozen=True, gc=False):
-    """A generation of deduplicated appends is over; its rows are to be erased."""
+    """A generation of deduplicated appends is over, or key queues were dropped; their rows are to be erased."""
 
 
 class StreamReplaced(msgspec.Struct, frozen=True, gc=False):

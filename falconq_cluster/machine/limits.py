@@ -38,7 +38,13 @@ class MachineLimits:
     trim_seeks_max: int = 100
     """Seeks in the store that one command makes to trim, and half as many to erase. Each costs as much as ten keys."""
     blocked_max: int = 100
-    """Messages that one entry blocks for ordering: a key each (P12)."""
+    """Messages that one entry blocks for ordering, before cluster version 8: a key each (P12)."""
+    index_reads_max: int = 5_000
+    """Messages whose keys one entry reads to fill key queues, beside as many as it appends: about 4 ms."""
+    index_rows_max: int = 250
+    """Rows of key queues that it writes for them: about 3 ms (P12)."""
+    key_steps_max: int = 600
+    """Record batches that one entry's cursors pass, and runs that its turns skip: about 3 ms."""
     consumers_per_topic_max: int = 10_000
     """Deleting a topic visits each."""
     attempts_per_consumer_max: int = 30_000

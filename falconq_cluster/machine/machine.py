@@ -41,6 +41,7 @@ from falconq_cluster.machine.commands.deliver import (
 )
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveMessage
 from falconq_cluster.machine.commands.topics import ApplyRetention, DeleteTopic, EraseDeleted, Purge, SetTopic
+from falconq_cluster.machine.delivery.key_index import index_appended
 from falconq_cluster.machine.events import Event, OriginOpened
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import ClusterRow, MetaRow, OriginRow, decode_row, encode_row
@@ -199,6 +200,8 @@ class Machine:
         if not self._is_next(tx, command):
             return self._finish(tx, term, header, None)
         results = [_apply_operation(tx, operation) for operation in command.operations]
+        if tx.grown:
+            index_appended(tx)
         if self._state.dedupe.next_ms <= tx.elapsed_ms:
             drop_over(tx, DROPPED_PER_COMMAND_MAX)
         return self._finish(tx, term, header, results)

@@ -43,6 +43,8 @@ DEAD_LETTER_RETENTION_MS = 14 * 86_400_000
 DROP_OLDEST, REJECT, DROP_LOWEST = "drop-oldest", "reject", "drop-lowest"
 OVERFLOWS = (DROP_OLDEST, REJECT, DROP_LOWEST)
 """What happens when a topic is full."""
+UNFAIR, BY_KEY = "none", "key"
+FAIRNESS_POLICIES = (UNFAIR, BY_KEY)
 EARLIEST, LATEST = "earliest", "latest"
 CONSUMER_STARTS = (EARLIEST, LATEST)
 """Where a consumer starts that a pull creates."""
@@ -127,6 +129,17 @@ class Quotas(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 NO_QUOTAS = Quotas()
+
+
+class Fairness(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """How a topic shares its consumers among the keys of its messages."""
+
+    policy: str = UNFAIR
+    in_flight_per_key_max: int = 0
+    """The most unsettled messages of one key that a consumer may have; 0 is no limit."""
+
+
+NO_FAIRNESS = Fairness()
 
 
 class TopicConfig(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -19,6 +19,7 @@ from falconq_cluster.machine.events import Event
 from falconq_cluster.machine.format import keys, rows
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.state.dedupe_table import Generation
+from falconq_cluster.machine.state.key_store import KeyStore
 from falconq_cluster.machine.state.lease_runs import LeaseRun
 from falconq_cluster.machine.state.levels import Cursor, PartitionState, cursor_row
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
@@ -31,6 +32,7 @@ _ORDINAL_BITS = 20
 """A number is log index and ordinal: 2^20 numbers per entry, more than an entry's size allows, and 2^44 entries."""
 _HASHED_BYTES_MAX = 1024
 """Larger values enter the hash by their CRC-32, which is four times as fast; members differ by bugs, not by design."""
+_READS_PER_MESSAGE = 12
 _HEAD = struct.Struct("<QQQ")
 _LENGTHS = struct.Struct("<II")
 
@@ -53,6 +55,25 @@ class Remembered:
     row: rows.DedupeRow
 
 
+@dataclass(slots=True)
+class KeyWork:
+    """What an entry may still do for key queues (P12); the fields count down from those of `MachineLimits`."""
+
+    reads_left: int
+    rows_left: int
+    steps_left: int
+
+    @property
+    def may_index(self) -> bool:
+        return self.reads_left > 0 and self.rows_left > 0
+
+    def allow(self, count: int) -> None:
+        """Leaves room for a pull of `count` messages, so that the operations before it can't starve it."""
+        self.reads_left = max(self.reads_left, _READS_PER_MESSAGE * count)
+        self.rows_left = max(self.rows_left, count + count // 8)
+        self.steps_left = max(self.steps_left, count)
+
+
 class Transaction:
     """Gives operations the state and times of the entry, and collects their changes."""
 
@@ -60,6 +81,8 @@ class Transaction:
         "_consumers",
         "_cursors",
         "_generations",
+        "_key_store",
+        "_key_work",
         "_ordinal",
         "_partitions",
         "_runs",
@@ -68,6 +91,7 @@ class Transaction:
         "edit_bytes",
         "elapsed_ms",
         "events",
+        "grown",
         "index",
         "limits",
         "log_time_ms",
@@ -106,6 +130,10 @@ class Transaction:
         """What new topics keep, unless their settings say it."""
         self.remembered: dict[tuple[int, str, bool], Remembered | None] = {}
         """(topic number, name, whether it is a producer's) -> what is remembered of it, as read or written so far."""
+        self.grown: dict[int, TopicState] = {}
+        """By number, the topics that have grown enough to be indexed at the end of the entry."""
+        self._key_store: KeyStore | None = None
+        self._key_work: KeyWork | None = None
         self._ordinal = 0
         self._partitions: dict[tuple[int, int], PartitionState] = {}
         self._consumers: dict[tuple[int, int], tuple[TopicState, ConsumerState]] = {}
@@ -117,6 +145,19 @@ class Transaction:
     def ahead_ms(self) -> int:
         """Log time minus elapsed time."""
         return self.log_time_ms - self.elapsed_ms
+
+    @property
+    def key_store(self) -> KeyStore:
+        if self._key_store is None:
+            self._key_store = KeyStore(self.reader)
+        return self._key_store
+
+    @property
+    def key_work(self) -> KeyWork:
+        if self._key_work is None:
+            limits = self.limits
+            self._key_work = KeyWork(limits.index_reads_max, limits.index_rows_max, limits.key_steps_max)
+        return self._key_work
 
     def next_number(self) -> int:
         """A number that is never issued again (P12)."""
@@ -190,6 +231,8 @@ class Transaction:
             # The entry may have deleted it, or reused its name.
             if self.state.topics.get(of.name) is of and of.consumers.get(consumer.name) is consumer:
                 self.put(keys.consumer_key(of.number, consumer.name), consumer.row())
+        if self._key_store is not None:
+            self.changes += self._key_store.changes()
         for key, run in self._runs.items():
             self.changes.append((key, rows.encode_row(run.row()) if run.members else None))
         for topic in self._generations:
@@ -231,4 +274,5 @@ def assert_touched(state: State, partitions: Iterable[PartitionState], cursors: 
     for levels in cursors:
         for cursor in levels:
             assert cursor.batch_offset <= cursor.next_offset, "a cursor is before its batch"
-            assert 0 <= cursor.lost_count <= cursor.delivered_count, "a cursor lost more than it has passed"
+            passed_count = cursor.delivered_count + cursor.taken_count
+            assert 0 <= cursor.lost_count <= passed_count, "a cursor lost more than it has passed"

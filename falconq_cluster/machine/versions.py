@@ -47,6 +47,8 @@ SEEK_BUDGET_VERSION = 8
 """Commands that trim or erase make a bounded number of seeks in the store."""
 APPEND_EACH_VERSION = 8
 """Messages with unrelated idempotency keys share one operation if they arrive together."""
+KEY_QUEUES_VERSION = 8
+"""Consumers sort waiting messages into key queues, which serve fair topics and replace blocked messages."""
 LEGACY_DATA_VERSION = 8
 """Data of builds before 0.1.0 is converted to this version, whose redrive respects their consumer `_redrive`."""
 

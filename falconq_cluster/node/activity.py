@@ -358,7 +358,6 @@ def _position(topic: TopicState, consumer: ConsumerState) -> tuple[int, int]:
     passed, lag = 0, topic.retained_count
     for number, cursors in consumer.cursors.items():
         for cursor, level in zip(cursors, topic.partitions[number].levels, strict=False):
-            passed += cursor.delivered_count - cursor.lost_count
-            if cursor.delivered_count > level.trimmed_count:
-                lag -= cursor.delivered_count - level.trimmed_count
+            passed += cursor.delivered_count + cursor.taken_count - cursor.lost_count
+            lag -= level.retained_count - cursor.left_count(level)
     return passed, lag

@@ -26,6 +26,7 @@ from falconq_cluster.machine.commands.consumers import (
     Ordering,
     PauseConsumer,
     Redrive,
+    SetBatchingConsumer,
     SetConsumer,
     Start,
     StartKind,
@@ -51,6 +52,7 @@ from falconq_cluster.machine.commands.topics import (
     DeleteTopic,
     Purge,
     PurgeWithDelayed,
+    SetFairTopic,
     SetLimitedTopic,
     SetTopic,
 )
@@ -168,6 +170,10 @@ def commands(disk_id: str) -> list[list[AnyOperation]]:
         [LeasePullExisting(0, "waited", "gone", 1, 1000, 0, 0, bytes(16), 0)],
         [append("each", "82", "83"), LeaseEach(0, "each", "c", 0, 0, True, [b"a" * 16, b"b" * 16, b"c" * 16])],
         [append_each("keyed-each", "a", "b"), append_each("keyed-each", "b", "c", "d", delay_ms=10**10)],
+        [SetFairTopic(0, "fair", 0, False, TopicSettings(), fairness="key", in_flight_per_key_max=3)],
+        [SetBatchingConsumer(0, "fair", "fifo", ConsumerSettings(ordering=Ordering.KEY), messages_per_key=2)],
+        [*(append("fair", str(number), key="flood") for number in range(40)), append("fair", "40", key="quiet")],
+        [lease("fair", "fifo", 3), lease("fair", "turns", 2)],
     ]
 
 

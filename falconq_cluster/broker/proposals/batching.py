@@ -57,8 +57,8 @@ def cursors_max(operation: ClientOperation, topic: TopicState | None) -> int:
     if isinstance(operation, Pull) and operation.partition >= 0:
         return 1
     consumer = topic.consumers.get(operation.consumer)
-    if isinstance(operation, LeasePull) and consumer is not None and consumer.config.ordering:
-        # Messages blocked by ordering may be in any partition, and each is a key.
+    if isinstance(operation, LeasePull) and consumer is not None and (consumer.config.ordering or consumer.key_index):
+        # Blocked or indexed messages may be in any partition, and a pull writes further keys for them.
         return len(topic.partitions) + BLOCKED_MAX
     # Partitions with a delivered message, and those where only expired ones were skipped.
     return min(2 * operation.count_max, len(topic.partitions))

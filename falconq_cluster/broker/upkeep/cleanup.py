@@ -57,7 +57,7 @@ class ExpirySweep:
             del self._due[name]
             found = topics.get(name[0])
             consumer = None if found is None else found.consumers.get(name[1])
-            if consumer is not None and is_due(consumer, elapsed_ms):
+            if found is not None and consumer is not None and is_due(self._state(), found, consumer, elapsed_ms):
                 consumers.append(name)
         self._redrives = {name: None for name in self._redrives if name in topics and topics[name].redrive_left}
         ready = (name for name in self._redrives if not redrive_wait_ms(topics[name], elapsed_ms))
@@ -132,7 +132,8 @@ class ExpirySweep:
             count += 1 + len(names)
             if topic.redrive_left:
                 self._redrives[name] = None
-            self._due |= {(name, found): None for found in names if is_due(topic.consumers[found], elapsed_ms)}
+            due = (found for found in names if is_due(self._state(), topic, topic.consumers[found], elapsed_ms))
+            self._due |= {(name, found): None for found in due}
         if self._due or self._redrives:
             self._raft.request_step()
         self.consider()

@@ -10,6 +10,7 @@ import msgspec
 from falconq_cluster.machine.commands.base import KeysWritten, Operation
 from falconq_cluster.machine.commands.deliver import LEASE_BYTES, OpenStream, StreamOpened
 from falconq_cluster.machine.limits import MachineLimits
+from falconq_cluster.machine.versions import KEY_QUEUES_VERSION
 
 _MOVED_MAX = MachineLimits().move_count_max
 _PARTITIONS_MAX = MachineLimits().partitions_per_topic_max
@@ -97,6 +98,17 @@ class SetConsumer(Operation, frozen=True, tag=22):
         return _consumer_keys(partitions)
 
 
+class SetBatchingConsumer(SetConsumer, frozen=True, kw_only=True, tag=46):
+    """The same, and from now on a pull takes up to this many messages of one ordering key."""
+
+    since: ClassVar[int] = KEY_QUEUES_VERSION
+    messages_per_key: int
+
+    @classmethod
+    def of(cls, change: SetConsumer, messages_per_key: int) -> SetBatchingConsumer:
+        return cls(**msgspec.structs.asdict(change), messages_per_key=messages_per_key)
+
+
 class DeleteConsumer(Operation, frozen=True, tag=23):
     """Delete a consumer; its leases and cursors are erased later (P12)."""
 
@@ -178,13 +190,13 @@ def with_consumer_settings(config: ConsumerConfig, given: ConsumerSettings) -> C
     return msgspec.structs.replace(config, **values)
 
 
-ConsumerOperation = SetConsumer | DeleteConsumer | Seek | PauseConsumer
+ConsumerOperation = SetConsumer | SetBatchingConsumer | DeleteConsumer | Seek | PauseConsumer
 QueueOperation = OpenStream | Redrive
 
 
 def _consumer_keys(partitions: int) -> KeysWritten:
-    """The consumer, its deletion, and cursors."""
-    return KeysWritten(2 + partitions)
+    """The consumer, its deletion and that of its key queues, and cursors."""
+    return KeysWritten(3 + partitions)
 
 
 class ConsumerSet(msgspec.Struct, frozen=True, tag=True):

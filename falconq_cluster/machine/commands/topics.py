@@ -7,8 +7,8 @@ from typing import ClassVar
 import msgspec
 
 from falconq_cluster.machine.commands.base import KeysWritten, Operation
-from falconq_cluster.machine.settings import NO_QUOTAS, Quotas, TopicConfig, TopicSettings
-from falconq_cluster.machine.versions import ERASURE_GAPS_VERSION, PURGE_DELAYED_VERSION
+from falconq_cluster.machine.settings import NO_FAIRNESS, NO_QUOTAS, Fairness, Quotas, TopicConfig, TopicSettings
+from falconq_cluster.machine.versions import ERASURE_GAPS_VERSION, KEY_QUEUES_VERSION, PURGE_DELAYED_VERSION
 
 ANY_VERSION, EXISTING_VERSION, MISSING_VERSION = 0, -1, -2
 """Instead of a version: any or none, any, none."""
@@ -43,6 +43,15 @@ class SetLimitedTopic(SetTopic, frozen=True, kw_only=True, tag=13):
     @classmethod
     def of(cls, change: SetTopic, quotas: Quotas) -> SetLimitedTopic:
         return cls(**msgspec.structs.asdict(change), quotas=quotas)
+
+
+class SetFairTopic(SetTopic, frozen=True, kw_only=True, tag=14):
+    """A `SetTopic` with the settings that came with cluster version 8. None keeps a setting's value."""
+
+    since: ClassVar[int] = KEY_QUEUES_VERSION
+    quotas: Quotas | None = None
+    fairness: str | None = None
+    in_flight_per_key_max: int | None = None
 
 
 class DeleteTopic(Operation, frozen=True, tag=11):
@@ -81,6 +90,7 @@ class TopicSet(msgspec.Struct, frozen=True, tag=True):
     """Both are totals over all levels and partitions."""
     quotas: Quotas = NO_QUOTAS
     delayed_count: int = 0
+    fairness: Fairness = NO_FAIRNESS
 
 
 class RetentionScan(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -158,7 +168,7 @@ class Purged(msgspec.Struct, frozen=True, tag=True):
     """Messages removed."""
 
 
-TopicOperation = SetTopic | SetLimitedTopic | DeleteTopic | Purge | PurgeWithDelayed
+TopicOperation = SetTopic | SetLimitedTopic | SetFairTopic | DeleteTopic | Purge | PurgeWithDelayed
 TopicResult = TopicSet | Purged
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.consumers import ConsumerConfig, Start, StartKind
+from falconq_cluster.machine.delivery.key_queues import KeyQueues
 from falconq_cluster.machine.events import InFlightChanged, MessagesExpired
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import InFlightRow
@@ -115,9 +116,20 @@ def drop_in_flight(tx: Transaction, topic: TopicState, consumer: ConsumerState, 
     if not leave_run(tx, topic, consumer, (held.partition, held.offset)):
         consumer.in_flight.drop(held.partition, held.offset)
         tx.delete(keys.lease_key(topic.number, consumer.number, held.partition, held.offset))
+        if held.row.order_key:
+            wake_key(tx, topic, consumer, held.row.order_key)
     changed = InFlightChanged(topic.name, consumer.name)
     if not tx.events or tx.events[-1] != changed:  # one event for many messages in a row
         tx.events.append(changed)
+
+
+def wake_key(tx: Transaction, topic: TopicState, consumer: ConsumerState, order_key: bytes) -> None:
+    """Lets the key take turns again if it may, after one of its messages has left flight."""
+    index = consumer.key_index
+    if index is not None and index.count:
+        queues = KeyQueues(tx.key_store, topic, consumer, index)
+        if queues.wake(queues.entry(order_key[: keys.KEY_HASH_BYTES])):
+            tx.consumer_changed(topic, consumer)
 
 
 def lease_ms_of(topic: TopicState, consumer: ConsumerState) -> int:

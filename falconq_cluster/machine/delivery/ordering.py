@@ -1,5 +1,7 @@
 """Ordered delivery: consumers with an order receive one message per ordering key at a time.
 
+This applies the entries of cluster versions before 8. From then on `key_turns` does the job.
+
 Rules (P12, P16):
 - The order `key` uses the message's key, `partition` its partition. Messages without a key are not ordered.
 - A message whose key is taken is blocked: it counts as in flight, and the cursor passes it, so other keys go on.
@@ -8,10 +10,9 @@ Rules (P12, P16):
 
 from __future__ import annotations
 
-from hashlib import blake2b
-
 from falconq_cluster.machine.commands.consumers import Ordering
 from falconq_cluster.machine.delivery.consumers import add_in_flight
+from falconq_cluster.machine.delivery.key_queues import key_hash, partition_hash
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import RecordBatch
 from falconq_cluster.machine.format.records import record_keys
@@ -20,8 +21,6 @@ from falconq_cluster.machine.state.levels import LevelState
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
 
-ORDER_KEY_BYTES = 8
-"""If two keys have the same hash, their messages wait for each other, nothing worse."""
 READ_BYTES_MAX = 4 * 1024 * 1024
 NO_ORDER_KEY = b""
 
@@ -67,7 +66,7 @@ class OrderingGate:
     def order_key(self, partition: int, level: LevelState, batch: RecordBatch, offset: int) -> bytes | None:
         """The message's ordering key; None if this pull may not read another batch."""
         if self._consumer.config.ordering is Ordering.PARTITION:
-            return partition.to_bytes(ORDER_KEY_BYTES, "big")
+            return partition_hash(partition)
         stored = keys.batch_key(level.prefix, batch)
         if stored not in self._keys:
             if self._keys and batch.size > self._read_left:
@@ -75,7 +74,7 @@ class OrderingGate:
             self._read_left -= batch.size
             self._keys[stored] = record_keys(self._tx.stored(stored))
         key = self._keys[stored][offset - batch.base]
-        return NO_ORDER_KEY if key is None else blake2b(key, digest_size=ORDER_KEY_BYTES).digest()
+        return NO_ORDER_KEY if key is None else key_hash(key)
 
     def lets(self, order_key: bytes, priority: int, place: tuple[int, int]) -> bool:
         """Whether the message may be delivered now."""

@@ -2,6 +2,7 @@
 
 Rules:
 - Within a queue, new messages are delivered in order, once, without gaps; ordering may block some for later.
+- Messages that were taken while keys took turns are skipped.
 - Bytes are counted from keys.
 - A pull skips a bounded number of expired batches in a bounded number of partitions, then ends (P12).
 - No decision depends on caches that a restart would lose.
@@ -12,9 +13,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from falconq_cluster.errors import CorruptionError
 from falconq_cluster.machine.commands.deliver import Range
 from falconq_cluster.machine.delivery.ordering import OrderingGate
+from falconq_cluster.machine.delivery.taken import TakenBits, pass_taken
 from falconq_cluster.machine.events import MessagesExpired
 from falconq_cluster.machine.format.keys import RecordBatch
 from falconq_cluster.machine.format.rows import InFlightRow
@@ -128,19 +129,21 @@ class Queue:
 
     @property
     def left_count(self) -> int:
-        return self._level.appended_count - self._cursor.delivered_count
+        return self._level.appended_count - self._cursor.delivered_count - self._cursor.taken_count
 
     @property
     def first_batch(self) -> RecordBatch | None:
         """The batch of the next message, after skipping expired ones; None at the end, or if too many are expired."""
         while self.left_count:
+            if self._cursor.taken_count and not self._pass_taken():
+                return None
             batch = self._batch = self._batch or self._next_batch()
             if not batch.is_expired(self._tx.log_time_ms):
                 return batch
             if not self._room.may_pass(self.partition.number):
                 return None
             offset = max(batch.base, self._cursor.next_offset)
-            count = batch.end - offset
+            count = self._untaken_count(batch.end - offset)
             self._pass(batch, offset, count)
             self._tx.cursors_changed(self._topic, self._consumer, self.partition.number)
             if not batch.is_cancelled:
@@ -164,7 +167,7 @@ class Queue:
         cursor, room, taken_count = self._cursor, self._room, 0
         while taken_count < count_max and not room.is_full and (batch := self.first_batch) is not None:
             offset = max(batch.base, cursor.next_offset)
-            left = batch.end - offset
+            left = self._untaken_count(batch.end - offset) if cursor.taken_count else batch.end - offset
             wanted = min(left, room.fresh_left, count_max - taken_count)
             count = room.take(wanted, -(-batch.size // batch.record_count)) if wanted else 0
             if count < 1:
@@ -174,6 +177,8 @@ class Queue:
             taken_count += count
             room.fresh_left -= count
             self._pass(batch, offset, count)
+        if cursor.taken_count:
+            self._pass_taken()
         return taken_count
 
     def take_in_order(self, taken: Taken, count_max: int, gate: OrderingGate, *, is_one_batch: bool = False) -> int:
@@ -204,21 +209,27 @@ class Queue:
 
     def _pass(self, batch: RecordBatch, offset: int, count: int) -> None:
         """Move the cursor past the messages."""
-        cursor = self._cursor
-        cursor.next_offset = offset + count
-        cursor.delivered_count += count
-        cursor.batch_offset = batch.base
-        if cursor.next_offset == batch.end:
-            cursor.batch_offset, self._batch = cursor.next_offset, None
+        self._cursor.move(batch, offset, count)
+        if offset + count == batch.end:
+            self._batch = None
 
     def _next_batch(self) -> RecordBatch:
-        level, cursor = self._level, self._cursor
         if self._batches is None:
-            self._batches = level.batches(self._tx.reader, cursor.batch_offset)
-        for batch in self._batches:
-            # If the cursor's batch was split, its base offset may point to an earlier part.
-            if batch.end > cursor.next_offset:
-                cursor.keep_batch(level, batch)
-                return batch
-        message = f"level {level.prefix.hex()} holds {cursor.delivered_count} messages, not {level.appended_count}"
-        raise CorruptionError(message)
+            self._batches = self._cursor.batches(self._tx.reader, self._level)
+        return next(self._batches)
+
+    def _untaken_count(self, count: int) -> int:
+        """Returns how many of the next `count` messages come before a taken one."""
+        if not self._cursor.taken_count:
+            return count
+        bits = TakenBits(self._tx.key_store, self._consumer, self._level, self._cursor)
+        return bits.untaken_count(self._cursor.delivered_count, count)
+
+    def _pass_taken(self) -> bool:
+        """Moves the cursor past taken messages; returns whether it stands at an undelivered one."""
+        before = self._cursor.delivered_count
+        pass_taken(self._tx, self._topic, self._consumer, self.partition, self._number)
+        if before != self._cursor.delivered_count:
+            self._batch = self._batches = None
+        self._room.is_full = self._room.is_full or self._cursor.is_behind
+        return not self._cursor.is_behind and self.left_count > 0

@@ -6,6 +6,7 @@ Rules:
 - A redelivery counts for the level that its priority names. Released messages go before new ones; failed ones take
   turns with new ones.
 - For new messages, the partition after the last one served goes first, and delivers all it may before the next.
+  If the consumer has key queues, its keys take turns instead (machine/delivery/key_turns.py).
 - Bytes are counted as the batch's average, so `bytes_max` may be exceeded by less than one batch.
 """
 
@@ -21,9 +22,14 @@ import msgspec
 from falconq_cluster.machine.commands.consumers import Ordering
 from falconq_cluster.machine.commands.deliver import Range
 from falconq_cluster.machine.delivery.consumers import drop_if_expired, drop_if_trimmed, leave_run
+from falconq_cluster.machine.delivery.key_index import is_keyed, update_index
+from falconq_cluster.machine.delivery.key_turns import KeyTurns
 from falconq_cluster.machine.delivery.ordering import OrderingGate
 from falconq_cluster.machine.delivery.queue import Queue, Room, Taken
+from falconq_cluster.machine.format.keys import KEY_HASH_BYTES
 from falconq_cluster.machine.settings import AGED, WEIGHTED, TopicConfig
+from falconq_cluster.machine.state.in_flight import InFlightMessage, Phase
+from falconq_cluster.machine.state.key_holders import UNRANKED, is_held_by_key
 from falconq_cluster.machine.state.levels import first_undelivered
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
@@ -45,12 +51,15 @@ class Demand(msgspec.Struct, frozen=True, gc=False):
     """Deliver only this level and more urgent ones."""
     fresh_max: int | None = None
     """Limit for new messages, beside redeliveries; None for new messages only, without redeliveries."""
+    is_leased: bool = False
+    is_for_one_worker: bool = True
+    """Otherwise each message goes to another worker, so no two may have the same ordering key."""
 
 
 def take_next(tx: Transaction, topic: TopicState, consumer: ConsumerState, demand: Demand) -> Taken:
     """Chooses the next messages, moves the consumer's cursors past them, and marks both rows as changed."""
     choice = _Choice(tx, topic, consumer, demand)
-    if len(choice.asked) == 1:
+    if len(choice.asked) == 1 and choice.turns is None:
         partition = choice.asked[0]
         cursors = choice.cursors[partition.number]
         choice.taken.start_offsets[partition.number] = first_undelivered(tx.reader, partition, cursors)
@@ -61,6 +70,8 @@ def take_next(tx: Transaction, topic: TopicState, consumer: ConsumerState, deman
         if topic.config.scheduler.policy == AGED:
             _take_overdue(choice)
         _take_strict(choice)
+    if choice.turns is not None:
+        choice.turns.close()
     if before != (consumer.last_partition, consumer.served, consumer.turns, consumer.returned_levels):
         tx.consumer_changed(topic, consumer)
     return choice.taken
@@ -105,17 +116,20 @@ def _take_overdue(choice: _Choice) -> None:
     A new message waits from its append, a redelivery from the time at which it was ready. So each line is sorted by
     age, and only its first message is checked.
     """
-    lines = []
+    lines: list[_Line] = []
     limits, last_partition = dict(choice.topic.config.scheduler.overdue_after_ms), choice.consumer.last_partition
     for number, name in enumerate(choice.topic.config.levels[choice.demand.level_min :], choice.demand.level_min):
         if name in limits:
             level = choice.waiting(number, last_partition)
             lines += [_Line(choice, level, limits[name], queue) for queue in (None, *level.queues)]
+            if choice.turns is not None:
+                lines.append(_KeyLine(choice, level, limits[name], None))
     overdue: list[tuple[int, int, int]] = []
     for place, line in enumerate(lines):
         line.enter(overdue, place)
     # With an order, a line loses its first message when another line delivers one with the same key.
-    looks_again = choice.gate is not None and choice.tx.state.cluster.version >= AGED_ORDER_VERSION
+    is_by_key = choice.gate is not None or choice.turns is not None
+    looks_again = is_by_key and choice.tx.state.cluster.version >= AGED_ORDER_VERSION
     while overdue and not choice.room.is_full:
         due_ms, _, place = heappop(overdue)
         line = lines[place]
@@ -134,14 +148,26 @@ def _shares(config: TopicConfig) -> list[int]:
 class _Choice:
     """The state of one pull's choice."""
 
-    __slots__ = ("asked", "consumer", "cursors", "demand", "gate", "room", "taken", "topic", "tx")
+    __slots__ = ("asked", "consumer", "cursors", "demand", "gate", "room", "taken", "topic", "turns", "tx")
 
     def __init__(self, tx: Transaction, topic: TopicState, consumer: ConsumerState, demand: Demand) -> None:
         self.tx, self.topic, self.consumer, self.demand = tx, topic, consumer, demand
         fresh_max = demand.count_max if demand.fresh_max is None else demand.fresh_max
         self.room, self.taken = Room(demand.count_max, fresh_max, demand.bytes_max), Taken()
         is_ordered = consumer.config.ordering is not Ordering.NONE and demand.fresh_max is not None
-        self.gate = OrderingGate(tx, topic, consumer) if is_ordered else None
+        self.gate: OrderingGate | None = None
+        self.turns: KeyTurns | None = None
+        if demand.fresh_max is not None and is_keyed(tx.state, topic, consumer):
+            per_key_max = consumer.messages_per_key if demand.is_for_one_worker else 1
+            self.turns = KeyTurns(
+                tx, topic, consumer, self.room, self.taken, is_leased=demand.is_leased, per_key_max=per_key_max
+            )
+        elif is_ordered:
+            self.gate = OrderingGate(tx, topic, consumer)
+        elif consumer.key_index is not None:
+            tx.key_work.allow(demand.count_max)
+            if demand.fresh_max is not None:
+                update_index(tx, topic, consumer)
         self.room.passed_max = demand.count_max
         is_all = demand.partition == ALL_PARTITIONS
         self.asked = topic.partitions if is_all else [topic.partitions[demand.partition]]
@@ -149,11 +175,13 @@ class _Choice:
 
     def waiting(self, number: int, last_partition: int) -> _Level:
         """The level's waiting messages, starting after `last_partition`. Slow, since it visits all partitions."""
+        if self.turns is not None:
+            return _Level(number, self.room, deque(), self.consumer.in_flight.ready_count(number), self.turns)
         first = (last_partition + 1) % len(self.asked) if len(self.asked) > 1 else 0
         queues = deque(
             Queue(self.tx, self.topic, self.consumer, self.room, partition, number, cursor)
             for partition in self.asked[first:] + self.asked[:first]
-            if (cursor := self.cursors[partition.number][number]).delivered_count
+            if (cursor := self.cursors[partition.number][number]).delivered_count + cursor.taken_count
             < partition.levels[number].appended_count
             and (self.gate is None or self.gate.is_open(partition.number, number))
         )
@@ -171,46 +199,81 @@ class _Choice:
             if level.has_fresh and self._is_turn_of_fresh(level.number):
                 count += self._take_fresh(level, 1)
             else:
-                count += self.take_returned(level)
+                count += self.take_returned(level, count_max - count)
         return count + self._take_fresh(level, count_max - count)
 
     def _is_turn_of_fresh(self, number: int) -> bool:
-        if self.gate is not None or not self.consumer.returned_levels >> number & 1:
+        if self.consumer.config.ordering is not Ordering.NONE or not self.consumer.returned_levels >> number & 1:
             return False
         held = self.consumer.in_flight.first_ready(number)
         return held is not None and held.has_failed
 
-    def take_returned(self, level: _Level) -> int:
-        """Take the level's next redelivery; 0 if it does not fit, or was dropped."""
-        in_flight = self.consumer.in_flight
-        held = in_flight.first_ready(level.number)
+    def take_returned(self, level: _Level, count_max: int) -> int:
+        """Take the level's next redelivery, and what follows it in its ordering key; returns how many.
+
+        The result is 0 if the message does not fit, or was dropped.
+        """
+        held = self.consumer.in_flight.first_ready(level.number)
         if held is None:
             # Another message took its ordering key meanwhile.
             level.returned_count = 0
-        if held is not None and drop_if_trimmed(self.tx, self.topic, self.consumer, held):
+            return 0
+        if self._drop_if_gone(held):
             level.returned_count -= 1
-            # Dropping it writes a key as a delivery would: it takes room, so the pull stays within its limit of keys
-            # (P12).
-            self.room.take(1, 1)
+            if self.turns is not None:  # The next message of its key may be ready now.
+                level.returned_count = self.consumer.in_flight.ready_count(level.number)
             return 0
-        if held is not None and drop_if_expired(self.tx, self.topic, self.consumer, held):
-            level.returned_count -= 1
-            self.room.take(1, 1)
+        if not self._redeliver(held):
             return 0
-        if held is None or not self.room.take(1, held.row.size_bytes):
-            return 0
-        row, place = held.row, (held.partition, held.offset)
-        if not leave_run(self.tx, self.topic, self.consumer, place):
-            in_flight.take(held)
         level.returned_count -= 1
         if held.has_failed:
             self.consumer.returned_levels |= 1 << level.number
-        self.taken.returned[place] = row
+        order_key = held.row.order_key
+        if self.turns is None or not is_held_by_key(order_key) or order_key[KEY_HASH_BYTES:] == UNRANKED:
+            return 1
+        return self._take_rest_of_key(self.turns, order_key[:KEY_HASH_BYTES], level.number, count_max)
+
+    def _take_rest_of_key(self, turns: KeyTurns, key: bytes, number: int, count_max: int) -> int:
+        """Continue a key whose first message is redelivered, up to one that must wait; returns the count with it."""
+        in_flight, count, count_max = self.consumer.in_flight, 1, min(count_max, turns.per_key_max)
+        for _, partition, offset in in_flight.holders.of(key)[1:]:
+            held = in_flight.get(partition, offset)
+            assert held is not None
+            if count == count_max or self.room.is_full or held.phase is not Phase.BLOCKED or held.row.priority < number:
+                return count
+            if not self._drop_if_gone(held):
+                if not self._redeliver(held):
+                    return count
+                count += 1
+        return count + turns.take_after(key, count_max - count, number)
+
+    def _drop_if_gone(self, held: InFlightMessage) -> bool:
+        tx, topic, consumer = self.tx, self.topic, self.consumer
+        is_gone = drop_if_trimmed(tx, topic, consumer, held) or drop_if_expired(tx, topic, consumer, held)
+        if is_gone:
+            # Dropping it writes a key as a delivery would: it takes room, so the pull stays within its limit of keys
+            # (P12).
+            self.room.take(1, 1)
+        return is_gone
+
+    def _redeliver(self, held: InFlightMessage) -> bool:
+        """Take the message if it fits."""
+        row, position = held.row, (held.partition, held.offset)
+        if not self.room.take(1, row.size_bytes):
+            return False
+        if not leave_run(self.tx, self.topic, self.consumer, position):
+            self.consumer.in_flight.take(held)
+        self.taken.returned[position] = row
         self.taken.ranges.append(Range(held.partition, row.level, row.batch_offset, held.offset, 1))
-        return 1
+        return True
 
     def _take_fresh(self, level: _Level, count_max: int) -> int:
-        """Take new messages, partition by partition."""
+        """Take new messages, key by key or partition by partition."""
+        if self.turns is not None:
+            count = self.turns.take(level.number, count_max)
+            if count:
+                self.consumer.returned_levels &= ~(1 << level.number)
+            return count
         count = 0
         while level.has_fresh and count < count_max and not self.room.is_full:
             queue = level.queues.popleft()
@@ -248,13 +311,16 @@ class _Level:
     queues: deque[Queue]
     """New messages by partition, the next partition first."""
     returned_count: int
+    turns: KeyTurns | None = None
+    """The source of new messages in place of `queues`, if the consumer has key queues."""
     last_partition: int | None = None
     """The partition from which this pull last took new messages."""
 
     @property
     def has_fresh(self) -> bool:
         """Whether there are new messages, and room for one."""
-        return bool(self.queues) and self.room.fresh_left > 0
+        has_any = bool(self.queues) if self.turns is None else self.turns.has_any(self.number)
+        return has_any and self.room.fresh_left > 0
 
     @property
     def has_any(self) -> bool:
@@ -288,7 +354,7 @@ class _Line(msgspec.Struct, frozen=True, gc=False):
         """
         before = self._left_count
         if self.queue is None:
-            self.choice.take_returned(self.level)
+            self.choice.take_returned(self.level, self.choice.room.count_left)
         else:
             self.choice.take_batch(self.level, self.queue)
         return self._left_count < before
@@ -303,3 +369,16 @@ class _Line(msgspec.Struct, frozen=True, gc=False):
             return self.queue.oldest_ms
         held = self.choice.consumer.in_flight.first_ready(self.level.number) if self.level.returned_count else None
         return None if held is None else held.entry[0] + self.choice.tx.ahead_ms
+
+
+class _KeyLine(_Line, frozen=True, gc=False):
+    """The new messages of one level with an age limit, if the consumer has key queues."""
+
+    def take(self) -> bool:
+        assert self.level.turns is not None
+        self.level.turns.take_oldest(self.level.number)
+        return True
+
+    def _since_ms(self) -> int | None:
+        assert self.level.turns is not None
+        return self.level.turns.oldest_ms(self.level.number) if self.level.has_fresh else None

@@ -13,6 +13,10 @@
     30 topic number, consumer number, partition, offset          message in flight
     31 topic number, partition                                   addition of this and later partitions
     32 topic number, consumer number, partition, offset          lease run: messages in flight from this offset on
+    33 topic number, consumer number, partition, level, page     bitmap of taken messages beyond the cursor
+    34 topic number, index number, key hash                      key queues: the ends of each, and its next key
+    35 topic number, index number, key hash, level, page         runs in the middle of a key queue
+    36 topic number, index number, size class, key hash          key with many waiting messages, the largest first
     40 due time, topic number, log index, first number, count    due scheduled messages: topic name, size
     41 topic number, log index, first number, count, due time    scheduled messages
     42 topic number, log index, first number, count              position of messages that entered with existing ids
@@ -46,6 +50,10 @@ BATCH = b"\x20"
 LEASE = b"\x30"
 ADDITION = b"\x31"
 LEASE_RUN = b"\x32"
+TAKEN = b"\x33"
+KEY_QUEUE = b"\x34"
+KEY_PAGE = b"\x35"
+KEY_SIZE = b"\x36"
 DUE = b"\x40"
 DELAYED = b"\x41"
 PLACED = b"\x42"
@@ -63,6 +71,10 @@ OF_TOPICS = (
     LEASE,
     ADDITION,
     LEASE_RUN,
+    TAKEN,
+    KEY_QUEUE,
+    KEY_PAGE,
+    KEY_SIZE,
     DELAYED,
     PLACED,
     DEAD_LETTERED,
@@ -74,8 +86,13 @@ OF_TOPICS = (
 Not DUE: those keys are deleted when they are due, even if the topic is gone.
 """
 
-OF_CONSUMERS = (CURSOR, ATTEMPT, LEASE, LEASE_RUN)
-"""Every prefix that the numbers of a topic and of a consumer follow: the keys that outlive a consumer's deletion."""
+OF_CONSUMERS = (CURSOR, ATTEMPT, LEASE, LEASE_RUN, TAKEN, KEY_QUEUE, KEY_PAGE, KEY_SIZE)
+"""Every prefix that the numbers of a topic and of a consumer follow: the keys that outlive a consumer's deletion.
+
+A consumer's key queues have a number of their own, so that they can be erased without it.
+"""
+KEY_HASH_BYTES = 8
+TAKEN_PAGE_BITS = 2048
 
 _TOPIC_PART = struct.Struct(">QI")
 _TOPIC_THING = struct.Struct(">QQ")
@@ -256,6 +273,28 @@ def read_lease_key(key: bytes) -> tuple[int, int, int, int]:
     """(topic number, consumer number, partition, offset), also of a lease run."""
     topic, consumer, partition, offset = _LEASE.unpack_from(key, 1)
     return topic, consumer, partition, offset
+
+
+def taken_prefix(level: bytes, consumer: int) -> bytes:
+    """The common prefix of the consumer's pages of taken messages, in the level with this prefix."""
+    return TAKEN + level[1:9] + _OFFSET.pack(consumer) + level[9:]
+
+
+def taken_key(prefix: bytes, page: int) -> bytes:
+    return prefix + _OFFSET.pack(page)
+
+
+def owner(topic: int, index: int) -> bytes:
+    """What follows the prefix in all keys of the key queues with this index number."""
+    return _TOPIC_THING.pack(topic, index)
+
+
+def key_page_key(of: bytes, key: bytes, level: int, page: int) -> bytes:
+    return KEY_PAGE + of + key + bytes((level,)) + _OFFSET.pack(page)
+
+
+def key_size_key(of: bytes, size_class: int, key: bytes) -> bytes:
+    return KEY_SIZE + of + bytes((255 - size_class,)) + key
 
 
 def dedupe_key(topic: int, generation: int, name: str, *, is_producer: bool) -> bytes:

@@ -32,6 +32,10 @@ KINDS: dict[bytes, tuple[str, type[rows.Row] | None]] = {
     keys.LEASE: ("message in flight", rows.InFlightRow),
     keys.ADDITION: ("added partitions", rows.AdditionRow),
     keys.LEASE_RUN: ("lease run", rows.LeaseRunRow),
+    keys.TAKEN: ("taken messages", None),
+    keys.KEY_QUEUE: ("key queues", rows.KeyRow),
+    keys.KEY_PAGE: ("page of a key queue", None),
+    keys.KEY_SIZE: ("size of a key's queues", None),
     keys.DUE: ("due time", None),
     keys.DELAYED: ("scheduled messages", rows.DelayedRow),
     keys.PLACED: ("position of messages", rows.PlacedRow),
@@ -60,6 +64,8 @@ def read_pair(key: bytes, value: bytes) -> rows.Row | BatchHeader | None:
             if isinstance(row, rows.DelayedRow):
                 _count(sum(1 for _ in iter_records(row.records)), keys.read_delayed_key(key).record_count)
             return row
+        if key.startswith(keys.KEY_PAGE):
+            list(rows.RUN.iter_unpack(value))
         if key.startswith(keys.DUE):
             keys.read_due_value(value)
         return _read_batch(keys.read_batch_key(key), value) if key.startswith(keys.BATCH) else None

@@ -10,14 +10,15 @@ Rules:
 
 from __future__ import annotations
 
+import struct
 from typing import ClassVar, TypeVar
 
 import msgspec
 
 from falconq_cluster.errors import CorruptionError
-from falconq_cluster.machine.commands.consumers import ConsumerConfig
+from falconq_cluster.machine.commands.consumers import ConsumerConfig, Ordering
 from falconq_cluster.machine.commands.deliver import Range
-from falconq_cluster.machine.settings import NO_QUOTAS, Quotas, TopicConfig
+from falconq_cluster.machine.settings import NO_FAIRNESS, NO_QUOTAS, Fairness, Quotas, TopicConfig
 from falconq_cluster.machine.versions import FIRST_VERSION
 
 ROW_VERSION = 1
@@ -111,7 +112,7 @@ class RedriveRow(Row, frozen=True):
 
 
 class TopicRow(Row, frozen=True):
-    later_count: ClassVar[int] = 3
+    later_count: ClassVar[int] = 5
     number: int
     created_ms: int
     config: TopicConfig
@@ -129,6 +130,9 @@ class TopicRow(Row, frozen=True):
     """Delayed messages whose keys are below this one were purged, although the store may still hold them."""
     tombstone_count: int = 0
     """Dead letters that were redriven singly or cancelled, and whose offsets are still retained."""
+    fairness: Fairness = NO_FAIRNESS
+    edited_ms: int = 0
+    """Log time at which a message was last taken out of its level while a consumer had key queues."""
 
 
 class DeletionRow(Row, frozen=True):
@@ -176,7 +180,56 @@ class AdditionRow(Row, frozen=True):
     """Next offset of each older partition at the time of the addition."""
 
 
+RUN = struct.Struct("<HQQIQIQQ")
+"""Successive messages in a key queue: partition, offset, ordinal and count; then their record batch's base offset,
+average record size, log time and expiry."""
+
+
+class KeyQueue(msgspec.Struct, array_like=True, gc=False):
+    """The waiting messages of one key in one level (machine/delivery/key_queues.py)."""
+
+    level: int
+    count: int
+    head: bytes
+    """The first runs; empty only while `count` is 0."""
+    tail: bytes = b""
+    """The runs after the last page."""
+    first_page: int = 0
+    end_page: int = 0
+    next_key: bytes = b""
+    """The hash of the next key in the level's ring; empty while the queue is parked."""
+
+
+class KeyRow(Row, frozen=True):
+    """The queues of one key, the least urgent first; from cluster version 8 on."""
+
+    queues: list[KeyQueue]
+
+
+class Ring(msgspec.Struct, array_like=True, gc=False):
+    """The keys that take turns in one level. The queue of the last one names the first as its next."""
+
+    count: int = 0
+    first: bytes = b""
+    last: bytes = b""
+
+
+class KeyIndex(msgspec.Struct, array_like=True):
+    """What a consumer keeps in memory of its key queues."""
+
+    number: int = 0
+    """The number in the keys of their rows; 0 if the consumer has none, but may still have taken messages."""
+    ordering: Ordering = Ordering.NONE
+    in_flight_max: int = 0
+    """The consumer's ordering and the topic's limit for each key, for which the queues were built."""
+    count: int = 0
+    """Messages in all queues, including those that a turn will skip."""
+    rings: list[Ring] = []
+    """By level. Missing rings are empty."""
+
+
 class ConsumerRow(Row, frozen=True):
+    later_count: ClassVar[int] = 2
     number: int
     created_ms: int
     last_partition: int
@@ -196,6 +249,9 @@ class ConsumerRow(Row, frozen=True):
     """Nonce of the last exclusive event stream."""
     returned_levels: int = 0
     """Bit n is set if a failed message was redelivered since the last new one of level n: a new one goes next."""
+    messages_per_key: int = 1
+    """The most messages of one ordering key that a pull takes."""
+    key_index: KeyIndex | None = None
 
 
 class CursorPosition(Row, frozen=True):
@@ -211,10 +267,20 @@ class CursorPosition(Row, frozen=True):
     """Messages that were trimmed before they were delivered or settled."""
 
 
+class KeyPosition(Row, frozen=True):
+    """What a cursor holds beside its position once keys take turns; the fields are those of `state.Cursor`."""
+
+    taken_count: int
+    is_behind: bool
+    indexed: CursorPosition | None
+
+
 class CursorRow(Row, frozen=True):
     """A consumer's cursors in one partition, one per level. Missing cursors are at 0 (P16)."""
 
+    later_count: ClassVar[int] = 1
     levels: list[CursorPosition]
+    by_key: tuple[KeyPosition, ...] = ()
 
 
 class AttemptRow(Row, frozen=True):
@@ -258,7 +324,8 @@ class InFlightRow(Row, frozen=True):
     number: int = 0
     """Number of its delivery to an event stream; 0 without one, and after a release or nack."""
     order_key: bytes = b""
-    """Messages with the same ordering key are delivered one at a time; empty if it has none."""
+    """Messages with the same ordering key are delivered one at a time; empty if it has none. From cluster version 8 on
+    a rank follows (machine/state/key_holders.py)."""
     is_blocked: bool = False
     """It was never delivered: another message of its ordering key goes first."""
     expires_ms: int = 0
@@ -342,6 +409,17 @@ def _without_later(row: Row) -> tuple[object, ...]:
     while kept > len(values) - row.later_count and values[kept - 1] == defaults[kept - len(values) - 1]:
         kept -= 1
     return values[:kept]
+
+
+_key_row_decoder = msgspec.msgpack.Decoder(KeyRow)
+
+
+def decode_key_row(data: bytes) -> KeyRow:
+    """Does the work of `decode_row` faster, because every turn reads such a row. Raises: CorruptionError."""
+    try:
+        return _key_row_decoder.decode(data.removeprefix(_VERSION_BYTE))
+    except msgspec.MsgspecError:
+        return decode_row(data, KeyRow)
 
 
 def decode_row(data: bytes, kind: type[RowT]) -> RowT:

@@ -31,6 +31,7 @@ from falconq_cluster.machine.commands.append import (
     key_in_batch,
 )
 from falconq_cluster.machine.commands.base import Refused
+from falconq_cluster.machine.delivery.key_index import INDEX_AFTER_COUNT
 from falconq_cluster.machine.events import LevelGrew, TopicOverfull
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import RecordBatch
@@ -224,6 +225,8 @@ def store(
     level.append(batch)
     topic.retained_count += count
     topic.retained_bytes += size
+    if topic.retained_count % INDEX_AFTER_COUNT < count:
+        tx.grown[topic.number] = topic
     partition.next_offset = base + count
     tx.message_count += count if first_id is None else 0
     tx.partition_changed(topic, partition)

@@ -1,15 +1,16 @@
-"""Due work besides the end of leases: unused consumers, dead messages, old attempts, unfinished redrives.
+"""Due work besides the end of leases: unused consumers, dead messages, old attempts, redrives, key queues.
 
 Rules (P12, P15):
 - The proposer names consumers and dead-letter topics that may have due work; each is checked again by elapsed time.
-- Unused consumers are deleted, dead messages dead-lettered, expired attempts dropped, and redrives continued, as far
-  as the entry has room.
+- Unused consumers are deleted, dead messages dead-lettered, expired attempts dropped, redrives continued, and key
+  queues filled, as far as the entry has room.
 - An event names those with work left, so that they are proposed again.
 """
 
 from __future__ import annotations
 
 from falconq_cluster.machine.commands.consumers import Expire
+from falconq_cluster.machine.delivery.key_index import has_index_work, update_index
 from falconq_cluster.machine.delivery.repeated_pulls import forget_over, has_over
 from falconq_cluster.machine.events import ConsumerExpired, ExpireApplied, InFlightChanged, LeftUndone
 from falconq_cluster.machine.operations.consumers import delete_consumer, is_abandoned
@@ -24,11 +25,11 @@ EXPIRED_MAX = 100
 """Consumers, and also topics, that one operation checks."""
 
 
-def is_due(consumer: ConsumerState, elapsed_ms: int) -> bool:
+def is_due(state: State, topic: TopicState, consumer: ConsumerState, elapsed_ms: int) -> bool:
     """Whether an Expire has work for the consumer at this elapsed time. Reads only."""
     if consumer.in_flight.has_dead_at(elapsed_ms) or is_abandoned(consumer, elapsed_ms):
         return True
-    return has_over(consumer, elapsed_ms - ATTEMPTS_LATE_MS)
+    return has_over(consumer, elapsed_ms - ATTEMPTS_LATE_MS) or has_index_work(state, topic, consumer)
 
 
 def expire(tx: Transaction, operation: Expire) -> None:
@@ -62,7 +63,10 @@ def _expire_consumer(tx: Transaction, topic: TopicState, consumer: ConsumerState
         tx.events.append(ConsumerExpired(topic.name, consumer.name, tx.elapsed_ms - consumer.used_ms))
         return False
     tx.move_count_left -= forget_over(tx, topic, consumer, tx.move_count_left)
-    return has_over(consumer, tx.elapsed_ms)
+    if tx.key_work.may_index and has_index_work(tx.state, topic, consumer):
+        update_index(tx, topic, consumer)
+        tx.events.append(InFlightChanged(topic.name, consumer.name))
+    return has_over(consumer, tx.elapsed_ms) or has_index_work(tx.state, topic, consumer)
 
 
 def _find(state: State, topic_name: str, name: str) -> tuple[TopicState, ConsumerState] | None:

@@ -21,14 +21,17 @@ from falconq_cluster.machine.commands.consumers import (
     ConsumerOperation,
     ConsumerSet,
     DeleteConsumer,
+    Ordering,
     PauseConsumer,
     Seek,
+    SetBatchingConsumer,
     SetConsumer,
     Start,
     StartKind,
     with_consumer_settings,
 )
 from falconq_cluster.machine.delivery.consumers import create_consumer, end_cursors, new_consumer, refusal_of_new
+from falconq_cluster.machine.delivery.key_index import erase_index
 from falconq_cluster.machine.events import ConsumerUnlinked, InFlightChanged
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import RecordBatch
@@ -42,6 +45,8 @@ from falconq_cluster.machine.transaction import Transaction
 EXPIRE_AFTER_MS_MIN = 600_000
 EXPIRE_AFTER_MS_MAX = 315_360_000_000
 """Ten years."""
+MESSAGES_PER_KEY_MAX = 400
+"""As many as one pull may lease."""
 START_MAX = (1 << 63) - 1
 
 
@@ -104,6 +109,13 @@ def consumer_mistakes(config: ConsumerConfig) -> list[Mistake]:
     return mistakes + start_mistakes(config.start)
 
 
+def per_key_mistakes(count: int) -> list[Mistake]:
+    """One sentence if the number of messages that a pull takes of one key is invalid."""
+    if 1 <= count <= MESSAGES_PER_KEY_MAX:
+        return []
+    return [("messagesPerKey", f"'messagesPerKey' is {count}; it must be from 1 to {MESSAGES_PER_KEY_MAX}.")]
+
+
 def start_mistakes(start: Start) -> list[Mistake]:
     """One sentence if the start position is invalid."""
     if 0 <= start.value <= START_MAX and (start.value == 0 or start.kind in (StartKind.OFFSET, StartKind.TIME)):
@@ -120,7 +132,13 @@ def _set(tx: Transaction, topic: TopicState, operation: SetConsumer) -> Consumer
     if consumer is None and operation.is_change:
         return _missing(topic, operation.consumer)
     config = with_consumer_settings(CREATED_CONFIG if consumer is None else consumer.config, operation.given)
-    mistakes = consumer_mistakes(config)
+    # The option ends with the ordering that it belongs to.
+    per_key = 1 if consumer is None or config.ordering is Ordering.NONE else consumer.messages_per_key
+    if isinstance(operation, SetBatchingConsumer):
+        per_key = operation.messages_per_key
+    mistakes = consumer_mistakes(config) + per_key_mistakes(per_key)
+    if per_key > 1 and config.ordering is Ordering.NONE:
+        mistakes.append(("messagesPerKey", "'messagesPerKey' needs an ordering; set 'ordering' to key or partition."))
     if mistakes:
         return Refused("bad_request", " ".join(sentence for _, sentence in mistakes))
     is_new = consumer is None
@@ -129,16 +147,16 @@ def _set(tx: Transaction, topic: TopicState, operation: SetConsumer) -> Consumer
         if refusal is not None:
             return refusal
         consumer = create_consumer(tx, topic, operation.consumer)
-        consumer.config = config
+        consumer.config, consumer.messages_per_key = config, per_key
         place(tx, topic, consumer, config.start, operation.offsets)
-    elif config != consumer.config:
+    elif config != consumer.config or per_key != consumer.messages_per_key:
         if config.start != consumer.config.start:
             text = f"consumer {consumer.name!r} already exists with a different 'start'"
             return Refused("already_exists", f"{text}; move it with seek, or leave 'start' out")
         if config.ordering != consumer.config.ordering and len(consumer.in_flight):
             text = f"consumer {consumer.name!r} has messages in flight, so its ordering can't change; settle them first"
             return Refused("bad_request", text)
-        consumer.config = config
+        consumer.config, consumer.messages_per_key = config, per_key
         tx.consumer_changed(topic, consumer)
     tx.events.append(InFlightChanged(topic.name, consumer.name))
     return ConsumerSet(topic.name, consumer.name, is_new)
@@ -155,6 +173,7 @@ def _seek(tx: Transaction, topic: TopicState, consumer: ConsumerState, operation
     # The object is new too: changes that this entry made before the move are written under the old number.
     moved = new_consumer(tx, topic, consumer.name, created_ms=consumer.created_ms)
     moved.config, moved.is_paused = consumer.config, consumer.is_paused
+    moved.messages_per_key = consumer.messages_per_key
     # An open stream continues, and no delivery number is used twice.
     moved.delivery_number, moved.stream = consumer.delivery_number, consumer.stream
     topic.consumers[consumer.name] = moved
@@ -168,6 +187,7 @@ def _unlink(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> None
     number = tx.next_number()
     tx.state.deletions[number] = deletion = Deletion(topic.number, b"", consumer.number)
     tx.put(keys.deletion_key(number), deletion.row())
+    erase_index(tx, topic, consumer)
     consumer.in_flight.forget()
     consumer.attempts.forget()
     tx.events.append(ConsumerUnlinked(topic.name, consumer.name))

@@ -15,6 +15,7 @@ from falconq_cluster.machine.commands.append import Part
 from falconq_cluster.machine.commands.base import Done, Refused
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, EditOperation, MessageChanged
 from falconq_cluster.machine.delivery.consumers import drop_in_flight
+from falconq_cluster.machine.delivery.taken import TakenBits
 from falconq_cluster.machine.events import ConsumerUnlinked
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import CANCELLED_MS, RecordBatch, Waiting
@@ -136,6 +137,9 @@ def take_from_level(
             if part.log_index and not part.is_cancelled:
                 tx.put(keys.placed_key(topic.number, part), PlacedRow(partition.number, number, part.base))
     level.split(batch, parts)
+    if topic.edited_ms < tx.log_time_ms and any(each.key_index is not None for each in topic.consumers.values()):
+        topic.edited_ms = tx.log_time_ms
+        tx.put(keys.topic_key(topic.name), topic.row())
     if topic.is_dead_letters and tx.state.cluster.version >= SINGLE_REDRIVE_VERSION:
         topic.tombstone_count += 1
         tx.put(keys.topic_key(topic.name), topic.row())
@@ -271,11 +275,10 @@ def take_stored(
     """Takes the record out of its level, or says why a consumer prevents it."""
     place = found.partition.number, found.level, found.offset
     blocked = [consumer for consumer in topic.consumers.values() if _has_passed(consumer, *place)]
-    for consumer in blocked:
-        held = consumer.in_flight.get(place[0], place[2])
-        if held is None or not held.row.is_blocked:
-            text = "a consumer has received or passed the message, so it can no longer be changed"
-            return Refused("already_delivered", text)
+    held_ones = (consumer.in_flight.get(place[0], place[2]) for consumer in blocked)
+    if any(held is None or not held.row.is_blocked for held in held_ones) or _is_taken(tx, topic, found):
+        text = "a consumer has received or passed the message, so it can no longer be changed"
+        return Refused("already_delivered", text)
     if any(isinstance(event, ConsumerUnlinked) and event.topic == topic.name for event in tx.events):
         # A message that this entry delivered to it is read only after the entry is applied.
         return Refused("overloaded", "a consumer of the topic was just moved or deleted; retry")
@@ -293,6 +296,20 @@ def take_stored(
         assert held is not None
         drop_in_flight(tx, topic, consumer, held)
     return take_from_level(tx, topic, found.partition, found.level, found.batch, found.offset)
+
+
+def _is_taken(tx: Transaction, topic: TopicState, found: StoredMessage) -> bool:
+    """Whether a consumer has received the message ahead of its cursor."""
+    level, ordinal = found.partition.levels[found.level], None
+    for consumer in topic.consumers.values():
+        cursors = consumer.cursors.get(found.partition.number, [])
+        if found.level < len(cursors) and cursors[found.level].taken_count:
+            if ordinal is None:
+                header = read_batch_header(tx.stored(keys.batch_key(level.prefix, found.batch)))
+                ordinal = header.before_count + found.offset - found.batch.base
+            if TakenBits(tx.key_store, consumer, level, cursors[found.level]).read(ordinal, 1):
+                return True
+    return False
 
 
 def _size_of(tx: Transaction, found: StoredMessage) -> int:

@@ -18,6 +18,7 @@ from falconq_cluster.machine.commands.topics import (
     EXISTING_VERSION,
     MISSING_VERSION,
     DeleteTopic,
+    SetFairTopic,
     SetLimitedTopic,
     SetTopic,
     TopicSet,
@@ -30,13 +31,16 @@ from falconq_cluster.machine.settings import (
     CONSUMER_STARTS,
     DEAD_SUFFIX,
     FACTOR_ONE,
+    FAIRNESS_POLICIES,
     LEASE_MS_MAX,
     LEASE_MS_MIN,
+    NO_FAIRNESS,
     NO_QUOTAS,
     OVERFLOWS,
     RETURN_MS_MAX,
     STRICT,
     WEIGHTED,
+    Fairness,
     Quotas,
     Retention,
     Retry,
@@ -86,6 +90,8 @@ def set_topic(tx: Transaction, operation: SetTopic) -> TopicSet | Refused:
     # A node that allows fewer partitions than the topic has still changes other settings.
     partitions_max = max(tx.limits.partitions_per_topic_max, 0 if topic is None else len(topic.partitions))
     mistakes = config_mistakes(config, partitions_max=partitions_max) + unknown_level_mistakes(config)
+    fairness = _with_fairness(NO_FAIRNESS if topic is None else topic.fairness, operation)
+    mistakes += fairness_mistakes(fairness)
     if config.dead_letter_topic == operation.topic:
         mistakes.append(("deadLetterTopic", "'deadLetterTopic' is the topic itself; dead letters need another topic."))
     if not mistakes and topic is not None:
@@ -96,21 +102,44 @@ def set_topic(tx: Transaction, operation: SetTopic) -> TopicSet | Refused:
     if refusal is not None:
         return refusal
     quotas = NO_QUOTAS if topic is None else topic.quotas
-    if isinstance(operation, SetLimitedTopic):
+    if isinstance(operation, SetLimitedTopic | SetFairTopic) and operation.quotas is not None:
         quotas = operation.quotas
     if topic is None:
         is_dead_letters = _owner(tx, operation.topic) is not None
-        topic = create_topic(tx, operation.topic, config, is_dead_letters=is_dead_letters, quotas=quotas)
+        topic = create_topic(
+            tx, operation.topic, config, is_dead_letters=is_dead_letters, quotas=quotas, fairness=fairness
+        )
         return _answer(tx, topic, is_new=True)
-    if config != topic.config or quotas != topic.quotas:
+    if config != topic.config or quotas != topic.quotas or fairness != topic.fairness:
         if config.partitions > topic.config.partitions:
             _note_addition(tx, topic)
         topic.configure(config, tx.next_number())
-        topic.quotas = quotas
+        topic.quotas, topic.fairness = quotas, fairness
         tx.state.watch(topic)
         tx.put(keys.topic_key(topic.name), topic.row())
         tx.events.append(TopicChanged(topic.name))
     return _answer(tx, topic, is_new=False)
+
+
+def _with_fairness(fairness: Fairness, operation: SetTopic) -> Fairness:
+    if not isinstance(operation, SetFairTopic):
+        return fairness
+    policy, limit = operation.fairness, operation.in_flight_per_key_max
+    return Fairness(
+        fairness.policy if policy is None else policy, fairness.in_flight_per_key_max if limit is None else limit
+    )
+
+
+def fairness_mistakes(fairness: Fairness) -> list[Mistake]:
+    """One sentence for each invalid setting."""
+    mistakes: list[Mistake] = []
+    if fairness.policy not in FAIRNESS_POLICIES:
+        text = f"'fairness' is {fairness.policy[:_SHOWN_CHARS_MAX]!r}; it must be {' or '.join(FAIRNESS_POLICIES)}."
+        mistakes.append(("fairness", text))
+    if not 0 <= (limit := fairness.in_flight_per_key_max) <= IN_FLIGHT_MAX:
+        text = f"'maxInFlightPerKey' is {limit}; it must be from 1 to {IN_FLIGHT_MAX}, or 0 for no limit."
+        mistakes.append(("maxInFlightPerKey", text))
+    return mistakes
 
 
 def _default(tx: Transaction, name: str) -> TopicConfig:
@@ -197,11 +226,17 @@ def new_config(tx: Transaction) -> TopicConfig:
 
 
 def create_topic(
-    tx: Transaction, name: str, config: TopicConfig, *, is_dead_letters: bool = False, quotas: Quotas = NO_QUOTAS
+    tx: Transaction,
+    name: str,
+    config: TopicConfig,
+    *,
+    is_dead_letters: bool = False,
+    quotas: Quotas = NO_QUOTAS,
+    fairness: Fairness = NO_FAIRNESS,
 ) -> TopicState:
     """Adds a topic with a new number. The caller has validated name, settings and room."""
     topic = new_topic(name, tx.next_number(), tx.log_time_ms, config, tx.state.held_count)
-    topic.is_dead_letters, topic.quotas = is_dead_letters, quotas
+    topic.is_dead_letters, topic.quotas, topic.fairness = is_dead_letters, quotas, fairness
     tx.state.topics[name] = topic
     tx.state.watch(topic)
     tx.put(keys.topic_key(name), topic.row())
@@ -365,6 +400,7 @@ def _answer(tx: Transaction, topic: TopicState, *, is_new: bool) -> TopicSet:
         retained_bytes=topic.retained_bytes,
         quotas=topic.quotas,
         delayed_count=topic.delayed_count,
+        fairness=topic.fairness,
     )
 
 

@@ -3,7 +3,7 @@
 Rules:
 - All of it follows from the stored rows and elapsed time: `advance` ends leases without a write.
 - Ready messages are ordered by priority, then by the time they became ready, then by partition and offset.
-- A message with an ordering key is ready only while no other message holds that key.
+- A message with an ordering key is ready only while no other message of that key goes first.
 - Stale heap entries are skipped; a heap is rebuilt before they outnumber live ones.
 - Only the first member of a lease run is in the heaps; the others are counted.
 """
@@ -14,7 +14,9 @@ from collections.abc import Iterator
 from enum import Enum
 from heapq import heapify, heappop, heappush
 
+from falconq_cluster.machine.format.keys import KEY_HASH_BYTES
 from falconq_cluster.machine.format.rows import InFlightRow
+from falconq_cluster.machine.state.key_holders import UNRANKED, KeyHolders, is_held_by_key
 from falconq_cluster.machine.state.lease_runs import LeaseRun, LeaseRuns
 from falconq_cluster.machine.state.ordering_keys import OrderingKeys
 from falconq_cluster.machine.state.timeline import Timeline
@@ -35,21 +37,21 @@ class Phase(Enum):
     DEAD = 4
     """No longer delivered; it waits to be dead-lettered."""
     BLOCKED = 5
-    """Never delivered: another message of its ordering key goes first."""
+    """Another message of its ordering key goes first."""
 
 
 class InFlightMessage:
     """One message in flight."""
 
-    __slots__ = ("_leases", "entry", "is_next_of_key", "may_die", "offset", "partition", "ready_ms", "row")
+    __slots__ = ("_leases", "entry", "is_held_back", "may_die", "offset", "partition", "ready_ms", "row")
 
     def __init__(self, partition: int, offset: int, row: InFlightRow, leases: Timeline) -> None:
         """`leases` provides the current elapsed time."""
         self.partition = partition
         self.offset = offset
         self.row = row
-        self.is_next_of_key = False
-        """For a blocked message: its ordering key is free, and it is next."""
+        self.is_held_back = row.is_blocked
+        """Another message of its ordering key goes first, so it is in no heap. It is never set with `may_die`."""
         self._leases = leases
         self.may_die = bool(row.reason or (row.nonce and row.is_last))
         """Whether it is dead, or will be when its lease ends. Such a message is never ready."""
@@ -65,12 +67,14 @@ class InFlightMessage:
         if row.reason:
             return Phase.DEAD
         if row.is_blocked:
-            return Phase.READY if self.is_next_of_key else Phase.BLOCKED
+            return Phase.BLOCKED if self.is_held_back else Phase.READY
         if row.nonce and row.until_ms > now_ms:
             return Phase.LEASED
         if row.nonce and row.is_last:
             return Phase.DEAD
-        return Phase.READY if self.ready_ms <= now_ms else Phase.WAITING
+        if self.ready_ms > now_ms:
+            return Phase.WAITING
+        return Phase.BLOCKED if self.is_held_back else Phase.READY
 
     @property
     def has_failed(self) -> bool:
@@ -108,6 +112,7 @@ class InFlight:
         "_returns",
         "_total",
         "counts",
+        "holders",
         "order_keys",
         "runs",
     )
@@ -130,8 +135,9 @@ class InFlight:
         self.counts: dict[int, int] = {}
         """By priority, the number of messages; for metrics."""
         self.order_keys = OrderingKeys()
+        self.holders = KeyHolders()
         self.runs = LeaseRuns()
-        """Both are for reading only."""
+        """These three are for reading only."""
         self._implied_count = 0
         """Members of runs that are not in `_held`: all but the first of each."""
 
@@ -215,7 +221,13 @@ class InFlight:
             self._leases.add(row.until_ms)
         if not row.is_blocked:
             self._enter(held)
-        if row.order_key:
+        if not row.order_key:
+            return
+        if is_held_by_key(row.order_key):
+            if self.holders.add(row.order_key, partition, offset):
+                self._hold_back(held, is_held_back=True)
+            self._see_holders(row.order_key)
+        else:
             self.order_keys.enter((partition, offset), row)
             self._see_order_key(row.order_key)
 
@@ -252,6 +264,14 @@ class InFlight:
         """Remove the message, if it is in flight."""
         row = self._remove(partition, offset)
         if row is not None and row.order_key:
+            self.free_key(partition, offset, row)
+
+    def free_key(self, partition: int, offset: int, row: InFlightRow) -> None:
+        """Give up the ordering key of a message that was removed for good."""
+        if is_held_by_key(row.order_key):
+            self.holders.remove(row.order_key, partition, offset)
+            self._see_holders(row.order_key)
+        else:
             self.order_keys.leave((partition, offset), row)
             self._see_order_key(row.order_key)
 
@@ -264,8 +284,11 @@ class InFlight:
 
     def claim(self, order_key: bytes, place: tuple[int, int]) -> None:
         """The message at this position takes the ordering key, before `put` adds it."""
-        self.order_keys.claim(order_key, place)
-        self._see_order_key(order_key)
+        if is_held_by_key(order_key):
+            self.holders.add(order_key, *place)
+        else:
+            self.order_keys.claim(order_key, place)
+            self._see_order_key(order_key)
 
     def forget(self) -> None:
         """Drop everything, since the consumer is deleted or moved."""
@@ -280,6 +303,7 @@ class InFlight:
         self._numbered.clear()
         self._places.clear()
         self.order_keys.clear()
+        self.holders.clear()
 
     def advance(self, now_ms: int) -> bool:
         """Move to this elapsed time, at which a lease may just end; returns whether a message became ready."""
@@ -310,7 +334,7 @@ class InFlight:
         self._numbered.pop(held.row.number, None)
         if held.row.nonce:
             self._leases.remove(held.row.until_ms)
-        if not held.row.is_blocked or held.is_next_of_key:
+        if not held.is_held_back:
             self._leave(held)
         return held.row
 
@@ -319,12 +343,25 @@ class InFlight:
         before, after = self.order_keys.changed(order_key)
         for place, is_next in ((before, False), (after, True)):
             held = None if place is None else self._held.get(place)
-            if held is not None and held.row.is_blocked and held.is_next_of_key != is_next:
-                held.is_next_of_key = is_next
-                if is_next:
-                    self._enter(held)
-                else:
-                    self._leave(held)
+            if held is not None and held.row.is_blocked:
+                self._hold_back(held, is_held_back=not is_next)
+
+    def _see_holders(self, order_key: bytes) -> None:
+        """Lets the first message of an ordered key be redelivered, and holds back the one that it may have replaced."""
+        if order_key[KEY_HASH_BYTES:] == UNRANKED:
+            return
+        for position, (_, partition, offset) in enumerate(self.holders.of(order_key[:KEY_HASH_BYTES])[:2]):
+            held = self._held.get((partition, offset))
+            if held is not None:
+                self._hold_back(held, is_held_back=position > 0)
+
+    def _hold_back(self, held: InFlightMessage, *, is_held_back: bool) -> None:
+        if held.is_held_back != is_held_back and not held.may_die:
+            held.is_held_back = is_held_back
+            if is_held_back:
+                self._leave(held)
+            else:
+                self._enter(held)
 
     def _enter(self, held: InFlightMessage) -> None:
         """Add it to the heap of its priority, or to that of dying messages."""
@@ -352,7 +389,7 @@ class InFlight:
         return self._dying if held.may_die else self._queues.setdefault(held.row.priority, [])
 
     def _is_in(self, held: InFlightMessage, heap: list[_Entry]) -> bool:
-        return (not held.row.is_blocked or held.is_next_of_key) and self._heap(held) is heap
+        return not held.is_held_back and self._heap(held) is heap
 
     def _add_place(self, partition: int, level: int, offset: int) -> None:
         offsets = self._places.setdefault((partition, level), [])

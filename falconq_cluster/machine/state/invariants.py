@@ -69,6 +69,8 @@ def _broken_consumer(topic: TopicState, consumer: ConsumerState) -> Iterator[str
             place = f"partition {number}, level {position}"
             if not 0 <= cursor.delivered_count <= level.appended_count:
                 yield f"{place}: {cursor.delivered_count} of {level.appended_count} messages are delivered"
+            if not 0 <= cursor.taken_count <= level.appended_count - cursor.delivered_count:
+                yield f"{place}: {cursor.taken_count} messages are taken beyond the first {cursor.delivered_count}"
             if not 0 <= cursor.batch_offset <= cursor.next_offset <= partition.next_offset:
                 yield f"{place}: the cursor is at {cursor.next_offset} in a batch at {cursor.batch_offset}"
     yield from _broken_in_flight(consumer.in_flight)

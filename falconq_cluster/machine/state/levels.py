@@ -17,7 +17,7 @@ from heapq import merge
 from falconq_cluster.errors import CorruptionError
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import RecordBatch
-from falconq_cluster.machine.format.rows import CursorPosition, CursorRow, LevelCounts, PartitionRow
+from falconq_cluster.machine.format.rows import CursorPosition, CursorRow, KeyPosition, LevelCounts, PartitionRow
 from falconq_cluster.storage.store import Reader
 
 TAIL_KEPT_COUNT = 32
@@ -32,10 +32,51 @@ class Cursor:
     next_offset: int = 0
     delivered_count: int = 0
     lost_count: int = 0
+    taken_count: int = 0
+    """Messages beyond the cursor that were delivered or have expired (machine/delivery/taken.py)."""
+    is_behind: bool = False
+    """The cursor's next message may be a taken one, which an entry had no room to pass."""
+    indexed: Cursor | None = None
+    """The position up to which messages are in key queues (machine/delivery/key_index.py)."""
     head: RecordBatch | None = field(default=None, compare=False)
     head_from: int = field(default=0, compare=False)
     head_splits: int = field(default=0, compare=False)
     """A cache: the next batch as it was read at this `next_offset` and this `split_count` of the level."""
+
+    def left_count(self, level: LevelState) -> int:
+        """The number of undelivered messages. It may be too high while the cursor is before trimmed ones."""
+        return min(level.appended_count - self.delivered_count - self.taken_count, level.retained_count)
+
+    def unindexed_count(self, level: LevelState) -> int:
+        """The number of messages at the level's end that are neither delivered nor in a key queue."""
+        indexed_count = 0 if self.indexed is None else self.indexed.delivered_count
+        return level.appended_count - max(indexed_count, self.delivered_count, level.trimmed_count)
+
+    def index_position(self, level: LevelState) -> Cursor:
+        """The position of the first such message."""
+        if self.indexed is not None and self.indexed.delivered_count > max(self.delivered_count, level.trimmed_count):
+            return self.indexed
+        if self.delivered_count < level.trimmed_count:
+            return level.start()
+        return Cursor(self.batch_offset, self.next_offset, self.delivered_count)
+
+    def move(self, batch: RecordBatch, offset: int, count: int) -> None:
+        """Passes the next messages, which begin at this offset of the batch."""
+        self.next_offset = offset + count
+        self.delivered_count += count
+        self.batch_offset = self.next_offset if self.next_offset == batch.end else batch.base
+
+    def batches(self, reader: Reader, level: LevelState) -> Iterator[RecordBatch]:
+        """Yields the batch of the next message each time, while the cursor moves. Raises: CorruptionError."""
+        while (known := self.known_batch(level)) is not None:
+            yield known
+        for batch in level.batches(reader, self.batch_offset):
+            # If the cursor's batch was split, its base offset may point to an earlier part.
+            while batch.end > self.next_offset:
+                self.keep_batch(level, batch)
+                yield batch
+        text = f"level {level.prefix.hex()} holds {self.delivered_count} messages, not {level.appended_count}"
+        raise CorruptionError(text)
 
     def known_batch(self, level: LevelState) -> RecordBatch | None:
         """The batch of the next message, if it need not be read."""
@@ -223,7 +264,9 @@ def first_undelivered(reader: Reader, partition: PartitionState, cursors: list[C
     """The lowest offset that these cursors have not passed; `next_offset` if there is none."""
     lowest = partition.next_offset
     for level, cursor in zip(partition.levels, cursors, strict=True):
-        if cursor.next_offset > cursor.batch_offset:
+        if cursor.delivered_count < level.trimmed_count:
+            lowest = min(lowest, level.first_offset) if level.retained_count else lowest
+        elif cursor.next_offset > cursor.batch_offset:
             lowest = min(lowest, cursor.next_offset)
         elif cursor.delivered_count < level.appended_count:
             batch = cursor.known_batch(level) or level.first_batch(reader, cursor.next_offset)
@@ -261,4 +304,23 @@ def offset_at(reader: Reader, partition: PartitionState, time_ms: int, *, least:
 
 
 def cursor_row(cursors: list[Cursor]) -> CursorRow:
-    return CursorRow([CursorPosition(c.batch_offset, c.next_offset, c.delivered_count, c.lost_count) for c in cursors])
+    positions = [CursorPosition(c.batch_offset, c.next_offset, c.delivered_count, c.lost_count) for c in cursors]
+    for cursor in cursors:
+        if cursor.taken_count or cursor.is_behind or cursor.indexed is not None:
+            return CursorRow(positions, tuple(map(_key_position, cursors)))
+    return CursorRow(positions)
+
+
+def _key_position(cursor: Cursor) -> KeyPosition:
+    at = cursor.indexed
+    indexed = None if at is None else CursorPosition(at.batch_offset, at.next_offset, at.delivered_count)
+    return KeyPosition(cursor.taken_count, cursor.is_behind, indexed)
+
+
+def read_cursors(row: CursorRow) -> list[Cursor]:
+    cursors = [Cursor(p.batch_offset, p.next_offset, p.delivered_count, p.lost_count) for p in row.levels]
+    for cursor, stored in zip(cursors, row.by_key, strict=False):
+        cursor.taken_count, cursor.is_behind = stored.taken_count, stored.is_behind
+        if (at := stored.indexed) is not None:
+            cursor.indexed = Cursor(at.batch_offset, at.next_offset, at.delivered_count)
+    return cursors

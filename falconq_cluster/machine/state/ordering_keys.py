@@ -1,5 +1,7 @@
 """Ordering keys of a consumer: messages that share one are delivered one at a time.
 
+This serves messages that were delivered or blocked before cluster version 8. Later ones are in `key_holders`.
+
 Rules (P16):
 - A delivered message owns its key until it is acked or dead-lettered.
 - While a key has no owner, its next blocked message may be delivered: highest priority first, then lowest partition
@@ -36,6 +38,13 @@ class OrderingKeys:
     def __init__(self) -> None:
         self._order_keys: dict[bytes, _OrderKey] = {}
         self._blocked: set[Place] = set()
+
+    def __contains__(self, name: bytes) -> bool:
+        return name in self._order_keys
+
+    @property
+    def blocked_count(self) -> int:
+        return len(self._blocked)
 
     def enter(self, place: Place, row: InFlightRow) -> None:
         """Add a message in flight: blocked, or as the key's owner."""

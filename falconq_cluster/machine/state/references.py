@@ -96,6 +96,8 @@ class References:
                     yield f"its topic has {self._topics[topic]} partitions"
             case rows.ConsumerRow():
                 self._consumers.add((topic, row.number))
+                if row.key_index is not None:
+                    self._consumers.add((topic, row.key_index.number))
             case rows.CursorRow():
                 yield from self._see_cursors(key, row)
             case BatchHeader():

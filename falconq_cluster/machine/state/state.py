@@ -22,6 +22,7 @@ from falconq_cluster.machine.format.rows import (
     DeletionRow,
     GenerationsRow,
     InFlightRow,
+    KeyIndex,
     LeaseRunRow,
     OriginRow,
     PartitionRow,
@@ -30,12 +31,12 @@ from falconq_cluster.machine.format.rows import (
     TopicRow,
     decode_row,
 )
-from falconq_cluster.machine.settings import NO_QUOTAS, Quotas, Retention, TopicConfig
+from falconq_cluster.machine.settings import NO_FAIRNESS, NO_QUOTAS, Fairness, Quotas, Retention, TopicConfig
 from falconq_cluster.machine.state.attempts import Attempt, AttemptCount, Attempts
 from falconq_cluster.machine.state.dedupe_table import DedupeTable
 from falconq_cluster.machine.state.in_flight import InFlight, InFlightCount
 from falconq_cluster.machine.state.lease_runs import LeaseRun
-from falconq_cluster.machine.state.levels import Cursor, PartitionState
+from falconq_cluster.machine.state.levels import Cursor, PartitionState, read_cursors
 from falconq_cluster.machine.state.names import Named
 from falconq_cluster.storage.store import Reader
 
@@ -79,7 +80,9 @@ class ConsumerState:
     delivery_number: int = 0
     stream: bytes = b""
     returned_levels: int = 0
-    """These three are as in `rows.ConsumerRow`."""
+    messages_per_key: int = 1
+    key_index: KeyIndex | None = None
+    """These five are as in `rows.ConsumerRow`."""
 
     def row(self) -> ConsumerRow:
         """The consumer as stored, without cursors, attempts and messages in flight."""
@@ -95,20 +98,22 @@ class ConsumerState:
             delivery_number=self.delivery_number,
             stream=self.stream,
             returned_levels=self.returned_levels,
+            messages_per_key=self.messages_per_key,
+            key_index=self.key_index,
         )
 
     def cursors_of(self, partition: PartitionState) -> list[Cursor]:
         """One per level: at 0 in added partitions and levels (P16), and moved past trimmed messages.
 
         Moving them here keeps trimming independent of the number of consumers. The time of the move does not matter:
-        two moves have the same result as one.
+        two moves have the same result as one. A cursor with taken messages stays (machine/delivery/taken.py).
         """
         cursors = self.cursors.setdefault(partition.number, [])
         while len(cursors) < len(partition.levels):
             cursors.append(Cursor())
         for cursor, level in zip(cursors, partition.levels, strict=True):
             missed_count = level.trimmed_count - cursor.delivered_count
-            if missed_count > 0:
+            if missed_count > 0 and not cursor.taken_count:
                 cursor.lost_count += missed_count
                 self.lost_count.value += missed_count
                 cursor.batch_offset, cursor.next_offset = level.trimmed_base, level.trimmed_to
@@ -143,7 +148,9 @@ class TopicState:
     quotas: Quotas = NO_QUOTAS
     purged_to: bytes = b""
     tombstone_count: int = 0
-    """These seven are as in `rows.TopicRow`."""
+    fairness: Fairness = NO_FAIRNESS
+    edited_ms: int = 0
+    """These nine are as in `rows.TopicRow`."""
     retained_count: int = 0
     retained_bytes: int = 0
     """Both are totals over all levels and partitions."""
@@ -178,6 +185,8 @@ class TopicState:
             self.quotas,
             self.purged_to,
             self.tombstone_count,
+            self.fairness,
+            self.edited_ms,
         )
 
     def configure(self, config: TopicConfig, version: int) -> None:
@@ -295,7 +304,7 @@ def read_state(reader: Reader) -> State:
         topic.is_dead_letters = row.is_dead_letters
         topic.redrive_left, topic.redrive_to, topic.redrive = row.redrive_left, row.redrive_to, row.redrive
         topic.quotas, topic.purged_to = row.quotas, row.purged_to
-        topic.tombstone_count = row.tombstone_count
+        topic.tombstone_count, topic.fairness, topic.edited_ms = row.tombstone_count, row.fairness, row.edited_ms
         state.topics[topic.name] = topics[topic.number] = topic
     for key, value in reader.scan(keys.DELETION, keys.prefix_end(keys.DELETION)):
         deletion = decode_row(value, DeletionRow)
@@ -371,15 +380,13 @@ def _read_consumers(reader: Reader, topics: dict[int, TopicState], state: State)
         consumer.config, consumer.is_paused, consumer.used_ms = row.config, row.is_paused, row.used_ms
         consumer.delivery_number, consumer.stream = row.delivery_number, row.stream
         consumer.returned_levels = row.returned_levels
+        consumer.messages_per_key, consumer.key_index = row.messages_per_key, row.key_index
         topic.consumers[name] = consumers[topic_number, row.number] = consumer
     for key, value in _scan_known(reader, keys.CURSOR, topics, deleted):
         topic_number, consumer_number, partition = keys.read_cursor_key(key)
         if (topic_number, consumer_number) in unlinked:
             continue
-        positions = decode_row(value, CursorRow).levels
-        consumers[topic_number, consumer_number].cursors[partition] = [
-            Cursor(p.batch_offset, p.next_offset, p.delivered_count, p.lost_count) for p in positions
-        ]
+        consumers[topic_number, consumer_number].cursors[partition] = read_cursors(decode_row(value, CursorRow))
     for key, value in _scan_known(reader, keys.ATTEMPT, topics, deleted):
         topic_number, consumer_number, number = keys.read_attempt_key(key)
         if (topic_number, consumer_number) in unlinked:

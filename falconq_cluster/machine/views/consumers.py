@@ -43,6 +43,7 @@ class ConsumerView(msgspec.Struct, frozen=True, gc=False):
     """Messages in flight that are not leased."""
     lost: list[int]
     """By level, messages that were trimmed before the consumer settled them."""
+    messages_per_key: int = 1
 
 
 class ConsumerViews:
@@ -142,10 +143,11 @@ def _consumer_view(reader: Reader, topic: TopicState, consumer: ConsumerState, *
     for partition in topic.partitions:
         for number, (level, cursor) in enumerate(zip(partition.levels, consumer.cursors_of(partition), strict=True)):
             lost[number] += cursor.lost_count
-            waiting = level.appended_count - cursor.delivered_count
+            waiting = cursor.left_count(level)
             if waiting:
                 lag[number] += waiting
-                stamp_ms, known_ms = level.first_batch(reader, cursor.batch_offset).stamp_ms, oldest[number]
+                batch = level.first_batch(reader, max(cursor.batch_offset, level.trimmed_base))
+                stamp_ms, known_ms = batch.stamp_ms, oldest[number]
                 oldest[number] = stamp_ms if known_ms is None else min(known_ms, stamp_ms)
     in_flight = consumer.in_flight
     return ConsumerView(
@@ -159,4 +161,5 @@ def _consumer_view(reader: Reader, topic: TopicState, consumer: ConsumerState, *
         leased_count=in_flight.leased_count,
         returned_count=len(in_flight) - in_flight.leased_count,
         lost=lost,
+        messages_per_key=consumer.messages_per_key,
     )

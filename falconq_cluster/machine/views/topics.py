@@ -13,12 +13,14 @@ import msgspec
 
 from falconq_cluster.machine.commands.capacity import Capacity
 from falconq_cluster.machine.delivery.consumers import in_flight_max_of
+from falconq_cluster.machine.delivery.key_index import current_index
 from falconq_cluster.machine.format.rows import TokenRow
 from falconq_cluster.machine.operations.topics import dead_letter_count
-from falconq_cluster.machine.settings import Quotas, TopicConfig, dead_letter_topic
+from falconq_cluster.machine.settings import Fairness, Quotas, TopicConfig, dead_letter_topic
 from falconq_cluster.machine.state.levels import PartitionState, first_undelivered
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.views.consumers import ConsumerViews
+from falconq_cluster.machine.views.keys import deliverable_count
 from falconq_cluster.machine.views.messages import MessageViews
 from falconq_cluster.machine.views.quota_usage import QuotaUsage
 from falconq_cluster.machine.views.reading import StoredMessages, partitions_of
@@ -44,6 +46,7 @@ class TopicView(msgspec.Struct, frozen=True, gc=False):
     """Both are totals over all levels and partitions."""
     delayed_count: int
     quotas: Quotas
+    fairness: Fairness
 
 
 class PartitionView(msgspec.Struct, frozen=True, gc=False):
@@ -165,6 +168,8 @@ class Views(StoredMessages):
             return fresh_count
         if state.is_paused:
             return 0
+        if (index := current_index(self._machine.state, topic, state)) is not None:
+            fresh_count = min(fresh_count, deliverable_count(self._reader, topic, state, index, level_min))
         in_flight = state.in_flight
         return_ms = in_flight.next_ms()
         due_count = 0 if return_ms is None or return_ms > elapsed_ms else 1
@@ -225,6 +230,7 @@ class Views(StoredMessages):
             topic.retained_bytes,
             topic.delayed_count,
             topic.quotas,
+            topic.fairness,
         )
 
     def _topic(self, name: str) -> TopicState | None:
@@ -239,7 +245,7 @@ def _waiting(topic: TopicState, consumer: str, partition: int) -> Iterator[tuple
             yield from ((number, level.retained_count) for number, level in enumerate(asked.levels))
             continue
         for number, (level, cursor) in enumerate(zip(asked.levels, state.cursors_of(asked), strict=True)):
-            yield number, level.appended_count - cursor.delivered_count
+            yield number, cursor.left_count(level)
 
 
 def _status(partition: PartitionState) -> PartitionView:

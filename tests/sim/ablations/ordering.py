@@ -13,7 +13,9 @@ import msgspec
 from falconq_cluster.machine import machine as machine_module
 from falconq_cluster.machine.commands.consumers import PauseConsumer
 from falconq_cluster.machine.commands.deliver import StreamKind
+from falconq_cluster.machine.delivery import key_index
 from falconq_cluster.machine.delivery.consumers import add_in_flight
+from falconq_cluster.machine.delivery.key_queues import KeyQueues
 from falconq_cluster.machine.delivery.ordering import OrderingGate
 from falconq_cluster.machine.operations import cleanup as reaping
 from falconq_cluster.machine.operations import consumers as managing
@@ -27,7 +29,7 @@ from tests.sim.ablations.patches import Patches
 
 
 def gives_a_lane_twice() -> Patches:
-    return [(OrderingGate, "lets", lambda self, order_key, priority, place: True)]
+    return [(OrderingGate, "lets", lambda self, order_key, priority, place: True), (KeyQueues, "room", lambda *_: 1)]
 
 
 def frees_a_lane_by_a_nack() -> Patches:
@@ -39,11 +41,21 @@ def frees_a_lane_by_a_nack() -> Patches:
         else:
             self.leave(place, row)
 
-    return [(OrderingKeys, "enter", opened)]
+    def holders(self: KeyQueues, entry: Any, queue: Any) -> int:
+        in_flight = self._consumer.in_flight
+        held = [in_flight.get(partition, offset) for _, partition, offset in in_flight.holders.of(entry.key)]
+        return 1 if held and all(each and not each.row.nonce for each in held) else room(self, entry, queue)
+
+    room = KeyQueues.room
+    return [(OrderingKeys, "enter", opened), (KeyQueues, "room", holders)]
 
 
 def holds_no_barrier() -> Patches:
-    return [(OrderingGate, "is_open", lambda self, partition, level: True)]
+    def highest_partition_first(heads: list[Any]) -> None:
+        heads.sort(key=lambda head: -head[1])
+
+    is_open = OrderingGate, "is_open", lambda self, partition, level: True
+    return [is_open, (key_index, "heapify", highest_partition_first)]
 
 
 def stores_where_it_was_routed() -> Patches:

@@ -161,14 +161,14 @@ def test_attempts_that_are_over_are_forgotten_though_nobody_pulls_any_more():
         node.consume(1, attempt=f"{number}")
     consumer = node.machine.state.topics["t"].consumers["c"]
     node.now_ms += node.limits.attempt_ms + ATTEMPTS_LATE_MS - 1
-    assert not is_due(consumer, node.now_ms)
+    assert not is_due(node.machine.state, node.machine.state.topics["t"], consumer, node.now_ms)
     node.now_ms += 1
-    assert is_due(consumer, node.now_ms)
+    assert is_due(node.machine.state, node.machine.state.topics["t"], consumer, node.now_ms)
     node.command(Expire([("t", "c")], []))
     assert stored(node) == 100
     node.command(Expire([("t", "c")], []))
     assert stored(node) == 0
-    assert not is_due(consumer, node.now_ms)
+    assert not is_due(node.machine.state, node.machine.state.topics["t"], consumer, node.now_ms)
     assert node.machine.state.attempt_count.value == 0
 
 

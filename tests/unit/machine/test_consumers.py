@@ -135,7 +135,12 @@ def test_a_seek_ends_the_leases_and_forgets_what_was_in_hand_and_given() -> None
     assert lost.failed[0][1] == "lease_lost"
     node.reload()
     assert node.consume(attempt="a") == ["1", "2"]
-    assert [len([k for k, _ in node.everything() if k[:1] == prefix]) for prefix in keys.OF_CONSUMERS] == [2, 2, 2, 0]
+    assert [len([k for k, _ in node.everything() if k[:1] == prefix]) for prefix in keys.OF_CONSUMERS[:4]] == [
+        2,
+        2,
+        2,
+        0,
+    ]
     trimmed(node)
     assert [len([k for k, _ in node.everything() if k[:1] == prefix]) for prefix in keys.OF_CONSUMERS] == [1, 1, 0, 0]
     node.reload()

@@ -91,7 +91,7 @@ def test_a_consumer_is_not_deleted_by_a_step() -> None:
     node.result(SetConsumer(0, "t", "c", ConsumerSettings(expire_after_ms=600_000), ()))
     node.step(HOUR_MS)
     consumer = node.machine.state.topics["t"].consumers["c"]
-    assert not is_due(consumer, node.elapsed_ms)
+    assert not is_due(node.machine.state, node.machine.state.topics["t"], consumer, node.elapsed_ms)
     node.command(Expire([("t", "c")], []))
     assert node.views.consumer_exists("t", "c")
     shown = node.views.consumers.consumer("t", "c")

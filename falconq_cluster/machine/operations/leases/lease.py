@@ -41,6 +41,7 @@ from falconq_cluster.machine.delivery.consumers import (
     leave_run,
     refusal_of_pulled,
     used,
+    wake_key,
 )
 from falconq_cluster.machine.delivery.queue import Taken
 from falconq_cluster.machine.delivery.repeated_pulls import forget_over, recalled, refusal_of_attempt, remember
@@ -55,7 +56,7 @@ from falconq_cluster.machine.state.in_flight import InFlightMessage, Phase
 from falconq_cluster.machine.state.lease_runs import LeaseRun
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
-from falconq_cluster.machine.versions import LEASE_RUNS_VERSION
+from falconq_cluster.machine.versions import KEY_QUEUES_VERSION, LEASE_RUNS_VERSION
 
 NONCE_BYTES = 16
 _LOST = "the lease was already settled, or has expired"
@@ -105,7 +106,7 @@ def lease_pull(tx: Transaction, operation: LeasePull, nonces: Sequence[bytes] = 
         return Leased(topic.name, consumer.name, again, operation.nonce, 0)
     if consumer.is_paused:
         return Leased(topic.name, consumer.name, [], operation.nonce, 0)
-    taken = _choose(tx, topic, consumer, operation)
+    taken = _choose(tx, topic, consumer, operation, is_for_one_worker=not nonces)
     if isinstance(taken, Refused):
         return taken
     lease_ms = 0 if operation.auto_commit else operation.lease_ms or lease_ms_of(topic, consumer)
@@ -212,13 +213,15 @@ def advance(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> None
 
 def _has_fresh(topic: TopicState, consumer: ConsumerState, level_min: int) -> bool:
     return any(
-        cursor.delivered_count < level.appended_count
+        cursor.left_count(level)
         for partition in topic.partitions
         for cursor, level in zip(consumer.cursors_of(partition)[level_min:], partition.levels[level_min:], strict=True)
     )
 
 
-def _choose(tx: Transaction, topic: TopicState, consumer: ConsumerState, operation: LeasePull) -> Taken | Refused:
+def _choose(
+    tx: Transaction, topic: TopicState, consumer: ConsumerState, operation: LeasePull, *, is_for_one_worker: bool
+) -> Taken | Refused:
     in_flight, limits = consumer.in_flight, tx.limits
     count = fresh_max = min(operation.count_max, limits.lease_count_max)
     quota_left = None
@@ -226,13 +229,18 @@ def _choose(tx: Transaction, topic: TopicState, consumer: ConsumerState, operati
         # `maxInFlight` limits leased messages; the limits of held ones count those that wait for redelivery, too.
         count = min(count, (operation.in_flight_max or in_flight_max_of(topic, consumer)) - in_flight.leased_count)
         held_left = limits.held_per_consumer_max - len(in_flight)
+        if tx.state.cluster.version >= KEY_QUEUES_VERSION:
+            held_left += in_flight.order_keys.blocked_count  # What an earlier version blocked must stop no other key.
         quota_left = in_flight_left(topic)
         if quota_left is not None:
             held_left = min(held_left, quota_left)
         fresh_max = max(min(held_left, limits.held_max - tx.state.held_count.value), 0)
     if count < 1:
         return Taken()
-    demand = Demand(ALL_PARTITIONS, count, operation.bytes_max, operation.level_min, fresh_max)
+    is_leased = not operation.auto_commit
+    demand = Demand(
+        ALL_PARTITIONS, count, operation.bytes_max, operation.level_min, fresh_max, is_leased, is_for_one_worker
+    )
     taken = take_next(tx, topic, consumer, demand)
     if not taken.ranges and not fresh_max and _has_fresh(topic, consumer, operation.level_min):
         if quota_left is not None and quota_left <= 0:
@@ -291,6 +299,9 @@ class _Leasing:
                 self._number += 1 if self._number else 0
             else:
                 self._tx.delete(_key(self._topic, self._consumer, place))
+                if row.order_key:
+                    self._consumer.in_flight.free_key(*place, row)
+                    wake_key(self._tx, self._topic, self._consumer, row.order_key)
         return LeasedRange(found, row.failed_count + 1, row.acquired_count)
 
     def _may_share(self, row: InFlightRow) -> bool:

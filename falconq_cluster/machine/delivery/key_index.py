@@ -1,0 +1,250 @@
+"""Indexing: a consumer sorts the messages of its topic into key queues, a bounded number with each entry (P12).
+
+A consumer has an index while it is ordered, or its topic has `fairness` or `maxInFlightPerKey`. Appends and pulls keep
+the index current. The leader's Expire continues whatever they leave, such as the backlog of a new consumer.
+
+Rules:
+- The partitions of a level are read in the order of log time, the lower partition first. A key only ever moves to a
+  higher partition, so its messages enter their queue in order even after an addition of partitions (P16).
+- The cursors and their taken messages say what is undelivered, so an index can be dropped at any time and built again.
+  That happens when its settings change, and when most of the messages that it names are gone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from heapq import heapify, heappop, heapreplace
+from itertools import groupby
+
+from falconq_cluster.machine.commands.consumers import Ordering
+from falconq_cluster.machine.delivery.key_queues import KeyQueues, key_hash, partition_hash
+from falconq_cluster.machine.delivery.taken import TakenBits, pass_taken
+from falconq_cluster.machine.events import KeysExpired, LeftUndone, MessagesExpired
+from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.keys import RecordBatch
+from falconq_cluster.machine.format.records import record_keys
+from falconq_cluster.machine.format.rows import RUN, KeyIndex
+from falconq_cluster.machine.settings import NO_FAIRNESS
+from falconq_cluster.machine.state.levels import Cursor, LevelState, PartitionState
+from falconq_cluster.machine.state.state import ConsumerState, Deletion, State, TopicState
+from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.machine.versions import KEY_QUEUES_VERSION
+
+INDEX_AFTER_COUNT = 256
+"""Appends index their topic once for this many messages, so that a key's row is written once for several."""
+EAGER_CONSUMERS_MAX = 16
+"""Consumers of a topic that an append indexes for. Pulls and the leader's Expire index for the others."""
+BATCH_READS = 10
+"""Reading a record batch costs as much as reading the keys of this many messages."""
+BYTES_PER_READ = 512
+RUNS_PER_ROW = 16
+"""Adding this many runs to queues costs about as much as writing a row."""
+
+
+def is_keyed(state: State, topic: TopicState, consumer: ConsumerState) -> bool:
+    """Whether the consumer's pulls take new messages from key queues."""
+    is_wanted = consumer.config.ordering is not Ordering.NONE or topic.fairness != NO_FAIRNESS
+    return is_wanted and state.cluster.version >= KEY_QUEUES_VERSION
+
+
+def current_index(state: State, topic: TopicState, consumer: ConsumerState) -> KeyIndex | None:
+    """Returns the consumer's index if it was built for today's settings. Reads only."""
+    index = consumer.key_index
+    if index is None or not index.number or not is_keyed(state, topic, consumer):
+        return None
+    wanted = consumer.config.ordering, topic.fairness.in_flight_per_key_max
+    return index if (index.ordering, index.in_flight_max) == wanted else None
+
+
+def has_index_work(state: State, topic: TopicState, consumer: ConsumerState) -> bool:
+    """Whether `update_index` has work for the consumer. Reads only."""
+    index, is_wanted = consumer.key_index, is_keyed(state, topic, consumer)
+    if index is None and not is_wanted:
+        return False
+    levels = list(_levels(topic, consumer))
+    if any(_must_pass(level, cursor) for _, _, level, cursor in levels):
+        return True
+    if index is not None and index.number and _is_obsolete(state, topic, consumer, levels):
+        return True
+    return is_wanted and any(cursor.unindexed_count(level) for _, _, level, cursor in levels)
+
+
+def update_index(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> list[int]:
+    """Brings the index up to date as far as the entry has room; returns the unindexed messages left, by level."""
+    levels = list(_levels(topic, consumer))
+    for partition, number, level, cursor in levels:
+        if _must_pass(level, cursor):
+            pass_taken(tx, topic, consumer, partition, number)
+    if consumer.key_index is not None and consumer.key_index.number and _is_obsolete(tx.state, topic, consumer, levels):
+        _drop(tx, topic, consumer, levels)
+    left = [0] * len(topic.config.levels)
+    if not is_keyed(tx.state, topic, consumer):
+        if consumer.key_index is not None and not any(cursor.taken_count for *_, cursor in levels):
+            consumer.key_index = None
+            tx.consumer_changed(topic, consumer)
+        return left
+    for _, number, level, cursor in levels:
+        left[number] += cursor.unindexed_count(level)
+    # The levels share the work, so that no backlog keeps another level waiting. What a small one leaves goes on.
+    waiting = sorted((count, number) for number, count in enumerate(left) if count)
+    for position, (_, number) in enumerate(waiting):
+        left[number] -= _Indexing(tx, topic, consumer, number, len(waiting) - position).run()
+    return left
+
+
+def index_appended(tx: Transaction) -> None:
+    """Indexes the topics that have grown, so that a flood is sorted as it arrives."""
+    tx.key_work.reads_left += tx.message_count
+    for topic in tx.grown.values():
+        if tx.state.topics.get(topic.name) is not topic:
+            continue
+        for name in topic.consumers.sorted_names[:EAGER_CONSUMERS_MAX]:
+            consumer = topic.consumers[name]
+            if is_keyed(tx.state, topic, consumer) and (
+                not tx.key_work.may_index or any(update_index(tx, topic, consumer))
+            ):
+                tx.events.append(LeftUndone(((topic.name, name),), ()))
+
+
+def erase_index(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> None:
+    """Has the rows of the consumer's key queues erased later (P12)."""
+    if consumer.key_index is not None and consumer.key_index.count:
+        number = tx.next_number()
+        tx.state.deletions[number] = deletion = Deletion(topic.number, b"", consumer.key_index.number)
+        tx.put(keys.deletion_key(number), deletion.row())
+        tx.events.append(KeysExpired())
+
+
+_Level = tuple[PartitionState, int, LevelState, Cursor]
+
+
+def _levels(topic: TopicState, consumer: ConsumerState) -> Iterator[_Level]:
+    for partition in topic.partitions:
+        for number, cursor in enumerate(consumer.cursors_of(partition)):
+            yield partition, number, partition.levels[number], cursor
+
+
+def _must_pass(level: LevelState, cursor: Cursor) -> bool:
+    return cursor.is_behind or cursor.delivered_count < level.trimmed_count
+
+
+def _is_obsolete(state: State, topic: TopicState, consumer: ConsumerState, levels: Sequence[_Level]) -> bool:
+    index = current_index(state, topic, consumer)
+    return index is None or index.count > 2 * sum(cursor.left_count(level) for _, _, level, cursor in levels)
+
+
+def _drop(tx: Transaction, topic: TopicState, consumer: ConsumerState, levels: Sequence[_Level]) -> None:
+    erase_index(tx, topic, consumer)
+    consumer.key_index = KeyIndex()
+    tx.consumer_changed(topic, consumer)
+    for partition, _, _, cursor in levels:
+        if cursor.indexed is not None:
+            cursor.indexed = None
+            tx.cursors_changed(topic, consumer, partition.number)
+
+
+class _Indexing:
+    """One step of indexing in one level."""
+
+    def __init__(self, tx: Transaction, topic: TopicState, consumer: ConsumerState, number: int, parts: int) -> None:
+        """The step may use one of `parts` equal shares of the work that the entry has left."""
+        self._tx, self._topic, self._consumer, self._number = tx, topic, consumer, number
+        self._work = work = tx.key_work
+        self._reads_end = work.reads_left - work.reads_left // parts
+        self._rows_end = work.rows_left - work.rows_left // parts
+        self._runs: dict[bytes | None, list[bytes]] = {}
+        self._counts: dict[bytes | None, int] = {}
+        """Both are by the key of the messages, or by `partition_hash`."""
+        self._run_count = 0
+
+    @property
+    def _is_full(self) -> bool:
+        return self._work.reads_left <= self._reads_end or self._work.rows_left <= self._rows_end
+
+    def run(self) -> int:
+        """Indexes at least one message; returns how many."""
+        tx, topic, consumer = self._tx, self._topic, self._consumer
+        heads: list[tuple[int, int, RecordBatch, Cursor, Iterator[RecordBatch]]] = []
+        for partition in topic.partitions:
+            level, cursor = partition.levels[self._number], consumer.cursors[partition.number][self._number]
+            if cursor.unindexed_count(level):
+                position = cursor.index_position(level)
+                batches = position.batches(tx.reader, level)
+                batch = next(batches)
+                heads.append((batch.stamp_ms, partition.number, batch, position, batches))
+        heapify(heads)
+        count = 0
+        while heads and not (count and self._is_full):
+            _, number, batch, position, batches = heads[0]
+            count += self._read(topic.partitions[number], batch, position)
+            if position.delivered_count == topic.partitions[number].levels[self._number].appended_count:
+                heappop(heads)
+            elif position.next_offset == batch.end:
+                batch = next(batches)
+                heapreplace(heads, (batch.stamp_ms, number, batch, position, batches))
+        self._store()
+        return count
+
+    def _read(self, partition: PartitionState, batch: RecordBatch, position: Cursor) -> int:
+        """Sorts the batch's messages from the position on, until the step is full; returns how many."""
+        tx, consumer = self._tx, self._consumer
+        level, cursor = partition.levels[self._number], consumer.cursors[partition.number][self._number]
+        offset, ordinal = max(batch.base, position.next_offset), position.delivered_count
+        count = batch.end - offset
+        self._work.reads_left -= BATCH_READS
+        if batch.is_expired(tx.log_time_ms):
+            bits = TakenBits(tx.key_store, consumer, level, cursor)
+            expired_count = bits.change(ordinal, count, is_taken=True)
+            cursor.is_behind = True
+            if expired_count and not batch.is_cancelled:
+                tx.events.append(MessagesExpired(self._topic.name, expired_count))
+        else:
+            taken = TakenBits(tx.key_store, consumer, level, cursor).read(ordinal, count) if cursor.taken_count else 0
+            count = self._sort(partition.number, batch, offset, ordinal, self._keys(partition, batch, offset, taken))
+        position.move(batch, offset, count)
+        cursor.indexed = position
+        tx.cursors_changed(self._topic, consumer, partition.number)
+        return count
+
+    def _keys(self, partition: PartitionState, batch: RecordBatch, offset: int, taken: int) -> Sequence[object]:
+        """Returns the keys of the batch's messages from the offset on, and False for those that are taken."""
+        found: Sequence[object]
+        if self._consumer.config.ordering is Ordering.PARTITION:
+            found = [partition_hash(partition.number)] * (batch.end - offset)
+        else:
+            self._work.reads_left -= batch.record_count + batch.size // BYTES_PER_READ
+            value = self._tx.stored(keys.batch_key(partition.levels[self._number].prefix, batch))
+            found = record_keys(value)[offset - batch.base :]
+        return [False if taken >> bit & 1 else key for bit, key in enumerate(found)] if taken else found
+
+    def _sort(self, partition: int, batch: RecordBatch, offset: int, ordinal: int, found: Sequence[object]) -> int:
+        work, runs, counts, done = self._work, self._runs, self._counts, 0
+        size = -(-batch.size // batch.record_count)
+        shared = batch.base, size, batch.stamp_ms, batch.expires_ms
+        for key, group in groupby(found):
+            if done and work.rows_left <= self._rows_end:
+                break
+            count = len(list(group))
+            if key is None or isinstance(key, bytes):
+                if key not in runs:
+                    runs[key], counts[key] = [], 0
+                    work.rows_left -= 1
+                runs[key].append(RUN.pack(partition, offset + done, ordinal + done, count, *shared))
+                counts[key] += count
+                self._run_count += 1
+                work.rows_left -= not self._run_count % RUNS_PER_ROW
+            done += count
+        return done
+
+    def _store(self) -> None:
+        tx, topic, consumer = self._tx, self._topic, self._consumer
+        index = consumer.key_index
+        if index is None or not index.number:
+            limit = topic.fairness.in_flight_per_key_max
+            index = consumer.key_index = KeyIndex(tx.next_number(), consumer.config.ordering, limit)
+        queues = KeyQueues(tx.key_store, topic, consumer, index)
+        is_hashed = index.ordering is Ordering.PARTITION
+        for key, runs in self._runs.items():
+            entry = queues.entry(key if is_hashed and key else key_hash(key))
+            queues.append(entry, self._number, b"".join(runs), self._counts[key])
+        tx.consumer_changed(topic, consumer)

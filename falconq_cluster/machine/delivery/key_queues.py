@@ -1,0 +1,198 @@
+"""Key queues: a consumer's waiting messages by key, and the order in which the keys take turns.
+
+Each key has one row in the store, with a queue for each level in which it has waiting messages. A queue holds *runs*:
+positions of successive messages of one record batch. Its first and last runs are in the row, and those between them are
+in numbered pages. The queues of a level that may deliver are linked into a ring, of which only the ends are in memory.
+So a turn reads and writes one row, however many keys and messages wait.
+
+Rules (P16):
+- A queue is *parked*, outside the ring, while its key may not have another message in flight. A message of that key
+  that leaves flight puts it back at the ring's end.
+- A queue of an ordered key is also parked while the key has a more urgent one.
+- Queues are only an index. They may name messages that were trimmed, cancelled or consumed since; a turn skips those.
+"""
+
+from __future__ import annotations
+
+from bisect import insort
+from collections.abc import Iterator
+from hashlib import blake2b
+from operator import attrgetter
+
+from falconq_cluster.machine.commands.consumers import Ordering
+from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.keys import KEY_HASH_BYTES
+from falconq_cluster.machine.format.rows import RUN, KeyIndex, KeyQueue, Ring
+from falconq_cluster.machine.state.key_store import KeyEntry, KeyStore
+from falconq_cluster.machine.state.state import ConsumerState, TopicState
+
+NO_KEY = b"\xff" * KEY_HASH_BYTES
+"""Stands for the key of all messages that have none."""
+PAGE_BYTES = 16 * RUN.size
+UNLIMITED = 1 << 62
+
+_LEVEL = attrgetter("level")
+
+
+def key_hash(key: bytes | None) -> bytes:
+    """Returns what stands for a message's key. Two keys with the same hash share one queue, and nothing worse."""
+    return NO_KEY if key is None else blake2b(key, digest_size=KEY_HASH_BYTES).digest()
+
+
+def partition_hash(partition: int) -> bytes:
+    """Returns what stands for the key of a partition's messages, if the consumer orders by partition."""
+    return partition.to_bytes(KEY_HASH_BYTES, "big")
+
+
+class KeyQueues:
+    """Reads and changes the key queues of one consumer. The caller marks the consumer's row as changed."""
+
+    __slots__ = ("_consumer", "_owner", "_store", "index")
+
+    def __init__(self, store: KeyStore, topic: TopicState, consumer: ConsumerState, index: KeyIndex) -> None:
+        self._store, self._consumer, self.index = store, consumer, index
+        self._owner = keys.owner(topic.number, index.number)
+
+    def entry(self, key: bytes) -> KeyEntry:
+        return self._store.entry(self._owner, key)
+
+    def is_ordered(self, key: bytes) -> bool:
+        return self.index.ordering is not Ordering.NONE and key != NO_KEY
+
+    def room(self, entry: KeyEntry, queue: KeyQueue) -> int:
+        """Returns how many messages the queue may put in flight now."""
+        limit, in_flight = self.index.in_flight_max, self._consumer.in_flight
+        if not self.is_ordered(entry.key):
+            return max(limit - len(in_flight.holders.of(entry.key)), 0) if limit else UNLIMITED
+        if in_flight.holders.of(entry.key) or queue is not entry.queues[-1]:
+            return 0
+        if entry.key in in_flight.order_keys:
+            # The key has messages in flight or blocked since before cluster version 8.
+            return int(in_flight.order_keys.is_free(entry.key, queue.level, RUN.unpack_from(queue.head)[:2]))
+        return min(self._consumer.messages_per_key, limit or UNLIMITED)
+
+    # The runs of a queue.
+
+    def append(self, entry: KeyEntry, level: int, runs: bytes, count: int) -> None:
+        """Adds runs of `count` messages to the key's queue."""
+        entry.is_changed = True
+        self.index.count += count
+        queue = entry.queue(level)
+        if queue is None:
+            queue = KeyQueue(level, 0, runs[:PAGE_BYTES])
+            runs = runs[PAGE_BYTES:]
+            insort(entry.queues, queue, key=_LEVEL)
+            if self.room(entry, queue):
+                self._link(entry, queue)
+        queue.count += count
+        runs = queue.tail + runs
+        full_count = len(runs) // PAGE_BYTES
+        for start in range(0, full_count * PAGE_BYTES, PAGE_BYTES):
+            self._store.set_page(self._page_key(entry, queue, queue.end_page), runs[start : start + PAGE_BYTES])
+            queue.end_page += 1
+        queue.tail = runs[full_count * PAGE_BYTES :]
+
+    def remove_first(self, entry: KeyEntry, queue: KeyQueue, count: int) -> None:
+        """Removes this many messages of the queue's first run."""
+        entry.is_changed = True
+        queue.count -= count
+        self.index.count -= count
+        partition, offset, ordinal, run_count, *batch = RUN.unpack_from(queue.head)
+        queue.head = queue.head[RUN.size :]
+        if count < run_count:
+            queue.head = RUN.pack(partition, offset + count, ordinal + count, run_count - count, *batch) + queue.head
+        elif not queue.head and queue.first_page < queue.end_page:
+            name = self._page_key(entry, queue, queue.first_page)
+            queue.head = self._store.page(name)
+            queue.first_page += 1
+            self._store.set_page(name, None)
+        elif not queue.head:
+            queue.head, queue.tail = queue.tail, b""
+
+    def pages(self, entry: KeyEntry, queue: KeyQueue) -> Iterator[bytes]:
+        """Yields all runs of the queue, a page at a time."""
+        yield queue.head
+        for number in range(queue.first_page, queue.end_page):
+            yield self._store.page(self._page_key(entry, queue, number))
+        yield queue.tail
+
+    def _page_key(self, entry: KeyEntry, queue: KeyQueue, number: int) -> bytes:
+        return keys.key_page_key(self._owner, entry.key, queue.level, number)
+
+    # The ring of a level.
+
+    def ring(self, level: int) -> Ring:
+        rings = self.index.rings
+        return rings[level] if level < len(rings) else Ring()
+
+    def linked(self, key: bytes, level: int) -> tuple[KeyEntry, KeyQueue]:
+        """Returns the queue of a key that is in the level's ring."""
+        entry = self._store.entry(self._owner, key)
+        queue = entry.queue(level)
+        assert queue is not None, "a ring names a key that has no queue"
+        return entry, queue
+
+    def in_turn(self, level: int) -> Iterator[tuple[KeyEntry, KeyQueue]]:
+        """Yields the queues of the level's ring, beginning with the one whose turn it is."""
+        ring = self.ring(level)
+        key = ring.first
+        for _ in range(ring.count):
+            entry, queue = self.linked(key, level)
+            yield entry, queue
+            key = queue.next_key
+
+    def end_turn(self, entry: KeyEntry, queue: KeyQueue) -> None:
+        """Moves the ring's first queue to its end, or takes it out if it is empty or its key is full."""
+        ring = self.index.rings[queue.level]
+        ring.first = queue.next_key
+        if queue.count and self.room(entry, queue):
+            ring.last = entry.key
+            return
+        ring.count -= 1
+        if ring.count:
+            self._set_next(ring.last, queue.level, ring.first)
+        else:
+            ring.first = ring.last = b""
+        queue.next_key, entry.is_changed = b"", True
+        self.drop_if_empty(entry, queue)
+
+    def drop_if_empty(self, entry: KeyEntry, queue: KeyQueue) -> None:
+        """Deletes a queue outside the ring if it has no messages."""
+        if not queue.count:
+            entry.queues.remove(queue)
+            self.wake(entry)
+
+    def move_to_front(self, before: bytes, entry: KeyEntry, queue: KeyQueue) -> None:
+        """Gives the next turn to a queue that follows the key `before` in its ring."""
+        ring = self.index.rings[queue.level]
+        if ring.last == entry.key:
+            ring.last = before
+        else:
+            self._set_next(before, queue.level, queue.next_key)
+            self._set_next(ring.last, queue.level, entry.key)
+            self._set_next(entry.key, queue.level, ring.first)
+        ring.first = entry.key
+
+    def wake(self, entry: KeyEntry) -> bool:
+        """Puts the key's parked queues back into their rings if they may deliver; returns whether there was one."""
+        woken = [queue for queue in entry.queues if not queue.next_key and self.room(entry, queue)]
+        for queue in woken:
+            self._link(entry, queue)
+        return bool(woken)
+
+    def _link(self, entry: KeyEntry, queue: KeyQueue) -> None:
+        rings = self.index.rings
+        while len(rings) <= queue.level:
+            rings.append(Ring())
+        ring = rings[queue.level]
+        if ring.count:
+            self._set_next(ring.last, queue.level, entry.key)
+        else:
+            ring.first = entry.key
+        queue.next_key, entry.is_changed = ring.first, True
+        ring.last = entry.key
+        ring.count += 1
+
+    def _set_next(self, key: bytes, level: int, following: bytes) -> None:
+        entry, queue = self.linked(key, level)
+        queue.next_key, entry.is_changed = following, True

@@ -1,0 +1,197 @@
+"""Turns: one pull takes new messages from a consumer's key queues.
+
+Rules (P16):
+- In its turn a key delivers one message. An ordered key delivers up to the consumer's `messagesPerKey`, and is then
+  locked until all of them are settled.
+- A key whose next message does not fit into the pull keeps its turn.
+- A pull skips a bounded number of messages and keys that can't be delivered, and then ends (P12).
+- A pull ends at a level that has only unindexed messages, so that less urgent ones do not overtake them.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from falconq_cluster.machine.commands.deliver import Range
+from falconq_cluster.machine.delivery.key_index import update_index
+from falconq_cluster.machine.delivery.key_queues import UNLIMITED, KeyQueues
+from falconq_cluster.machine.delivery.queue import Room, Taken
+from falconq_cluster.machine.delivery.taken import PAGE_STEPS, TakenBits, pass_taken
+from falconq_cluster.machine.events import LeftUndone, MessagesExpired
+from falconq_cluster.machine.format.keys import RecordBatch
+from falconq_cluster.machine.format.rows import RUN, KeyIndex, KeyQueue
+from falconq_cluster.machine.settings import BY_KEY
+from falconq_cluster.machine.state.key_holders import UNRANKED
+from falconq_cluster.machine.state.key_store import KeyEntry
+from falconq_cluster.machine.state.state import ConsumerState, TopicState
+from falconq_cluster.machine.transaction import Transaction
+
+AGES_MAX = 32
+"""The policy `aged` looks at the first message of this many keys of a level, those whose turns come next."""
+_STAMP = 6
+"""The position of the log time in a `RUN`."""
+
+
+class KeyTurns:
+    """The state of one pull's turns. Call `close` after the last one."""
+
+    def __init__(
+        self,
+        tx: Transaction,
+        topic: TopicState,
+        consumer: ConsumerState,
+        room: Room,
+        taken: Taken,
+        *,
+        is_leased: bool,
+        per_key_max: int,
+    ) -> None:
+        self._tx, self._topic, self._consumer, self._room, self._taken = tx, topic, consumer, room, taken
+        self._is_leased = is_leased
+        self.per_key_max = min(per_key_max, topic.fairness.in_flight_per_key_max or UNLIMITED)
+        """The most messages of one ordered key that the pull may take."""
+        tx.key_work.allow(room.count_left)
+        self._unindexed = update_index(tx, topic, consumer)
+        self._queues = KeyQueues(tx.key_store, topic, consumer, consumer.key_index or KeyIndex())
+        self._bits: dict[tuple[int, int], TakenBits] = {}
+        """The bitmaps that the pull has changed, by (partition, level)."""
+        self._last: Range | None = None
+        """The last range that the next message may extend, so that both share a lease run."""
+
+    def has_any(self, level: int) -> bool:
+        """Whether the level may have a new message to deliver."""
+        return self._queues.ring(level).count > 0 or self._unindexed[level] > 0
+
+    def take(self, level: int, count_max: int) -> int:
+        """Lets the keys of the level take turns for up to `count_max` messages; returns how many they delivered."""
+        ring, room, count = self._queues.ring(level), self._room, 0
+        while count < count_max and room.fresh_left > 0 and not room.is_full and self.has_any(level):
+            if ring.count:
+                count += self._turn(level, count_max - count, is_alone=ring.count == 1)
+            else:
+                room.is_full = True
+        return count
+
+    def take_after(self, key: bytes, count_max: int, level: int) -> int:
+        """Takes new messages of an ordered key, all of whose messages in flight this pull redelivers."""
+        entry = self._queues.entry(key)
+        queue = entry.queues[-1] if entry.queues else None
+        if queue is None or queue.next_key or queue.level != level:
+            return 0
+        count = self._take_from(entry, queue, count_max)
+        self._queues.drop_if_empty(entry, queue)
+        self._tx.consumer_changed(self._topic, self._consumer)
+        return count
+
+    def oldest_ms(self, level: int) -> int | None:
+        """Returns the log time of the oldest message that one of the next turns may deliver; None without one."""
+        return min((_stamp_ms(queue) for _, queue in self._next_queues(level)), default=None)
+
+    def take_oldest(self, level: int) -> None:
+        """Gives a turn to the key of the oldest message. On a fair topic, the next key gets it instead."""
+        if self._topic.fairness.policy != BY_KEY:
+            found = self._next_queues(level)
+            position = min(range(len(found)), key=lambda position: _stamp_ms(found[position][1]))
+            if position:
+                self._queues.move_to_front(found[position - 1][0].key, *found[position])
+        self._turn(level, self._room.count_left, is_alone=False)
+
+    def close(self) -> None:
+        """Moves the cursors past what the turns have taken."""
+        tx, topic, consumer = self._tx, self._topic, self._consumer
+        is_unfinished = any(self._unindexed)
+        for partition, level in self._bits:
+            pass_taken(tx, topic, consumer, topic.partitions[partition], level)
+            tx.cursors_changed(topic, consumer, partition)
+            is_unfinished = is_unfinished or consumer.cursors[partition][level].is_behind
+        if is_unfinished:
+            tx.events.append(LeftUndone(((topic.name, consumer.name),), ()))
+
+    def _next_queues(self, level: int) -> list[tuple[KeyEntry, KeyQueue]]:
+        return list(islice(self._queues.in_turn(level), AGES_MAX))
+
+    def _turn(self, level: int, count_max: int, *, is_alone: bool) -> int:
+        """Gives the ring's first key its turn; a key that is alone takes many turns at once."""
+        queues, room, work = self._queues, self._room, self._tx.key_work
+        entry, queue = queues.linked(queues.index.rings[level].first, level)
+        turn_count = self.per_key_max if queues.is_ordered(entry.key) else count_max if is_alone else 1
+        count = self._take_from(entry, queue, min(count_max, turn_count, queues.room(entry, queue)))
+        self._tx.consumer_changed(self._topic, self._consumer)
+        if count or not room.is_full:
+            queues.end_turn(entry, queue)
+        if not count:
+            work.steps_left -= PAGE_STEPS
+            room.is_full = room.is_full or work.steps_left < 1
+        return count
+
+    def _take_from(self, entry: KeyEntry, queue: KeyQueue, count_max: int) -> int:
+        """Takes up to `count_max` messages from the front of the queue, and skips those that are gone."""
+        tx, topic, room, taken_count = self._tx, self._topic, self._room, 0
+        while queue.count and taken_count < count_max and room.fresh_left > 0 and not room.is_full:
+            partition, offset, ordinal, count, base, size, stamp_ms, expires_ms = RUN.unpack_from(queue.head)
+            level = topic.partitions[partition].levels[queue.level]
+            cursor = self._consumer.cursors[partition][queue.level]
+            gone_count = min(max(cursor.delivered_count, level.trimmed_count) - ordinal, count)
+            if gone_count < 1:
+                if stamp_ms <= topic.edited_ms:
+                    # The batch may have been split since, and this message cancelled.
+                    part = level.batch_of(tx.reader, base, offset)
+                    base, expires_ms, count = part.base, part.expires_ms, min(count, part.end - offset)
+                batch = RecordBatch(base, 1, size, stamp_ms, expires_ms)
+                if not batch.is_expired(tx.log_time_ms):
+                    count = room.take(min(count, count_max - taken_count, room.fresh_left), size)
+                    if count:
+                        self._deliver(entry.key, Range(partition, queue.level, base, offset, count), batch)
+                        self._mark(partition, queue.level, ordinal, count)
+                        self._queues.remove_first(entry, queue, count)
+                        room.fresh_left -= count
+                        taken_count += count
+                    continue
+                gone_count = count
+                self._mark(partition, queue.level, ordinal, count)
+                if not batch.is_cancelled:
+                    tx.events.append(MessagesExpired(topic.name, count))
+            self._queues.remove_first(entry, queue, gone_count)
+            tx.key_work.steps_left -= 1
+            if tx.key_work.steps_left < 1:
+                break
+        return taken_count
+
+    def _mark(self, partition: int, number: int, ordinal: int, count: int) -> None:
+        bits = self._bits.get((partition, number))
+        if bits is None:
+            level, cursor = self._topic.partitions[partition].levels[number], self._consumer.cursors[partition][number]
+            bits = self._bits[partition, number] = TakenBits(self._tx.key_store, self._consumer, level, cursor)
+        bits.change(ordinal, count, is_taken=True)
+
+    def _deliver(self, key: bytes, found: Range, batch: RecordBatch) -> None:
+        taken, last, partition = self._taken, self._last, found.partition
+        if self._is_leased and (self._queues.is_ordered(key) or self._queues.index.in_flight_max):
+            for offset in range(found.offset, found.offset + found.count):
+                taken.ranges.append(Range(partition, found.level, found.batch_offset, offset, 1))
+                taken.batches[partition, offset] = batch
+                order_key = taken.order_keys[partition, offset] = self._order_key(key)
+                self._consumer.in_flight.claim(order_key, (partition, offset))
+        elif last is not None and last is taken.ranges[-1] and _continues(last, found):
+            count = last.count + found.count
+            self._last = taken.ranges[-1] = Range(partition, last.level, last.batch_offset, last.offset, count)
+        else:
+            self._last = found
+            taken.ranges.append(found)
+            taken.batches[partition, found.offset] = batch
+
+    def _order_key(self, key: bytes) -> bytes:
+        if not self._queues.is_ordered(key):
+            return key + UNRANKED
+        # A key that has blocked messages from before cluster version 8 keeps their form until they are settled.
+        return key if key in self._consumer.in_flight.order_keys else key + self._tx.next_number().to_bytes(8, "big")
+
+
+def _stamp_ms(queue: KeyQueue) -> int:
+    stamp_ms: int = RUN.unpack_from(queue.head)[_STAMP]
+    return stamp_ms
+
+
+def _continues(last: Range, found: Range) -> bool:
+    is_same_batch = last.partition == found.partition and last.batch_offset == found.batch_offset
+    return is_same_batch and last.offset + last.count == found.offset

@@ -1,0 +1,113 @@
+"""The stored rows of key queues and of taken messages, as one log entry reads and changes them.
+
+Rules:
+- Nothing stays in memory after the entry, so memory does not depend on the number of keys.
+- Rows are found by their keys and never by a scan, which would have to step over deleted rows.
+- Each row is written at most once, at the end of the entry, and only if it differs from the store.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from falconq_cluster.errors import CorruptionError
+from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.rows import KeyQueue, KeyRow, decode_key_row, encode_row
+from falconq_cluster.storage.store import Change, Reader
+
+RANKED_COUNT_MIN = 8
+"""Keys with at least this many waiting messages are also listed by size, so that a view finds the largest."""
+
+
+class KeyEntry:
+    """The queues of one key: one for each level in which it has waiting messages, the least urgent first."""
+
+    __slots__ = ("is_changed", "key", "queues", "stored_count")
+
+    def __init__(self, key: bytes, queues: list[KeyQueue]) -> None:
+        self.key = key
+        self.queues = queues
+        self.stored_count = self.count if queues else 0
+        self.is_changed = False
+
+    @property
+    def count(self) -> int:
+        """The number of waiting messages in all levels."""
+        queues = self.queues
+        return queues[0].count if len(queues) == 1 else sum(queue.count for queue in queues)
+
+    def queue(self, level: int) -> KeyQueue | None:
+        for queue in self.queues:
+            if queue.level == level:
+                return queue
+        return None
+
+
+def _size_class(count: int) -> int:
+    return count.bit_length() if count >= RANKED_COUNT_MIN else 0
+
+
+class KeyStore:
+    """Reads rows on demand, and collects their changes."""
+
+    __slots__ = ("_bits", "_entries", "_pages", "_reader", "_stored_bits")
+
+    def __init__(self, reader: Reader) -> None:
+        self._reader = reader
+        self._entries: dict[bytes, dict[bytes, KeyEntry]] = {}
+        """The entries that were read, by `keys.owner` of their index and by key."""
+        self._pages: dict[bytes, bytes | None] = {}
+        self._bits: dict[bytes, int] = {}
+        self._stored_bits: dict[bytes, int] = {}
+
+    def entry(self, owner: bytes, key: bytes) -> KeyEntry:
+        """Returns the key's entry, which has no queues if nothing waits. Whoever changes it sets `is_changed`."""
+        entries = self._entries.get(owner)
+        if entries is None:
+            entries = self._entries[owner] = {}
+        entry = entries.get(key)
+        if entry is None:
+            value = self._reader.get(keys.KEY_QUEUE + owner + key)
+            entry = entries[key] = KeyEntry(key, [] if value is None else decode_key_row(value).queues)
+        return entry
+
+    def page(self, name: bytes) -> bytes:
+        """Returns the runs of a page, which must exist. Raises: CorruptionError."""
+        runs = self._pages[name] if name in self._pages else self._reader.get(name)
+        if runs is None:
+            raise CorruptionError(f"there is nothing at key {name.hex()}")
+        return runs
+
+    def set_page(self, name: bytes, runs: bytes | None) -> None:
+        """Writes a page, or deletes it if `runs` is None."""
+        self._pages[name] = runs
+
+    def bits(self, name: bytes, *, may_be_stored: bool = True) -> int:
+        """Returns a page of the bitmap of taken messages."""
+        bits = self._bits.get(name)
+        if bits is None:
+            value = self._reader.get(name) if may_be_stored else None
+            bits = self._bits[name] = self._stored_bits[name] = int.from_bytes(value or b"", "little")
+        return bits
+
+    def set_bits(self, name: bytes, bits: int) -> None:
+        """Replaces a page that `bits` has read."""
+        self._bits[name] = bits
+
+    def changes(self) -> Iterator[Change]:
+        """Yields what the entry has changed."""
+        for owner, entries in self._entries.items():
+            for key, entry in entries.items():
+                if not entry.is_changed or not (entry.queues or entry.stored_count):
+                    continue
+                yield keys.KEY_QUEUE + owner + key, encode_row(KeyRow(entry.queues)) if entry.queues else None
+                before, after = _size_class(entry.stored_count), _size_class(entry.count)
+                if before != after:
+                    if before:
+                        yield keys.key_size_key(owner, before, key), None
+                    if after:
+                        yield keys.key_size_key(owner, after, key), b""
+        yield from self._pages.items()
+        for name, bits in self._bits.items():
+            if bits != self._stored_bits[name]:
+                yield name, bits.to_bytes((bits.bit_length() + 7) // 8, "little") if bits else None
