@@ -123,7 +123,9 @@ class Settings(FromAllSources):
     election_timeout_max_ms: int = Field(
         600, ge=51, description="Longest wait without a leader before an election. Each wait is random."
     )
-    sync_stall_ms: int = Field(800, ge=100, description="A disk sync that takes longer makes a leader step down.")
+    sync_stall_ms: int = Field(
+        800, ge=100, description="A disk sync that takes longer makes a node not ready, and a leader step down."
+    )
     journal_segment_bytes: int = Field(16 * MIB, ge=64 * KIB, description="Size of one journal file.")
     journal_cache_bytes: int = Field(64 * MIB, ge=MIB, description="Memory for the newest journal entries.")
     journal_keep_entries: int = Field(

@@ -111,7 +111,7 @@ class PublishBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, gc=Fa
 
 
 _FIELD_TOKENS = tuple(f'"{name}"'.encode() for name in PublishBody.__struct_encode_fields__)
-_INTEGER_FIELDS = {"priority", "partitionID", "delayMs", "ttlMs", "expectedLastOffset"}
+_INTEGER_FIELDS = frozenset(("priority", "partitionID", "delayMs", "ttlMs", "expectedLastOffset"))
 _publish_decoder = msgspec.json.Decoder(PublishBody)
 _name_decoder = msgspec.json.Decoder(str)
 _fields_decoder = msgspec.json.Decoder(dict[str, msgspec.Raw])
