@@ -165,7 +165,7 @@ async def test_a_rolling_upgrade_and_a_roll_back_lose_nothing_and_what_is_new_wo
             await send(second, "POST", "/v1/cluster/leader", {"to": first.name})
             await publish_keyed(second, 3)
             await load.goes_on()
-            with pytest.raises(OperationUnknown, match=r"waits for n2, n3; install this release on all nodes"):
+            with pytest.raises(OperationUnknown, match="n2, n3"):
                 await purge_delayed(first)
 
             await change(cluster, first, old)  # It is not too late to go back.

@@ -54,9 +54,12 @@ def reads_messages(kind: type[T], field: str) -> Callable[[Reply], T]:
     return lambda reply: read(reply.body)
 
 
-def listed(values: Iterable[T], name: str) -> list[T]:
-    """Raises: TypeError for a single value that Python would split into characters, bytes or keys."""
-    if isinstance(values, str | bytes | bytearray | memoryview | dict):
+def listed(values: Iterable[T], name: str, *, of_messages: bool = False) -> list[T]:
+    """Raises: TypeError for a single value that Python would split into characters, bytes or keys.
+
+    A dict is a single value only where messages are expected. Elsewhere its keys are the ids or names.
+    """
+    if isinstance(values, str | bytes | bytearray | memoryview) or (of_messages and isinstance(values, dict)):
         raise TypeError(f"{name} must be a list, not one {type(values).__name__}; put it in square brackets")
     return list(values)
 

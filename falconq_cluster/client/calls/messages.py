@@ -93,7 +93,8 @@ def encode_message(new: NewMessage) -> bytes:
 
 
 def _encode_messages(messages: Sequence[Any]) -> bytes:
-    return b"[%b]" % b",".join(encode_message(new_message(each)) for each in listed(messages, "messages"))
+    messages = listed(messages, "messages", of_messages=True)
+    return b"[%b]" % b",".join(encode_message(new_message(each)) for each in messages)
 
 
 def publish(
