@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
-from contextlib import ExitStack, suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, suppress
 
 import dramatiq
 from celery import Celery
@@ -21,6 +22,8 @@ from tests.cluster.task_apps.work import FAILS_IN_OUTAGE, recorded, worker
 from tests.cluster.waiting import until
 
 COUNT = 1000
+SENDERS = 8
+"""Concurrent publishes share their syncs, which keeps the test short on a slow disk."""
 OUTAGE_S = 40
 """This is longer than the deadline of a request, so sending a task or a retry fails."""
 PROXY = "location / { proxy_pass http://falconq; proxy_set_header Host $http_host; }"
@@ -38,18 +41,17 @@ NUMBER_OF = {
 
 async def test_every_task_that_was_sent_succeeds_or_is_a_dead_letter(cluster, tmp_path):
     nodes = [node.url for node in cluster.running]
-    sent = dict.fromkeys(WORKERS, 0)
-    allowed = COUNT // 3
+    unsent = {library: iter(range(COUNT)) for library in WORKERS}
+    # A third of the tasks is sent at the start, a third as the leader is killed, and a third in the outage.
+    phases = [asyncio.Event() for _ in range(3)]
 
     async def send_all(library, send):
-        async def is_allowed():
-            return sent[library] < allowed
-
-        while sent[library] < COUNT:
-            await until(f"{library} may send more", is_allowed)
-            with suppress(OperationalError, BrokerConnectionError, SendTaskError):
-                await send(sent[library])
-                sent[library] += 1
+        for number in unsent[library]:
+            await phases[3 * number // COUNT].wait()
+            while True:
+                with suppress(OperationalError, BrokerConnectionError, SendTaskError):
+                    await send(number)
+                    break
 
     def all_ran(count):
         async def probe():
@@ -61,13 +63,15 @@ async def test_every_task_that_was_sent_succeeds_or_is_a_dead_letter(cluster, tm
 
         return probe
 
-    with ExitStack() as stack:
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(3 * SENDERS))
+    async with AsyncExitStack() as stack:
         url = stack.enter_context(nginx(tmp_path, nodes, PROXY))
         processes = [stack.enter_context(worker(command, url, tmp_path)) for command in WORKERS.values()]
         app = stack.enter_context(Celery(broker=url.replace("http", "falconq"), set_as_current=False))
         stack.callback(app.pool.force_close_all)
         actors, tasks = DramatiqBroker(url), TaskiqBroker(url)
         stack.callback(actors.close)
+        stack.push_async_callback(tasks.shutdown)
         senders = {
             "celery": lambda number: asyncio.to_thread(app.send_task, "work", (number,)),
             "dramatiq": lambda number: asyncio.to_thread(
@@ -77,18 +81,19 @@ async def test_every_task_that_was_sent_succeeds_or_is_a_dead_letter(cluster, tm
         }
         async with asyncio.TaskGroup() as sending:
             for library, send in senders.items():
-                sending.create_task(send_all(library, send))
+                for _ in range(SENDERS):
+                    sending.create_task(send_all(library, send))
+            phases[0].set()
             await until(f"all workers run tasks; see {tmp_path}", all_ran(COUNT // 10))
-            allowed = COUNT * 2 // 3
+            phases[1].set()
             leader = await cluster.leader()
             leader.kill()
             await until(f"tasks run without the leader; see {tmp_path}", all_ran(COUNT // 2))
-            allowed = COUNT
+            phases[2].set()
             cluster.kill_all()
             (tmp_path / "outage").touch()
             await asyncio.sleep(OUTAGE_S)
             cluster.start()
-        await tasks.shutdown()
 
         wanted = {f"{library} {number}" for library in WORKERS for number in range(COUNT)}
         async with AsyncClient(nodes) as client:
