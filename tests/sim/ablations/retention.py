@@ -72,10 +72,11 @@ def erases_what_an_attempt_names() -> Patches:
 
 
 def leaves_keys_of_what_is_erased() -> Patches:
-    def opened(*arguments: Any) -> None:
-        level, limit, work = arguments[-3:]
-        work.ranges.append((batches_from(level.prefix, level.erased_to), batches_from(level.prefix, limit)))
-        level.erased_to = limit
+    def opened(*arguments: Any) -> int:
+        level, spans, work = arguments[-3:]
+        start, stop = spans[0][0], spans[-1][1]
+        work.ranges.append((batches_from(level.prefix, start), batches_from(level.prefix, stop)))
+        return stop
 
     return [(retention, "_erase_level", opened)]
 
