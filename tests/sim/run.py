@@ -16,9 +16,10 @@ from random import Random
 from falconq_cluster.machine.commands.capacity import RETENTION_DEFAULT_MS
 from falconq_cluster.machine.commands.codec import ClientOperation
 from falconq_cluster.machine.commands.deliver import Leased
+from falconq_cluster.machine.commands.topics import ApplyRetentionWithGaps
 from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.settings import Retention
-from falconq_cluster.machine.views.retention_scan import is_due
+from falconq_cluster.machine.views.retention_scan import trim_now
 from tests.sim.clients.batches import Batches
 from tests.sim.clients.dedupe_windows import Windows
 from tests.sim.clients.keyed_batches import KeyedBatches
@@ -314,7 +315,7 @@ class Run:
 
     def _all_trimmed(self) -> bool:
         nodes = [_node(host) for host in self.cluster.hosts.values()]
-        return all(node is not None and _is_trimmed(node.node.machine) for node in nodes)
+        return all(node is not None and _is_trimmed(node.node.machine, node.node.raft.is_leader) for node in nodes)
 
     def agree(self) -> bool:
         """Whether all nodes serve and have applied all that is committed."""
@@ -413,7 +414,13 @@ def _node(host: Host) -> RunningNode | None:
     return host.node if isinstance(host.node, RunningNode) else None
 
 
-def _is_trimmed(machine: Machine) -> bool:
+def _is_due(machine: Machine, topic: str, is_leader: bool) -> bool:
+    """A restarted follower has forgotten which gaps are erased, and sweeps them again only if it becomes the leader."""
+    command = trim_now(machine, [topic], machine.log_time_ms)
+    return bool(command.topics or command.scans or (is_leader and isinstance(command, ApplyRetentionWithGaps)))
+
+
+def _is_trimmed(machine: Machine, is_leader: bool) -> bool:
     """Whether nothing is to be trimmed, erased or expired, now or by time alone."""
     state = machine.state
     if state.deletions or has_left(state):
@@ -421,7 +428,7 @@ def _is_trimmed(machine: Machine) -> bool:
     # What is kept for as long as by default outlasts every run.
     unlimited = Retention(), Retention(ms=RETENTION_DEFAULT_MS)
     return not any(
-        is_due(machine, topic.name, machine.log_time_ms)
+        _is_due(machine, topic.name, is_leader)
         or topic.redrive_left
         or (topic.config.retention not in unlimited and topic.config.retention.ms and topic.retained_count)
         or (topic.config.retention not in unlimited and topic.delayed_count)
