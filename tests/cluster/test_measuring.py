@@ -73,7 +73,7 @@ async def test_the_view_survives_the_death_of_a_node_and_q_leaves_it(cluster: Cl
             await client.publish("orders", 1)
             await read_until(b"orders")
             (await cluster.leader()).kill()
-            await read_until(b"no answer")
+            await read_until(b"unreachable")
             os.write(terminal, b"q")
             assert await watching.wait() == 0
     finally:

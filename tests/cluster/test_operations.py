@@ -82,7 +82,7 @@ async def test_a_node_that_is_told_to_stop_before_it_has_begun_exits_0(make_clus
     # As the container's launcher does it: the signal waits until the command can take it, however early it comes.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     try:
-        node.start()
+        node.start(PYTHONUNBUFFERED="1")  # A variable of its own makes it a new process, which inherits the mask.
     finally:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
     assert await asyncio.to_thread(node.terminate) == 0

@@ -239,7 +239,7 @@ async def test_secured_pods_form_a_cluster_that_wants_a_token(make_pods: MakePod
     await pods.wait_ready(members)
     shared = "FALCONQ_URL=https://falconq-2.falconq-peers:8080 FALCONQ_CA_FILE=/run/secrets/falconq-tls/ca.crt"
     code, said = await members[0].execute("sh", "-c", f"{shared} falconq publish orders hello")
-    assert (code, "wants a token" in said) == (os.EX_DATAERR, True), said
+    assert (code, "requires a token" in said) == (os.EX_DATAERR, True), said
     token = "FALCONQ_TOKEN_FILE=/run/secrets/falconq-admin/token"
     code, said = await members[0].execute("sh", "-c", f"{shared} {token} falconq publish orders hello")
     assert code == 0, said

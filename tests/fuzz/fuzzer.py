@@ -42,7 +42,7 @@ NODES_OWN = frozenset(
     ("getCluster", "listClusterEvents", "getLiveness", "getReadiness", "getQuorumCritical", "getMetrics")
 )
 """What a node says about itself: another node says another thing, and a 503 is not about the request."""
-OF_THE_MOMENT = frozenset(("getOverview", "listLeases"))
+OF_THE_MOMENT = frozenset(("getOverview", "listLeases", "getActivity", "listTopicActivity", "listConsumerActivity"))
 """They change with the time of asking, at the same index."""
 LOCK_OUT = frozenset(("createToken", "revokeToken", "addMember", "removeMember"))
 """Sent only as the document forbids: with a token in the cluster, every other request would be refused; and without its

@@ -12,6 +12,7 @@ from falconq_cluster.node.history import History
 from falconq_cluster.node.member_report import Vitals
 from falconq_cluster.node.node import Node
 from falconq_cluster.node.status import NodeReport
+from falconq_cluster.node.workers import Workers
 from falconq_cluster.raft.view import NodeView
 from falconq_cluster.telemetry import Metrics
 from tests.sim.world.time import US_PER_S
@@ -34,7 +35,8 @@ class Members:
         node, clock = host.node.node, host.process.clock
         history = History(host.name, clock, lambda event, **_: None, lambda: (0, 0))
         vitals = Vitals(node, Metrics(CollectorRegistry(), shard=FIRST_SHARD), clock, None)
-        bulletins = Bulletins(history, node.driver.core.mailbox, send=node.raft.send, report=vitals.report, clock=clock)
+        mailbox, workers = node.driver.core.mailbox, Workers(dict, clock)
+        bulletins = Bulletins(history, mailbox, send=node.raft.send, report=vitals.report, workers=workers, clock=clock)
         bulletins.start()
         self.status[host.name] = NodeReport(node, {}, history, bulletins)
 

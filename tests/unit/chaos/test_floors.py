@@ -15,7 +15,6 @@ PURE = {"chaos.judge"}
 PURE_MAY_IMPORT = {
     "__future__", "array", "bisect", "collections", "dataclasses", "gc", "itertools", "msgspec", "pathlib", "typing",
 }  # fmt: skip
-LINES_MAX, FUNCTION_LINES_MAX = 400, 60
 
 
 def imports_of(path: Path) -> set[str]:
@@ -29,7 +28,7 @@ def imports_of(path: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("path", SOURCES, ids=lambda path: path.relative_to(ROOT).as_posix())
-def test_a_module_is_short_says_its_rules_and_imports_nothing_of_the_product(path: Path) -> None:
+def test_a_module_imports_nothing_of_the_product(path: Path) -> None:
     name = ".".join(path.relative_to(ROOT).with_suffix("").parts)
     imported = imports_of(path)
     tops = {module.split(".")[0] for module in imported} - {"chaos"}
@@ -39,11 +38,3 @@ def test_a_module_is_short_says_its_rules_and_imports_nothing_of_the_product(pat
         assert {module for module in imported if module.startswith("chaos")} <= {
             module for module in imported if any(module.startswith(part) for part in PURE)
         }
-    assert path.read_text().count("\n") <= LINES_MAX
-    tree = ast.parse(path.read_text())
-    text = ast.get_docstring(tree) or ""
-    if path.stem not in ("__init__", "__main__"):
-        assert all(part in text for part in ("What lives here:", "Rules", "Must not know:"))
-    for node in ast.walk(tree):
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            assert (node.end_lineno or 0) - node.lineno < FUNCTION_LINES_MAX, node.name

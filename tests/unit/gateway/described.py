@@ -17,7 +17,7 @@ from jsonschema_rs import Draft202012Validator
 
 STANDARD_HEADERS = frozenset(
     ("content-type", "content-length", "connection", "date", "allow", "vary", "content-encoding")
-)
+) | {"transfer-encoding", "x-accel-buffering"}  # These two are for proxies.
 FORMS = ("application/x-ndjson", "application/cloudevents-batch+json", "application/vnd.falconq.records")
 OF_EVERY_PATH = {404: "route_not_found", 405: "method_not_allowed"}
 

@@ -72,9 +72,9 @@ def test_a_hostile_backup_is_refused_and_nothing_is_written(what: str) -> None:
     assert not files.exists(NEW)
 
 
-def test_rows_that_refer_to_nothing_leave_a_directory_that_refuses_to_start() -> None:
+def test_rows_that_refer_to_nothing_are_refused_before_anything_is_written() -> None:
     files = Files()
     data = whole((b"a", b"1"))
     with pytest.raises(CorruptionError, match="belongs to a topic that is neither there nor deleted"):
         restore(files, NEW, files.open_store, lambda: io.BytesIO(data))
-    assert files.exists(f"{NEW}/restoring")
+    assert not files.exists(NEW)

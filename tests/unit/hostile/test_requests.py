@@ -151,9 +151,9 @@ HEADERS = [
     header("FalconQ-Min-Index", b"9" * 5000, "a whole number"),
     header("FalconQ-Min-Index", b"\xd9\xa3", "a whole number"),
     header("Last-Event-ID", b"9" * 5000, "send the id of an event", to="/v1/topics/t/consumers/c/events"),
-    header("Origin", b"null", "made a browser send this", to="/topic/t/consume?consumerID=c", status=403),
-    header("Origin", b"http://localhost.evil.example", "made a browser send this", status=403),
-    header("Sec-Fetch-Site", b"cross-site", "made a browser send this", status=403),
+    header("Origin", b"null", "the request comes from a page of", to="/topic/t/consume?consumerID=c", status=403),
+    header("Origin", b"http://localhost.evil.example", "the request comes from a page of", status=403),
+    header("Sec-Fetch-Site", b"cross-site", "the request comes from a page of", status=403),
 ]
 
 

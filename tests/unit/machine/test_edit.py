@@ -244,9 +244,12 @@ def test_what_is_not_to_be_given_any_more_is_not_found_and_the_refusal_says_why(
     node.command(AppendMany(0, "t", [part], may_create=True))
     index = node.machine.applied_index
     operation = CancelMessage(0, "t", index, 0 if kind != "never" else 7, 0, 0)
-    why = {"trimmed": "not kept", "expired": "time to live", "cancelled": "was cancelled", "never": "never existed"}[
-        kind
-    ]
+    why = {
+        "trimmed": "no longer retained",
+        "expired": "has expired",
+        "cancelled": "was cancelled",
+        "never": "never existed",
+    }[kind]
     if kind == "trimmed":
         node.result(Purge(0, "t"))
     elif kind == "cancelled":

@@ -130,7 +130,7 @@ def test_a_number_that_no_delivery_had_is_refused() -> None:
     pulled(node)
     result = node.result(OpenStream(0, "t", "c", TWO, ALONE, 2))
     assert isinstance(result, Refused)
-    assert "had 1 deliveries" in result.detail
+    assert "had 1 stream deliveries" in result.detail
 
 
 def test_a_stream_of_a_consumer_that_is_moved_goes_on_with_higher_numbers() -> None:
