@@ -137,7 +137,10 @@ class Fuzzer:
                 strategy = operation.as_strategy(generation_mode=mode)
                 if mode == GenerationMode.POSITIVE:
                     strategy = strategy.map(_with_whole_numbers)
-                    if "{id}" in operation.path:
+                    if "/dead-letters/" in operation.path:
+                        known = st.sampled_from([*self._dead_letters(), None])
+                        strategy = st.tuples(strategy, known).map(_of_known_message)
+                    elif "{id}" in operation.path:
                         known = st.sampled_from([None, *self._pools.messages])
                         strategy = st.tuples(strategy, known).map(_of_known_message)
                     elif operation.path.endswith("/forward"):
@@ -154,11 +157,20 @@ class Fuzzer:
                 leases = [delivery["lease"]["id"] for delivery in (body or {}).get("deliveries", ())]
                 self._pools.held.extend((topic, consumer, lease) for lease in leases)
 
-    def _do(self, path: str, body: object) -> Any:
+    def _dead_letters(self) -> list[tuple[str, str]]:
+        """Rejects messages of a topic that no other request touches, and returns the topic and id of each."""
+        topic = "/v1/topics/rejected"
+        self._do(f"{topic}/messages:batch", MESSAGES)
+        leases = self._do(f"{topic}/consumers/c/pull", {"max": 5}).get("leases", [])
+        self._do(f"{topic}/consumers/c/ack", {"reject": leases})
+        page = self._do(f"{topic}/dead-letters?consistency=linearizable", None, "GET")
+        return [("rejected", each["id"]) for each in page.get("deadLetters", [])]
+
+    def _do(self, path: str, body: object, method: str = "POST") -> Any:
         """The answer of the first node that has one."""
         for url in self._urls:
             with suppress(requests.RequestException):
-                response = self._session.post(url + path, json=body, timeout=REQUEST_SECONDS)
+                response = self._session.request(method, url + path, json=body, timeout=REQUEST_SECONDS)
                 if response.ok:
                     return _json(response)
         return {}

@@ -38,7 +38,7 @@ class Members:
         mailbox, workers = node.driver.core.mailbox, Workers(dict, clock)
         bulletins = Bulletins(history, mailbox, send=node.raft.send, report=vitals.report, workers=workers, clock=clock)
         bulletins.start()
-        self.status[host.name] = NodeReport(node, {}, history, bulletins)
+        self.status[host.name] = NodeReport(node, {}, history, bulletins, sampler=None)
 
     def needed(self, host):
         return "; ".join(self.status[host.name].needed())

@@ -284,5 +284,5 @@ def test_what_is_logged_of_a_snapshot_that_fails_and_of_one_that_is_installed_be
     [given_up] = bench.events("snapshot_given_up")
     assert [event.text for event in history.unsent if event.event.startswith("snapshot")] == [
         f"n1 abandoned a snapshot: {given_up['reason']}",
-        f"n1 took over a snapshot from n2, up to index {SNAPSHOT[0]}",
+        f"n1 installed a snapshot from n2, up to index {SNAPSHOT[0]}",
     ]
