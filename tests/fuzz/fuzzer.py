@@ -161,8 +161,8 @@ class Fuzzer:
         """Rejects messages of a topic that no other request touches, and returns the topic and id of each."""
         topic = "/v1/topics/rejected"
         self._do(f"{topic}/messages:batch", MESSAGES)
-        leases = self._do(f"{topic}/consumers/c/pull", {"max": 5}).get("leases", [])
-        self._do(f"{topic}/consumers/c/ack", {"reject": leases})
+        pulled = self._do(f"{topic}/consumers/c/pull", {"max": 5}).get("deliveries", [])
+        self._do(f"{topic}/consumers/c/ack", {"reject": [each["lease"]["id"] for each in pulled]})
         page = self._do(f"{topic}/dead-letters?consistency=linearizable", None, "GET")
         return [("rejected", each["id"]) for each in page.get("deadLetters", [])]
 
