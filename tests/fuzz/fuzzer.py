@@ -162,7 +162,7 @@ class Fuzzer:
         topic = "/v1/topics/rejected"
         self._do(f"{topic}/messages:batch", MESSAGES)
         pulled = self._do(f"{topic}/consumers/c/pull", {"max": 5}).get("deliveries", [])
-        self._do(f"{topic}/consumers/c/ack", {"reject": [each["lease"]["id"] for each in pulled]})
+        self._do(f"{topic}/consumers/c/ack", {"reject": [{"id": each["lease"]["id"]} for each in pulled]})
         page = self._do(f"{topic}/dead-letters?consistency=linearizable", None, "GET")
         return [("rejected", each["id"]) for each in page.get("deadLetters", [])]
 
