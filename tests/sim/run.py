@@ -26,6 +26,7 @@ from tests.sim.clients.keyed_batches import KeyedBatches
 from tests.sim.clients.ordered import Ordered, has_left, short_expiry
 from tests.sim.clients.pipelines import Pipelines
 from tests.sim.clients.pollers import Pollers
+from tests.sim.clients.producers import Producers
 from tests.sim.clients.publishers import DONE, REFUSED, UNKNOWN, Asked, Clients
 from tests.sim.clients.reads import SHOWN, Read, Reads
 from tests.sim.clients.retention import KEPT_TOPICS, Keepers
@@ -69,6 +70,8 @@ class Report:
     acknowledged: int = 0
     reads: int = 0
     leases: int = 0
+    produced: int = 0
+    """Messages that were acknowledged through a publisher."""
     polled: int = 0
     """Messages that were delivered through a dispatcher."""
     batches: int = 0
@@ -111,6 +114,7 @@ class Run:
         self.reads = Reads(self.cluster, Random(f"{seed}/{node_count}/reads"))
         self.workers = Workers(self.cluster, self.clients, Random(f"{seed}/{node_count}/workers"))
         self.pollers = Pollers(self.cluster, self.clients, Random(f"{seed}/{node_count}/pollers"))
+        self.producers = Producers(self.cluster, self.clients, Random(f"{seed}/{node_count}/producers"))
         self.batches = Batches(self.cluster, Random(f"{seed}/{node_count}/batches"))
         self.windows = Windows(self.cluster, self.clients, Random(f"{seed}/{node_count}/windows"))
         self.keepers = Keepers(self.cluster, self.clients, Random(f"{seed}/{node_count}/keepers"))
@@ -150,6 +154,8 @@ class Run:
         self.reads.start(self.profile.readers)
         if self.profile.has_workers:
             self.workers.start()
+        if self.profile.has_producers:
+            self.producers.start()
         if self.profile.has_pollers:
             self.pollers.start()
         if self.profile.has_keepers:
@@ -186,6 +192,7 @@ class Run:
         self.clients.stop()
         self.reads.stop()
         self.workers.stop()
+        self.producers.stop()
         self.pollers.stop()
         self.keepers.stop()
         self.ordered.stop()
@@ -271,6 +278,7 @@ class Run:
             reference.check_store(host.name, node.node.store.pairs())
         reference.check_ledger(self.clients.ledger, self.invariants.committed)
         reference.check_deliveries()
+        self.report.produced = self.producers.check(reference.machine, reference.store)
         self.report.polled = self.pollers.check(self.invariants.committed)
         self.batches.check(reference.machine, reference.store)
         self.report.forwarded = self.pipelines.check(reference.machine, reference.store)

@@ -78,7 +78,7 @@ class Planner:
 class Plan:
     """The operations that append some messages of a batch, and the errors of those that do not fit the topic."""
 
-    __slots__ = ("_batch", "_planner", "_records", "_runs", "config", "errors")
+    __slots__ = ("_batch", "_planner", "_records", "_runs", "_turn", "config", "errors")
 
     def __init__(
         self,
@@ -95,6 +95,11 @@ class Plan:
         self._runs: list[_Run] = []
         self.config = config or _DEFAULTS
         self.errors: dict[int, FalconQError] = {}
+        self._turn: int | None = None
+        """The batch's own round-robin position, or None if it takes the node's turns."""
+        if batch.is_atomic and batch.idempotency_key and (any(batch.partition_keys) or _names_partitions(batch)):
+            # A retry gets the first positions part by part, so it must group its messages as the first try did.
+            self._turn = partition_of_key(batch.idempotency_key, self.config.partitions)
         if config is None and not planner.limits.auto_create:
             text = f"there is no topic {batch.topic!r}, and this cluster does not create topics by publishing"
             self.errors = dict.fromkeys(indexes, FalconQError("topic_not_found", text))
@@ -168,7 +173,12 @@ class Plan:
                 raise FalconQError("unknown_partition", text)
             return options.partition
         key = self._batch.partition_keys[index]
-        return self._planner.round_robin.take(topic, count) if key is None else partition_of_key(key, count)
+        if key is not None:
+            return partition_of_key(key, count)
+        if self._turn is None:
+            return self._planner.round_robin.take(topic, count)
+        self._turn += 1
+        return self._turn % count
 
     def _shape(self, options: Options) -> _Shape:
         batch, planner = self._batch, self._planner
@@ -271,3 +281,7 @@ class Plan:
             f"priority, and an atomic batch has at most {_PARTS_MAX}; use fewer partitions or several requests"
         )
         return FalconQError("body_too_large", text)
+
+
+def _names_partitions(batch: PublishBatch) -> bool:
+    return any(each.partition is not None for each in batch.options.values())

@@ -87,6 +87,8 @@ class Profile:
     """Whether workers forward what comes of messages to another topic."""
     has_keyed_batches: bool = False
     """Whether there are publishers of batches with a key."""
+    has_producers: bool = False
+    """Whether there are producers that go through the publisher."""
     has_pollers: bool = False
     """Whether there are workers that go through the dispatcher."""
     send_window_bytes: int = RaftTimes().send_window_bytes

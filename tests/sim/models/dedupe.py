@@ -18,6 +18,7 @@ from falconq_cluster.machine.commands.topics import DeleteTopic, TopicSet
 from falconq_cluster.machine.machine import Applied
 from falconq_cluster.machine.settings import DEDUPE_WINDOW_MS
 from tests.keyed_messages import appends_of, results_of
+from tests.sim.clients.producers import PRODUCED
 from tests.sim.world.disk import tokens_in
 from tests.sim.world.time import Violation
 
@@ -48,6 +49,8 @@ class OnceModel:
     def applied(self, applied: Applied, operations: Sequence[AnyOperation]) -> None:
         """Judge each result of the entry. Raises: Violation."""
         for operation, result in zip(operations, applied.results, strict=True):
+            if getattr(operation, "topic", "") == PRODUCED:
+                continue  # Its keys pass through every kind of append, and `Producers.check` judges them.
             if isinstance(operation, AppendDeduped):
                 self._judge(operation, result, applied)
             elif isinstance(operation, AppendKeyed) and isinstance(result, AppendedKeyed):
