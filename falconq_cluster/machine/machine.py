@@ -238,6 +238,8 @@ class Machine:
 
 
 def _apply_operation(tx: Transaction, operation: AnyOperation) -> Result:
+    if type(operation) is Append:
+        return append(tx, operation)
     match operation:  # The frequent ones first: cases are tried in turn.
         case AppendKeyed() | AppendEach():
             return append_keyed(tx, operation)

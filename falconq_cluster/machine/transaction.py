@@ -13,6 +13,8 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from zlib import crc32
 
+import msgspec
+
 from falconq_cluster.errors import CorruptionError
 from falconq_cluster.machine.commands.capacity import RETENTION_DEFAULT_MS
 from falconq_cluster.machine.events import Event
@@ -47,8 +49,7 @@ def last_numbers(index: int) -> Iterator[int]:
     return reversed(range(index << _ORDINAL_BITS, (index + 1) << _ORDINAL_BITS))
 
 
-@dataclass(slots=True)
-class Remembered:
+class Remembered(msgspec.Struct, gc=False):
     """A deduplicated append that is not over."""
 
     generation: Generation

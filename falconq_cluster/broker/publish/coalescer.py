@@ -100,17 +100,19 @@ class Coalescer:
             batch.is_atomic or batch.errors or batch.has_binary or batch.idempotency_key
         )
         group = self._open.get(key) if is_single else None
-        if group is None:
+        if group is None or (len(group.members) == 1 and not self._may_merge(batch.topic)):
             if not self._groups:
                 self._proposals.clock.call_later(0, self._submit_all)
             group = _Group()
             self._groups.append(group)
-            # An unknown topic or a rate limit refuses a whole batch, so each publish must meet those alone.
-            proposals = self._proposals
-            if is_single and proposals.topic_config(batch.topic) and not proposals.rates.is_limited(batch.topic):
+            if is_single:
                 self._open[key] = group
         group.members.append(pending)
         pending.group = group
+
+    def _may_merge(self, topic: str) -> bool:
+        """An unknown topic or a rate limit refuses a whole batch, so each publish must meet those alone."""
+        return self._proposals.topic_config(topic) is not None and not self._proposals.rates.is_limited(topic)
 
     def _submit_all(self) -> None:
         groups, self._groups, self._open = self._groups, [], {}
@@ -145,4 +147,4 @@ def _merged(singles: list[PublishBatch]) -> tuple[PublishBatch, list[bytes]]:
         [each.partition_keys[0] for each in singles],
         {index: each.options[0] for index, each in enumerate(singles) if each.options},
     )
-    return batch, [stored_records(each)[0] for each in singles]
+    return batch, [(stored_records(each) if each.traceparent else each.records)[0] for each in singles]

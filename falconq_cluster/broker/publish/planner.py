@@ -78,7 +78,7 @@ class Planner:
 class Plan:
     """The operations that append some messages of a batch, and the errors of those that do not fit the topic."""
 
-    __slots__ = ("_batch", "_planner", "_records", "_runs", "_turn", "config", "errors")
+    __slots__ = ("_batch", "_planner", "_records", "_runs", "_shapes", "_turn", "config", "errors")
 
     def __init__(
         self,
@@ -93,6 +93,7 @@ class Plan:
         self._batch = batch
         self._records = records
         self._runs: list[_Run] = []
+        self._shapes: dict[object, _Shape] = {}
         self.config = config or _DEFAULTS
         self.errors: dict[int, FalconQError] = {}
         self._turn: int | None = None
@@ -134,6 +135,13 @@ class Plan:
         priorities, all_options, is_atomic = batch.priorities, batch.options, batch.is_atomic
         has_one_partition = config.partitions == 1
         usual = self._planner.plain if batch.idempotency_key is None else self._shape(NO_OPTIONS)
+        if has_one_partition and not all_options and priorities.count(priorities[0]) == len(indexes) == len(priorities):
+            # Fast path: most batches are one run.
+            try:
+                return [_Run(0, level_of(priorities[0], config.levels), usual, list(indexes))]
+            except FalconQError as error:
+                self.errors = dict.fromkeys(indexes, error)
+                return []
         levels: dict[Priority, int] = {}
         own_keys: set[str] = set()
         runs: list[_Run] = []
@@ -181,13 +189,21 @@ class Plan:
         return self._turn % count
 
     def _shape(self, options: Options) -> _Shape:
-        batch, planner = self._batch, self._planner
         timing = options.delay_ms, options.ttl_ms, options.due_ms, options.expires_ms
+        is_alone = options.producer is not None or options.expected_last_offset is not None
+        kind = timing, options.partition is None, options.idempotency_key is not None, is_alone
+        shape = self._shapes.get(kind)
+        if shape is None:
+            shape = self._shapes[kind] = self._new_shape(options, timing, is_alone=is_alone)
+        return shape
+
+    def _new_shape(self, options: Options, timing: Timing, *, is_alone: bool) -> _Shape:
+        batch, planner = self._batch, self._planner
         count_max, bytes_max = planner.plain.count_max, planner.plain.bytes_max
         if batch.is_atomic:
             return _Shape(timing, True, None, count_max, bytes_max)
         keyed_as: type[AppendKeyed | AppendEach] | None = None
-        if options.producer is not None or options.expected_last_offset is not None:
+        if is_alone:
             count_max = 1
         elif options.idempotency_key is not None or batch.idempotency_key is not None:
             # `AppendKeyed` is the smaller one, but it derives keys and digests itself and has no timing.

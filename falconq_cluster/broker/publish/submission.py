@@ -142,7 +142,7 @@ class Submission:
     def _applied(self, indexes: Sequence[int], outcome: Outcome) -> None:
         self._outstanding_count -= 1
         result = outcome.result
-        if isinstance(result, Refused) and result.code == PARTITIONS_CHANGED:
+        if type(result) is Refused and result.code == PARTITIONS_CHANGED:
             self._misrouted += indexes
         else:
             self._record(result, outcome.index, indexes)
@@ -172,7 +172,7 @@ class Submission:
 
     def _record(self, result: Result | FalconQError, log_index: int, indexes: Sequence[int]) -> None:
         """Adds the outcome of the messages of one operation to the batch's result."""
-        if isinstance(result, Appended | AppendedMany):
+        if type(result) is Appended or isinstance(result, AppendedMany):
             self._add_ranges(result, log_index, indexes, is_duplicate=False)
         elif isinstance(result, AppendedKeyed):
             others = result.others

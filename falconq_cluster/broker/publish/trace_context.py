@@ -7,6 +7,7 @@ import msgspec
 from falconq_cluster.broker.api.publish import PublishBatch
 from falconq_cluster.machine.format.records import LENGTHS, NO_HEADERS
 
+_BACKSLASH, _QUOTE = b'\\"'
 _decode_headers = msgspec.json.Decoder(dict[str, str]).decode
 
 
@@ -27,10 +28,10 @@ def stored_records(batch: PublishBatch) -> list[bytes]:
             return pack(message_length, key_length, len(alone)) + record[start:] + alone
         own = record[-headers_length:]
         # Only an escape sequence can hide a name from the search, so most headers need not be decoded.
-        names = _decode_headers(own) if b'"trace' in own or b"\\" in own else {}
+        names = _decode_headers(own) if _BACKSLASH in own or own.find(b'"trace') >= 0 else {}
         if "traceparent" in names:
             return record
-        headers = b"%b,%b" % (parent if "tracestate" in names else both, own.lstrip()[1:]) if b'"' in own else alone
+        headers = b"%b,%b" % (parent if "tracestate" in names else both, own.lstrip()[1:]) if _QUOTE in own else alone
         return pack(message_length, key_length, len(headers)) + record[start:-headers_length] + headers
 
     return [record and traced(record) for record in batch.records]

@@ -106,7 +106,7 @@ class TopicRates:
 
     def _of(self, topic: str) -> Rates | None:
         known = self._topics().get(topic)
-        if known is None or known.quotas is NO_QUOTAS:  # Nearly all there are.
+        if known is None or known.quotas is NO_QUOTAS:  # Fast path: most topics have no quota.
             return None
         rates, quotas = self._rates.get(topic), known.quotas
         if not quotas.publishes_per_second and not quotas.bytes_per_second:

@@ -2,7 +2,7 @@
 
 Header values change with every request (request ids, trace ids, idempotency keys), but request lines and lists of
 header names repeat. So a head is split with a few string operations, and the checks of its request line and of its
-names are cached.
+names are cached. A head that equals a recent one is not parsed again.
 
 Rules:
 - Only a strict subset of HTTP/1.1 is accepted: printable ASCII, a known length, and a connection that stays open.
@@ -31,6 +31,8 @@ HEADERS_MAX = 100
 CACHED_MAX = 4096
 CACHED_CHARS_MAX = 2048
 """A longer request line or list of names is left to aiohttp, so each cache holds about 16 MiB at most."""
+RECENT_MAX = 128
+"""This many whole heads are remembered, in 4 MiB and their parsed forms at most."""
 LENGTH_DIGITS_MAX = 9
 
 _PRINTABLE = bytes(range(0x20, 0x7F))
@@ -77,8 +79,9 @@ class Heads:
         self._target = lru_cache(CACHED_MAX)(self._find_target)
         self._are_plain: dict[tuple[str, str], bool | None] = {}
         """The results of `_check_names`, by operation id and names."""
+        self.read = lru_cache(RECENT_MAX)(self._parse)
 
-    def read(self, data: bytes) -> Head | None:
+    def _parse(self, data: bytes) -> Head | None:
         """Parses a head that ends with its empty line. Returns None if it is left to aiohttp."""
         first, *lines = data[:-4].decode("latin-1").split("\r\n")
         # The line breaks must be the only bytes that are not printable.

@@ -16,6 +16,7 @@ import msgspec
 
 from falconq_cluster.errors import FalconQError
 
+_ARRAY_START, _OBJECT_START = b"[{"
 SLICE_BYTES = 65_536
 """Bytes scanned in one loop iteration: 1 ms if all are brackets, far less for usual bodies."""
 
@@ -57,9 +58,10 @@ class _Depth:
 
 def depth_exceeds(data: bytes, depth_max: int) -> bool:
     """Whether valid JSON nests deeper than `depth_max`; runs at C speed, because every body passes here."""
-    if (b"[" not in data and b"{" not in data) or data.count(b"[") + data.count(b"{") <= depth_max:
-        return False
-    return _Depth(depth_max).exceeds(data)
+    # Searching for a byte by its number is many times faster than counting it.
+    array_count = data.count(b"[") if _ARRAY_START in data else 0
+    object_count = data.count(b"{") if _OBJECT_START in data else 0
+    return array_count + object_count > depth_max and _Depth(depth_max).exceeds(data)
 
 
 async def check_large(data: bytes, depth_max: int) -> int:

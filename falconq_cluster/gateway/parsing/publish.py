@@ -30,8 +30,10 @@ SEQUENCE_MAX = 2**53 - 1
 IDEMPOTENCY_KEY_CHARS_MAX = 256
 _COUNTED_BYTES = 4096
 """Up to this body size, counting each field name is faster than parsing from name to name."""
-_NAME_QUOTES = 2
-"""Quotes around a field's name."""
+_MESSAGE_BYTES, _PRIORITY_BYTES, _KEY_BYTES, _HEADERS_BYTES, _DELAY_BYTES, _TTL_BYTES = map(
+    len, ('{"message":}', ',"priority":0', ',"partitionKey":""', ',"headers":', ',"delayMs":0', ',"ttlMs":1')
+)
+"""The least that each of these fields adds to a body. No field is shorter than the last."""
 _PAIR_QUOTES = 4
 """Quotes around one header's name and value."""
 
@@ -274,13 +276,16 @@ def _explain(error: str) -> FalconQError:
 
 def _refuse_repeated_fields(data: bytes, body: PublishBody) -> None:
     """Raises: bad_request if a field of the body is repeated; repeats inside the message are allowed."""
-    # Fast path: the body has exactly the strings that its most common fields account for.
-    priority, quote_count = body.priority, data.count(b'"') - bytes(body.message).count(b'"')
-    string_count = 1 + (priority is not None) + (type(priority) is str) + 2 * (body.partition_key is not None)
+    # Fast path: beside its most common fields, the body has no room for another one.
+    priority, key = body.priority, body.partition_key
+    spare = len(data) - len(body.message) - _MESSAGE_BYTES
+    if priority is not None:
+        spare -= _PRIORITY_BYTES + (len(priority) + 1 if type(priority) is str else 0)
+    if key is not None:
+        spare -= _KEY_BYTES + len(key)
     if body.headers:
-        string_count += 1
-        quote_count -= bytes(body.headers).count(b'"')
-    if quote_count == _NAME_QUOTES * (string_count + (body.delay_ms is not None) + (body.ttl_ms is not None)):
+        spare -= _HEADERS_BYTES + len(body.headers)
+    if spare - _DELAY_BYTES * (body.delay_ms is not None) - _TTL_BYTES * (body.ttl_ms is not None) < _TTL_BYTES:
         return
     if len(data) <= _COUNTED_BYTES and max(map(data.count, _FIELD_TOKENS)) <= 1 and b"\\u" not in data:
         return  # A repeated field would be counted twice, unless it was written with escapes.
@@ -347,7 +352,8 @@ TRACESTATE_CHARS_MAX = 512
 """W3C Trace Context (3.3.1.5) asks that at least this much is passed on."""
 
 _TRACEPARENT = re.compile(
-    r"(?!ff)(?P<version>[0-9a-f]{2})-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?P<more>-[0-9a-zA-Z_.-]{0,100})?",
+    # Only versions after 00 may have further fields.
+    r"(?!ff|00.{54})[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?:-[0-9a-zA-Z_.-]{0,100})?",
     re.ASCII,
 )
 
@@ -355,9 +361,7 @@ _TRACEPARENT = re.compile(
 def read_traceparent(values: Sequence[str]) -> str | None:
     """Returns the `traceparent` header, or None if it is absent, repeated or invalid."""
     match = _TRACEPARENT.fullmatch(values[0].strip()) if len(values) == 1 else None
-    if match is None or (match["version"] == "00" and match["more"] is not None):
-        return None
-    return match[0]
+    return None if match is None else match[0]
 
 
 def read_tracestate(values: Sequence[str]) -> str | None:

@@ -282,7 +282,8 @@ class LanePublishes:
             key = read_idempotency_key(headers.getall("Idempotency-Key")) if "Idempotency-Key" in headers else None
             if "traceparent" in headers:
                 batch.traceparent = read_traceparent(headers.getall("traceparent"))
-                batch.tracestate = read_tracestate(headers.getall("tracestate", ()))
+            if "tracestate" in headers:
+                batch.tracestate = read_tracestate(headers.getall("tracestate"))
             read_message(batch, data, self._json_depth_max, key=key)
             return self._service.begin_publish(batch, account=caller, deadline_ms=deadline_ms, done=done)
         except FalconQError:

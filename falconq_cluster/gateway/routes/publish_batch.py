@@ -212,6 +212,7 @@ class BatchRoutes:
                     return
         async with self._gate.passed(1, deadline_ms=request.deadline_ms):
             if kind == COMPACT:
+                batch.traceparent = None  # Compact records are stored exactly as they are sent.
                 priority = level_of_text(query.text(PRIORITY))
                 await read_compact(batch, body, priority, count_max=count_max, depth_max=depth_max)
             else:

@@ -47,7 +47,7 @@ from falconq_cluster.machine.operations.dedupe import (
     refusal_of_names,
     remember,
     remember_each,
-    result_of_repeat,
+    results_of_repeats,
 )
 from falconq_cluster.machine.operations.delayed.scheduled import delay, due_ms_of, refusal_of_delays
 from falconq_cluster.machine.operations.retention import is_over_size, refusal_of_full
@@ -101,13 +101,8 @@ def append_keyed(tx: Transaction, operation: AppendKeyed | AppendEach) -> Append
     )
     if answer is not None:
         return answer
-    ids, records = _messages_of(operation)
-    others: dict[int, Duplicate | Refused] = {}
-    if topic is not None:
-        for number, dedupe_id in enumerate(ids):
-            repeated = result_of_repeat(tx, operation, dedupe_id, topic)
-            if repeated is not None:
-                others[number] = repeated
+    names, digests, records = _messages_of(operation)
+    others = {} if topic is None else results_of_repeats(tx, operation, names, digests, topic)
     new = [number for number in range(operation.count) if number not in others]
     if new and isinstance(operation, AppendEach) and any(operation.timing):
         refusal = refusal_of_delays(tx, [_of_records(operation, [records[number] for number in new])], topic)
@@ -121,7 +116,10 @@ def append_keyed(tx: Transaction, operation: AppendKeyed | AppendEach) -> Append
         others |= refused
         if kept is not None:
             appended = kept
-            remember_each(tx, [ids[number] for number in new[:room] if number not in refused], topic, kept)
+            if kept.count < operation.count:
+                stored = [number for number in new[:room] if number not in refused]
+                names, digests = [names[number] for number in stored], [digests[number] for number in stored]
+            remember_each(tx, names, digests, topic, kept)
     if room < len(new):
         others |= dict.fromkeys(new[room:], refusal_of_names(tx, operation.topic, topic))
     return AppendedKeyed(appended, others)
@@ -253,15 +251,13 @@ def _refusal_of_keys(operation: AppendKeyed | AppendEach) -> Refused | None:
     return refusal_of_name(DedupeId(key_in_batch(operation.key, places[-1])))
 
 
-def _messages_of(operation: AppendKeyed | AppendEach) -> tuple[list[DedupeId], list[bytes]]:
-    """Returns the deduplication id and the record of each message."""
+def _messages_of(operation: AppendKeyed | AppendEach) -> tuple[list[str], list[bytes], list[bytes]]:
+    """Returns the keys, the digests and the records of the messages."""
     records = [operation.records[start:end] for start, end in pairwise(accumulate(operation.sizes, initial=0))]
     if isinstance(operation, AppendEach):
-        names, digests = operation.keys, operation.digests
-    else:
-        names = [key_in_batch(operation.key, place) for place in operation.places]
-        digests = [digest_of((operation.level, record)) for record in records]
-    return [DedupeId(name, 0, digest) for name, digest in zip(names, digests, strict=True)], records
+        return operation.keys, operation.digests, records
+    names = [key_in_batch(operation.key, place) for place in operation.places]
+    return names, [digest_of((operation.level, record)) for record in records], records
 
 
 def _of_records(operation: AppendKeyed | AppendEach, records: list[bytes]) -> Part:
@@ -275,16 +271,8 @@ def _has_size_limit(topic: TopicState) -> bool:
 
 
 def _appended(tx: Transaction, topic: TopicState, place: BatchPosition, first_id: int) -> Appended:
-    return Appended(
-        topic=topic.name,
-        partition=place.partition,
-        level=place.level,
-        base_offset=place.base_offset,
-        count=place.count,
-        first_id=first_id,
-        timestamp_ms=tx.log_time_ms,
-        due_ms=place.due_ms,
-    )
+    partition, level, offset, count = place.partition, place.level, place.base_offset, place.count
+    return Appended(topic.name, partition, level, offset, count, first_id, tx.log_time_ms, place.due_ms)
 
 
 def _expired(tx: Transaction, not_after_ms: int) -> Refused:

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from hashlib import blake2b
+from itertools import compress
 
 import msgspec
 
@@ -30,7 +31,7 @@ from falconq_cluster.machine.commands.append import (
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.events import KeysExpired
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.rows import DedupeRow, decode_row
+from falconq_cluster.machine.format.rows import DedupeRow, decode_row, encode_row
 from falconq_cluster.machine.operations.quotas import refusal_of_keys
 from falconq_cluster.machine.settings import TopicConfig
 from falconq_cluster.machine.state.dedupe_table import GENERATIONS_MAX, Generation, weight_of
@@ -45,6 +46,7 @@ DIGEST_BYTES = 16
 KEY_REUSED = "key_reused"
 """Refusal of an append whose key was used for another one."""
 _DEFAULTS = TopicConfig()
+_EMPTY_HASH = blake2b(digest_size=DIGEST_BYTES)
 
 
 def first_result(
@@ -75,12 +77,23 @@ def refusal_of_name(dedupe_id: DedupeId) -> Refused | None:
     )
 
 
-def result_of_repeat(
-    tx: Transaction, operation: Append, dedupe_id: DedupeId, topic: TopicState
-) -> Duplicate | Refused | None:
-    """The result of an append with a key if it is a repeat; None if its key is new."""
-    known = _remembered(tx, topic.number, dedupe_id)
-    return None if known is None else _repeated(operation, dedupe_id, known.row)
+def results_of_repeats(
+    tx: Transaction, operation: Append, names: Sequence[str], digests: Sequence[bytes], topic: TopicState
+) -> dict[int, Duplicate | Refused]:
+    """Returns the results of the messages whose keys the topic remembers, by their numbers in the operation."""
+    of_topic, seen, get = topic.number, tx.remembered, tx.reader.get
+    # Most keys are new, so a cheap pass first finds the few that have a row in this entry or in the store.
+    found = [(of_topic, name, False) in seen for name in names]
+    for generation in tx.state.dedupe.generations(of_topic):
+        if not _is_over(tx, generation):
+            prefix = keys.dedupe_key(of_topic, generation.number, "", is_producer=False)
+            found = [was or get(prefix + name.encode()) is not None for was, name in zip(found, names, strict=True)]
+    results: dict[int, Duplicate | Refused] = {}
+    for number in compress(range(len(names)), found):
+        dedupe_id = DedupeId(names[number], 0, digests[number])
+        if (known := _remembered(tx, of_topic, dedupe_id)) is not None:
+            results[number] = _repeated(operation, dedupe_id, known.row)
+    return results
 
 
 def remember(
@@ -117,43 +130,39 @@ def remember(
         tx.state.dedupe.weigh(topic.number, known.generation, -weight_of(dedupe_id.name, known.row))
         if known.generation is not generation:
             tx.delete(_key(topic.number, known.generation, dedupe_id))
-    _keep(tx, topic.number, generation, dedupe_id, row)
+    tx.state.dedupe.weigh(topic.number, generation, weight_of(dedupe_id.name, row))
+    tx.put(_key(topic.number, generation, dedupe_id), row)
+    tx.remembered[topic.number, dedupe_id.name, dedupe_id.sequence > 0] = Remembered(generation, row)
     tx.generations_changed(topic.number)
 
 
-def remember_each(tx: Transaction, ids: Sequence[DedupeId], topic: TopicState, appended: Appended) -> None:
-    """Keep the positions of messages with new keys, which were appended together."""
+def remember_each(
+    tx: Transaction, names: Sequence[str], digests: Sequence[bytes], topic: TopicState, appended: Appended
+) -> None:
+    """Keeps the positions of messages with new keys, which were appended together."""
     until_ms = tx.elapsed_ms + topic.config.dedupe_window_ms
     generation = _generation_until(tx, topic, until_ms)
-    for place, dedupe_id in enumerate(ids):
-        row = DedupeRow(
-            made_ms=tx.log_time_ms,
-            sequence=0,
-            log_index=tx.index,
-            digest=dedupe_id.digest,
-            partition=appended.partition,
-            level=appended.level,
-            base_offset=appended.base_offset if appended.due_ms else appended.base_offset + place,
-            count=1,
-            first_id=appended.first_id + place,
-            places=b"",
-            due_ms=appended.due_ms,
-            until_ms=until_ms,
-        )
-        _keep(tx, topic.number, generation, dedupe_id, row)
+    prefix = keys.dedupe_key(topic.number, generation.number, "", is_producer=False)
+    made_ms, index = tx.log_time_ms, tx.index
+    partition, level, due_ms = appended.partition, appended.level, appended.due_ms
+    offset, first_id, weight = appended.base_offset, appended.first_id, 0
+    for name, digest in zip(names, digests, strict=True):
+        row = DedupeRow(made_ms, 0, index, digest, partition, level, offset, 1, first_id, b"", due_ms, until_ms)
+        tx.changes.append((prefix + name.encode(), encode_row(row)))
+        tx.remembered[topic.number, name, False] = Remembered(generation, row)
+        weight += weight_of(name, row)
+        offset += not due_ms
+        first_id += 1
+    tx.state.dedupe.weigh(topic.number, generation, weight)
     tx.generations_changed(topic.number)
-
-
-def _keep(tx: Transaction, topic: int, generation: Generation, dedupe_id: DedupeId, row: DedupeRow) -> None:
-    tx.state.dedupe.weigh(topic, generation, weight_of(dedupe_id.name, row))
-    tx.put(_key(topic, generation, dedupe_id), row)
-    tx.remembered[topic, dedupe_id.name, dedupe_id.sequence > 0] = Remembered(generation, row)
 
 
 def digest_of(*messages: tuple[int, bytes]) -> bytes:
     """Digest of (level, records) pairs, by which a repeat is told from another append with the same key."""
-    parts = [part for level, records in messages for part in (level.to_bytes(8, "little", signed=True), records)]
-    return blake2b(b"".join(parts), digest_size=DIGEST_BYTES).digest()
+    hashed = _EMPTY_HASH.copy()
+    for level, records in messages:
+        hashed.update(level.to_bytes(8, "little", signed=True) + records)
+    return hashed.digest()
 
 
 def drop_over(tx: Transaction, count: int) -> None:

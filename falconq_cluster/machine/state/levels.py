@@ -238,8 +238,11 @@ class PartitionState:
     @property
     def first_offset(self) -> int:
         """Lowest retained offset; `next_offset` if nothing is retained."""
-        firsts = (level.first_offset for level in self.levels if level.retained_count)
-        return min(firsts, default=self.next_offset)
+        first = self.next_offset
+        for level in self.levels:
+            if level.first_offset < first and level.retained_count:
+                first = level.first_offset
+        return first
 
     def row(self) -> PartitionRow:
         """The partition as stored."""

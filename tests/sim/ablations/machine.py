@@ -73,7 +73,7 @@ def gives_weighted_topics_strictly() -> Patches:
 
 
 def knows_no_repeated_batches() -> Patches:
-    return [(appending, "result_of_repeat", lambda tx, operation, dedupe_id, topic: None)]
+    return [(appending, "results_of_repeats", lambda tx, operation, names, digests, topic: {})]
 
 
 def forgets_what_is_overdue() -> Patches:

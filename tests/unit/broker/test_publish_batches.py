@@ -62,6 +62,18 @@ async def test_each_message_has_the_position_that_it_would_have_alone() -> None:
     assert len({each.id for each in together}) == 40
 
 
+async def test_a_retried_atomic_batch_gets_the_position_of_each_message_whichever_turn_the_node_is_at() -> None:
+    rig = Rig("n1")
+    rig.add_topic("t", TopicConfig(partitions=2))
+    messages = [rig.request("0", partition=0), rig.request("1", partition=1), rig.request("2")]
+    positions = []
+    for _ in range(3):
+        _, results = begin(rig, batch_of(messages, key="k", is_atomic=True))
+        rig.cluster.settle()
+        positions.append([(each.id, each.partition, each.offset) for each in results[0].each()])
+    assert positions[0] == positions[1] == positions[2]
+
+
 async def test_a_message_with_options_ends_the_run_of_its_level_and_no_other() -> None:
     rig = Rig("n1", limits=BrokerLimits(merge_count_max=4))
     messages = [rig.request(str(n), priority=n % 2, ttl_ms=9000 * (n == 4)) for n in range(12)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import nullcontext
 
 import pytest
 from hypothesis import given
@@ -50,6 +51,10 @@ PARTS = st.sampled_from(
         '{"message": "\\"priority\\""}',
     ]
 )
+SHORTEST_FIELDS = (
+    *('"message":1', '"priority":0', '"priority":"é"', '"partitionKey":"é"'),
+    *('"headers":{}', '"delayMs":0', '"ttlMs":1', '"ttlMs":1e9'),
+)
 
 
 def at_once(data: bytes, *, is_lines: bool = False, count_max: int = 9) -> PublishBatch | None:
@@ -81,6 +86,14 @@ def test_a_repeated_name_is_refused(fields: str) -> None:
         read_message(PublishBatch("t"), part.encode(), DEPTH)
     for other in ('{"message": 1}', '{"message": 1, "priority": "low"}', '{"message": 1, "ttlMs": 1}'):
         assert at_once(f"[{part},{other}]".encode()) is None
+
+
+@given(st.lists(st.sampled_from(SHORTEST_FIELDS), max_size=6))
+def test_a_repeated_name_is_refused_also_in_the_shortest_body(fields: list[str]) -> None:
+    body, names = ",".join(['"message":1', *fields]), ["message", *(each.split('"')[1] for each in fields)]
+    is_repeated = len(set(names)) < len(names)
+    with pytest.raises(FalconQError, match="more than once") if is_repeated else nullcontext():
+        read_message(PublishBatch("t"), f"{{{body}}}".encode(), DEPTH)
 
 
 def test_usual_batches_are_read_at_once_also_with_options() -> None:

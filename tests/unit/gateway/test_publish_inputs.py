@@ -9,6 +9,8 @@ from typing import Any
 
 import pytest
 
+from falconq_cluster.gateway.declarations import COMPACT
+from falconq_cluster.machine.format.records import pack_record
 from tests.publishing import SentMessage
 from tests.unit.gateway.rig import Rig
 
@@ -159,3 +161,8 @@ async def test_json_publishes_of_every_shape_need_no_handler(rig: Rig, monkeypat
         monkeypatch.setattr(rig.service, "publish", None)
     headers = {"Idempotency-Key": "k", "traceparent": TRACE, "tracestate": "a=1", "X-Request-Id": "1"}
     assert (await post(rig, PATH, {"message": 1, "headers": {"a": "b"}, "delayMs": 5}, headers))[0] == 201
+
+
+async def test_compact_records_are_stored_without_the_trace_context(rig: Rig):
+    await post(rig, BATCH, pack_record(b"1"), {"Content-Type": COMPACT, "traceparent": TRACE})
+    assert [each.headers for each in stored(rig)] == [None]

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from falconq_cluster.machine.commands.append import (
     Append,
     AppendDeduped,
+    AppendEach,
     Appended,
     AppendedKeyed,
     AppendKeyed,
@@ -21,6 +22,7 @@ from falconq_cluster.machine.commands.codec import Command, decode_command, enco
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.limits import MachineLimits
+from falconq_cluster.machine.operations.dedupe import digest_of
 from falconq_cluster.machine.settings import DEDUPE_WINDOW_MS, Retention, TopicConfig
 from tests.keyed_messages import appends_of, results_of
 from tests.unit.machine.helpers import Node
@@ -70,6 +72,33 @@ def test_the_results_and_what_is_remembered_are_those_of_single_appends(wanted: 
         [(key, value) for key, value in node.everything() if key[:1] == keys.DEDUPE] for node in (batch, alone)
     ]
     assert remembered[0] == remembered[1]
+
+
+def with_own_keys(operation: AppendKeyed) -> AppendEach:
+    singles = appends_of(operation)
+    return AppendEach(
+        *(0, "t", 0, operation.level, operation.count, operation.records, True),
+        keys=[each.dedupe_id.name for each in singles],
+        digests=[digest_of((each.level, each.records)) for each in singles],
+        sizes=operation.sizes,
+        timing=(0, 0, 0, 0),
+    )
+
+
+@settings(deadline=None, max_examples=30)
+@given(batches)
+def test_messages_with_their_own_keys_are_stored_like_those_of_a_keyed_batch(wanted: list[Batch]) -> None:
+    derived, own = Node(), Node()
+    for each in wanted:
+        assert own.result(with_own_keys(together(*each))) == derived.result(together(*each))
+    assert own.everything() == derived.everything()
+
+
+@pytest.mark.parametrize("wrong", [{"keys": ["a", "a"]}, {"keys": ["a"]}, {"keys": ["a", ""]}, {"digests": [b"", b""]}])
+def test_own_keys_must_be_distinct_and_have_digests(wrong: dict[str, object]) -> None:
+    node = Node()
+    assert node.result(replace(with_own_keys(together("k", [0, 1])), **wrong)).code == "bad_request"
+    assert not node.machine.state.topics
 
 
 def test_a_repeat_in_the_same_entry_is_recognised() -> None:
