@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -102,6 +103,8 @@ CASES = {
     "atomic, compact": Case(ATOMIC, RECORDS, typed(COMPACT) | KEY),
     "forward": Case(FORWARD, {"topic": "out", "messages": OPTIONS}),
 }
+IN_FEWER_ENTRIES = {"batch, new topic"}
+"""In 0.1.0, each valid message of this batch got its own log entry. They share one, so only ids and indexes differ."""
 
 
 class Node:
@@ -162,6 +165,11 @@ def comparable(fields: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in fields.items() if name not in left_out}
 
 
+def without_log_positions(observation: dict[str, Any]) -> str:
+    text = json.dumps(observation, sort_keys=True)
+    return re.sub(r'"\d+\.\d+"|"index": \d+|"FalconQ-Index": "\d+"', "", text)
+
+
 @asynccontextmanager
 async def running(case: Case, version: int) -> AsyncIterator[Node]:
     async with ClientSession() as session, asyncio.timeout(60):
@@ -201,9 +209,9 @@ def recorded() -> dict[str, Any]:
 
 @pytest.mark.parametrize("name", CASES)
 async def test_a_publish_and_its_retry_have_the_results_of_the_first_release(name: str, recorded: dict[str, Any]):
-    case = CASES[name]
-    assert await observed(case, 1) == recorded[f"{name}; version 1"]
-    expected = recorded[f"{name}; version 7"]
-    assert await observed(case, 7) == expected
-    assert await observed(case, 7, upgrade_to=8) == expected
-    assert await observed(case, 8) == expected
+    case, compared = CASES[name], without_log_positions if name in IN_FEWER_ENTRIES else dict
+    assert compared(await observed(case, 1)) == compared(recorded[f"{name}; version 1"])
+    expected = compared(recorded[f"{name}; version 7"])
+    assert compared(await observed(case, 7)) == expected
+    assert compared(await observed(case, 7, upgrade_to=8)) == expected
+    assert compared(await observed(case, 8)) == expected
