@@ -54,7 +54,7 @@ class Published(Answer, frozen=True):
     """Pass this as `min_index` to a read that must show the message."""
 
 
-class Lease(Answer, frozen=True):
+class Lease(Answer, frozen=True, gc=False):
     """The right to work on a message until `expires_at`, by the cluster's clock."""
 
     id: str

@@ -6,6 +6,7 @@ After the load, the worker takes what is left, the ledger is checked, and the st
 from __future__ import annotations
 
 import asyncio
+import gc
 import random
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress
@@ -89,6 +90,7 @@ async def _load(cluster: Cluster, plan: Plan, console: Console) -> Report:
     urls = [node.url for node in cluster.nodes.values()]
     clients = Clients(plan.rate * SURPLUS, plan.seconds)
     report = Report(plan, clients.latencies)
+    gc.freeze()  # Otherwise the clients' garbage collections also scan every module of the test harness.
     async with AsyncClient(urls) as sender, AsyncClient(urls) as receiver, asyncio.TaskGroup() as group:
 
         async def is_drained() -> bool:

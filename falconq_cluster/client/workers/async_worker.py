@@ -172,7 +172,7 @@ class AsyncWorker:
                 self._requested_count -= free_count
             lease_ids = [lease_of(message) for message in last.deliveries]
             self._begin(last.deliveries, lease_ids, handle)
-            if len(last.deliveries) == free_count:  # More messages are waiting, so gather another full batch.
+            if lease_ids:  # Quick handlers end meanwhile, and then the next pull carries their acks.
                 self._has_moved.clear()
                 self._gather()
                 await self._has_moved.wait()

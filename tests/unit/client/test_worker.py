@@ -72,8 +72,9 @@ async def test_a_plain_function_gets_each_message_once_and_its_errors_are_those_
 
 
 @pytest.mark.parametrize("trouble", [None, "handler", "ack", "request"])
+@pytest.mark.parametrize("concurrency", [2, 10])
 async def test_a_pull_acknowledges_the_last_batch_only_if_all_of_it_is_done_and_no_ack_is_lost(
-    trouble: str | None,
+    trouble: str | None, concurrency: int
 ) -> None:
     queue = Queue(0)
     pulls: list[dict[str, Any]] = []
@@ -90,7 +91,7 @@ async def test_a_pull_acknowledges_the_last_batch_only_if_all_of_it_is_done_and_
         return call.read(reply({"failed": [{"id": "both", "code": "overloaded"}] * (trouble == "ack")}))
 
     worker = AsyncWorker(
-        ask, "t", "c", WorkerOptions(concurrency=2, lease_ms=30_000, wait_ms=0, stop_s=30), timeout_s=60
+        ask, "t", "c", WorkerOptions(concurrency=concurrency, lease_ms=30_000, wait_ms=0, stop_s=30), timeout_s=60
     )
 
     @worker.handler
