@@ -4,9 +4,8 @@ VENV := .venv
 BIN := $(VENV)/bin
 # Extra arguments: make test ARGS="tests/unit -k journal"
 ARGS ?=
-# Processes that run tests: one more than there are cores, since some tests mostly wait, and at most 8; with JOBS=0 one
-# runs them all, and --pdb works
-JOBS ?= $(shell expr $$(nproc) + 1)
+# Test workers: more than there are cores, because cluster tests mostly wait. With JOBS=0, --pdb works.
+JOBS ?= $(shell expr 2 \* $$(nproc) + 1)
 QUICK := tests/unit/machine tests/unit/broker tests/unit/test_architecture.py tests/sim/test_stories.py
 
 .DEFAULT_GOAL := help

@@ -24,11 +24,13 @@ _lock = threading.Lock()
 
 
 @cache
-def _server(name: str) -> subprocess.Popen[str]:
+def _server(name: str, preload: str) -> subprocess.Popen[str]:
     """Each node name has its own server, so that the members of a cluster differ in their hash seeds."""
     command = [sys.executable, "-m", __name__]
     root = Path(__file__).parents[2]
-    server = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, cwd=root)
+    environment = os.environ | {"LD_PRELOAD": preload}
+    pipe = subprocess.PIPE
+    server = subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, cwd=root, env=environment)
     atexit.register(server.communicate)
     return server
 
@@ -37,7 +39,7 @@ class ForkedNode(subprocess.Popen):
     """The process of a command that begins with `SERVE`."""
 
     def __init__(self, name: str, command: list[str], environment: dict[str, str], log: Path) -> None:
-        self._server = _server(name)
+        self._server = _server(name, environment.get("LD_PRELOAD", ""))
         self._request = [command[len(SERVE) - 1 :], environment, str(log), str(Path.cwd())]
         super().__init__(command)
 

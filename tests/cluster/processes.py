@@ -125,7 +125,7 @@ class Node:
         full |= environment
         command = self.command()
         with self.log.open("ab") as log:
-            if command[: len(SERVE)] == SERVE and self.preload is None and not environment:
+            if command[: len(SERVE)] == SERVE and environment.keys() <= {"SYNC_SHIM_KILL_AT"}:
                 self.process = ForkedNode(self.name, command, full, self.log)
             else:
                 dies_with_us = [shutil.which("setpriv") or "setpriv", "--pdeathsig", "KILL"]
