@@ -245,7 +245,7 @@ class AsyncWorker:
         for message, error in ended:
             lease_id = lease_of(message)
             del self._running[lease_id]
-            if error is None:
+            if error is None and self._spread is None:
                 acks.append(lease_id)
                 continue
             if isinstance(error, Exception) and not isinstance(error, RejectMessage | RetryLater):
