@@ -144,7 +144,8 @@ async def _work(http: Http, node: Node) -> None:
         assert (await http.publish(node, "orders", f"{node.name}-{number}", priority=priority)).kind == "acknowledged"
         if number % 5 == 0:
             assert (await http.get(node, "/topic/orders/consume", consumerID="billing", batch=10)).status == 200
-            await http.publish(node, "limited", "as often as it takes to be refused")
+            # Publishes that arrive together exceed the quota however slow the machine is.
+            await asyncio.gather(*(http.publish(node, "limited", "too many") for _ in range(3)))
         await asyncio.sleep(PAUSE_SECONDS)
 
 
