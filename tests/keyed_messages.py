@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import astuple
+
 from falconq_cluster.machine.commands.append import (
     Append,
     AppendDeduped,
@@ -13,6 +15,11 @@ from falconq_cluster.machine.commands.append import (
     key_in_batch,
 )
 from falconq_cluster.machine.commands.base import Refused
+
+
+def keyed(append: Append, key: str, places: list[int], records: list[bytes]) -> AppendKeyed:
+    """Returns the same append of these records, with a key."""
+    return AppendKeyed(*astuple(append), key=key, places=places, sizes=list(map(len, records)))
 
 
 def appends_of(operation: AppendKeyed) -> list[AppendDeduped]:

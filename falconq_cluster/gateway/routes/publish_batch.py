@@ -6,7 +6,8 @@ of one partition and priority are appended in their order. An `Idempotency-Key` 
 messages.
 
 Batches queue before they are parsed. One that has queued for `publish_wait_ms_max` is refused with 429, so overload
-neither lengthens the wait of the others nor spends CPU time on batches that are refused.
+neither lengthens the wait of the others nor spends CPU time on batches that are refused. The same limit applies to
+the waits of an admitted batch for the load gate and for the batches in flight.
 """
 
 from __future__ import annotations
@@ -207,10 +208,10 @@ class BatchRoutes:
         if kind != COMPACT:
             body = utf8_body(body)
         if kind != COMPACT and not has_events and len(body) <= AT_ONCE_BYTES_MAX:
-            async with self._gate.passed(1 + len(body) // BYTES_PER_UNIT, deadline_ms=request.deadline_ms):
+            async with self._gate.passed(1 + len(body) // BYTES_PER_UNIT, deadline_ms=self._queue_until(request)):
                 if read_at_once(batch, body, is_lines=is_lines, count_max=count_max, depth_max=depth_max):
                     return
-        async with self._gate.passed(1, deadline_ms=request.deadline_ms):
+        async with self._gate.passed(1, deadline_ms=self._queue_until(request)):
             if kind == COMPACT:
                 batch.traceparent = None  # Compact records are stored exactly as they are sent.
                 priority = level_of_text(query.text(PRIORITY))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import ClassVar
 
 import msgspec
@@ -95,11 +94,6 @@ class AppendKeyed(Append, frozen=True, kw_only=True, tag=52):
     """Of each message in the batch, ascending."""
     sizes: list[int]
     """Bytes of each record."""
-
-    @classmethod
-    def of(cls, append: Append, key: str, places: list[int], records: Sequence[bytes]) -> AppendKeyed:
-        """The same append of these records, with a key."""
-        return cls(**msgspec.structs.asdict(append), key=key, places=places, sizes=[len(record) for record in records])
 
     def size_bytes(self) -> int:
         return len(self.records) + len(self.topic) + 48 + self.count * (len(self.key) + _DEDUPE_BYTES)

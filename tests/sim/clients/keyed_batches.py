@@ -22,7 +22,7 @@ from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.storage.store import Reader
-from tests.keyed_messages import appends_of, results_of
+from tests.keyed_messages import appends_of, keyed, results_of
 from tests.sim.clients.crowd import Answered, Asks, Crowd
 from tests.sim.world.cluster import SimCluster
 from tests.sim.world.time import Violation
@@ -53,7 +53,7 @@ class KeyedBatches(Crowd):
         places = list(range(self._random.randrange(1, 8)))
         records = [pack_record(f'"{key} {place}"'.encode()) for place in places]
         append = Append(0, TOPIC, 0, self._random.randrange(2), len(records), b"".join(records), may_create=True)
-        self._try(AppendKeyed.of(append, key, places, records), 1)
+        self._try(keyed(append, key, places, records), 1)
 
     def _try(self, whole: AppendKeyed, number: int) -> None:
         """Mostly all of the batch; some clients send a part, or go another way."""

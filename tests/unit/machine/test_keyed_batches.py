@@ -24,7 +24,7 @@ from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.operations.dedupe import digest_of
 from falconq_cluster.machine.settings import DEDUPE_WINDOW_MS, Retention, TopicConfig
-from tests.keyed_messages import appends_of, results_of
+from tests.keyed_messages import appends_of, keyed, results_of
 from tests.unit.machine.helpers import Node
 
 Batch = tuple[str, list[int], int, str]
@@ -34,7 +34,7 @@ Batch = tuple[str, list[int], int, str]
 def together(key: str, places: list[int], level: int = 0, text: str = "") -> AppendKeyed:
     records = [pack_record(f'"{text}{place}"'.encode()) for place in places]
     append = Append(0, "t", 0, level, len(records), b"".join(records), may_create=True)
-    return AppendKeyed.of(append, key, places, records)
+    return keyed(append, key, places, records)
 
 
 batches = st.lists(
