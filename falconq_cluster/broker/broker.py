@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from itertools import islice
 from typing import TypeVar
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from falconq_cluster.broker.api.consumers import ConsumerInfo, ConsumerRequest, SeekRequest
 from falconq_cluster.broker.api.dead_letters import DeadLetterPage, DeadLettersRequest, RedriveInfo, RedriveRequest
@@ -73,11 +73,14 @@ from falconq_cluster.machine.commands.topics import (
     Purge,
     Purged,
     PurgeWithDelayed,
+    SetFairTopic,
     SetLimitedTopic,
     SetTopic,
     TopicSet,
 )
 from falconq_cluster.machine.operations.quotas import IN_FLIGHT
+from falconq_cluster.machine.settings import BY_KEY
+from falconq_cluster.machine.views.keys import KeysView
 from falconq_cluster.machine.views.leases import LeasesView
 
 T = TypeVar("T")
@@ -241,7 +244,14 @@ class Broker:
         operation = SetTopic(
             NO_DEADLINE, request.topic, request.if_version, is_change=request.is_change, given=request.given
         )
-        if request.quotas is not None:
+        fairness, limit = request.fairness, request.in_flight_per_key_max
+        # A cluster that is still being upgraded has the defaults anyway, so a request may name those.
+        is_named = (fairness, limit) != (None, None) and self._proposals.views().version >= SetFairTopic.since
+        if is_named or fairness == BY_KEY or limit:
+            operation = SetFairTopic(
+                **asdict(operation), quotas=request.quotas, fairness=fairness, in_flight_per_key_max=limit
+            )
+        elif request.quotas is not None:
             operation = SetLimitedTopic.of(operation, request.quotas)
         outcome = await self._waits.outcome(operation, request.deadline_ms)
         return topic_set(accepted(outcome, TopicSet), outcome.index)
@@ -279,7 +289,9 @@ class Broker:
     async def set_consumer(self, request: ConsumerRequest) -> ConsumerInfo:
         """Creates the consumer or updates its settings."""
         offsets = await offsets_at(self._proposals.views, request.topic, request.given.start)
-        return await self._consumer_set(set_operation(request, offsets), request.deadline_ms)
+        return await self._consumer_set(
+            set_operation(request, offsets, self._proposals.views().version), request.deadline_ms
+        )
 
     async def delete_consumer(self, topic: str, consumer: str, *, deadline_ms: int) -> int:
         """Deletes the consumer and its cursors; returns the log index of the deletion."""
@@ -336,6 +348,11 @@ class Broker:
         """What the consumer's workers hold. Raises: FalconQError (topic_not_found, consumer_not_found)."""
         await self.consumer(topic, consumer)
         return self._proposals.views().consumers.leases(topic, consumer, self._proposals.raft.elapsed_ms())
+
+    async def keys(self, topic: str, consumer: str, limit: int) -> KeysView:
+        """The consumer's keys with the largest backlog. Raises: FalconQError (topic_not_found, consumer_not_found)."""
+        await self.consumer(topic, consumer)
+        return self._proposals.views().consumers.keys(topic, consumer, limit)
 
     async def dead_letters(self, request: DeadLettersRequest) -> DeadLetterPage:
         """Reads one page of the topic's dead letters on this node."""

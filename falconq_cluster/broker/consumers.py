@@ -13,12 +13,17 @@ from falconq_cluster.broker.api.consumers import ConsumerInfo, ConsumerRequest, 
 from falconq_cluster.broker.delivery.results import known_topic
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE
-from falconq_cluster.machine.commands.consumers import Seek, SetConsumer, Start, StartKind
+from falconq_cluster.machine.commands.consumers import Seek, SetBatchingConsumer, SetConsumer, Start, StartKind
 from falconq_cluster.machine.views.topics import Views
 
 
-def set_operation(request: ConsumerRequest, offsets: tuple[int, ...]) -> SetConsumer:
-    return SetConsumer(NO_DEADLINE, request.topic, request.consumer, request.given, offsets, request.is_change)
+def set_operation(request: ConsumerRequest, offsets: tuple[int, ...], version: int) -> SetConsumer:
+    operation = SetConsumer(NO_DEADLINE, request.topic, request.consumer, request.given, offsets, request.is_change)
+    count = request.messages_per_key
+    # A cluster that is still being upgraded has the default anyway, so a request may name it.
+    if count is None or (count == 1 and version < SetBatchingConsumer.since):
+        return operation
+    return SetBatchingConsumer.of(operation, count)
 
 
 def seek_operation(request: SeekRequest, offsets: tuple[int, ...]) -> Seek:

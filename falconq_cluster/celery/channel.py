@@ -28,11 +28,13 @@ from falconq_cluster.client.errors import ConsumerNotFound, Forbidden, TopicNotF
 from falconq_cluster.client.workers.leases import Source
 from falconq_cluster.client.workers.outcomes import RejectMessage, Released, RetryLater
 from falconq_cluster.tasks.queues import (
+    KEY_OPTION,
     PRIORITIES,
     QUEUE_SETTINGS,
     count_unfinished,
     ensure_queue,
     keep_consumer,
+    key_of,
     purge_queue,
 )
 
@@ -214,11 +216,20 @@ class TopicChannel(virtual.Channel):
         timeout_s = options.get("timeout")
         client = self.session.client.within(timeout_s) if timeout_s else self.session.client
         headers = message["headers"]
+        if (key := key_of(message["properties"])) is not None:
+            headers[KEY_OPTION] = message["properties"][KEY_OPTION] = key  # A retry keeps only the headers.
         # Kombu's JSON keeps the types of dates, UUIDs, decimals and bytes, as it does with other brokers.
         encoded = message | {"headers": json.loads(kombu_json.dumps(headers))}
         priority = self._get_message_priority(message)
         for topic in self._targets(exchange, routing_key, is_task="task" in headers):
-            publish = partial(client.publish, topic, encoded, delay_ms=delay_ms_of(headers), ttl_ms=ttl_ms_of(message))
+            publish = partial(
+                client.publish,
+                topic,
+                encoded,
+                delay_ms=delay_ms_of(headers),
+                ttl_ms=ttl_ms_of(message),
+                partition_key=key_of(headers),
+            )
             try:
                 publish(priority=self._level(topic, priority))
             except UnknownPriority:

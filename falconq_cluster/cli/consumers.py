@@ -9,7 +9,7 @@ import typer
 from falconq_cluster.cli.connection import Connection, Consumer, Topic, with_connection
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.options import AsJson, Yes
-from falconq_cluster.cli.output import confirm, counted, print_json, show
+from falconq_cluster.cli.output import confirm, counted, print_json, show, warn
 from falconq_cluster.cli.responses import as_dictionary, with_verb
 from falconq_cluster.cli.tables import fields, table
 from falconq_cluster.cli.topics import PAGE, Settings
@@ -56,6 +56,33 @@ def show_consumer(topic: Topic, consumer: Consumer, *, as_json: AsJson = False, 
         print_json(found)
     else:
         fields(found)
+
+
+@app.command("keys")
+@with_connection
+def list_keys(
+    topic: Topic,
+    consumer: Consumer,
+    *,
+    count: Annotated[int, typer.Option("--max", min=1, max=50, help="The number of keys to list.")] = 20,
+    as_json: AsJson = False,
+    connection: Connection,
+) -> None:
+    """List the keys with the largest backlog, for an ordered consumer or a fair topic.
+
+    Examples:
+        falconq consumer keys orders billing
+    """
+    with connection.client() as client:
+        found = client.keys(topic, consumer, count=count, fresh=True)
+    if as_json or not found.by_key:
+        text = f"consumer {topic}/{consumer} does not sort messages by key; set fairness=key on the topic"
+        show(found, as_json=as_json, text=text)
+        return
+    rows = [(each.partition_key, each.partition, each.waiting, each.in_flight, each.waits_for) for each in found.keys]
+    table(("key", "partition", "waiting", "in flight", "waits for"), rows, shorten=("key",))
+    if found.unsorted:
+        warn(f"the list leaves out {counted(found.unsorted, 'message')} that the consumer has yet to sort by key")
 
 
 @app.command("set")

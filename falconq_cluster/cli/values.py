@@ -17,7 +17,7 @@ from falconq_cluster.errors import quoted
 
 POSITIONS = "earliest, latest, offset:17, or a time such as 2026-01-31T12:00:00Z"
 _WORDS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
-_CHOICES = frozenset({"policy", "overflow", "ordering", "consumerStart"})
+_CHOICES = frozenset({"policy", "overflow", "ordering", "consumerStart", "fairness"})
 
 
 def settings_of_arguments(words: Sequence[str]) -> dict[str, Any]:

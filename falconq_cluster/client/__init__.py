@@ -1,6 +1,17 @@
 """The Python client. `Client` and `AsyncClient` have the same methods; docs/client.md shows how to use them."""
 
-from falconq_cluster.client.answers import Consumer, DeadLetter, Lease, Message, Page, Published, Settled, Topic
+from falconq_cluster.client.answers import (
+    Consumer,
+    DeadLetter,
+    KeyBacklog,
+    Keys,
+    Lease,
+    Message,
+    Page,
+    Published,
+    Settled,
+    Topic,
+)
 from falconq_cluster.client.async_client import AsyncClient
 from falconq_cluster.client.calls.messages import NewMessage
 from falconq_cluster.client.calls.queues import Extend, Nack, Reject
@@ -24,6 +35,8 @@ __all__ = (
     "Consumer",
     "DeadLetter",
     "Extend",
+    "KeyBacklog",
+    "Keys",
     "Lease",
     "LeasedMessage",
     "Message",

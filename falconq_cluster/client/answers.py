@@ -134,6 +134,31 @@ class Topic(Answer, frozen=True):
     """Messages that are not due yet. `stored_count` leaves them out."""
 
 
+class KeyBacklog(Answer, frozen=True):
+    """The messages of one key that a consumer has not received yet."""
+
+    partition_key: str | None
+    """None for messages without a key, and if the consumer orders by partition."""
+    partition: int = msgspec.field(name="partitionID")
+    waiting: int
+    in_flight: int | None
+    """None unless the key is ordered or has a limit."""
+    waits_for: str
+    """`turn`, `key_limit` or `key_order`."""
+    oldest_at: str
+
+
+class Keys(Answer, frozen=True):
+    """A consumer's keys with the largest backlog, the largest first."""
+
+    keys: list[KeyBacklog]
+    by_key: bool
+    """Whether the consumer delivers by key. Otherwise it has no keys to list."""
+    unsorted: int
+    """The number of messages that are not sorted by key yet."""
+    exact: bool
+
+
 class Consumer(Answer, frozen=True):
     """A consumer, its settings and how far it is behind."""
 
@@ -153,6 +178,7 @@ class Consumer(Answer, frozen=True):
     in_flight: int = 0
     returned: int = 0
     lost: dict[str, int] = {}
+    messages_per_key: int = 1
 
     @property
     def lag_count(self) -> int:

@@ -148,6 +148,7 @@ class AsyncClient:
 
     consumers = _asks(of_consumers.consumers)
     consumer = _asks(of_consumers.consumer)
+    keys = _asks(of_consumers.keys)
     put_consumer = _asks(of_consumers.put_consumer)
     delete_consumer = _asks(of_consumers.delete_consumer)
     seek = _asks(of_consumers.seek)

@@ -132,6 +132,7 @@ class Client:
 
     consumers = _asks(of_consumers.consumers)
     consumer = _asks(of_consumers.consumer)
+    keys = _asks(of_consumers.keys)
     put_consumer = _asks(of_consumers.put_consumer)
     delete_consumer = _asks(of_consumers.delete_consumer)
     seek = _asks(of_consumers.seek)

@@ -36,6 +36,7 @@ from falconq_cluster.broker.api.shares import Share, ShareLimits
 from falconq_cluster.broker.api.streams import StreamPart, StreamRequest
 from falconq_cluster.broker.quotas.usage import Account
 from falconq_cluster.errors import FalconQError
+from falconq_cluster.machine.views.keys import KeysView
 from falconq_cluster.machine.views.leases import LeasesView
 
 
@@ -167,6 +168,9 @@ class Service(Protocol):
 
     async def leases(self, topic: str, consumer: str) -> LeasesView:
         """What the consumer's workers hold. Raises: topic_not_found, consumer_not_found."""
+
+    async def keys(self, topic: str, consumer: str, limit: int) -> KeysView:
+        """The consumer's keys with the largest backlog. Raises: topic_not_found, consumer_not_found."""
 
     async def dead_letters(self, request: DeadLettersRequest) -> DeadLetterPage:
         """One page of the topic's dead letters. Raises: topic_not_found."""

@@ -25,7 +25,15 @@ from falconq_cluster.client.workers.async_worker import WAIT_MS
 from falconq_cluster.client.workers.leases import Source, is_transient, lease_of
 from falconq_cluster.client.workers.outcomes import Released
 from falconq_cluster.tasks.leases import LEASE_MS, LeaseKeeper
-from falconq_cluster.tasks.queues import count_unfinished, ensure_queue, keep_consumer, message_of, purge_queue, task_of
+from falconq_cluster.tasks.queues import (
+    count_unfinished,
+    ensure_queue,
+    keep_consumer,
+    key_of,
+    message_of,
+    purge_queue,
+    task_of,
+)
 
 CONSUMER = "dramatiq"
 JOIN_POLL_S = 0.1
@@ -69,6 +77,7 @@ class DramatiqBroker(dramatiq.Broker):
                     self._ensure(message.queue_name).topic,
                     message_of(message.encode()),
                     priority=message.options.get("broker_priority"),
+                    partition_key=key_of(message.options),
                     delay_ms=max(int(delay or 0), 0) or None,
                 )
         except BaseException as error:

@@ -15,6 +15,7 @@ from falconq_cluster.client.workers.leases import Source, is_transient
 log = logging.getLogger(__name__)
 
 PRIORITIES = 10
+KEY_OPTION = "partition_key"
 QUEUE_SETTINGS = {
     "levels": [str(priority) for priority in range(PRIORITIES)],
     "maxInFlight": 50_000,
@@ -77,6 +78,12 @@ def purge_queue(client: Client, topic: str) -> None:
         except (OperationUnknown, UnknownField):
             client.purge_topic(topic)
             log.warning("Delayed tasks of topic %s were not purged, and will run. Upgrade all nodes first.", topic)
+
+
+def key_of(options: Mapping[str, Any]) -> str | None:
+    """Returns the key that a task's options, labels or headers give it. A tenant's id may be a number or a UUID."""
+    key = options.get(KEY_OPTION)
+    return None if key is None else str(key)
 
 
 def message_of(task: bytes) -> str | dict[str, str]:

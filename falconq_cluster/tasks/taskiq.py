@@ -21,7 +21,7 @@ from falconq_cluster.client.workers.async_worker import WAIT_MS
 from falconq_cluster.client.workers.leases import PAUSE_S, Source, is_transient, lease_of
 from falconq_cluster.client.workers.outcomes import Released
 from falconq_cluster.tasks.leases import LEASE_MS, LeaseKeeper
-from falconq_cluster.tasks.queues import ensure_queue, keep_consumer, message_of, task_of
+from falconq_cluster.tasks.queues import ensure_queue, keep_consumer, key_of, message_of, task_of
 
 log = logging.getLogger(__name__)
 
@@ -74,6 +74,7 @@ class TaskiqBroker(AsyncBroker):
                 self._source.topic,
                 message_of(message.message),
                 priority=int(message.labels.get("priority", 0)),
+                partition_key=key_of(message.labels),
                 delay_ms=max(int(float(message.labels.get("delay", 0)) * 1000), 0) or None,
             )
         except Exception as error:

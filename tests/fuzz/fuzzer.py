@@ -42,7 +42,9 @@ NODES_OWN = frozenset(
     ("getCluster", "listClusterEvents", "getLiveness", "getReadiness", "getQuorumCritical", "getMetrics")
 )
 """What a node says about itself: another node says another thing, and a 503 is not about the request."""
-OF_THE_MOMENT = frozenset(("getOverview", "listLeases", "getActivity", "listTopicActivity", "listConsumerActivity"))
+OF_THE_MOMENT = frozenset(
+    ("getOverview", "listLeases", "listKeys", "getActivity", "listTopicActivity", "listConsumerActivity")
+)
 """They change with the time of asking, at the same index."""
 LOCK_OUT = frozenset(("createToken", "revokeToken", "addMember", "removeMember"))
 """Sent only as the document forbids: with a token in the cluster, every other request would be refused; and without its
@@ -57,7 +59,7 @@ MESSAGES: list[dict[str, Any]] = [
 DELAYED: list[dict[str, Any]] = [{"message": number, "delayMs": 600_000} for number in range(5)]
 AGES = frozenset(("oldestAgeMs",))
 """They are of the moment of asking, not of an index."""
-AGES_OF_MESSAGES = frozenset(("state", "ahead", "dueAt", "leaseExpiresAt"))
+AGES_OF_MESSAGES = frozenset(("state", "ahead", "waitsFor", "dueAt", "leaseExpiresAt"))
 """The same of one message, whose lease may end at any moment."""
 WHOLE_MAX = 2**53
 OK = 200

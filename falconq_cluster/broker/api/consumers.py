@@ -16,6 +16,8 @@ class ConsumerRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     topic: str
     consumer: str
     given: ConsumerSettings
+    messages_per_key: int | None = None
+    """None leaves it as it is."""
     is_change: bool = False
     """Whether the consumer must exist."""
     deadline_ms: int

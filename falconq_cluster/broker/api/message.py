@@ -63,6 +63,8 @@ class MessageDeliveryState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """Log time of the redelivery; None unless it is delayed."""
     lease_ends_ms: int | None
     """The log time at which the lease ends, or None if the message is not leased."""
+    waits_for: str | None = None
+    """What its key makes it wait for, as in `machine.views.keys.WaitsFor`."""
 
 
 class ExplainedMessage(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -83,9 +85,10 @@ class ExplainedMessage(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     headers: bytes | None
     partition_key: str | None
     state: MessageState
+    waits_for: str | None = None
     ahead: int | None
     deliveries: int | None
-    """`state`, `ahead` and `deliveries` describe the requested consumer, or else all consumers together."""
+    """The last four fields describe the requested consumer, or else all consumers together."""
     due_ms: int | None
     """Log time at which it enters its level or is redelivered; None unless it is delayed."""
     expires_ms: int | None

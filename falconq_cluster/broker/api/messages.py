@@ -14,7 +14,7 @@ from enum import IntEnum
 import msgspec
 
 from falconq_cluster.broker.api.shares import Share
-from falconq_cluster.machine.settings import NO_QUOTAS, Quotas, TopicConfig, TopicSettings
+from falconq_cluster.machine.settings import NO_QUOTAS, UNFAIR, Quotas, TopicConfig, TopicSettings
 from falconq_cluster.machine.views.reading import RecordSlice
 
 AS_RETRIED = -1
@@ -234,7 +234,9 @@ class TopicRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """As in `machine.commands.topics.SetTopic`."""
     given: TopicSettings = msgspec.field(default_factory=TopicSettings)
     quotas: Quotas | None = None
-    """None leaves them as they are."""
+    fairness: str | None = None
+    in_flight_per_key_max: int | None = None
+    """None leaves each of these three as it is."""
     deadline_ms: int
 
 
@@ -258,6 +260,8 @@ class TopicInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """Both are totals over all levels and partitions."""
     delayed_count: int = 0
     quotas: Quotas = NO_QUOTAS
+    fairness: str = UNFAIR
+    in_flight_per_key_max: int = 0
 
 
 class TopicPurge(msgspec.Struct, frozen=True, gc=False):

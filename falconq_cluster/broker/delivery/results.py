@@ -199,6 +199,8 @@ def topic_info(topic: TopicView, index: int) -> TopicInfo:
         retained_bytes=topic.retained_bytes,
         delayed_count=topic.delayed_count,
         quotas=topic.quotas,
+        fairness=topic.fairness.policy,
+        in_flight_per_key_max=topic.fairness.in_flight_per_key_max,
     )
 
 
@@ -217,6 +219,8 @@ def topic_set(result: TopicSet, index: int) -> TopicInfo:
         retained_bytes=result.retained_bytes,
         delayed_count=result.delayed_count,
         quotas=result.quotas,
+        fairness=result.fairness.policy,
+        in_flight_per_key_max=result.fairness.in_flight_per_key_max,
     )
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from falconq_cluster.client.answers import Answer, Consumer
+from falconq_cluster.client.answers import Answer, Consumer, Keys
 from falconq_cluster.client.calls.building import JSON, body, nothing, path, reads
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.values import setting
@@ -33,6 +33,13 @@ def consumer(topic: str, name: str, *, fresh: bool = True) -> Call[Consumer]:
     """Returns one consumer with its lag."""
     target = path("v1", "topics", topic, "consumers", name, consistency="linearizable" if fresh else None)
     return Call("GET", target, reads(Consumer))
+
+
+def keys(topic: str, name: str, *, count: int = 20, fresh: bool = False) -> Call[Keys]:
+    """Lists the consumer's keys with the largest backlog, up to 50."""
+    consistency = "linearizable" if fresh else None
+    target = path("v1", "topics", topic, "consumers", name, "keys", max=count, consistency=consistency)
+    return Call("GET", target, reads(Keys))
 
 
 def put_consumer(topic: str, name: str, settings: Mapping[str, Any] | None = None) -> Call[Consumer]:

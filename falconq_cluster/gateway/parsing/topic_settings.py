@@ -204,6 +204,18 @@ _DECLARED = (
         attribute="in_flight_max",
     ),
     Setting(
+        "fairness",
+        values.choice(stored.FAIRNESS_POLICIES),
+        "With `key`, the values of `partitionKey` that have waiting messages take turns within each priority.",
+        attribute="fairness",
+    ),
+    Setting(
+        "maxInFlightPerKey",
+        whole_number(0, bounds.IN_FLIGHT_MAX),
+        "Maximum number of unsettled messages of one `partitionKey` per consumer; 0 means no limit.",
+        attribute="in_flight_per_key_max",
+    ),
+    Setting(
         "maxDeliveries",
         whole_number(0, bounds.DELIVERIES_MAX),
         "Number of failed deliveries after which a message is dead-lettered; 0 means never.",

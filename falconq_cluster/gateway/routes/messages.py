@@ -67,6 +67,15 @@ class MessageChangeBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True)
     ] = msgspec.field(name="dueAt", default=None)
 
 
+WaitsFor = Annotated[
+    str | None,
+    describe(
+        "Why its key makes it wait: `turn` for other keys' turns, `key_limit` for `maxInFlightPerKey`, `key_order` for "
+        "an earlier message of an ordered key. It is null unless it is `ready` and the consumer delivers by key."
+    ),
+]
+
+
 class ConsumerStateAnswer(msgspec.Struct, frozen=True):
     """A message's delivery state for one consumer."""
 
@@ -84,6 +93,7 @@ class ConsumerStateAnswer(msgspec.Struct, frozen=True):
     lease_expires_at: Annotated[
         str | None, describe("When the lease expires; null unless `leased`.", format="date-time")
     ] = msgspec.field(name="leaseExpiresAt")
+    waits_for: WaitsFor = msgspec.field(name="waitsFor")
 
 
 class ExplainedMessageAnswer(msgspec.Struct, frozen=True):
@@ -110,6 +120,7 @@ class ExplainedMessageAnswer(msgspec.Struct, frozen=True):
     ahead: Annotated[
         int | None, describe("Number of messages to be delivered before this one; null unless `ready` and counted.")
     ]
+    waits_for: WaitsFor = msgspec.field(name="waitsFor")
     deliveries: Annotated[int | None, describe("Number of deliveries; null if settled and no longer known.")]
     due_at: Annotated[
         str | None,
@@ -160,6 +171,7 @@ def shown_message(message: ExplainedMessage) -> ExplainedMessageAnswer:
         partition_key=message.partition_key,
         state=message.state,
         ahead=message.ahead,
+        waits_for=message.waits_for,
         deliveries=message.deliveries,
         due_at=_time(message.due_ms),
         expires_at=_time(message.expires_ms),
@@ -170,7 +182,9 @@ def shown_message(message: ExplainedMessage) -> ExplainedMessageAnswer:
 
 def _shown_consumer(state: MessageDeliveryState) -> ConsumerStateAnswer:
     lease_ends, due = _time(state.lease_ends_ms), _time(state.due_ms)
-    return ConsumerStateAnswer(state.consumer, state.state, state.ahead, state.deliveries, due, lease_ends)
+    return ConsumerStateAnswer(
+        state.consumer, state.state, state.ahead, state.deliveries, due, lease_ends, state.waits_for
+    )
 
 
 def _time(time_ms: int | None) -> str | None:

@@ -16,6 +16,7 @@ from falconq_cluster.gateway.routes.consuming.consumers import ConsumerRoutes
 from falconq_cluster.gateway.routes.consuming.dead_letters import DeadLetterRoutes
 from falconq_cluster.gateway.routes.consuming.events import EventRoutes
 from falconq_cluster.gateway.routes.consuming.held_leases import HeldLeaseRoutes
+from falconq_cluster.gateway.routes.consuming.keys import KeyRoutes
 from falconq_cluster.gateway.routes.dashboard import DashboardRoutes
 from falconq_cluster.gateway.routes.delayed import DelayedRoutes
 from falconq_cluster.gateway.routes.docs import DocsRoutes
@@ -61,7 +62,7 @@ def all_routes(
     forward = ForwardRoutes(service, json_depth_max=limits.json_depth_max)
     consumers = ConsumerRoutes(service, gate, json_depth_max=limits.json_depth_max)
     dead_letters = DeadLetterRoutes(service, gate, json_depth_max=limits.json_depth_max)
-    queues = (consumers, HeldLeaseRoutes(service), dead_letters, pulls, acks, forward, events)
+    queues = (consumers, HeldLeaseRoutes(service), KeyRoutes(service), dead_letters, pulls, acks, forward, events)
     tokens = TokenRoutes(tokens_service, service, json_depth_max=limits.json_depth_max)
     groups = (
         publishes,

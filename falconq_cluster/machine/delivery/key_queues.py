@@ -59,6 +59,10 @@ class KeyQueues:
     def is_ordered(self, key: bytes) -> bool:
         return self.index.ordering is not Ordering.NONE and key != NO_KEY
 
+    def turn_count(self, key: bytes) -> int:
+        """Returns the most messages that the key delivers in one turn."""
+        return self._consumer.messages_per_key if self.is_ordered(key) else 1
+
     def room(self, entry: KeyEntry, queue: KeyQueue) -> int:
         """Returns how many messages the queue may put in flight now."""
         limit, in_flight = self.index.in_flight_max, self._consumer.in_flight

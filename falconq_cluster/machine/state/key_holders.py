@@ -8,7 +8,7 @@ count toward their key's limit.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from falconq_cluster.machine.format.keys import KEY_HASH_BYTES
 
@@ -30,6 +30,10 @@ class KeyHolders:
 
     def __init__(self) -> None:
         self._holders: dict[bytes, list[Holder]] = {}
+
+    def __iter__(self) -> Iterator[bytes]:
+        """Yields the keys that have messages in flight."""
+        return iter(self._holders)
 
     def of(self, key: bytes) -> Sequence[Holder]:
         """Returns the key's messages in flight, in order."""

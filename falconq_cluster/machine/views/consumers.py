@@ -14,6 +14,7 @@ from falconq_cluster.machine.commands.consumers import ConsumerConfig
 from falconq_cluster.machine.delivery.consumers import USED_GRAIN_MS, in_flight_max_of, lease_ms_of
 from falconq_cluster.machine.state.levels import offset_at
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
+from falconq_cluster.machine.views.keys import KeysView, largest_keys
 from falconq_cluster.machine.views.leases import LeasesView, leases_view
 from falconq_cluster.storage.store import Reader
 
@@ -67,6 +68,13 @@ class ConsumerViews:
         if consumer is None:
             return LeasesView([], is_complete=True)
         return leases_view(consumer.in_flight, elapsed_ms=elapsed_ms, ahead_ms=self._ahead_ms)
+
+    def keys(self, topic: str, name: str, limit: int) -> KeysView:
+        """The consumer's keys with the largest backlog; none for an unknown consumer."""
+        consumer = self._find(topic, name)
+        if consumer is None:
+            return KeysView([], is_keyed=False)
+        return largest_keys(self._reader, self._state, self._state.topics[topic], consumer, limit)
 
     def stream_of(self, topic: str, name: str) -> bytes | None:
         """Nonce of the consumer's last exclusive event stream; empty without one, None for an unknown consumer."""

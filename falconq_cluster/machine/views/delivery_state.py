@@ -1,7 +1,7 @@
 """Delivery state of one message, per consumer and overall.
 
 Rules:
-- It is derived from counters and messages in flight; no message is read.
+- It is derived from counters, messages in flight and key queues; no message is read.
 - An answer counts over a bounded number of levels and messages in flight; beyond that the count is None, not a guess.
 """
 
@@ -12,9 +12,15 @@ from typing import Literal
 
 import msgspec
 
-from falconq_cluster.machine.settings import WEIGHTED
+from falconq_cluster.machine.delivery.key_index import current_index, is_keyed
+from falconq_cluster.machine.delivery.key_queues import KeyQueues
+from falconq_cluster.machine.delivery.taken import TakenBits
+from falconq_cluster.machine.settings import NO_FAIRNESS, WEIGHTED
 from falconq_cluster.machine.state.in_flight import InFlightMessage, Phase
-from falconq_cluster.machine.state.state import ConsumerState, TopicState
+from falconq_cluster.machine.state.key_store import KeyStore
+from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
+from falconq_cluster.machine.views.keys import WaitsFor, place_in_turn
+from falconq_cluster.storage.store import Reader
 
 RETURNED_MAX = 1_000
 """With more messages in flight than this, the position among them is not counted."""
@@ -22,6 +28,8 @@ COUNTED_MAX = 10_000
 """Levels of partitions, and messages in flight, that one page of consumers may count: about 3 ms."""
 CONSUMER_COST = 10
 """Fixed cost of one consumer, in levels, beside its own levels."""
+KEY_QUEUES_COST = 500
+"""The cost of finding a message in a consumer's key queues, in levels."""
 
 MessageState = Literal["delayed", "ready", "leased", "acked", "dead"]
 ORDER: tuple[MessageState, ...] = ("leased", "ready", "delayed", "dead", "acked")
@@ -51,6 +59,8 @@ class ConsumersPart(msgspec.Struct, frozen=True, gc=False):
     """Number of deliveries; None once the message is settled and the number forgotten."""
     until_ms: int
     """Log time at which its lease ends, or from which it may be redelivered; otherwise 0."""
+    waits_for: WaitsFor | None = None
+    """What its key makes it wait for; None unless it is ready and the consumer delivers by key."""
 
 
 class MessageStates:
@@ -58,15 +68,19 @@ class MessageStates:
 
     def __init__(
         self,
+        state: State,
+        reader: Reader,
         topic: TopicState,
         place: MessagePosition,
         *,
+        key: str | None,
         before_count: int,
         dead_lettered: Collection[int],
         elapsed_ms: int,
         ahead_ms: int,
     ) -> None:
-        self._topic = topic
+        self._state, self._topic, self._key = state, topic, key
+        self._store = KeyStore(reader)
         self._place = place
         self._before_count = before_count
         """Number of messages that ever entered its level before it."""
@@ -85,7 +99,8 @@ class MessageStates:
         if self._is_passed(consumer):
             state: MessageState = "dead" if consumer.number in self._dead_lettered else "acked"
             return ConsumersPart(consumer.name, state, None, None, 0)
-        return ConsumersPart(consumer.name, "ready", self._ahead(consumer), 0, 0)
+        waits_for, ahead = self._waiting(consumer)
+        return ConsumersPart(consumer.name, "ready", ahead, 0, 0, waits_for)
 
     def of_all(self) -> ConsumersPart:
         """The overall state, with the least `ahead`, the earliest time and the most known deliveries."""
@@ -103,23 +118,26 @@ class MessageStates:
             else:
                 has_acked = True
         if fresh:
-            parts.append(ConsumersPart("", "ready", self._least_ahead(fresh), 0, 0))
+            parts.append(self._of_fresh(fresh))
         if has_acked:
             parts.append(ConsumersPart("", "acked", None, None, 0))
         return _together(parts)
 
-    def _least_ahead(self, consumers: Iterable[ConsumerState]) -> int | None:
-        """The smallest `ahead` of these consumers; None if one of them can't be counted."""
-        least: int | None = None
+    def _of_fresh(self, consumers: Iterable[ConsumerState]) -> ConsumersPart:
+        """The state for the consumer with the smallest `ahead`, or for the first one for which it can't be counted."""
+        found: list[tuple[int, WaitsFor | None]] = []
         for consumer in consumers:
-            ahead = self._ahead(consumer)
+            waits_for, ahead = self._waiting(consumer)
             if ahead is None:
-                return None
-            least = ahead if least is None else min(least, ahead)
-        return least
+                return ConsumersPart("", "ready", None, 0, 0, waits_for)
+            found.append((ahead, waits_for))
+        least, waits_for = min(found, key=lambda each: each[0])
+        return ConsumersPart("", "ready", least, 0, 0, waits_for)
 
     def of_new_consumer(self) -> ConsumersPart:
         """The state for a future consumer, which starts at the oldest message."""
+        if self._topic.fairness != NO_FAIRNESS:
+            return ConsumersPart("", "ready", None, 0, 0, "turn")
         place, partitions = self._place, self._topic.partitions
         ahead = self._before_count - partitions[place.partition].levels[place.level].trimmed_count
         if self._topic.config.scheduler.policy != WEIGHTED:
@@ -130,7 +148,13 @@ class MessageStates:
         # The cursor is read without moving it past trimmed messages: this message is retained, so the result is the
         # same.
         cursors = consumer.cursors.get(self._place.partition, [])
-        return len(cursors) > self._place.level and cursors[self._place.level].next_offset > self._place.offset
+        if len(cursors) <= self._place.level:
+            return False
+        cursor = cursors[self._place.level]
+        if cursor.next_offset > self._place.offset or not cursor.taken_count:
+            return cursor.next_offset > self._place.offset
+        level = self._topic.partitions[self._place.partition].levels[self._place.level]
+        return bool(TakenBits(self._store, consumer, level, cursor).read(self._before_count, 1))
 
     def _held(self, consumer: ConsumerState, held: InFlightMessage) -> ConsumersPart:
         row, count, now_ms = held.row, held.row.acquired_count, self._elapsed_ms
@@ -141,7 +165,8 @@ class MessageStates:
         until_ms = row.until_ms + (row.backoff_ms if row.nonce else 0)
         if held.phase is not Phase.BLOCKED and until_ms > now_ms:
             return ConsumersPart(consumer.name, "delayed", None, count, until_ms + self._ahead_ms)
-        return ConsumersPart(consumer.name, "ready", self._ahead_of_held(consumer, held), count, 0)
+        waits_for: WaitsFor | None = "key_order" if held.is_held_back else None
+        return ConsumersPart(consumer.name, "ready", self._ahead_of_held(consumer, held), count, 0, waits_for)
 
     def _ahead_of_held(self, consumer: ConsumerState, held: InFlightMessage) -> int | None:
         if held.phase is not Phase.READY or len(consumer.in_flight) > RETURNED_MAX:
@@ -155,15 +180,26 @@ class MessageStates:
             other.row.priority == held.row.priority and other.entry < held.entry for other in others
         )
 
-    def _ahead(self, consumer: ConsumerState) -> int | None:
-        """Number of messages before this undelivered one."""
+    def _waiting(self, consumer: ConsumerState) -> tuple[WaitsFor | None, int | None]:
+        """What this undelivered message waits for, and the number of messages before it."""
         place = self._place
         urgent_count = self._urgent_count(consumer, place.level)
-        if urgent_count is None:
-            return None
-        cursor = consumer.cursors_of(self._topic.partitions[place.partition])[place.level]
-        returned_count = consumer.in_flight.ready_count(place.level)
-        return urgent_count + returned_count + self._before_count - cursor.delivered_count
+        waits_for, count = self._waiting_in_level(consumer) if urgent_count is not None else (None, None)
+        if urgent_count is None or count is None:
+            return waits_for, None
+        return waits_for, urgent_count + consumer.in_flight.ready_count(place.level) + count
+
+    def _waiting_in_level(self, consumer: ConsumerState) -> tuple[WaitsFor | None, int | None]:
+        place, topic = self._place, self._topic
+        if not is_keyed(self._state, topic, consumer):
+            cursor = consumer.cursors_of(topic.partitions[place.partition])[place.level]
+            return None, None if cursor.taken_count else self._before_count - cursor.delivered_count
+        index = current_index(self._state, topic, consumer)
+        if index is None or self._counted_left < KEY_QUEUES_COST:
+            return "turn", None
+        self._counted_left -= KEY_QUEUES_COST
+        queues = KeyQueues(self._store, topic, consumer, index)
+        return place_in_turn(queues, self._key, place.partition, place.level, place.offset)
 
     def _urgent_count(self, consumer: ConsumerState, level: int) -> int | None:
         """Messages of more urgent levels, which go first unless levels are weighted; None if too many to count."""
@@ -179,7 +215,7 @@ class MessageStates:
         for partition in self._topic.partitions:
             cursors = consumer.cursors_of(partition)
             for state, cursor in zip(partition.levels[level + 1 :], cursors[level + 1 :], strict=True):
-                count += state.appended_count - cursor.delivered_count
+                count += cursor.left_count(state)
         return count
 
 
@@ -193,4 +229,5 @@ def _together(parts: Collection[ConsumersPart]) -> ConsumersPart:
         ahead=min((part.ahead for part in those if part.ahead is not None), default=None),
         deliveries=max((part.deliveries for part in parts if part.deliveries is not None), default=None),
         until_ms=min(part.until_ms for part in those) if state == "delayed" else 0,
+        waits_for=next((part.waits_for for part in those if part.waits_for), None),
     )

@@ -1,16 +1,59 @@
-"""Views of a consumer's key queues: what they could deliver, and which keys have the largest backlog.
+"""Views of a consumer's key queues: what they could deliver, which keys have most, and why a message waits.
 
 A view reads a bounded number of rows, however many keys wait.
 """
 
 from __future__ import annotations
 
+from heapq import nlargest
+from itertools import chain, islice
+from typing import Literal
+
+import msgspec
+
 from falconq_cluster.machine.commands.consumers import Ordering
-from falconq_cluster.machine.delivery.key_queues import NO_KEY, KeyQueues
-from falconq_cluster.machine.format.rows import KeyIndex
-from falconq_cluster.machine.state.key_store import KeyStore
-from falconq_cluster.machine.state.state import ConsumerState, TopicState
+from falconq_cluster.machine.delivery.key_index import current_index, is_keyed
+from falconq_cluster.machine.delivery.key_queues import NO_KEY, KeyQueues, key_hash, partition_hash
+from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.records import batch_records
+from falconq_cluster.machine.format.rows import RUN, KeyIndex, KeyQueue
+from falconq_cluster.machine.state.key_store import KeyEntry, KeyStore
+from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.storage.store import Reader
+
+KEYS_SHOWN_MAX = 50
+EXAMINED_MAX = 500
+"""Keys among which the largest are chosen: about 5 ms."""
+COUNTED_MAX = 50
+"""Keys, and also pages of one key, over which the messages ahead of one are counted."""
+
+WaitsFor = Literal["turn", "key_limit", "key_order"]
+
+
+class KeyView(msgspec.Struct, frozen=True, gc=False):
+    """The waiting messages of one key."""
+
+    key: str | None
+    """None for the messages without a key, and if the consumer orders by partition."""
+    partition: int
+    """The partition of its newest message."""
+    waiting_count: int
+    in_flight_count: int | None
+    """None unless the key is ordered or has a limit, because only then are they counted."""
+    waits_for: WaitsFor
+    oldest_ms: int
+    """Log time of its oldest message."""
+
+
+class KeysView(msgspec.Struct, frozen=True, gc=False):
+    """The keys of a consumer that have the most waiting messages, the largest first."""
+
+    keys: list[KeyView]
+    is_keyed: bool
+    """Whether the consumer sorts messages by key at all."""
+    unindexed_count: int = 0
+    is_exact: bool = True
+    """Otherwise there are too many keys of similar size, and an omitted one may be somewhat larger than the last."""
 
 
 def deliverable_count(
@@ -29,3 +72,96 @@ def deliverable_count(
         levels = zip(partition.levels[level_min:], consumer.cursors_of(partition)[level_min:], strict=True)
         count += sum(cursor.unindexed_count(level) for level, cursor in levels)
     return count
+
+
+def largest_keys(reader: Reader, state: State, topic: TopicState, consumer: ConsumerState, limit: int) -> KeysView:
+    """Returns up to `limit` keys with the largest backlog."""
+    index = current_index(state, topic, consumer)
+    if not is_keyed(state, topic, consumer):
+        return KeysView([], is_keyed=False)
+    unindexed_count = sum(
+        cursor.left_count(level) if index is None else cursor.unindexed_count(level)
+        for partition in topic.partitions
+        for level, cursor in zip(partition.levels, consumer.cursors_of(partition), strict=True)
+    )
+    if index is None:
+        return KeysView([], True, unindexed_count)
+    queues = KeyQueues(KeyStore(reader), topic, consumer, index)
+    by_size = reader.scan_keys(*keys.consumer_range(keys.KEY_SIZE, topic.number, index.number))
+    names = [name[-keys.KEY_HASH_BYTES :] for name in islice(by_size, EXAMINED_MAX)]
+    if len(names) < limit:
+        # Small keys are not listed by size. Each is in a ring, or is parked because of its messages in flight.
+        in_rings = (entry.key for level in range(len(index.rings)) for entry, _ in queues.in_turn(level))
+        names += islice(chain(in_rings, consumer.in_flight.holders), EXAMINED_MAX)
+    entries = [entry for entry in map(queues.entry, dict.fromkeys(names)) if entry.queues]
+    largest = nlargest(limit, entries, key=lambda entry: entry.count)
+    views = [view for entry in largest if (view := _key_view(reader, topic, consumer, queues, entry)) is not None]
+    return KeysView(views, True, unindexed_count, is_exact=len(names) < EXAMINED_MAX)
+
+
+def _key_view(
+    reader: Reader, topic: TopicState, consumer: ConsumerState, queues: KeyQueues, entry: KeyEntry
+) -> KeyView | None:
+    """Returns None if the messages that could tell the key's name are gone: queues hold only its hash."""
+    is_counted = queues.is_ordered(entry.key) or queues.index.in_flight_max > 0
+    in_flight_count = len(consumer.in_flight.holders.of(entry.key)) if is_counted else None
+    oldest_ms = min(RUN.unpack_from(queue.head)[-2] for queue in entry.queues)
+    for queue in entry.queues:
+        for partition, first, _, count, *_ in reversed(list(RUN.iter_unpack(queue.head + queue.tail))):
+            level = topic.partitions[partition].levels[queue.level]
+            for offset in (first + count - 1, first):
+                batch = None if level.is_trimmed(offset) else level.batch_holding(reader, offset)
+                value = None if batch is None else reader.get(keys.batch_key(level.prefix, batch))
+                if batch is not None and value is not None and not batch.is_cancelled:
+                    key = next(batch_records(value, skip=offset - batch.base)).key
+                    shown = None if queues.index.ordering is Ordering.PARTITION else key
+                    waits_for = _waits_for(queues, entry, entry.queues[-1])
+                    return KeyView(shown, partition, entry.count, in_flight_count, waits_for, oldest_ms)
+    return None
+
+
+def _waits_for(queues: KeyQueues, entry: KeyEntry, queue: KeyQueue) -> WaitsFor:
+    if queues.room(entry, queue):
+        return "turn"
+    return "key_order" if queues.is_ordered(entry.key) else "key_limit"
+
+
+def place_in_turn(
+    queues: KeyQueues, key: str | None, partition: int, level: int, offset: int
+) -> tuple[WaitsFor, int | None]:
+    """Returns what an undelivered message waits for, and how many of its level go first if they can be counted."""
+    is_by_partition = queues.index.ordering is Ordering.PARTITION
+    entry = queues.entry(
+        partition_hash(partition) if is_by_partition else key_hash(None if key is None else key.encode())
+    )
+    queue = entry.queue(level)
+    if queue is None:
+        return "turn", None
+    waits_for, position = _waits_for(queues, entry, queue), _position(queues, entry, queue, partition, offset)
+    if position and queues.is_ordered(entry.key):
+        waits_for = "key_order"
+    if position is None or not queue.next_key or queues.ring(level).count > COUNTED_MAX:
+        return waits_for, None
+    # Every other key has as many turns as this one needs, and one more if it comes first in the ring.
+    count, is_before = position, True
+    for other, its_queue in queues.in_turn(level):
+        if other is entry:
+            is_before = False
+        else:
+            count += min(
+                its_queue.count, queues.turn_count(other.key) * (position // queues.turn_count(entry.key) + is_before)
+            )
+    return waits_for, count
+
+
+def _position(queues: KeyQueues, entry: KeyEntry, queue: KeyQueue, partition: int, offset: int) -> int | None:
+    """Returns the number of messages before this one in its queue; None if it is far from both ends, or not there."""
+    searches = (islice(queues.pages(entry, queue), COUNTED_MAX), 0), ([queue.tail], None)
+    for pages, start in searches:
+        runs = [run[:4] for page in pages for run in RUN.iter_unpack(page)]
+        position = queue.count - sum(run[3] for run in runs) if start is None else start
+        for its_partition, first, _, count in runs:
+            if its_partition == partition and first <= offset < first + count:
+                return int(position + offset - first)
+            position += count
+    return None

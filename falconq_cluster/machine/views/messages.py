@@ -107,18 +107,21 @@ class MessageViews:
         only = Range(place.partition, place.level, batch.base, place.offset, 1)
         before_count = header.before_count + place.offset - batch.base
         dead_lettered = self._dead_lettered(found, place)
+        message = next(read_messages(value, only))
 
         def states() -> MessageStates:
             return MessageStates(
+                self._state,
+                self._reader,
                 found,
                 place,
+                key=message.key,
                 before_count=before_count,
                 dead_lettered=dead_lettered,
                 elapsed_ms=elapsed_ms,
                 ahead_ms=self._ahead_ms,
             )
 
-        message = next(read_messages(value, only))
         if consumer is not None:
             asked = found.consumers.get(consumer)
             part = states().of_new_consumer() if asked is None else states().of(asked)

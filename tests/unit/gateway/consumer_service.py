@@ -22,6 +22,7 @@ from falconq_cluster.broker.api.message import ExplainedMessage, MessageId
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.consumers import ConsumerConfig, with_consumer_settings
 from falconq_cluster.machine.views.consumers import ConsumerView
+from falconq_cluster.machine.views.keys import KeysView, KeyView
 from falconq_cluster.machine.views.leases import HolderView, LeasesView
 
 TIME_MS = 1_767_225_600_123
@@ -95,6 +96,10 @@ class RecordingConsumers:
     async def leases(self, topic: str, consumer: str) -> LeasesView:
         self._take("leases", topic, consumer)
         return LeasesView([HolderView("0a1b2c3d", False, 0, 4, TIME_MS, 2, 1)], is_complete=True)
+
+    async def keys(self, topic: str, consumer: str, limit: int) -> KeysView:
+        self._take("keys", topic, consumer)
+        return KeysView([KeyView("acme", 0, 7, None, "turn", TIME_MS)][:limit], is_keyed=True)
 
     async def seek_consumer(self, request: SeekRequest) -> ConsumerInfo:
         self._take(request)

@@ -19,6 +19,7 @@ SHOWN = {
     "leaseMs": None,
     "maxInFlight": None,
     "ordering": "none",
+    "messagesPerKey": 1,
     "expireAfterMs": 604_800_000,
     "paused": False,
     "createdAt": "2026-01-01T00:00:00.123Z",

@@ -60,7 +60,7 @@ def test_settings_of_a_topic_that_are_put_back_change_nothing(given: TopicSettin
     body = json.dumps({name: shown[name] for name in SETTINGS}).encode()
     for data in (body, b"{}", b""):
         settings, others = read_settings(data, depth_max=9)
-        assert others in ({}, {"quotas": NO_QUOTAS})
+        assert others in ({}, {"quotas": NO_QUOTAS, "fairness": "none", "in_flight_per_key_max": 0})
         again = node.result(SetTopic(0, "t", 0, is_change=False, given=settings))
         assert not isinstance(again, Refused)
         assert again == msgspec.structs.replace(created, is_new=False)

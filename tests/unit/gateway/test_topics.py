@@ -29,6 +29,8 @@ SHOWN = {
     "dedupeWindowMs": 300_000,
     "autoCreateConsumers": True,
     "consumerStart": "earliest",
+    "fairness": "none",
+    "maxInFlightPerKey": 0,
     "quotas": {},
     "createdAt": "2026-01-01T00:00:00.123Z",
     "version": ETAG.strip('"'),

@@ -12,7 +12,12 @@ from falconq_cluster.gateway.declarations import describe
 from falconq_cluster.gateway.parsing.query import read_time_ms
 from falconq_cluster.gateway.rendering.times import rfc3339
 from falconq_cluster.machine.commands.consumers import ConsumerSettings, Ordering, Start, StartKind
-from falconq_cluster.machine.operations.consumers import EXPIRE_AFTER_MS_MAX, EXPIRE_AFTER_MS_MIN, START_MAX
+from falconq_cluster.machine.operations.consumers import (
+    EXPIRE_AFTER_MS_MAX,
+    EXPIRE_AFTER_MS_MIN,
+    MESSAGES_PER_KEY_MAX,
+    START_MAX,
+)
 from falconq_cluster.machine.operations.topics import IN_FLIGHT_MAX
 from falconq_cluster.machine.settings import LEASE_MS_MAX, LEASE_MS_MIN
 
@@ -65,6 +70,10 @@ class ConsumerBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
         Literal["none", "key", "partition"] | msgspec.UnsetType,
         describe("Scope in which messages are delivered one at a time: `key`, `partition`, or `none` (default)."),
     ] = msgspec.UNSET
+    messages_per_key: Annotated[
+        Annotated[int, msgspec.Meta(ge=1, le=MESSAGES_PER_KEY_MAX)] | msgspec.UnsetType,
+        describe("With an `ordering`, the most messages of one key that a pull takes, in order; 1 by default."),
+    ] = msgspec.field(name="messagesPerKey", default=msgspec.UNSET)
     expire_after_ms: Annotated[
         Annotated[int, msgspec.Meta(ge=0, le=EXPIRE_AFTER_MS_MAX)] | msgspec.UnsetType,
         describe(
@@ -101,6 +110,9 @@ class ConsumerAnswer(msgspec.Struct, frozen=True):
     ordering: Annotated[
         Literal["none", "key", "partition"], describe("Scope in which messages are delivered one at a time.")
     ]
+    messages_per_key: Annotated[int, describe("The most messages of one ordering key that a pull takes.")] = (
+        msgspec.field(name="messagesPerKey")
+    )
     expire_after_ms: Annotated[int, describe("Idle time after which it is deleted, in ms; 0 means never.")] = (
         msgspec.field(name="expireAfterMs")
     )
@@ -192,6 +204,7 @@ def shown_consumer(info: ConsumerInfo) -> ConsumerAnswer:
         lease_ms=config.lease_ms or None,
         in_flight_max=config.in_flight_max or None,
         ordering=ORDERS[config.ordering],
+        messages_per_key=view.messages_per_key,
         expire_after_ms=config.expire_after_ms,
         paused=view.is_paused,
         created_at=rfc3339(view.created_ms),

@@ -197,10 +197,16 @@ class ConsumerRoutes:
                 return _answer(await self._service.consumer(topic, consumer))
 
     async def _set(self, call: Request, topic: str, consumer: str, *, is_change: bool) -> Response:
-        given = read_consumer_settings(await self._read(call, ConsumerBody, _CONSUMER_EXAMPLE) or ConsumerBody())
+        body = await self._read(call, ConsumerBody, _CONSUMER_EXAMPLE) or ConsumerBody()
+        given = read_consumer_settings(body)
         await wait_min_index(self._service, call)
         request = ConsumerRequest(
-            topic=topic, consumer=consumer, given=given, is_change=is_change, deadline_ms=call.deadline_ms
+            topic=topic,
+            consumer=consumer,
+            given=given,
+            messages_per_key=body.messages_per_key or None,
+            is_change=is_change,
+            deadline_ms=call.deadline_ms,
         )
         return _answer(await self._service.set_consumer(request))
 

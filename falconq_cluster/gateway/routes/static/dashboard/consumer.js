@@ -11,6 +11,8 @@ import { priorityTable } from "./topic.js";
 import { card, columns, dimZero, empty, facts, muted, pageTitle, table, tile, tiles } from "./widgets.js";
 
 const LEASES_SHOWN = 25;
+const KEYS_SHOWN = 10;
+const WAITS_FOR = { turn: "Its turn", key_limit: "Its limit in flight", key_order: "An earlier message" };
 const ADVICE = {
   no_workers: "No worker has pulled from this consumer in the last minute, on any node. Start one, or delete the consumer.",
   stalled: "Workers are connected, but they have acknowledged nothing for a minute.",
@@ -24,6 +26,7 @@ export const consumerPage = {
       get(topicPath(topic)),
       get(topicPath(topic, "consumers", consumer)),
       get(topicPath(topic, "consumers", consumer, "leases")),
+      get(topicPath(topic, "consumers", consumer, "keys"), { max: KEYS_SHOWN }),
       get("v1/cluster/activity", { topic, consumer }),
       get("v1/cluster/consumers", { topic, consumer }),
     ]),
@@ -32,7 +35,7 @@ export const consumerPage = {
     const trail = [["Topics", href("topics")], [topic, href("topics", topic)]];
     const failed = responses.find((response) => response.error);
     if (failed) return [pageTitle(consumer, { trail }), empty(failed.error)];
-    const [info, state, leases, activity, { consumers: [row] }] = responses;
+    const [info, state, leases, keys, activity, { consumers: [row] }] = responses;
     const actions = [state.paused ? "resume" : "pause", "seek", "deleteConsumer"].map((name) => actionButton(name, { topic, consumer }));
     const oldest = { title: "Oldest", class: "n", cell: (level) => duration(state.oldestAgeMs[level]) };
     const lost = { title: "Lost to retention", class: "n", cell: (level) => dimZero(state.lost[level]) };
@@ -40,7 +43,7 @@ export const consumerPage = {
     const settings = [
       ["Lease", duration(state.leaseMs ?? info.leaseMs)],
       ["Maximum in flight", number(maxInFlight)],
-      ["Ordering", state.ordering],
+      ["Ordering", state.messagesPerKey > 1 ? `${state.ordering}, ${number(state.messagesPerKey)} messages in a pull` : state.ordering],
       ["Deleted when idle for", state.expireAfterMs ? duration(state.expireAfterMs) : "never"],
       ["Created", dateTime(state.createdAt)],
     ];
@@ -59,10 +62,25 @@ export const consumerPage = {
         card("Undelivered by priority", muted("Most urgent first"), priorityTable(info.levels, "Messages", (level) => state.lag[level] ?? 0, "backlog", oldest, lost)),
         card("Settings", null, facts(settings)),
       ),
+      keys.byKey ? keysCard(keys, state.ordering) : null,
       leasesCard(leases),
     ];
   },
 };
+
+function keysCard({ keys, unsorted, exact: isExact }, ordering) {
+  const name = (row) => (ordering === "partition" ? `Partition ${row.partitionID}` : (row.partitionKey ?? muted("No key")));
+  const shown = [
+    { title: "Key", class: "first", cell: name },
+    { title: "Waiting", class: "n", cell: (row) => number(row.waiting) },
+    ...(keys.some((row) => row.inFlight !== null) ? [{ title: "In flight", class: "n", cell: (row) => dimZero(row.inFlight ?? 0) }] : []),
+    { title: "Oldest published", class: "n", cell: (row) => fromNow(row.oldestAt) },
+    { title: "Waits for", cell: (row) => WAITS_FOR[row.waitsFor] },
+  ];
+  const note = unsorted ? `${number(unsorted)} not sorted by key yet` : isExact ? "Largest first" : "A sample of many similar keys";
+  const key = (row) => JSON.stringify([row.partitionKey, row.partitionID]);
+  return card("Keys with the largest backlog", muted(note), table(shown, keys, { key, none: "No key has a waiting message." }));
+}
 
 function leasesCard({ holders, complete }) {
   const shown = [

@@ -193,12 +193,19 @@ const STATES = {
   dead: ["Dead letter", "bad"],
 };
 
-function reason({ state, ahead, dueAt, leaseExpiresAt }, consumer) {
+const KEY_REASONS = {
+  key_limit: "Its key has as many messages in flight as maxInFlightPerKey allows.",
+  key_order: "An earlier message of its key must be settled first.",
+};
+
+function reason({ state, ahead, waitsFor, dueAt, leaseExpiresAt }, consumer) {
   if (state === "delayed") return dueAt ? `It is due ${fromNow(dueAt)}, at ${dateTime(dueAt)}.` : "It is not due yet.";
   if (state === "leased") return `A worker holds it. The lease expires ${fromNow(leaseExpiresAt)}.`;
   if (state === "acked") return "It will not be delivered again.";
   if (state === "dead") return "It was moved to the dead letters.";
-  const queue = ahead === 0 ? "It is next." : `${ahead === null ? "Many messages" : count(ahead, "message")} will be delivered first.`;
+  const counted = ahead === 0 ? "It is next." : `${ahead === null ? "Many messages" : count(ahead, "message")} will be delivered first.`;
+  const turn = ahead === null ? "It waits for its key's turn." : `Keys take turns. ${counted}`;
+  const queue = KEY_REASONS[waitsFor] ?? (waitsFor === "turn" ? turn : counted);
   if (consumer?.paused) return `The consumer is paused. ${queue}`;
   if (consumer?.isFull) return `The workers hold all that maxInFlight allows. ${queue}`;
   return consumer?.status === "no_workers" ? `The consumer has no workers. ${queue}` : queue;

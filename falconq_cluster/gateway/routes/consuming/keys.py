@@ -1,0 +1,95 @@
+"""The route that lists a consumer's keys with the largest backlog."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+from falconq_cluster.auth.roles import Role
+from falconq_cluster.gateway.declarations import (
+    MIN_INDEX,
+    PROBLEMS_OF_READS,
+    HttpOperation,
+    HttpReply,
+    describe,
+    page_size,
+)
+from falconq_cluster.gateway.http.routing import Request, Response, Route
+from falconq_cluster.gateway.parsing.fields import read_name
+from falconq_cluster.gateway.parsing.query import Query
+from falconq_cluster.gateway.ports import Service
+from falconq_cluster.gateway.rendering.answers import encode
+from falconq_cluster.gateway.rendering.times import rfc3339
+from falconq_cluster.gateway.routes.consistency import CONSISTENCY, wait_to_read
+from falconq_cluster.machine.views.keys import KEYS_SHOWN_MAX, WaitsFor
+
+
+class KeyAnswer(msgspec.Struct, frozen=True, rename="camel"):
+    """The backlog of one key."""
+
+    partition_key: Annotated[
+        str | None, describe("The key; null for messages without one, and if the consumer orders by partition.")
+    ]
+    partition: Annotated[int, describe("Partition of its newest message.")] = msgspec.field(name="partitionID")
+    waiting: Annotated[int, describe("Number of undelivered messages, including cancelled ones not yet skipped.")]
+    in_flight: Annotated[
+        int | None, describe("Number of unsettled messages; null unless the key is ordered or has a limit.")
+    ]
+    waits_for: Annotated[
+        WaitsFor, describe("What its next message waits for: its turn, `maxInFlightPerKey`, or an earlier message.")
+    ]
+    oldest_at: Annotated[str, describe("When its oldest undelivered message was published.", format="date-time")]
+
+
+class KeysAnswer(msgspec.Struct, frozen=True, rename="camel"):
+    """The keys of a consumer that have the largest backlog."""
+
+    keys: Annotated[list[KeyAnswer], describe("The keys, the largest first.")]
+    by_key: Annotated[
+        bool, describe("Whether the consumer is ordered or its topic has `fairness` or `maxInFlightPerKey`.")
+    ]
+    unsorted: Annotated[int, describe("Number of messages that are not sorted by key yet, and so are not counted.")]
+    exact: Annotated[bool, describe("False if so many keys have a similar backlog that these are only a sample.")]
+
+
+MAX = page_size("keys", most=KEYS_SHOWN_MAX, default=20)
+LIST = HttpOperation(
+    id="listKeys",
+    summary="List the keys with the largest backlog",
+    tag="Consumers",
+    role=Role.CONSUME,
+    parameters=(MAX, CONSISTENCY),
+    headers=(MIN_INDEX,),
+    replies=(HttpReply(text="The keys; none unless the consumer delivers by key.", body=KeysAnswer),),
+    problems=("topic_not_found", "consumer_not_found", *PROBLEMS_OF_READS),
+)
+
+
+class KeyRoutes:
+    """Handles the route that lists keys."""
+
+    def __init__(self, service: Service) -> None:
+        self._service = service
+
+    def routes(self) -> list[Route]:
+        return [Route(("GET", "HEAD"), "/v1/topics/{topic}/consumers/{consumer}/keys", self.listed, LIST)]
+
+    async def listed(self, call: Request) -> Response:
+        topic, consumer = read_name(call.topic, "topic"), read_name(call.variable("consumer"), "consumer")
+        query = Query(call.query, call.operation.parameters)
+        limit = query.number_or_default(MAX)
+        await wait_to_read(self._service, call, query)
+        view = await self._service.keys(topic, consumer, limit)
+        keys = [
+            KeyAnswer(
+                partition_key=each.key,
+                partition=each.partition,
+                waiting=each.waiting_count,
+                in_flight=each.in_flight_count,
+                waits_for=each.waits_for,
+                oldest_at=rfc3339(each.oldest_ms),
+            )
+            for each in view.keys
+        ]
+        return Response(encode(KeysAnswer(keys, view.is_keyed, view.unindexed_count, view.is_exact)))
