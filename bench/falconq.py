@@ -118,10 +118,15 @@ class FalconQ(Servers):
         done = post(url, [body], headers, self.directory, seconds, connections=BATCH_CONNECTIONS)
         return replace(done, count=BATCH * done.count)
 
-    def pull(self, count: int, connections: int, seconds: float) -> Load:
-        """Counts the messages that the leader delivers."""
+    @property
+    def url(self) -> str:
+        """The leader's address."""
+        return self._url
+
+    def pull(self, count: int, connections: int, seconds: float, *, consumer: str = "") -> Load:
+        """Counts the messages that the leader delivers, to new consumers or to the one named `<consumer>-0`."""
         before = self._delivered()
-        arguments = (uuid4().hex, str(self.backlog() // count), str(count))
+        arguments = (consumer or uuid4().hex, str(self.backlog() // count), str(count))
         done = wrk(self._url, seconds, "pull.lua", *arguments, connections=connections)
         return replace(done, count=self._delivered() - before)
 

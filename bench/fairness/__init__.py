@@ -1,0 +1,21 @@
+"""Measures fair turns by key: `python -m bench fairness`, with `--only` for one of the parts below."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+from bench.fairness import cost, scale, waiting
+
+
+def measure(rounds: int, seconds: int, only: str) -> Iterator[str]:
+    parts = {
+        "cost": cost.measure(rounds, seconds),
+        "flood": scale.floods(),
+        "keys": scale.many_keys(),
+        "waiting": waiting.measure(),
+    }
+    for name, lines in parts.items():
+        if re.search(only, name):
+            yield from lines
+            yield ""
