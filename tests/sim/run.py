@@ -30,6 +30,7 @@ from tests.sim.clients.producers import Producers
 from tests.sim.clients.publishers import DONE, REFUSED, UNKNOWN, Asked, Clients
 from tests.sim.clients.reads import SHOWN, Read, Reads
 from tests.sim.clients.retention import KEPT_TOPICS, Keepers
+from tests.sim.clients.tenants import TENANTS, Tenants
 from tests.sim.clients.timed import Timed
 from tests.sim.clients.workers import Workers
 from tests.sim.faults.absence import bring_back, choose_dispensable, handicap, keep_away
@@ -79,6 +80,8 @@ class Report:
     """Messages that were acknowledged together with their results."""
     keyed: int = 0
     """Acknowledged messages of batches with a key."""
+    turns: int = 0
+    """Deliveries of the fair topic."""
     trimmed: int = 0
     expired: int = 0
     """Consumers."""
@@ -120,6 +123,7 @@ class Run:
         self.keepers = Keepers(self.cluster, self.clients, Random(f"{seed}/{node_count}/keepers"))
         self.timed = Timed(self.cluster, self.clients, Random(f"{seed}/{node_count}/timed"))
         self.ordered = Ordered(self.cluster, self.clients, Random(f"{seed}/{node_count}/ordered"))
+        self.tenants = Tenants(self.cluster, self.clients, Random(f"{seed}/{node_count}/tenants"))
         self.pipelines = Pipelines(self.cluster, self.clients, Random(f"{seed}/{node_count}/pipelines"))
         self.keyed_batches = KeyedBatches(self.cluster, self.clients, Random(f"{seed}/{node_count}/keyed batches"))
         self.nemesis = Nemesis(self.cluster, self.leader, _is_ready, Turnover(self.cluster, self._ask_for_members))
@@ -162,6 +166,8 @@ class Run:
             self.keepers.start()
         if self.profile.has_orders:
             self.ordered.start()
+        if self.profile.has_tenants:
+            self.tenants.start()
         if self.profile.wrong_clock:
             self.timed.start()
         self.batches.start(self.profile.batch_publishers)
@@ -196,6 +202,7 @@ class Run:
         self.pollers.stop()
         self.keepers.stop()
         self.ordered.stop()
+        self.tenants.stop()
         self.timed.stop()
         self.batches.stop()
         self.windows.stop()
@@ -287,6 +294,7 @@ class Run:
         check_kept(reference.kept, reference.machine, reference.store, self.clients.ledger.asked)
         self.report.trimmed = reference.kept.trimmed_count
         self.report.expired = reference.orders.expired_count
+        self.report.turns = reference.tenants.delivered_count
 
     # What is seen of the cluster.
 
@@ -361,7 +369,7 @@ class Run:
     def _acknowledged(self, asked: Asked) -> None:
         """In the middle of the event that gives the answer: first see what the event has done so far."""
         # What a topic may drop, a reader need not see.
-        is_kept = getattr(asked.operation, "topic", "") not in KEPT_TOPICS
+        is_kept = getattr(asked.operation, "topic", "") not in (*KEPT_TOPICS, TENANTS)
         self.reads.acknowledged(asked.index, asked.result, asked.token if is_kept else b"")
         if not asked.token:
             return

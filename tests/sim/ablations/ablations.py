@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from operator import attrgetter
 from unittest.mock import patch
 
-from tests.sim.ablations import disk, elections, log, machine, members, ordering, releases, snapshots
+from tests.sim.ablations import disk, elections, keys, log, machine, members, ordering, releases, snapshots
 from tests.sim.ablations import retention as keeping
 from tests.sim.ablations.patches import Patches
 from tests.sim.faults.swarm import Profile
@@ -38,7 +38,7 @@ def _short(*faults: str) -> Callable[[Profile], bool]:
 
 REPEATS, WORKERS, KEEPERS = attrgetter("once_publishers"), attrgetter("has_workers"), attrgetter("has_keepers")
 ORDERS, PIPELINES, UPGRADES = attrgetter("has_orders"), attrgetter("has_pipelines"), attrgetter("has_upgrades")
-KEYED_BATCHES = attrgetter("has_keyed_batches")
+KEYED_BATCHES, TENANTS = attrgetter("has_keyed_batches"), attrgetter("has_tenants")
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,6 +202,14 @@ ABLATIONS: dict[str, Ablation] = {
     ),
     "lane": Ablation("a lane lets a second lease of its key through", ordering.gives_a_lane_twice, 8, among=ORDERS),
     "lane-nack": Ablation("a nack does not hold up its key", ordering.frees_a_lane_by_a_nack, 8, among=ORDERS),
+    "key-turn": Ablation("a key keeps its turn", keys.keeps_its_turn, 5, among=TENANTS),
+    "key-limit": Ablation("a key exceeds its limit in flight", keys.ignores_the_limit, 10, among=TENANTS),
+    "key-wake": Ablation("a settled message leaves its key parked", keys.leaves_a_key_parked, 5, among=TENANTS),
+    "key-order": Ablation("a key's messages return out of order", keys.holds_nothing_back, 5, among=TENANTS),
+    "key-taken": Ablation("a cursor delivers what a turn has taken", keys.repeats_taken_messages, 10, among=TENANTS),
+    "key-edit": Ablation("a message that a turn took is edited", keys.edits_taken_messages, 15, among=TENANTS),
+    "key-cancel": Ablation("a turn delivers a cancelled message", keys.trusts_a_run_after_an_edit, 5, among=TENANTS),
+    "key-lost": Ablation("taken messages count as lost", keys.counts_taken_messages_as_lost, 20, among=TENANTS),
     "pause": Ablation("a paused consumer is given messages", ordering.gives_to_the_paused, 15, among=ORDERS),
     "seek": Ablation("a seek keeps the leases", ordering.seeks_with_its_leases, 15, among=ORDERS),
     "expiry": Ablation("a consumer expires after half of its time", ordering.expires_early, 15, among=ORDERS),

@@ -33,6 +33,8 @@ POLLER_SEEDS, POLLERS_FROM = range(7000, 8000), 10_000_000
 """These seeds have workers that go through the dispatcher, and so has every fifth seed from that number on."""
 PRODUCER_SEEDS = range(9000, 9500)
 """These seeds have producers that go through the publisher, and so has every fifth seed from `POLLERS_FROM` on."""
+TENANT_SEEDS, TENANTS_FROM = range(8000, 9000), 10_000_000
+"""These seeds have a fair topic, and so has every fifth seed from that number on."""
 OF_ABLATIONS = range(5000, 6000)
 """These seeds catch removed guards, and stay as they are."""
 MISTAKES_BY = 23
@@ -110,6 +112,7 @@ def _with_clients(profile: Profile, seed: int) -> Profile:
     profile = replace(profile, has_orders=seed % 19 in ORDERS_IN, has_pipelines=has_pipelines)
     profile = replace(profile, has_pollers=seed in POLLER_SEEDS or (seed >= POLLERS_FROM and seed % 5 == 1))
     profile = replace(profile, has_producers=seed in PRODUCER_SEEDS or (seed >= POLLERS_FROM and seed % 5 == 2))
+    profile = replace(profile, has_tenants=seed in TENANT_SEEDS or (seed >= TENANTS_FROM and seed % 5 == 4))
     has_keyed_batches = seed >= KEYED_BATCHES_FROM and seed % 31 in KEYED_BATCHES_IN and seed not in OF_ABLATIONS
     return replace(profile, has_keyed_batches=has_keyed_batches)
 

@@ -77,6 +77,8 @@ class Profile:
     """Whether there are topics that do not keep everything, with clients of their own."""
     has_orders: bool = False
     """Whether there are consumers with an order, those who move consumers, and event streams."""
+    has_tenants: bool = False
+    """Whether there is a fair topic with its clients."""
     batch_publishers: int = 0
     """Publishers of atomic and delayed batches."""
     wrong_clock: str = ""

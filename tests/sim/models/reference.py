@@ -36,6 +36,7 @@ from tests.sim.models.invariants import Committed
 from tests.sim.models.leases import QueueModel
 from tests.sim.models.ordering import OrderModel
 from tests.sim.models.retention import KeepModel
+from tests.sim.models.tenants import TenantModel
 from tests.sim.world.disk import tokens_in
 from tests.sim.world.time import Violation
 
@@ -64,6 +65,7 @@ class Reference:
         self._queues = QueueModel(QUEUES)
         self.kept = KeepModel()
         self.orders = OrderModel(ORDERED_TOPICS)
+        self.tenants = TenantModel()
         self._sequences: set[tuple[str, int, int]] = set()
         for number, (entry, term) in enumerate(zip(committed.entries, committed.terms, strict=True)):
             self._apply(number + 1, term, entry)
@@ -102,6 +104,7 @@ class Reference:
             self._queues.applied(applied, operations, views)
             self.kept.applied(applied, operations, views)
             self.orders.applied(applied, operations)
+            self.tenants.applied(applied, operations, state)
 
     def _read_messages(self) -> dict[bytes, list[Place]]:
         """token -> where it is stored: once, or as often as its window was over; offsets are dense."""

@@ -1,0 +1,69 @@
+"""The guards of key queues, each replaced by a mistake that the simulation must notice (P16)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from falconq_cluster.machine.delivery import consumers, taken
+from falconq_cluster.machine.delivery.key_queues import UNLIMITED, KeyQueues
+from falconq_cluster.machine.delivery.queue import Queue
+from falconq_cluster.machine.operations import edit
+from falconq_cluster.machine.state.in_flight import InFlight
+from tests.sim.ablations.patches import Patches
+
+
+def keeps_its_turn() -> Patches:
+    end_turn = KeyQueues.end_turn
+
+    def opened(self: KeyQueues, entry: Any, queue: Any) -> None:
+        if not queue.count or not self.room(entry, queue):
+            end_turn(self, entry, queue)
+
+    return [(KeyQueues, "end_turn", opened)]
+
+
+def ignores_the_limit() -> Patches:
+    room = KeyQueues.room
+
+    def opened(self: KeyQueues, entry: Any, queue: Any) -> int:
+        return room(self, entry, queue) if self.is_ordered(entry.key) else UNLIMITED
+
+    return [(KeyQueues, "room", opened)]
+
+
+def leaves_a_key_parked() -> Patches:
+    return [(consumers, "wake_key", lambda *_: None)]
+
+
+def holds_nothing_back() -> Patches:
+    return [(InFlight, "_hold_back", lambda self, held, is_held_back: None)]
+
+
+def repeats_taken_messages() -> Patches:
+    return [(Queue, "_untaken_count", lambda self, count: count)]
+
+
+def edits_taken_messages() -> Patches:
+    return [(edit, "_is_taken", lambda *_: False)]
+
+
+def trusts_a_run_after_an_edit() -> Patches:
+    take_from_level = edit.take_from_level
+
+    def opened(tx: Any, topic: Any, *rest: Any) -> bytes:
+        record = take_from_level(tx, topic, *rest)
+        topic.edited_ms = 0
+        return record
+
+    return [(edit, "take_from_level", opened)]
+
+
+def counts_taken_messages_as_lost() -> Patches:
+    pass_trimmed = taken._pass_trimmed
+
+    def opened(tx: Any, consumer: Any, level: Any, cursor: Any, bits: Any) -> None:
+        before = cursor.taken_count
+        pass_trimmed(tx, consumer, level, cursor, bits)
+        cursor.lost_count = min(cursor.lost_count + before - cursor.taken_count, cursor.delivered_count)
+
+    return [(taken, "_pass_trimmed", opened)]

@@ -1,0 +1,218 @@
+"""A naive model of the fair topic, which judges every delivery of the committed log (P16).
+
+- A message is first delivered once, after the earlier ones of its key and level, and never after it was cancelled.
+- A key stays within its limit. An ordered key's message goes only together with all earlier unsettled ones.
+- A key gets no second turn while another key of its level waits for its first.
+- A pull is empty only if no key may deliver.
+- A consumer's lag and its lost messages add up, and retention of settled messages takes no waiting one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+
+from falconq_cluster.machine.commands.append import Append, Appended
+from falconq_cluster.machine.commands.base import Done
+from falconq_cluster.machine.commands.codec import AnyOperation, Result
+from falconq_cluster.machine.commands.consumers import ConsumerSet, Seek
+from falconq_cluster.machine.commands.deliver import Leased, LeasePull, LeaseSettled, Pulled, Range, Settle, SettleKind
+from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, MessageChanged
+from falconq_cluster.machine.commands.topics import Purged, TopicSet
+from falconq_cluster.machine.format.records import iter_records
+from falconq_cluster.machine.machine import Applied
+from falconq_cluster.machine.settings import BY_KEY, NO_FAIRNESS, Fairness
+from falconq_cluster.machine.state.state import State, TopicState
+from tests.sim.clients.tenants import FIFO, MESSAGES_PER_KEY, TENANTS
+from tests.sim.world.time import Violation
+
+Position = tuple[int, int]
+
+
+@dataclass(frozen=True, slots=True)
+class Message:
+    id: tuple[int, int]
+    key: str | None
+    partition: int
+    offset: int
+    level: int
+    stamp_ms: int
+
+
+@dataclass(slots=True)
+class Consumer:
+    is_ordered: bool
+    waiting: list[Message]
+    unsettled: dict[Message, bool] = field(default_factory=dict)
+    """In the order of first delivery, each with whether it counts for its key."""
+    owed: dict[tuple[int, str | None], set[str | None]] = field(default_factory=dict)
+    """(level, key) -> the keys that have waited since its last turn, and so come before its next."""
+    lost_max: int = 0
+    """Messages that were trimmed before it settled them, and tombstones."""
+
+    has_trimmed_in_flight: bool = False
+    """A trimmed message may still hold its key, until the leader or a pull ends its lease."""
+
+    def holders(self, key: str | None) -> list[Message]:
+        return [message for message, counts in self.unsettled.items() if counts and message.key == key]
+
+
+class TenantModel:
+    """Follows the topic `TENANTS`."""
+
+    def __init__(self) -> None:
+        self._stored: dict[Position, Message] = {}
+        self._consumers: dict[str, Consumer] = {}
+        self._fairness = NO_FAIRNESS
+        self._edit_count = 0
+        self.delivered_count = 0
+
+    def applied(self, applied: Applied, operations: Sequence[AnyOperation], state: State) -> None:
+        """Judges each result of the entry. Raises: Violation."""
+        topic = state.topics.get(TENANTS)
+        if topic is None:
+            return
+        for operation, result in zip(operations, applied.results, strict=True):
+            if getattr(operation, "topic", "") == TENANTS:
+                try:
+                    self._applied(applied, operation, result)
+                except Violation as violation:
+                    raise Violation(f"entry {applied.index}: {operation} -> {result}: {violation}") from violation
+        self._see_trimming(topic)
+        for name, consumer in self._consumers.items():
+            self._check_counts(topic, name, consumer)
+
+    def _applied(self, applied: Applied, operation: AnyOperation, result: Result) -> None:
+        match operation, result:
+            case _, TopicSet():
+                self._fairness = result.fairness
+                self._forget_turns()
+            case Append(), Appended():
+                for number, record in enumerate(iter_records(operation.records)):
+                    at = result.partition, result.base_offset + number, result.level
+                    self._add(Message((applied.index, result.first_id + number), record.key, *at, applied.stamp_ms))
+            case Seek(), ConsumerSet():
+                waiting = [message for message in self._stored.values() if message.offset >= operation.to.value]
+                self._consumers[operation.consumer] = Consumer(operation.consumer == FIFO, waiting)
+            case _, ConsumerSet():
+                self._consumer(result.consumer)
+            case LeasePull(), Leased():
+                self._pulled(self._consumer(result.consumer), [each.messages for each in result.ranges], operation)
+            case _, Pulled():
+                self._pulled(self._consumer(result.consumer), result.ranges, None)
+            case Settle(), LeaseSettled():
+                failed = {number for number, _, _ in result.failed}
+                for number, item in enumerate(operation.items):
+                    if item.kind is SettleKind.ACK and number not in failed:
+                        del self._consumers[operation.consumer].unsettled[self._stored[item.partition, item.offset]]
+            case CancelMessage(), Done():
+                self._take_out((operation.log_index, operation.number))
+            case ChangeMessage(), MessageChanged() if (result.partition, result.offset) not in self._stored:
+                message = self._take_out((operation.log_index, operation.number))
+                self._add(replace(message, offset=result.offset, level=result.level, stamp_ms=applied.stamp_ms))
+            case _, Purged():
+                self._trim(list(self._stored.values()))
+
+    def _consumer(self, name: str) -> Consumer:
+        if name not in self._consumers:
+            self._consumers[name] = Consumer(name == FIFO, list(self._stored.values()))
+        return self._consumers[name]
+
+    def _add(self, message: Message) -> None:
+        self._stored[message.partition, message.offset] = message
+        for consumer in self._consumers.values():
+            consumer.waiting.append(message)
+
+    def _take_out(self, identity: tuple[int, int]) -> Message:
+        message = next(message for message in self._stored.values() if message.id == identity)
+        del self._stored[message.partition, message.offset]
+        for consumer in self._consumers.values():
+            if message not in consumer.waiting:
+                raise Violation(f"{message} is edited after a consumer has received it")
+            consumer.waiting.remove(message)
+        self._edit_count += 1
+        self._forget_turns()
+        return message
+
+    def _forget_turns(self) -> None:
+        """Turns may begin anew, because an index may be built again."""
+        for consumer in self._consumers.values():
+            consumer.owed.clear()
+
+    def _see_trimming(self, topic: TopicState) -> None:
+        stored = self._stored.values()
+        gone = [each for each in stored if topic.partitions[each.partition].levels[each.level].is_trimmed(each.offset)]
+        for name, consumer in self._consumers.items() if topic.config.retention.acked else ():
+            if needed := [each for each in gone if each in consumer.waiting or each in consumer.unsettled]:
+                raise Violation(f"retention has taken {needed}, which {name} has not settled")
+        if gone:
+            self._trim(gone)
+
+    def _trim(self, gone: list[Message]) -> None:
+        for message in gone:
+            del self._stored[message.partition, message.offset]
+            for consumer in self._consumers.values():
+                if message in consumer.waiting:
+                    consumer.waiting.remove(message)
+                    consumer.lost_max += 1
+                elif message in consumer.unsettled:
+                    del consumer.unsettled[message]
+                    consumer.has_trimmed_in_flight = True
+                    consumer.lost_max += 1
+        self._forget_turns()
+
+    def _check_counts(self, topic: TopicState, name: str, consumer: Consumer) -> None:
+        lag = lost_count = 0
+        in_flight = topic.consumers[name].in_flight
+        consumer.has_trimmed_in_flight = any((held.partition, held.offset) not in self._stored for held in in_flight)
+        for partition in topic.partitions:
+            for level, cursor in zip(partition.levels, topic.consumers[name].cursors_of(partition), strict=True):
+                lag += cursor.left_count(level)
+                lost_count += cursor.lost_count
+        if lag < len(consumer.waiting) or lost_count > consumer.lost_max + self._edit_count:
+            raise Violation(f"{name} has a lag of {lag} and has lost {lost_count}: {consumer}")
+
+    def _pulled(self, consumer: Consumer, ranges: Sequence[Range], lease: LeasePull | None) -> None:
+        """`lease` is None for a consume."""
+        limit, before = self._fairness.in_flight_per_key_max, list[Message]()
+        is_keyed = lease is not None and (consumer.is_ordered or self._fairness != NO_FAIRNESS)
+        for position in [(each.partition, each.offset + n) for each in ranges for n in range(each.count)]:
+            message = self._stored.get(position)
+            if message is None:
+                raise Violation(f"{position} is delivered, although it was cancelled or trimmed")
+            is_ordered, earlier = consumer.is_ordered and message.key is not None, consumer.holders(message.key)
+            if message in consumer.unsettled:
+                earlier = earlier[: earlier.index(message)] if is_ordered else []
+            else:
+                self._check_first(consumer, message, is_keyed=is_keyed)
+                if 0 < limit <= len(earlier):
+                    raise Violation(f"{message} exceeds the limit of {limit} with {earlier}")
+                if lease is not None and not lease.auto_commit:
+                    consumer.unsettled[message] = is_ordered or limit > 0
+            if is_ordered and (len(earlier) >= MESSAGES_PER_KEY or not set(earlier) <= set(before)):
+                raise Violation(f"{message} is delivered while its key has {earlier}")
+            before.append(message)
+        self.delivered_count += len(before)
+        if lease is None:
+            consumer.owed.clear()
+        elif not before:
+            free = [each for each in consumer.waiting if not consumer.holders(each.key)]
+            if free and not consumer.has_trimmed_in_flight:
+                raise Violation(f"nothing is delivered, although the key of {free[0]} is free")
+
+    def _check_first(self, consumer: Consumer, message: Message, *, is_keyed: bool) -> None:
+        if message not in consumer.waiting:
+            raise Violation(f"{message} is delivered a second time")
+        same_level = [each for each in consumer.waiting if each.level == message.level]
+        for other in same_level[: same_level.index(message)]:
+            is_earlier = other.partition == message.partition or (is_keyed and other.stamp_ms < message.stamp_ms)
+            if other.key == message.key and is_earlier:
+                raise Violation(f"{message} overtakes {other}")
+        consumer.waiting.remove(message)
+        if is_keyed and not consumer.is_ordered and self._fairness == Fairness(BY_KEY):
+            if owed := consumer.owed.get((message.level, message.key)):
+                raise Violation(f"{message} has a second turn before {owed}")
+            for (level, _), keys in consumer.owed.items():
+                if level == message.level:
+                    keys.discard(message.key)
+            consumer.owed[message.level, message.key] = {each.key for each in same_level} - {message.key}
