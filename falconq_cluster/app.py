@@ -27,6 +27,7 @@ from falconq_cluster import __version__
 from falconq_cluster.assembly import (
     advertised_admin,
     capacity_from,
+    open_shards,
     open_tls,
     open_tracing,
     open_web_tokens,
@@ -40,7 +41,6 @@ from falconq_cluster.clock import LoopClock
 from falconq_cluster.config.addresses import Address
 from falconq_cluster.config.problems import why_not_listening
 from falconq_cluster.config.settings import Settings
-from falconq_cluster.config.shards import FIRST_SHARD
 from falconq_cluster.errors import EXIT_CONFIGURATION, EXIT_DISK, ConfigurationError, CorruptionError, StopProcess
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.server import Gateway
@@ -136,7 +136,7 @@ class _Process:
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, stop.set)
         self._clock = LoopClock(loop)
-        self._metrics = Metrics(CollectorRegistry(), shard=FIRST_SHARD)
+        self._metrics = Metrics(CollectorRegistry(), shard=settings.shard)
         self._disk = ThreadDiskWorker(loop, name="falconq-sync", observe=self._metrics.journal_sync_latency.observe)
         self._background = ThreadDiskWorker(loop, name="falconq-flush")
         self._transport: PeerTransport | None = None
@@ -159,6 +159,8 @@ class _Process:
             workers=workers,
             clock=self._clock,
         )
+        self._shards = open_shards(settings, node.proposals, self._service, self._metrics)
+        node.why_unavailable = self._shards.local.why_unavailable
         report = NodeReport(self._node, self._raft_addresses, self._history, self._bulletins, self._sampler)
         self._tracing = open_tracing(settings, self._clock)
         self._gateway = self._new_gateway(report)
@@ -166,7 +168,10 @@ class _Process:
         if self._transport is not None:
             await self._transport.start()
         self._node.start()
+        self._shards.start()
         operators = {}
+        if settings.shard_address is not None:
+            await listening("shard_address", settings.shard_address, self._gateway.start_for_shards)
         if settings.admin_address is not None:
             address = await listening("admin_address", settings.admin_address, self._gateway.start_for_operators)
             operators["admin"] = str(address)
@@ -193,6 +198,7 @@ class _Process:
             web_tokens=open_web_tokens(settings.web_tokens, self._clock),
             tls=None if settings.http_tls is None else open_tls("http", settings.http_tls, monotonic_ms).server,
             tracing=self._tracing,
+            shards=self._shards,
         )
         gateway.access.refusals.limit(settings.refusal_lines_max, self._clock)
         return gateway
@@ -224,6 +230,7 @@ class _Process:
         self._bulletins.stop()
         await self._transfer_leadership()
         await self._gateway.drain(self._settings.drain_ms)
+        self._shards.stop()
         self._gateway.access.refusals.end_second()
         closed: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
         self._node.stop(lambda error: None if closed.done() else closed.set_result(error))
@@ -281,6 +288,7 @@ class _Process:
             journal_cache_bytes=settings.journal_cache_bytes,
             disk_low_bytes=settings.disk_low_bytes,
             http_address=str(settings.advertised_http),
+            shard=settings.shard,
         )
 
     def _node_parts(self) -> NodeParts:

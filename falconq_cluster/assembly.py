@@ -5,9 +5,12 @@ If a setting needs something that this machine lacks, the ConfigurationError nam
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from functools import partial
 
+from falconq_cluster.broker.proposals.pipeline import Proposals
+from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.clock import Clock
 from falconq_cluster.config.addresses import Address
 from falconq_cluster.config.jwt import WebTokenSettings
@@ -15,10 +18,14 @@ from falconq_cluster.config.settings import Settings
 from falconq_cluster.errors import ConfigurationError, CorruptionError
 from falconq_cluster.gateway.http.access import WebTokenVerifier
 from falconq_cluster.gateway.http.origins import PageRules
+from falconq_cluster.gateway.ports import Service
+from falconq_cluster.gateway.shards.shards import Shards, ShardSettings
 from falconq_cluster.gateway.telemetry.requests import RequestTracing
 from falconq_cluster.machine.commands.capacity import Capacity, capacity_of
+from falconq_cluster.machine.commands.directory import Member
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.storage.leveldb import LevelStore
+from falconq_cluster.telemetry import Metrics
 from falconq_cluster.tls import Tls, TlsFiles
 
 
@@ -59,6 +66,22 @@ def open_tracing(settings: Settings, clock: Clock) -> RequestTracing | None:
         node=settings.node_id,
         clock=clock,
     )
+
+
+def open_shards(settings: Settings, proposals: Proposals, service: Service, metrics: Metrics) -> Shards:
+    """Creates the node's part in a cluster with shards. Raises: ConfigurationError."""
+    member = Member(settings.node_id, str(settings.advertised_shard or ""), str(settings.advertised_http))
+    local = LocalShard(proposals, asyncio.get_running_loop(), name=settings.shard, member=member)
+    files = settings.raft_tls
+    own = ShardSettings(
+        directory=[str(address) for address in settings.directory],
+        secrets=[secret.encode() for secret in settings.secrets] or [b""],
+        tls=None if files is None else open_tls("raft", files, proposals.clock.monotonic_ms),
+        connect_timeout_ms=settings.connect_timeout_ms,
+        handshake_timeout_ms=settings.handshake_timeout_ms,
+        relay_requests_max=max(1, min(settings.relay_requests_max, settings.requests_max // 2)),
+    )
+    return Shards(local, service, own, metrics)
 
 
 def store_opener(

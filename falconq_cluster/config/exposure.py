@@ -16,18 +16,18 @@ def check_for_clients(setting: str, address: Address | None, *, has_tls: bool, h
         )
 
 
-def check_for_nodes(address: Address, *, is_trusted: bool, has_secret: bool) -> None:
+def check_for_nodes(address: Address, *, is_trusted: bool, has_secret: bool, setting: str = "raft_address") -> None:
     """Checks an address at which nodes connect without TLS. Raises ValueError, which says what is missing."""
     if address.is_loopback:
         return
     if not is_trusted:
         raise ValueError(
-            f"raft_address is {address}, which other machines can reach, and there is no TLS between nodes "
+            f"{setting} is {address}, which other machines can reach, and there is no TLS between nodes "
             "(raft_cert_file, raft_key_file, raft_ca_file): set that, bind to 127.0.0.1, or pass --insecure if "
             "the network is trusted"
         )
     if not has_secret:
         raise ValueError(
-            f"raft_address is {address}, which other machines can reach: set FALCONQ_CLUSTER_SECRET or "
+            f"{setting} is {address}, which other machines can reach: set FALCONQ_CLUSTER_SECRET or "
             "FALCONQ_CLUSTER_SECRET_FILE to the same secret on all nodes, so that only they can join"
         )

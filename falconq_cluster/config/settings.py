@@ -19,8 +19,10 @@ from falconq_cluster.config.exposure import check_for_clients, check_for_nodes
 from falconq_cluster.config.jwt import WebTokenSettings
 from falconq_cluster.config.problems import doubts_of_size, unknown_variables
 from falconq_cluster.config.secret import read_secrets
+from falconq_cluster.config.shards import FIRST_SHARD
 from falconq_cluster.config.sources import (
     ENVIRONMENT_PREFIX,
+    AddressesField,
     AddressField,
     FromAllSources,
     HostsField,
@@ -165,6 +167,23 @@ class Settings(FromAllSources):
     )
     peer_idle_timeout_ms: int = Field(
         3000, ge=500, description="A connection between nodes that is silent for this time is closed."
+    )
+
+    # Shards.
+    shard: NameField = Field(FIRST_SHARD, description="Name of the shard that this node is a member of.")
+    shard_address: AddressField | None = Field(
+        None, description="Address that other shards connect to. With shards, every node needs one."
+    )
+    shard_advertise: AddressField | None = Field(
+        None, description="Address to report to other shards. For a wildcard it defaults to this node's host in peers."
+    )
+    directory: AddressesField = Field(
+        (), description="Shard addresses of the members of shard-0, with commas. Every other shard needs them."
+    )
+    relay_requests_max: int = Field(
+        2500,
+        ge=1,
+        description="Requests in progress for one other shard, at most half of requests_max (429 beyond it).",
     )
 
     # Broker.
@@ -344,6 +363,7 @@ class Settings(FromAllSources):
                 f"admin_address is {self.admin_address}, which is also the HTTP or Raft address: choose another port"
             )
         self._check_files()
+        self._check_shard()
         self._check_exposure()
         _ = self.secrets, self.admin_tokens, self.web_tokens  # Reading them validates them.
         return self
@@ -397,6 +417,28 @@ class Settings(FromAllSources):
             raise ValueError("http_cert_file and http_key_file belong together: set both, or none of them")
         if self.raft_tls is None and (self.raft_cert_file or self.raft_key_file or self.raft_ca_file):
             raise ValueError("raft_cert_file, raft_key_file and raft_ca_file belong together: set all, or none of them")
+
+    def _check_shard(self) -> None:
+        address = self.shard_address
+        if self.shard != FIRST_SHARD and (address is None or not self.directory):
+            raise ValueError(f"shard is '{self.shard}', which needs shard_address and directory")
+        if address is None:
+            return
+        if address.port and address in (self.http_address, self.admin_address, self.is_cluster and self.raft_bind):
+            raise ValueError(f"shard_address is {address}, which the node already uses: choose another port")
+        advertised = self.advertised_shard
+        if advertised is None or advertised.is_wildcard or not advertised.port:
+            raise ValueError(f"shard_address is {address}, which others can't connect to: set shard_advertise")
+        if self.raft_tls is None:
+            check_for_nodes(address, is_trusted=self.insecure, has_secret=bool(self.secrets), setting="shard_address")
+
+    @property
+    def advertised_shard(self) -> Address | None:
+        """The address at which other shards reach this node, if they can."""
+        address = self.shard_address
+        if address is None or self.shard_advertise is not None or not address.is_wildcard:
+            return address and (self.shard_advertise or address)
+        return Address(self.peers.get(self.node_id, self.advertised_http).host, address.port)
 
     def _check_exposure(self) -> None:
         if not self.insecure:

@@ -31,6 +31,11 @@ def _read_address(value: object) -> Address:
     return value if isinstance(value, Address) else Address.parse(str(value))
 
 
+def _read_addresses(value: object) -> tuple[Address, ...]:
+    parts = value if isinstance(value, list | tuple) else str(value).split(",")
+    return tuple(_read_address(part) for part in parts if str(part).strip())
+
+
 def _read_peers(value: object) -> dict[str, Address]:
     if isinstance(value, Mapping):
         return parse_peers(",".join(f"{name}={address}" for name, address in value.items()))
@@ -60,6 +65,7 @@ def _check_url(value: str) -> str:
 
 
 AddressField = Annotated[Address, NoDecode, PlainValidator(_read_address)]
+AddressesField = Annotated[tuple[Address, ...], NoDecode, PlainValidator(_read_addresses)]
 PeersField = Annotated[dict[str, Address], NoDecode, PlainValidator(_read_peers)]
 HostsField = Annotated[tuple[str, ...], NoDecode, PlainValidator(read_hosts)]
 OriginsField = Annotated[tuple[str, ...], NoDecode, PlainValidator(read_origins)]

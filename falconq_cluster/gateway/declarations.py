@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import Enum, auto
 
 import msgspec
 
@@ -135,6 +136,24 @@ class HttpReply:
     """Names from `ANSWER_HEADERS` that it may carry."""
 
 
+class Scope(Enum):
+    """Which shard takes an operation. One with a topic in its path always goes to that topic's home."""
+
+    NODE = auto()
+    """The asked node responds."""
+    SHARD = auto()
+    """The parameter `shard` names it. The default is the asked node's shard."""
+    ALL = auto()
+    """The responses of all shards are merged, unless the parameter `shard` names one."""
+    BODY = auto()
+    """The homes of the topics in the body take it."""
+    DIRECTORY = auto()
+    """Shard 0 takes it."""
+
+
+SHARD = Name(name="shard", text="Only in a cluster with several shards: the shard that responds.")
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HttpOperation:
     """The requests that one method of a route accepts, and the responses that it gives."""
@@ -170,6 +189,7 @@ class HttpOperation:
     """Whether it is a page for people, which other sites may link to."""
     is_dashboard: bool = False
     """Whether it is part of the dashboard."""
+    scope: Scope = Scope.NODE
     changes: bool = field(init=False, repr=False)
     """Whether it proposes something to the log."""
     readable_headers: frozenset[str] = field(init=False, repr=False)
@@ -184,6 +204,8 @@ class HttpOperation:
         object.__setattr__(self, "readable_headers", frozenset(names))
         own = (name.lower() for name in names if name.startswith("FalconQ-"))
         object.__setattr__(self, "own_headers", frozenset(own))
+        if self.scope in (Scope.SHARD, Scope.ALL) and SHARD not in self.parameters:
+            object.__setattr__(self, "parameters", (*self.parameters, SHARD))
         object.__setattr__(self, "changes", "unknown_outcome" in self.problems)
 
     @property
@@ -205,6 +227,10 @@ class HttpOperation:
         codes = [*PROBLEMS_OF_ALL, *self.problems]
         if self.role != Role.EVERYBODY:
             codes += PROBLEMS_OF_ACCESS
+        if self.role != Role.EVERYBODY and not self.is_probe:
+            codes += PROBLEMS_OF_SHARDS
+        if SHARD in self.parameters:
+            codes.append("shard_not_found")
         if not self.is_open:
             codes += PROBLEMS_OF_PAGES
         if not self.is_probe:
@@ -223,6 +249,10 @@ VARIABLES: Mapping[str, Parameter] = {
     "consumer": Name(name="consumer", text="The consumer's name.", is_required=True, example="billing"),
     "token": Name(name="token", text="The token's name.", is_required=True, example="billing"),
     "member": Name(name="member", text="The node id of the member.", is_required=True, example="n3"),
+    "shard": Name(name="shard", text="The shard's name.", is_required=True, example="shard-1"),
+    "family": Name(
+        name="family", text="The name of a family, or of one of its topics.", is_required=True, example="orders"
+    ),
     "file": Text(
         name="file", text="The file's name.", is_required=True, pattern=r"^[a-z_]+\.[a-z]+$", example="main.js"
     ),
@@ -259,6 +289,7 @@ PROBLEMS_OF_ALL = ("bad_request", "unknown_field", "internal")
 PROBLEMS_OF_WORK = ("overloaded", "too_many_connections")
 """Every route except a probe can respond with these codes."""
 PROBLEMS_OF_ACCESS = ("unauthenticated", "forbidden", "quota_exceeded", "not_ready")
+PROBLEMS_OF_SHARDS = ("shard_unavailable", "family_moving", "wrong_shard")
 PROBLEMS_OF_PAGES = ("foreign_page", "unknown_host")
 PROBLEMS_OF_BODIES = ("request_timeout", "body_too_large", "unsupported_media_type", "unsupported_transfer_coding")
 PROBLEMS_OF_READS = ("index_not_reached", "no_leader", "not_ready", "overloaded")
@@ -281,6 +312,10 @@ ANSWER_HEADERS: Mapping[str, tuple[str, Schema]] = {
     ),
     "FalconQ-Node": ("The node that responded.", {"type": "string"}),
     "FalconQ-Leader": ("Leader known to that node; absent if none.", {"type": "string"}),
+    "FalconQ-Shard": ("With shards: the shard that responded.", {"type": "string"}),
+    "FalconQ-Cluster": ("With shards: the cluster id of that shard.", {"type": "string"}),
+    "FalconQ-Home": ("Relayed responses: the client addresses of that shard, separated by commas.", {"type": "string"}),
+    "FalconQ-Late-Shards": ("The shards that have not copied the change of a token yet.", {"type": "string"}),
     "Retry-After": ("Delay before a retry, in seconds.", {"type": "integer"}),
     "WWW-Authenticate": ("The authentication scheme, sent with 401.", {"type": "string", "const": "Bearer"}),
     "Cache-Control": ("`no-store` for responses that must not be cached.", {"type": "string"}),
@@ -309,7 +344,7 @@ ANSWER_HEADERS: Mapping[str, tuple[str, Schema]] = {
     "Vary": ("Request headers that the response depends on.", {"type": "string"}),
 }
 """The description and schema of each response header."""
-HEADERS_OF_ALL = ("FalconQ-Index", "FalconQ-Node", "FalconQ-Leader")
+HEADERS_OF_ALL = ("FalconQ-Index", "FalconQ-Node", "FalconQ-Leader", "FalconQ-Shard", "FalconQ-Cluster", "FalconQ-Home")
 RETRY_STATUSES = (429, 503)
 """Statuses with a `Retry-After` header."""
 

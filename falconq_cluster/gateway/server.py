@@ -43,7 +43,11 @@ from falconq_cluster.gateway.rendering.answers import created_answer, published_
 from falconq_cluster.gateway.rendering.problems import NO_ROUTE, defect, problem
 from falconq_cluster.gateway.routes.publish import BASIC_PUBLISH, PUBLISH, LanePublishes
 from falconq_cluster.gateway.routes.routes import all_routes
-from falconq_cluster.gateway.telemetry.requests import GENERAL, AnsweredRequests, RequestTracing
+from falconq_cluster.gateway.shards.port import ShardConnection
+from falconq_cluster.gateway.shards.relay import Relay
+from falconq_cluster.gateway.shards.shards import Shards
+from falconq_cluster.gateway.shards.wire import Relayed
+from falconq_cluster.gateway.telemetry.requests import FAST, GENERAL, RELAYED, AnsweredRequests, RequestTracing
 from falconq_cluster.machine.operations.quotas import QUOTA_EXCEEDED
 from falconq_cluster.telemetry import Metrics
 
@@ -70,6 +74,7 @@ class Gateway:
         limits: GatewayLimits,
         pages: PageRules,
         tokens: TokenService,
+        shards: Shards,
         admin_tokens: Sequence[str] = (),
         web_tokens: WebTokenVerifier | None = None,
         tls: Callable[[], SSLContext] | None = None,
@@ -80,6 +85,8 @@ class Gateway:
         self._service, self._tls = service, tls
         self._usages = _usages(limits, clock, service)
         self.access = Access(tokens, admin_tokens, web_tokens, clock.wall_ms, self._usages)
+        self._shards = shards
+        self._relay = Relay(shards.local, shards.peers, self.access, limits)
         self._node, self._clock = node, clock
         self._metrics, self._limits = metrics, limits
         self._origins = Origins(pages)
@@ -112,6 +119,7 @@ class Gateway:
                 metrics=metrics,
                 limits=limits,
                 is_draining=lambda: self._is_draining,
+                shards=shards,
             )
         )
         self._publishes = LanePublishes(service, json_depth_max=limits.json_depth_max)
@@ -140,14 +148,21 @@ class Gateway:
     async def start_for_operators(self, address: Address) -> Address:
         """Serves all routes at this address, and only the clients' routes at the other one. Raises: OSError."""
         self._has_operators_address = True
-        return await self._listen(address, self._shared_server().operators_connection)
+        return await self._listen(address, self._shared_server().operators_connection, self._tls)
 
     async def start(self, address: Address) -> Address:
         """Starts to listen; the returned address has the port that the system chose. Raises: OSError."""
-        return await self._listen(address, self._shared_server())
+        return await self._listen(address, self._shared_server(), self._tls)
 
-    async def _listen(self, address: Address, make_protocol: Callable[[], asyncio.Protocol]) -> Address:
-        listener = ClientListener(make_protocol, self._tls)
+    async def start_for_shards(self, address: Address) -> Address:
+        """Serves the nodes of all shards at this address. Raises: OSError."""
+        make = partial(ShardConnection, lane=self._lane, port=self._shards.port)
+        return await self._listen(address, partial(self._shared_server().connection_of, make), self._shards.server_tls)
+
+    async def _listen(
+        self, address: Address, make_protocol: Callable[[], asyncio.Protocol], tls: Callable[[], SSLContext] | None
+    ) -> Address:
+        listener = ClientListener(make_protocol, tls)
         await listener.open(address.host, address.port)
         self._listeners.append(listener)
         return Address(address.host, listener.port)
@@ -177,6 +192,7 @@ class Gateway:
         """Refuses new connections, waits at most `within_ms` for requests in progress, then closes everything."""
         self._is_draining = True
         self._service.end_waits()
+        self._shards.peers.hurry()
         if self._server is None:
             return
         for listener in self._listeners:
@@ -219,12 +235,13 @@ class Gateway:
         with self._in_progress(connection):
             route, variables, answer = await self._answer(request, connection, started_ns // 1_000_000)
             usage = connection.usage
-        self._answered.add(route, request.method, answer, started_ns, request.headers, variables, lane=GENERAL)
-        if len(answer.body) >= COMPRESSED_BYTES_MIN:
+        lane = GENERAL if connection.waits is None else RELAYED
+        self._answered.add(route, request.method, answer, started_ns, request.headers, variables, lane=lane)
+        if len(answer.body) >= COMPRESSED_BYTES_MIN and connection.waits is None:
             answer = replace(answer, about=None)  # The stored messages must not wait in memory beside the body.
             with self._service.responses.holding(len(answer.body)):
                 answer = await compressed(answer, request.headers.get("Accept-Encoding"))
-        head = self._head(answer) + self._origins.head(request.headers)
+        head = self._head(answer, connection, request.headers)
         connection.needs_open_client = answer.stream is not None
         if answer.stream is not None:
             held = self._in_progress(connection, usage)
@@ -251,9 +268,10 @@ class Gateway:
                 body_bytes_max=route.body_bytes_max or self._limits.body_bytes_max,
                 body_timeout_ms=self._limits.request_timeout_ms,
             )
-            self._origins.judge(call.method, call.operation, request.headers)
+            if connection.waits is None:
+                self._origins.judge(call.method, call.operation, request.headers)
             call.operation.refuse_unknown(request.headers)
-            answer = await self.access.admit_and_handle(call, request.headers, connection)
+            answer = await self._relay.serve(call, request.headers, connection)
         except FalconQError as error:
             answer = self._refusal(error)
         except Exception as error:  # noqa: BLE001  # Any defect becomes a 500.
@@ -262,7 +280,8 @@ class Gateway:
 
     def _check_room(self, connection: ClientConnection, route: Route, operation: HttpOperation) -> None:
         """Checks that the node can serve this request on this connection now. Raises: FalconQError."""
-        if operation.is_for_operators and self._has_operators_address and not connection.is_for_operators:
+        is_trusted = connection.is_for_operators or connection.waits is not None
+        if operation.is_for_operators and self._has_operators_address and not is_trusted:
             raise FalconQError(
                 "route_not_found", f"{route.pattern} is for operators: send the request to the node's admin_address"
             )
@@ -299,26 +318,47 @@ class Gateway:
             head.is_plain
             and head.operation.id in self._published
             and len(self._busy) <= self._limits.requests_max
-            and self._origins.is_program(head.headers)
+            and (connection.waits is not None or self._origins.is_program(head.headers))
             and (caller := self.access.let_through(head, connection)) is not None
         ):
             done = partial(self._end, connection, head, started_ns)
+            begun: Begun | None = None
             try:
-                begun = self._publishes.begin(head, body, caller=caller, deadline_ms=deadline_ms, done=done)
+                route = self._relay.route_of(head.variables["topic"])
+                if connection.waits is not None:
+                    deadline_ms = min(deadline_ms, started_ns // 1_000_000 + connection.waits.hop.remaining_ms)
+                if route is True:
+                    begun = self._publishes.begin(head, body, caller=caller, deadline_ms=deadline_ms, done=done)
+                elif route and connection.waits is None:
+                    relayed = partial(self._end_relayed, connection, head, body, started_ns)
+                    begun = self._relay.begin(route, head, body, connection.address, relayed)
             except Exception as error:  # noqa: BLE001  # Any defect becomes a 500.
                 answer = defect(head.method, head.route, error)
                 return asyncio.get_running_loop().call_soon(done, answer)
             if begun is not None:
                 return begun
-        call = LaneCall(head, body, deadline_ms=deadline_ms)
+        return self._begin_task(connection, head, body, started_ns)
+
+    def _begin_task(self, connection: LaneConnection, head: Head, body: bytes, started_ns: int) -> Begun:
+        call = LaneCall(head, body, deadline_ms=started_ns // 1_000_000 + self._limits.request_timeout_ms)
         return asyncio.get_running_loop().create_task(self._answer_call(connection, head, call, started_ns))
+
+    def _end_relayed(
+        self, connection: LaneConnection, head: Head, body: bytes, started_ns: int, ending: Ending | None
+    ) -> None:
+        """Writes the response of another shard. If that shard did nothing, a task routes the publish again."""
+        if ending is None:
+            connection.continue_with(self._begin_task(connection, head, body, started_ns))
+        else:
+            self._end(connection, head, started_ns, ending)
 
     async def _answer_call(self, connection: LaneConnection, head: Head, call: LaneCall, started_ns: int) -> None:
         try:
             self._check_room(connection, head.route, head.operation)
-            self._origins.judge(head.method, head.operation, head.headers)
+            if connection.waits is None:
+                self._origins.judge(head.method, head.operation, head.headers)
             head.operation.refuse_unknown(head.headers)
-            answer = await self.access.admit_and_handle(call, head.headers, connection)
+            answer = await self._relay.serve(call, head.headers, connection)
         except FalconQError as error:
             answer = self._refusal(error)
         except asyncio.CancelledError:
@@ -327,10 +367,10 @@ class Gateway:
         except Exception as error:  # noqa: BLE001  # Any defect becomes a 500.
             answer = defect(head.method, head.route, error)
         try:
-            if len(answer.body) >= COMPRESSED_BYTES_MIN:
+            if len(answer.body) >= COMPRESSED_BYTES_MIN and connection.waits is None:
                 with self._service.responses.holding(len(answer.body)):
                     answer = await compressed(answer, head.headers.get("Accept-Encoding"))
-            parts = self._lane_parts(head, answer, started_ns)
+            parts = self._lane_parts(connection, head, answer, started_ns)
             del answer  # The stored messages must not wait in memory beside the body.
             await self._sender.write(connection, *parts)
         except ConnectionError:
@@ -349,12 +389,15 @@ class Gateway:
         self._leave(connection)
         transport = connection.transport
         if transport is not None:
-            transport.write(b"".join(self._lane_parts(head, answer, started_ns)))
+            transport.write(b"".join(self._lane_parts(connection, head, answer, started_ns)))
             connection.answered(closes=self._is_draining)
 
-    def _lane_parts(self, head: Head, answer: Response, started_ns: int) -> tuple[bytes, ...]:
-        self._answered.add(head.route, head.method, answer, started_ns, head.headers, head.variables)
-        lines = self._head(answer) + self._origins.head(head.headers)
+    def _lane_parts(
+        self, connection: LaneConnection, head: Head, answer: Response, started_ns: int
+    ) -> tuple[bytes, ...]:
+        lane = FAST if connection.waits is None else RELAYED
+        self._answered.add(head.route, head.method, answer, started_ns, head.headers, head.variables, lane=lane)
+        lines = self._head(answer, connection, head.headers)
         return encode_answer(answer, lines + "Connection: close\r\n" if self._is_draining else lines)
 
     def _leave(self, connection: ClientConnection) -> None:
@@ -382,7 +425,9 @@ class Gateway:
             error = FalconQError("bad_request", f"the request is not valid HTTP: {reason[:200]}")
         answer = problem(error)
         self._answered.add(None, NO_ROUTE, answer, self._clock.monotonic_ns(), lane=GENERAL)
-        return WireAnswer(request, answer, self._head(answer), self._sender, closes=True)
+        return WireAnswer(
+            request, answer, self._head(answer, cast(ClientConnection, request.protocol)), self._sender, closes=True
+        )
 
     def _refusal(self, error: FalconQError) -> Response:
         if error.code.code == QUOTA_EXCEEDED:
@@ -390,16 +435,23 @@ class Gateway:
             self._node.quota_refused(quota)
         return problem(error)
 
-    def _head(self, answer: Response) -> str:
-        """Returns the header lines that all responses have, followed by those of this response."""
-        node = self._node
-        index = node.applied_index if answer.index is None else answer.index
-        head = f"FalconQ-Index: {index}\r\nFalconQ-Node: {node.node_id}\r\n"
-        if (leader := node.leader) is not None:
-            head += f"FalconQ-Leader: {leader}\r\n"
+    def _head(self, answer: Response, connection: ClientConnection, asked: Mapping[str, str] | None = None) -> str:
+        """Returns the header lines of a response. `asked` has the headers of the request, if it could be parsed."""
+        node, shards = self._node, self._shards
+        if type(answer) is Relayed:
+            head = answer.lines
+        else:
+            index = node.applied_index if answer.index is None else answer.index
+            head = f"FalconQ-Index: {index}\r\nFalconQ-Node: {node.node_id}\r\n"
+            if (leader := node.leader) is not None:
+                head += f"FalconQ-Leader: {leader}\r\n"
+            if shards.local.has_shards:
+                head += shards.naming_lines()
         for name, value in answer.headers.items():
             head += f"{name}: {value}\r\n"
-        return head
+        if connection.waits is not None:
+            return shards.hop_line(is_misplaced=connection.waits.hop.is_misplaced) + head
+        return head if asked is None else head + self._origins.head(asked)
 
     def _update_gauges(self) -> None:
         self._metrics.http_inflight.set(self.inflight_count)

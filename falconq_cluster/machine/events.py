@@ -143,6 +143,10 @@ class MembersChanged(msgspec.Struct, frozen=True, gc=False):
     """The cluster formed, or a member's disk was replaced."""
 
 
+class DirectoryChanged(msgspec.Struct, frozen=True, gc=False):
+    """The directory of shards, or this group's copy of it, has changed."""
+
+
 Event = (
     TopicChanged
     | TopicDeleted
@@ -163,4 +167,5 @@ Event = (
     | ScheduledReleased
     | OriginOpened
     | MembersChanged
+    | DirectoryChanged
 )

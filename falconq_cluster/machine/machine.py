@@ -39,6 +39,7 @@ from falconq_cluster.machine.commands.deliver import (
     Pull,
     Settle,
 )
+from falconq_cluster.machine.commands.directory import ChangeDirectory, CopyDirectory, DeleteForeign, PlaceFamily
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveMessage
 from falconq_cluster.machine.commands.topics import ApplyRetention, DeleteTopic, EraseDeleted, Purge, SetTopic
 from falconq_cluster.machine.delivery.key_index import index_appended
@@ -53,8 +54,10 @@ from falconq_cluster.machine.operations.consumers import manage_consumer
 from falconq_cluster.machine.operations.dead_letters.redrive import redrive, redrive_message
 from falconq_cluster.machine.operations.dedupe import DROPPED_PER_COMMAND_MAX, drop_over
 from falconq_cluster.machine.operations.delayed.scheduled_release import release_scheduled
+from falconq_cluster.machine.operations.directory import manage_directory
 from falconq_cluster.machine.operations.edit import cancel_message, change_message
 from falconq_cluster.machine.operations.erasure import erase_deleted
+from falconq_cluster.machine.operations.homes import fence
 from falconq_cluster.machine.operations.leases.ack_and_append import ack_and_append
 from falconq_cluster.machine.operations.leases.ack_ranges import ack_ranges
 from falconq_cluster.machine.operations.leases.lease import lease_each, lease_pull, settle
@@ -238,6 +241,8 @@ class Machine:
 
 
 def _apply_operation(tx: Transaction, operation: AnyOperation) -> Result:
+    if tx.state.directory.layout is not None and (refusal := fence(tx, operation)) is not None:
+        return refusal
     if type(operation) is Append:
         return append(tx, operation)
     match operation:  # The frequent ones first: cases are tried in turn.
@@ -281,6 +286,8 @@ def _apply_operation(tx: Transaction, operation: AnyOperation) -> Result:
             return redrive_message(tx, operation)
         case CreateToken() | RevokeToken():
             return manage_token(tx, operation)
+        case ChangeDirectory() | PlaceFamily() | CopyDirectory() | DeleteForeign():
+            return manage_directory(tx, operation)
         case Expire():
             expire(tx, operation)
         case ReleaseScheduled():

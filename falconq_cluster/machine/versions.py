@@ -49,6 +49,8 @@ APPEND_EACH_VERSION = 8
 """Messages with unrelated idempotency keys share one operation if they arrive together."""
 KEY_QUEUES_VERSION = 8
 """Consumers sort waiting messages into key queues, which serve fair topics and replace blocked messages."""
+SHARDS_VERSION = 8
+"""A cluster can have several shards, and a directory that says where each topic lives."""
 LEGACY_DATA_VERSION = 8
 """Data of builds before 0.1.0 is converted to this version, whose redrive respects their consumer `_redrive`."""
 

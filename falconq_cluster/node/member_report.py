@@ -38,7 +38,7 @@ class Vitals:
         return ReportAnswer(
             age_ms=0,
             started_at=self._started_at,
-            reasons=raft.readiness(),
+            reasons=self._node.readiness(),
             term=raft.term,
             first_index=node.journal.first_index,
             last_index=node.journal.last_index,

@@ -52,7 +52,7 @@ class NodeMetrics:
         metrics.elections.inc(self._grown("campaigns", counters.campaigns))
         metrics.snapshots_sent.inc(self._grown("snapshots_served", counters.snapshots_served))
         metrics.snapshots_installed.inc(self._grown("snapshots_installed", counters.snapshots_installed))
-        metrics.is_ready.set(0 if raft.readiness() else 1)
+        metrics.is_ready.set(0 if self._node.readiness() else 1)
         metrics.rivals.inc(self._grown("rivals", core.admission.rivals_count))
         metrics.members.set(1 + len(core.others))
         metrics.peers_connected.set(sum(raft.is_connected(peer) for peer in core.others))

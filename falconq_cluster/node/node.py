@@ -137,6 +137,8 @@ class Node:
             core.membership.configuration.forms_from_ms = parts.clock.monotonic_ms() + ALONE_WAIT_MS
         self.driver = RaftDriver(core, disk=parts.disk, background=parts.background, fatal=parts.on_fatal)
         self.raft = NodeView(self.driver)
+        self.why_unavailable: Callable[[], str | None] = lambda: None
+        """Why the group does not serve as a shard, although its Raft may work."""
         self.proposals = Proposals(
             raft=self.raft,
             state=self.state,
@@ -233,6 +235,11 @@ class Node:
     def state(self) -> tuple[Machine, Reader]:
         """The current machine and the store it reads."""
         return self.replica.machine, self.replica.store
+
+    def readiness(self) -> list[str]:
+        """Returns the reasons why clients should not use this node."""
+        reason = self.why_unavailable()
+        return self.raft.readiness() + ([] if reason is None else [reason])
 
     def hello(self) -> Hello:
         """The greeting that this member sends on a new connection."""

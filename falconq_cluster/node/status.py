@@ -118,7 +118,7 @@ class NodeReport:
 
     def ready(self) -> tuple[bool, list[str]]:
         """Whether the node is ready, and the reasons if it is not."""
-        reasons = self._raft.readiness()
+        reasons = self._node.readiness()
         if reasons and not self._raft_addresses and len(self._raft.members) > 1:
             reasons = [NOT_LISTENING, *reasons]
         return not reasons, reasons

@@ -66,8 +66,13 @@ class Metrics:
         self._consumers()
         self._raft()
         self._disk()
+        self._shards()
         for collector in (self._registry, *self._parted):
             registry.register(collector)
+
+    def unexported(self) -> Metrics:
+        """Returns metrics that no scrape reads."""
+        return Metrics(CollectorRegistry())
 
     def _process(self, registry: CollectorRegistry) -> None:
         build = Gauge(
@@ -299,6 +304,21 @@ class Metrics:
         )
         self.disk_free = self._gauge("falconq_disk_free_bytes", "Free space in the file system of the data directory.")
         self.disk_size = self._gauge("falconq_disk_size_bytes", "Size of that file system.")
+
+    def _shards(self) -> None:
+        self.directory_shards = self._gauge("falconq_directory_shards", "Shards that the directory names, at least 1.")
+        self.directory_position = self._gauge("falconq_directory_position", "The last change in this node's directory.")
+        self.directory_copy_age = self._gauge(
+            "falconq_directory_copy_age_seconds",
+            "Time since this node's copy of the directory was known to be complete.",
+        )
+        self.fenced_families = self._gauge("falconq_families_moving", "Families that refuse requests while they move.")
+        self.relayed = self._rows(
+            CounterMetricFamily,
+            "falconq_relayed_requests_total",
+            "Requests relayed to the shard `home`: responded, unavailable, unknown or refused.",
+            ("home", "outcome"),
+        )
 
     def _by(self, label: str, name: str, meaning: str) -> Callable[[str], Counter]:
         """The counter of each value of the label."""

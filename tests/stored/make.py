@@ -15,6 +15,8 @@ from itertools import chain
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from msgspec.structs import replace
+
 from falconq_cluster.machine.commands.access import CreateLimitedToken, CreateToken
 from falconq_cluster.machine.commands.append import Append, AppendDeduped, AppendEach, AppendMany, DedupeId, Part
 from falconq_cluster.machine.commands.base import Refused
@@ -46,6 +48,22 @@ from falconq_cluster.machine.commands.deliver import (
     SettleKind,
     StreamKind,
 )
+from falconq_cluster.machine.commands.directory import (
+    FIRST,
+    ChangeDirectory,
+    CopiedToken,
+    CopyDirectory,
+    CopyState,
+    DeleteForeign,
+    Home,
+    Layout,
+    Member,
+    PlaceFamily,
+    Shard,
+    ShardState,
+    TokensChanged,
+    TopicSeed,
+)
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveMessage
 from falconq_cluster.machine.commands.topics import (
     ApplyRetention,
@@ -58,10 +76,20 @@ from falconq_cluster.machine.commands.topics import (
 )
 from falconq_cluster.machine.format.pairs import KINDS
 from falconq_cluster.machine.format.records import pack_record
+from falconq_cluster.machine.format.rows import ConsumerRow, TopicRow, encode_row
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.machine import NO_OP, Machine
 from falconq_cluster.machine.operations.dedupe import digest_of
-from falconq_cluster.machine.settings import AGED, WEIGHTED, Quotas, Retention, Retry, Scheduler, TopicSettings
+from falconq_cluster.machine.settings import (
+    AGED,
+    WEIGHTED,
+    Quotas,
+    Retention,
+    Retry,
+    Scheduler,
+    TopicConfig,
+    TopicSettings,
+)
 from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.machine.views.retention_scan import trim_now
 from falconq_cluster.raft.journal.journal import Journal
@@ -174,6 +202,23 @@ def commands(disk_id: str) -> list[list[AnyOperation]]:
         [SetBatchingConsumer(0, "fair", "fifo", ConsumerSettings(ordering=Ordering.KEY), messages_per_key=2)],
         [*(append("fair", str(number), key="flood") for number in range(40)), append("fair", "40", key="quiet")],
         [lease("fair", "fifo", 3), lease("fair", "turns", 2)],
+        *_directory(),
+    ]
+
+
+def _directory() -> list[list[AnyOperation]]:
+    """The cluster adopts another shard, as a restored shard 0 does, and gets a family from it."""
+    first = Shard(2, "shard-0", FIRST, ShardState.ACTIVE, "earlier", is_open=True)
+    other = Shard(3, "shard-1", 3, ShardState.ACTIVE, "c2", members=(Member("n1", "a:7001", "a:8080"),))
+    seed = TopicSeed("moved", encode_row(TopicRow(1, 0, TopicConfig())), (("c", encode_row(ConsumerRow(2, 0, -1))),))
+    entries = (Layout(1, "earlier", 0), first, other, TokensChanged(4), Home(5, "left", 3))
+    passing = CopiedToken(bytes(32), ("admin",), 0, 0, QUOTAS)
+    return [
+        [append("left", "81")],
+        [CopyDirectory(0, CopyState(1, "shard-0", FIRST), entries, {"passing": passing})],
+        [CopyDirectory(0, CopyState(2, "shard-0", FIRST), (), {"passing": None})],
+        [ChangeDirectory(0, (replace(first, cluster_id="c1"), Home(0, "moved", FIRST, move_id=6, seeds=(seed,))))],
+        [PlaceFamily(0, "stays"), DeleteForeign(0, ("left",))],
     ]
 
 

@@ -108,6 +108,7 @@ MAY_AWAIT = (
     "broker/proposals/futures",
     "broker/consumers",
     "broker/quotas/admission",
+    "broker/shards/local",
     "raft/transport",
     "raft/disk_worker",
 )

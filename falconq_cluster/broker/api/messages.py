@@ -73,6 +73,8 @@ class TopicsPullRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """Distinct (topic, consumer) pairs. Messages of earlier pairs go first."""
     is_fair: bool = False
     """The pairs are shuffled for each request."""
+    only_watches: bool = False
+    """Nothing is taken. The result has no reason for the consumers that may have messages."""
     options: PullRequest
     """Pull options for all topics. `count` and `bytes_max` are totals; `topic` and `consumer` are ignored."""
 

@@ -29,9 +29,19 @@ from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.codec import Result
 from falconq_cluster.machine.commands.deliver import LeaseEach, LeasePull, Range
+from falconq_cluster.machine.operations.homes import misplaced
+from falconq_cluster.machine.views.topics import Views
 
 HEARD: frozenset[type[e.Event]] = frozenset(
-    (e.ConsumerUnlinked, e.InFlightChanged, e.LevelGrew, e.StreamReplaced, e.TopicChanged, e.TopicDeleted)
+    (
+        e.ConsumerUnlinked,
+        e.InFlightChanged,
+        e.LevelGrew,
+        e.StreamReplaced,
+        e.TopicChanged,
+        e.TopicDeleted,
+        e.DirectoryChanged,
+    )
 )
 """The events that concern waiting polls."""
 WAKES_MAX = 200
@@ -92,6 +102,13 @@ class Dispatcher:
             for poll in self._polls_of(consumer):
                 self._finish_empty(poll)
 
+    def hurry(self, poll: Poll) -> None:
+        """Gives the poll an empty response if it waits, and otherwise keeps it from waiting later."""
+        if poll in self._waiting.get(poll.consumer, {}).get(poll.queue_key, ()):
+            self._finish_empty(poll)
+        else:
+            poll.until_ms = 0
+
     def cancelled(self, poll: Poll) -> None:
         """Removes the poll. Its pull is withdrawn unless it is part of a command, so that it takes no messages."""
         self._leave(poll)
@@ -109,6 +126,8 @@ class Dispatcher:
         if poll.done is None:
             return
         views = self._proposals.views()
+        if self._is_misplaced(poll, views):
+            return
         try:
             poll.validate(views)
         except FalconQError as error:
@@ -134,6 +153,14 @@ class Dispatcher:
             self._wait(poll, is_first=False)
         else:
             self._make_fresh(poll)
+
+    def _is_misplaced(self, poll: Poll, views: Views) -> bool:
+        """Ends the poll if this shard does not serve its topic, and returns whether it did."""
+        refused = misplaced(views.state, poll.consumer[0])
+        if refused is not None:
+            self._leave(poll)
+            poll.finish(FalconQError(refused.code, refused.detail))
+        return refused is not None
 
     def _make_fresh(self, poll: Poll) -> None:
         poll.is_fresh = True
@@ -347,6 +374,11 @@ class Dispatcher:
     def _applied(self, events: Sequence[e.Event]) -> None:
         changed: dict[ConsumerName, None] = {}
         grown: dict[str, None] = {} if events else dict.fromkeys(self._by_topic)  # A snapshot has no events.
+        if not events or e.DirectoryChanged() in events:
+            views = self._proposals.views()
+            for topic in [topic for topic in self._by_topic if misplaced(views.state, topic)]:
+                for poll in [poll for each in self._by_topic.get(topic, ()) for poll in self._polls_of(each)]:
+                    self._is_misplaced(poll, views)
         for topic in grown:
             self._topic_created(topic)
         for event in events:

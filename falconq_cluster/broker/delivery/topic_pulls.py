@@ -13,7 +13,7 @@ from random import Random
 
 from msgspec.structs import replace
 
-from falconq_cluster.broker.api.messages import Deliveries, PullRequest, TopicsPullRequest
+from falconq_cluster.broker.api.messages import EMPTY, Deliveries, PullRequest, TopicsPullRequest
 from falconq_cluster.broker.delivery.dispatcher import Dispatcher
 from falconq_cluster.broker.delivery.polls import ConsumerName, Poll, Watch
 from falconq_cluster.broker.proposals.pipeline import Proposals
@@ -22,6 +22,8 @@ from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.format.records import RECORD_BYTES_MIN
 
 SEED_BYTES = 8
+TAKE_MS = 25
+"""Other polls are woken this long after a watch has found messages, in case its node does not come for them."""
 
 
 class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
@@ -36,6 +38,7 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
         "_existing",
         "_found",
         "_is_looking",
+        "_only_watches",
         "_poll",
         "_proposals",
         "_request",
@@ -57,6 +60,7 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
         self._dispatcher = dispatcher
         self._proposals = proposals
         self._request = request.options
+        self._only_watches = request.only_watches
         self._consumers = list(request.consumers)
         if request.is_fair:
             Random(proposals.random_bytes(SEED_BYTES)).shuffle(self._consumers)  # noqa: S311 (no secret)  # nosec B311
@@ -83,6 +87,12 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
     def finish(self, answer: Sequence[Deliveries] | FalconQError) -> None:
         self._release_taken()
         super().finish(answer)
+
+    def hurry(self) -> None:
+        """Ends the wait. Messages that are being taken are still returned."""
+        self._until_ms = 0
+        for watch in list(self._watches):
+            self._dispatcher.hurry(watch)
 
     def _release_taken(self) -> None:
         self._dispatcher.responses.unread_bytes -= self._taken_bytes
@@ -146,7 +156,11 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
         """Takes the messages that were found, or ends the pull if a topic failed or no topic has any."""
         self._found = [each for each in self._consumers if _may_deliver(self._results.get(each))]
         error = next((result for result in self._results.values() if isinstance(result, FalconQError)), None)
-        if self._found:
+        if self._found and self._only_watches:
+            self._end_watches()
+            self._proposals.clock.call_later(TAKE_MS, partial(self._dispatcher.wake_soon, dict.fromkeys(self._found)))
+            self._end_empty()
+        elif self._found:
             self._end_watches()
             if len(self._found) > 1:
                 # This pull may be full before it reaches these topics, and other polls may have been skipped for it.
@@ -190,10 +204,11 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
 
     def _end_empty(self) -> None:
         index = self._proposals.raft.applied_index
+        reason = EMPTY if self._only_watches else None
         known = {name: result for name, result in self._results.items() if isinstance(result, Deliveries)}
         self.finish(
             [
-                known.get((topic, consumer)) or Deliveries(topic=topic, consumer=consumer, index=index)
+                known.get((topic, consumer)) or Deliveries(topic=topic, consumer=consumer, index=index, reason=reason)
                 for topic, consumer in self._consumers
             ]
         )

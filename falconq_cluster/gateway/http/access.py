@@ -27,7 +27,7 @@ from falconq_cluster.broker.quotas.usage import Counted, Usages
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.audit import RefusalLog, handle_audited
 from falconq_cluster.gateway.http.heads import Head
-from falconq_cluster.gateway.http.routing import Request, Response
+from falconq_cluster.gateway.http.routing import Handler, Request, Response
 from falconq_cluster.gateway.ports import TokenService
 
 AUTHORIZATION = "Authorization"
@@ -45,6 +45,10 @@ def digest_of(secret: str) -> bytes:
 
 class Connection(Counted, Protocol):
     """The connection that a request arrived on."""
+
+    @property
+    def waits(self) -> object:
+        """It is None unless another node has relayed the request. That node counts the request and the connection."""
 
     @property
     def address(self) -> str: ...
@@ -153,7 +157,8 @@ class Access:
         if caller is None or not caller.may(head.operation.role, head.variables.get("topic", "")):
             return None
         try:
-            self.usages.begin(connection, caller.usage)
+            if connection.waits is None:
+                self.usages.begin(connection, caller.usage)
         except FalconQError:
             return None
         intake = self.usages.intake
@@ -161,25 +166,33 @@ class Access:
             return caller
         return caller if intake.enter(connection, caller.usage, head.body_bytes) else None
 
-    async def admit_and_handle(self, call: Request, headers: Mapping[str, str], connection: Connection) -> Response:
-        """Checks the caller's role and runs the route's handler.
+    async def admit(self, call: Request, headers: Mapping[str, str], connection: Connection) -> Caller:
+        """Checks the caller's role, and counts the request once. Raises: as `admit_and_handle`."""
+        caller = self.caller(headers)
+        if caller is None or not caller.may(call.operation.role, call.topic):
+            caller = await self._admit(call, caller, headers, connection.address)
+        if connection.waits is None:
+            self.usages.begin(connection, caller.usage)
+        call.caller = caller
+        return caller
+
+    async def admit_and_handle(
+        self, call: Request, headers: Mapping[str, str], connection: Connection, handler: Handler | None = None
+    ) -> Response:
+        """Checks the caller's role and runs the route's handler, or for a read or pull the given one.
 
         Raises: unauthenticated, forbidden, quota_exceeded, overloaded, not_ready, and what the handler raises.
         """
         operation = call.operation
         if operation.role == Role.EVERYBODY:
             return await call.route.handler(call)
-        caller = self.caller(headers)
-        if caller is None or not caller.may(operation.role, call.topic):
-            caller = await self._admit(call, caller, headers, connection.address)
-        self.usages.begin(connection, caller.usage)
-        call.caller = caller
+        caller = await self.admit(call, headers, connection)
         try:
             if self.usages.intake is not None and operation.role == Role.PUBLISH and call.method == "POST":
                 return await _publish_within(self.usages.intake, call, connection)
             if operation.role in (Role.MANAGE, Role.ADMIN):
                 return await handle_audited(call, connection.address)
-            answer = await call.route.handler(call)
+            answer = await (handler or call.route.handler)(call)
         except FalconQError as error:
             if error.code.code in REFUSALS:
                 self.refusals.add(call, error, caller.name, connection.address)

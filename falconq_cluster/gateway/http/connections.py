@@ -18,6 +18,7 @@ from aiohttp.http_exceptions import LineTooLong
 from aiohttp.web_protocol import RequestHandler
 
 from falconq_cluster.broker.quotas.usage import Usage, disown
+from falconq_cluster.broker.shards.hop import Waits
 
 log = structlog.get_logger(__name__)
 
@@ -54,6 +55,10 @@ class BoundedServer(web.Server):
         connection = cast(ClientConnection, self())
         connection.is_for_operators = True
         return connection
+
+    def connection_of(self, make: Any) -> RequestHandler:
+        """Creates the handler of a new connection with another function than the server's own `make`."""
+        return cast(RequestHandler, make(self, **self._handler_arguments))
 
     def made(self, connection: ClientConnection) -> None:
         """Counts a new connection, or marks it as spare if the limit is reached."""
@@ -94,6 +99,7 @@ class ClientConnection(RequestHandler):
         "needs_open_client",
         "owner",
         "usage",
+        "waits",
     )
 
     def __init__(self, server: BoundedServer, **kwargs: Any) -> None:
@@ -110,6 +116,8 @@ class ClientConnection(RequestHandler):
         self.usage: Usage | None = None
         """The usage of the token whose request is in progress."""
         self.owner: Usage | None = None
+        self.waits: Waits | None = None
+        """It is set on a connection from another node, and describes the relayed request."""
         self._dismissal: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

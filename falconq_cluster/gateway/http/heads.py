@@ -63,6 +63,8 @@ class Head:
     body_bytes: int
     is_plain: bool
     """Whether it has no query and no header that asks for a check or an option. Unknown headers do not count."""
+    raw: bytes = b""
+    """The head as it arrived."""
 
 
 _Target = tuple[str, Route, HttpOperation, Mapping[str, str], str]
@@ -112,7 +114,7 @@ class Heads:
             return None
         if headers.get("Connection", "keep-alive").lower() != "keep-alive":
             return None
-        return Head(method, route, operation, variables, query, headers, int(length), is_plain and not query)
+        return Head(method, route, operation, variables, query, headers, int(length), is_plain and not query, data)
 
     def _find_target(self, line: str) -> _Target | None:
         match = _REQUEST_LINE.fullmatch(line)

@@ -53,6 +53,14 @@ class LaneCall:
     def variable(self, name: str) -> str:
         return self._head.variables.get(name, "")
 
+    @property
+    def raw_path(self) -> str:
+        return self._head.raw.split(b" ", 2)[1].partition(b"?")[0].decode()
+
+    @property
+    def raw_headers(self) -> list[tuple[bytes, bytes]]:
+        return [(name.encode(), value.encode()) for name, value in self._head.headers.items()]
+
     def header(self, name: str) -> str | None:
         assert name in self.operation.readable_headers, f"{self.route.pattern} does not declare {name}"
         return self._head.headers.get(name)
@@ -185,6 +193,10 @@ class LaneConnection(ClientConnection):
         self._later_bytes += len(data)
         if self._later_bytes > LATER_BYTES_MAX and self.transport is not None:
             self.transport.pause_reading()
+
+    def continue_with(self, work: Work) -> None:
+        """Passes the request in progress to other work."""
+        self._work = work
 
     def answered(self, *, closes: bool) -> None:
         """Records that the response has been written, and begins the next request."""

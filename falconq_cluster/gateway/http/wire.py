@@ -76,6 +76,14 @@ class HttpCall:
     def variable(self, name: str) -> str:
         return self._variables.get(name, "")
 
+    @property
+    def raw_path(self) -> str:
+        return self._request.rel_url.raw_path
+
+    @property
+    def raw_headers(self) -> list[tuple[bytes, bytes]]:
+        return list(self._request.raw_headers)
+
     def header(self, name: str) -> str | None:
         assert name in self.operation.readable_headers, f"{self.route.pattern} does not declare {name}"
         return self._request.headers.get(name)

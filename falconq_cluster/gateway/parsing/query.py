@@ -48,6 +48,10 @@ class Query:
         assert parameter in self._known, f"parameter '{parameter.name}' is read here and not declared"
         return self._values.get(parameter.name)
 
+    def has(self, parameter: Parameter) -> bool:
+        """Whether the parameter is present, which it can be only on routes that declare it."""
+        return parameter.name in self._values
+
     def text(self, parameter: Parameter) -> str | None:
         """Returns the raw value, or None if it is absent."""
         return self._value(parameter)

@@ -67,7 +67,7 @@ FORWARD = HttpOperation(
     replies=(
         HttpReply(text="The result of each message.", body=BatchResultsAnswer, headers=("Idempotency-Replayed",)),
     ),
-    problems=("lease_lost", "forbidden", *PROBLEMS_OF_PUBLISHES),
+    problems=("lease_lost", "other_shard", "forbidden", *PROBLEMS_OF_PUBLISHES),
 )
 
 

@@ -20,6 +20,7 @@ from falconq_cluster.gateway.declarations import (
     HttpOperation,
     HttpReply,
     Number,
+    Scope,
     Time,
 )
 from falconq_cluster.gateway.http.gate import LoadGate
@@ -62,6 +63,7 @@ PEEK = HttpOperation(
 )
 TOPICS = HttpOperation(
     id="listTopicNames",
+    scope=Scope.ALL,
     summary="Names of all topics",
     tag="Topics",
     role=Role.ANY,

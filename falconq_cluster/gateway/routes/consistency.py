@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 from urllib.parse import urlencode
 
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.declarations import MIN_INDEX, Choice
+from falconq_cluster.gateway.declarations import MIN_INDEX, SHARD, Choice
 from falconq_cluster.gateway.http.gate import LoadGate, units_of_read
 from falconq_cluster.gateway.http.routing import Request
 from falconq_cluster.gateway.parsing.query import Query, read_number
@@ -50,6 +50,8 @@ def next_page(path: str, parameters: Mapping[str, int | str], asked: Query) -> d
     """Returns the `Link` header for the next page, with the same consistency as this one."""
     if asked.text(CONSISTENCY) == LINEARIZABLE:
         parameters = {**parameters, CONSISTENCY.name: LINEARIZABLE}
+    if asked.has(SHARD):
+        parameters = {**parameters, SHARD.name: asked.text(SHARD) or ""}
     return {"Link": f'<{path}?{urlencode(parameters, safe=":")}>; rel="next"'}
 
 

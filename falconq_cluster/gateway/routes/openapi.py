@@ -53,6 +53,7 @@ TAGS = {
     "Consumers": "Create, change, move, pause and delete consumers.",
     "Queues": "Receive messages under leases, and settle each of them.",
     "Access": "Tokens, and what they allow.",
+    "Shards": "Spread topics over several Raft groups, for more capacity than one has.",
     "Operations": "Health, metrics, the cluster, and this API reference.",
 }
 """The description of each tag, in the order of the document."""

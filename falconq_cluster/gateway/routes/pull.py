@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -38,6 +38,7 @@ from falconq_cluster.gateway.declarations import (
     HttpReply,
     Name,
     Number,
+    Scope,
     describe,
 )
 from falconq_cluster.gateway.http.access import forbidden
@@ -243,6 +244,7 @@ PULL = HttpOperation(
 )
 PULL_TOPICS = HttpOperation(
     id="pullTopics",
+    scope=Scope.BODY,
     is_hot=True,
     summary="Pull from several topics",
     tag="Queues",
@@ -369,13 +371,11 @@ class PullRoutes:
 
     async def pull_topics(self, call: Request) -> Response:
         """Returns the next messages of several topics or, after `waitMs`, the reasons why there are none."""
-        Query(call.query, call.operation.parameters)
-        body = read_body(await json_body(call), TopicsPullBody, depth_max=self._json_depth_max, example=_TOPICS_EXAMPLE)
-        consumer = read_name(body.consumer, "consumer")
+        body = await read_topics_pull(call, self._json_depth_max)
         options = self._request(call, "", "", body.count, body.wait_ms)
         options = replace(options, bytes_max=body.bytes_max, lease_ms=body.lease_ms)
         await wait_min_index(self._service, call)
-        asked = self._consumers(body.topics, consumer, call.caller)
+        asked = named_consumers(body, call.caller, lambda start: self._matching(start, call.caller))
         request = TopicsPullRequest(consumers=list(asked), is_fair=body.order == "fair", options=options)
         taken = await self._service.pull_topics(request)
         messages = [text for part in taken for text in json_messages(part, shows_leases=True, shows_consumer=True)]
@@ -385,8 +385,7 @@ class PullRoutes:
 
     def _request(self, call: Request, topic: str, consumer: str, count: int, wait_ms: int) -> PullRequest:
         """Makes a request with the fields that all three routes have. Raises: bad_request."""
-        if wait_ms > self._wait.most:
-            raise bad_field("waitMs", f"field 'waitMs' is {wait_ms}; it must be at most {self._wait.most}")
+        check_wait(wait_ms, self._wait.most)
         return PullRequest(
             topic=topic,
             consumer=consumer,
@@ -397,26 +396,6 @@ class PullRoutes:
             deadline_ms=call.deadline_ms + wait_ms,
         )
 
-    def _consumers(self, words: Sequence[str], consumer: str, caller: Caller) -> dict[tuple[str, str], str]:
-        """Maps each requested (topic, consumer) to its name in the response. Raises: forbidden, topic_not_found."""
-        asked: dict[tuple[str, str], str] = {}
-        for word in words:
-            if word.endswith("*"):
-                for name in self._matching(word[:-1], caller):
-                    asked.setdefault((name, consumer), name)
-                continue
-            topic, slash, other = word.partition("/")
-            read_name(topic, "topics")
-            if not caller.may(Role.CONSUME, topic):
-                raise forbidden(caller, Role.CONSUME, topic)
-            asked.setdefault((topic, read_name(other, "topics") if slash else consumer), word)
-        if not asked:
-            text = f"no topic matches {', '.join(words)}; also name one that may be created while the pull waits"
-            raise FalconQError("topic_not_found", text)
-        if len(asked) > TOPICS_MAX:
-            raise bad_field("topics", f"more than {TOPICS_MAX} topics match 'topics'; pull from fewer at a time")
-        return asked
-
     def _matching(self, start: str, caller: Caller) -> Sequence[str]:
         def sees(name: str) -> bool:
             return name.startswith(start) and caller.may(Role.CONSUME, name)
@@ -424,6 +403,47 @@ class PullRoutes:
         # A topic has at most one dead-letter topic.
         found = self._service.topics_after("", 2 * TOPICS_MAX + 2, sees)
         return [topic.topic for topic in found if not topic.is_dead_letters]
+
+
+def check_wait(wait_ms: int, most: int) -> None:
+    """Raises: bad_request."""
+    if wait_ms > most:
+        raise bad_field("waitMs", f"field 'waitMs' is {wait_ms}; it must be at most {most}")
+
+
+async def read_topics_pull(call: Request, depth_max: int) -> TopicsPullBody:
+    """Reads a request to /v1/pull. Raises: FalconQError."""
+    Query(call.query, call.operation.parameters)
+    body = read_body(await json_body(call), TopicsPullBody, depth_max=depth_max, example=_TOPICS_EXAMPLE)
+    read_name(body.consumer, "consumer")
+    return body
+
+
+def named_consumers(
+    body: TopicsPullBody, caller: Caller, matching: Callable[[str], Sequence[str]]
+) -> dict[tuple[str, str], str]:
+    """Maps each requested (topic, consumer) to its name in the response. Raises: forbidden, topic_not_found.
+
+    `matching` returns the topics that begin with a prefix.
+    """
+    asked: dict[tuple[str, str], str] = {}
+    for word in body.topics:
+        if word.endswith("*"):
+            for name in matching(word[:-1]):
+                if caller.may(Role.CONSUME, name):
+                    asked.setdefault((name, body.consumer), name)
+            continue
+        topic, slash, other = word.partition("/")
+        read_name(topic, "topics")
+        if not caller.may(Role.CONSUME, topic):
+            raise forbidden(caller, Role.CONSUME, topic)
+        asked.setdefault((topic, read_name(other, "topics") if slash else body.consumer), word)
+    if not asked:
+        text = f"no topic matches {', '.join(body.topics)}; also name one that may be created while the pull waits"
+        raise FalconQError("topic_not_found", text)
+    if len(asked) > TOPICS_MAX:
+        raise bad_field("topics", f"more than {TOPICS_MAX} topics match 'topics'; pull from fewer at a time")
+    return asked
 
 
 def _acknowledging(call: Request, topic: str, consumer: str, lease_ids: Sequence[str]) -> SettleRequest:

@@ -24,12 +24,14 @@ from falconq_cluster.gateway.routes.messages import SingleMessageRoutes
 from falconq_cluster.gateway.routes.operating.activity import ActivityRoutes
 from falconq_cluster.gateway.routes.operating.cluster import BackupRoutes, ClusterRoutes
 from falconq_cluster.gateway.routes.operating.members import MembersRoutes
+from falconq_cluster.gateway.routes.operating.shards import ShardRoutes
 from falconq_cluster.gateway.routes.operating.tokens import TokenRoutes
 from falconq_cluster.gateway.routes.operating.watching import WatchRoutes
 from falconq_cluster.gateway.routes.publish import PublishRoutes
 from falconq_cluster.gateway.routes.publish_batch import BatchRoutes
 from falconq_cluster.gateway.routes.pull import PullRoutes
 from falconq_cluster.gateway.routes.topics import TopicRoutes
+from falconq_cluster.gateway.shards.shards import Shards
 from falconq_cluster.telemetry import Metrics
 
 
@@ -42,6 +44,7 @@ def all_routes(
     metrics: Metrics,
     limits: GatewayLimits,
     is_draining: Callable[[], bool],
+    shards: Shards,
 ) -> list[Route]:
     """Creates each route with its handler."""
     routes: list[Route] = []
@@ -76,6 +79,7 @@ def all_routes(
         operations,
         members,
         tokens,
+        ShardRoutes(shards, service, json_depth_max=limits.json_depth_max),
         *pages,
     )
     routes += [route for group in groups for route in group.routes()]

@@ -25,6 +25,7 @@ from falconq_cluster.gateway.declarations import (
     HttpOperation,
     HttpReply,
     Name,
+    Scope,
     Text,
     page_size,
 )
@@ -58,10 +59,11 @@ IF_NONE_MATCH = Text(
     pattern=r"^\*$",
 )
 SETTINGS_EXAMPLE = {"partitions": 4, "levels": ["low", "normal", "high"]}
-PROBLEMS_OF_CHANGES = ("precondition_failed", *PROBLEMS_OF_WRITES)
+PROBLEMS_OF_CHANGES = ("precondition_failed", "other_shard", *PROBLEMS_OF_WRITES)
 
 LIST = HttpOperation(
     id="listTopics",
+    scope=Scope.ALL,
     summary="List topics",
     tag="Topics",
     role=Role.ANY,

@@ -7,7 +7,7 @@ Rules:
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from functools import partial
+from functools import cached_property, partial
 from typing import Protocol
 
 import structlog
@@ -31,6 +31,8 @@ TIMED_EVERY_NS = 100_000_000
 """The stages of only one publish are measured in this time. Measuring all would cost more than all other metrics."""
 FAST, GENERAL = "fast", "general"
 """The values of the label `lane`: the lane parsed the request, or aiohttp did."""
+RELAYED = "relayed"
+"""This stands in for the lane of a request that another node has relayed. Only that node counts it."""
 
 _TRACEPARENT = istr(TRACEPARENT.name)
 _Key = tuple[str, str, int, str]
@@ -120,12 +122,17 @@ class AnsweredRequests:
         if took_ns >= self._slow_ns and self._slow_log is not None:
             self._slow_log.answered(described(), trace_id)
 
+    @cached_property
+    def _uncounted(self) -> Metrics:
+        return self._metrics.unexported()
+
     def _begin_to_count(self, key: _Key, route: Route | None) -> _Counted:
         method, pattern, status, lane = key
         is_publish = route is not None and method in route.methods and route.operation(method).role == Role.PUBLISH
+        metrics = self._uncounted if lane == RELAYED else self._metrics
         counted = self._counted[key] = (
-            self._metrics.http_requests.labels(method, pattern, str(status), lane),
-            self._metrics.http_latency.labels(method, pattern),
+            metrics.http_requests.labels(method, pattern, str(status), lane),
+            metrics.http_latency.labels(method, pattern),
             is_publish and method == "POST",
         )
         return counted

@@ -7,6 +7,7 @@ Rules:
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import ClassVar, NamedTuple
 
 import msgspec
@@ -45,7 +46,7 @@ class Refused(msgspec.Struct, frozen=True, tag=True):
     code: str
     """A key of `errors.ERROR_CODES`."""
     detail: str
-    details: dict[str, int] = {}
+    details: Mapping[str, int | str] = {}
     """For programs, by the names that HTTP answers use; `retryAfterMs` says how long a repeat is useless."""
 
 

@@ -54,6 +54,7 @@ from falconq_cluster.machine.commands.deliver import (
     PullExisting,
     Settle,
 )
+from falconq_cluster.machine.commands.directory import DirectoryOperation
 from falconq_cluster.machine.commands.edit import EditOperation, MessageChanged
 from falconq_cluster.machine.commands.topics import (
     ApplyRetention,
@@ -95,6 +96,7 @@ ClientOperation = (
     | QueueOperation
     | TokenOperation
     | MemberOperation
+    | DirectoryOperation
 )
 """Asked for by clients; these expire, and each says its size and the keys it may write."""
 NodeOperation = (

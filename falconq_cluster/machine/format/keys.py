@@ -4,6 +4,8 @@
     02                                                           cluster: id, members and their disks
     03 node                                                      origin
     04 token name                                                access token: digest, roles
+    0a key of the entry                                          entry of the shards' directory
+    0b                                                           state of this group's copy of that directory
     10 topic name                                                topic: number, configuration
     11 topic number, partition                                   partition: offsets and counts per level
     12 topic number, consumer name                               consumer: number, settings, scheduling position
@@ -41,6 +43,8 @@ META = b"\x01"
 CLUSTER = b"\x02"
 ORIGIN = b"\x03"
 TOKEN = b"\x04"
+DIRECTORY = b"\x0a"
+DIRECTORY_COPY = b"\x0b"
 TOPIC = b"\x10"
 PARTITION = b"\x11"
 CONSUMER = b"\x12"

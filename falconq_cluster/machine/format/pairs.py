@@ -23,6 +23,8 @@ KINDS: dict[bytes, tuple[str, type[rows.Row] | None]] = {
     keys.CLUSTER: ("cluster", rows.ClusterRow),
     keys.ORIGIN: ("origin", rows.OriginRow),
     keys.TOKEN: ("access token", rows.TokenRow),
+    keys.DIRECTORY: ("entry of the directory", rows.DirectoryRow),
+    keys.DIRECTORY_COPY: ("state of the directory's copy", rows.CopyRow),
     keys.TOPIC: ("topic", rows.TopicRow),
     keys.PARTITION: ("partition", rows.PartitionRow),
     keys.CONSUMER: ("consumer", rows.ConsumerRow),

@@ -18,6 +18,7 @@ import msgspec
 from falconq_cluster.errors import CorruptionError
 from falconq_cluster.machine.commands.consumers import ConsumerConfig, Ordering
 from falconq_cluster.machine.commands.deliver import Range
+from falconq_cluster.machine.commands.directory import CopyState, Entry
 from falconq_cluster.machine.settings import NO_FAIRNESS, NO_QUOTAS, Fairness, Quotas, TopicConfig
 from falconq_cluster.machine.versions import FIRST_VERSION
 
@@ -96,6 +97,18 @@ class TokenRow(Row, frozen=True):
     expires_ms: int
     """Log time from which on it is refused; 0 for never."""
     quotas: Quotas = NO_QUOTAS
+
+
+class DirectoryRow(Row, frozen=True):
+    """An entry of the shards' directory."""
+
+    entry: Entry
+
+
+class CopyRow(Row, frozen=True):
+    """The state of this group's copy of the directory."""
+
+    state: CopyState
 
 
 class RedriveRow(Row, frozen=True):

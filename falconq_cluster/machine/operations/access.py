@@ -9,8 +9,10 @@ from __future__ import annotations
 
 from falconq_cluster.machine.commands.access import CreateLimitedToken, CreateToken, RevokeToken
 from falconq_cluster.machine.commands.base import Done, Refused
+from falconq_cluster.machine.commands.directory import FIRST, TokensChanged
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import TokenRow
+from falconq_cluster.machine.operations.homes import write_next
 from falconq_cluster.machine.settings import NO_QUOTAS
 from falconq_cluster.machine.transaction import Transaction
 
@@ -20,7 +22,13 @@ TOKENS_MAX = 10_000
 
 def manage_token(tx: Transaction, operation: CreateToken | RevokeToken) -> Done | Refused:
     """Creates the token, or revokes it."""
-    return _create(tx, operation) if isinstance(operation, CreateToken) else _revoke(tx, operation)
+    has_shards, before = tx.state.directory.layout is not None, tx.state.tokens
+    if has_shards and tx.state.shard_number != FIRST:
+        return Refused("shard_unavailable", "tokens are changed in shard 0, which is not in service")
+    result = _create(tx, operation) if isinstance(operation, CreateToken) else _revoke(tx, operation)
+    if has_shards and tx.state.tokens is not before:
+        write_next(tx, TokensChanged(0))
+    return result
 
 
 def _create(tx: Transaction, operation: CreateToken) -> Done | Refused:

@@ -65,7 +65,7 @@ def refusal_of_full(topic: TopicState, parts: Sequence[Append | Part], now_ms: i
     count, size = sum(part.count for part in parts), sum(len(part.records) for part in parts)
     refusal = refusal_of_stored(topic, size)
     if refusal is not None:
-        return replace(refusal, details=refusal.details | _until_room(topic, now_ms))
+        return replace(refusal, details=dict(refusal.details) | _until_room(topic, now_ms))
     if not retention.bytes and not retention.messages:
         return None
     if retention.bytes and size > retention.bytes:

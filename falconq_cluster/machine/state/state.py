@@ -18,8 +18,10 @@ from falconq_cluster.machine.format.rows import (
     AttemptRow,
     ClusterRow,
     ConsumerRow,
+    CopyRow,
     CursorRow,
     DeletionRow,
+    DirectoryRow,
     GenerationsRow,
     InFlightRow,
     KeyIndex,
@@ -34,6 +36,7 @@ from falconq_cluster.machine.format.rows import (
 from falconq_cluster.machine.settings import NO_FAIRNESS, NO_QUOTAS, Fairness, Quotas, Retention, TopicConfig
 from falconq_cluster.machine.state.attempts import Attempt, AttemptCount, Attempts
 from falconq_cluster.machine.state.dedupe_table import DedupeTable
+from falconq_cluster.machine.state.directory import Directory
 from falconq_cluster.machine.state.in_flight import InFlight, InFlightCount
 from falconq_cluster.machine.state.lease_runs import LeaseRun
 from falconq_cluster.machine.state.levels import Cursor, PartitionState, read_cursors
@@ -256,6 +259,7 @@ class State:
     tokens: dict[str, TokenRow] = field(default_factory=dict)
     """Access tokens by name: another mapping after each change."""
     topics: Named[TopicState] = field(default_factory=Named)
+    directory: Directory = field(default_factory=Directory)
     dedupe: DedupeTable = field(default_factory=DedupeTable)
     deletions: dict[int, Deletion] = field(default_factory=dict)
     """deletion number -> what is to be erased, oldest first."""
@@ -267,6 +271,11 @@ class State:
     delays: Delays = field(default_factory=Delays)
     trimmable: dict[str, None] = field(default_factory=dict)
     """Topics that may have something to trim or erase, now or later."""
+
+    @property
+    def shard_number(self) -> int:
+        """The number of the shard that this group serves as. It is NOWHERE without shards, or before it is accepted."""
+        return self.directory.own_number(self.cluster.cluster_id)
 
     def watch(self, topic: TopicState) -> None:
         """Update `trimmable` after the topic or its settings have changed."""
@@ -296,16 +305,11 @@ def read_state(reader: Reader) -> State:
         state.origins[key[1:].decode()] = OriginState(origin.epoch, origin.last_sequence, origin.nonce)
     for key, value in reader.scan(keys.TOKEN, keys.prefix_end(keys.TOKEN)):
         state.tokens[key[1:].decode()] = decode_row(value, TokenRow)
+    _read_directory(reader, state.directory)
     topics: dict[int, TopicState] = {}
     for key, value in reader.scan(keys.TOPIC, keys.prefix_end(keys.TOPIC)):
         row = decode_row(value, TopicRow)
-        topic = new_topic(key[1:].decode(), row.number, row.created_ms, row.config, state.held_count)
-        topic.version = row.version or row.number
-        topic.is_dead_letters = row.is_dead_letters
-        topic.redrive_left, topic.redrive_to, topic.redrive = row.redrive_left, row.redrive_to, row.redrive
-        topic.quotas, topic.purged_to = row.quotas, row.purged_to
-        topic.tombstone_count, topic.fairness, topic.edited_ms = row.tombstone_count, row.fairness, row.edited_ms
-        state.topics[topic.name] = topics[topic.number] = topic
+        topics[row.number] = add_topic(state, key[1:].decode(), row)
     for key, value in reader.scan(keys.DELETION, keys.prefix_end(keys.DELETION)):
         deletion = decode_row(value, DeletionRow)
         state.deletions[keys.read_deletion_key(key)] = Deletion(
@@ -328,6 +332,45 @@ def read_state(reader: Reader) -> State:
             topics[waiting.topic].delayed_count += waiting.record_count
             topics[waiting.topic].delayed_bytes += keys.read_due_value(value)[1]
     return state
+
+
+def add_topic(state: State, name: str, row: TopicRow) -> TopicState:
+    """Adds the topic of a row to the state, without partitions and consumers."""
+    topic = new_topic(name, row.number, row.created_ms, row.config, state.held_count)
+    topic.version = row.version or row.number
+    topic.is_dead_letters = row.is_dead_letters
+    topic.redrive_left, topic.redrive_to, topic.redrive = row.redrive_left, row.redrive_to, row.redrive
+    topic.quotas, topic.purged_to = row.quotas, row.purged_to
+    topic.tombstone_count, topic.fairness, topic.edited_ms = row.tombstone_count, row.fairness, row.edited_ms
+    state.topics[name] = topic
+    return topic
+
+
+def add_consumer(state: State, topic: TopicState, name: str, row: ConsumerRow) -> ConsumerState:
+    """Adds the consumer of a row to its topic, without cursors, attempts and messages in flight."""
+    consumer = ConsumerState(
+        name,
+        row.number,
+        row.created_ms,
+        row.last_partition,
+        attempts=Attempts(state.attempt_count),
+        in_flight=InFlight(topic.held_count),
+        lost_count=state.lost_count,
+    )
+    consumer.served, consumer.turns = list(row.served), list(row.turns)
+    consumer.config, consumer.is_paused, consumer.used_ms = row.config, row.is_paused, row.used_ms
+    consumer.delivery_number, consumer.stream = row.delivery_number, row.stream
+    consumer.returned_levels = row.returned_levels
+    consumer.messages_per_key, consumer.key_index = row.messages_per_key, row.key_index
+    topic.consumers[name] = consumer
+    return consumer
+
+
+def _read_directory(reader: Reader, directory: Directory) -> None:
+    for _, value in reader.scan(keys.DIRECTORY, keys.prefix_end(keys.DIRECTORY)):
+        directory.put(decode_row(value, DirectoryRow).entry)
+    if (copy := reader.get(keys.DIRECTORY_COPY)) is not None:
+        directory.copy = decode_row(copy, CopyRow).state
 
 
 def _scan_known(
@@ -366,22 +409,7 @@ def _read_consumers(reader: Reader, topics: dict[int, TopicState], state: State)
     for key, value in _scan_known(reader, keys.CONSUMER, topics, deleted):
         topic_number, name = keys.read_consumer_key(key)
         row = decode_row(value, ConsumerRow)
-        topic = topics[topic_number]
-        consumer = ConsumerState(
-            name,
-            row.number,
-            row.created_ms,
-            row.last_partition,
-            attempts=Attempts(state.attempt_count),
-            in_flight=InFlight(topic.held_count),
-            lost_count=state.lost_count,
-        )
-        consumer.served, consumer.turns = list(row.served), list(row.turns)
-        consumer.config, consumer.is_paused, consumer.used_ms = row.config, row.is_paused, row.used_ms
-        consumer.delivery_number, consumer.stream = row.delivery_number, row.stream
-        consumer.returned_levels = row.returned_levels
-        consumer.messages_per_key, consumer.key_index = row.messages_per_key, row.key_index
-        topic.consumers[name] = consumers[topic_number, row.number] = consumer
+        consumers[topic_number, row.number] = add_consumer(state, topics[topic_number], name, row)
     for key, value in _scan_known(reader, keys.CURSOR, topics, deleted):
         topic_number, consumer_number, partition = keys.read_cursor_key(key)
         if (topic_number, consumer_number) in unlinked:

@@ -15,10 +15,11 @@ from falconq_cluster.machine.commands.capacity import Capacity
 from falconq_cluster.machine.delivery.consumers import in_flight_max_of
 from falconq_cluster.machine.delivery.key_index import current_index
 from falconq_cluster.machine.format.rows import TokenRow
+from falconq_cluster.machine.operations.homes import is_foreign
 from falconq_cluster.machine.operations.topics import dead_letter_count
 from falconq_cluster.machine.settings import Fairness, Quotas, TopicConfig, dead_letter_topic
 from falconq_cluster.machine.state.levels import PartitionState, first_undelivered
-from falconq_cluster.machine.state.state import TopicState
+from falconq_cluster.machine.state.state import State, TopicState
 from falconq_cluster.machine.views.consumers import ConsumerViews
 from falconq_cluster.machine.views.keys import deliverable_count
 from falconq_cluster.machine.views.messages import MessageViews
@@ -80,9 +81,18 @@ class Views(StoredMessages):
         """Access tokens by name: another mapping after each change."""
         return self._machine.state.tokens
 
+    @property
+    def state(self) -> State:
+        """The whole state, for reading only."""
+        return self._machine.state
+
     def topics(self) -> list[str]:
-        """All names, sorted."""
-        return list(self._machine.state.topics.sorted_names)
+        """All names, sorted, without the topics that have moved to another shard."""
+        state = self._machine.state
+        names = state.topics.sorted_names
+        return (
+            list(names) if state.directory.layout is None else [name for name in names if not is_foreign(state, name)]
+        )
 
     def topic(self, name: str) -> TopicView | None:
         topic = self._topic(name)
@@ -98,7 +108,8 @@ class Views(StoredMessages):
         topics = self._machine.state.topics
         names = topics.sorted_names
         places = range(bisect_right(names, after), len(names))
-        return (self._view(topics[names[place]]) for place in places if sees(names[place]))
+        seen = (names[place] for place in places if sees(names[place]))
+        return (self._view(topics[name]) for name in seen if not is_foreign(self._machine.state, name))
 
     def may_delay_many(self, name: str, capacity: Capacity) -> bool:
         """Whether the topic is so far from the limits of delayed messages that what is under way won't reach them."""

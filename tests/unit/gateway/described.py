@@ -46,7 +46,7 @@ class Described:
         where = f"{method} {path or target} {status}"
         content_type = headers.get("Content-Type", "")
         problem = json.loads(body) if body and content_type == "application/problem+json" else {}
-        is_bare = method == "HEAD" and status in OF_EVERY_PATH  # without a body there is no code to tell by
+        is_bare = method == "HEAD" and status in OF_EVERY_PATH and not body  # There is no code to tell by.
         if operation is None or is_bare or problem.get("code") in OF_EVERY_PATH.values():
             wanted = OF_EVERY_PATH.get(status)
             return (

@@ -15,6 +15,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import cache
 from ssl import SSLContext
+from types import SimpleNamespace
 from typing import Any
 
 import aiohttp
@@ -22,9 +23,12 @@ from aiohttp import web
 from prometheus_client import CollectorRegistry
 
 from falconq_cluster.assembly import page_rules
+from falconq_cluster.broker.limits import BrokerLimits
+from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.clock import Clock, LoopClock
 from falconq_cluster.config.addresses import Address
 from falconq_cluster.config.settings import Settings
+from falconq_cluster.config.shards import FIRST_SHARD
 from falconq_cluster.gateway.http.access import WebTokenVerifier
 from falconq_cluster.gateway.http.origins import PageRules
 from falconq_cluster.gateway.http.wire import WireAnswer
@@ -32,7 +36,10 @@ from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.ports import Service, TokenService
 from falconq_cluster.gateway.routes.openapi import document
 from falconq_cluster.gateway.server import Gateway
+from falconq_cluster.gateway.shards.shards import Shards, ShardSettings
 from falconq_cluster.gateway.telemetry.requests import RequestTracing
+from falconq_cluster.machine.commands.directory import Member
+from falconq_cluster.machine.state.state import State
 from falconq_cluster.telemetry import Metrics
 from tests.unit.gateway.described import Described
 from tests.unit.gateway.node_status import SetStatus
@@ -96,6 +103,22 @@ class Rig:
         return f"http://{self.address}"
 
 
+def only_shard(service: Service, proposals: Any = None) -> Shards:
+    """The shard of a cluster that has no others. Without `proposals`, its state stays empty."""
+    loop = asyncio.get_running_loop()
+    views = SimpleNamespace(state=State())
+    proposals = proposals or SimpleNamespace(
+        clock=LoopClock(loop),
+        limits=BrokerLimits(),
+        raft=SimpleNamespace(leader="n1"),
+        views=lambda: views,
+        listen=lambda *_: None,
+        freshness=SimpleNamespace(when_fresh=lambda done: done(True)),
+    )
+    local = LocalShard(proposals, loop, name=FIRST_SHARD, member=Member("n1", "", "127.0.0.1:8080"))
+    return Shards(local, service, ShardSettings(), Metrics(CollectorRegistry()))
+
+
 def make_gateway(
     service: Service,
     node: SetStatus,
@@ -122,6 +145,7 @@ def make_gateway(
         limits=GatewayLimits(**{name: getattr(defaults, name) for name in names} | limits),
         has_lane=has_lane,
         tokens=tokens or SetTokens(),
+        shards=only_shard(service),
         admin_tokens=admin_tokens,
         web_tokens=web_tokens,
         tls=tls,

@@ -240,6 +240,7 @@ async def _ask_all(rig: Rig, told: dict[str, Any]) -> None:
                 headers=given["header"] | ({"Content-Type": kind} if kind else {}),
                 data=body if isinstance(body, str) else json.dumps(body),
             ) as response:
-                assert response.status < 300, (
+                lacks_shard = operation["tags"] == ["Shards"] and response.status in (404, 412)  # The rig has one.
+                assert response.status < 300 or lacks_shard, (
                     f"{method} {path}: {await response.text()}; an `example` of its HttpOperation does not work"
                 )

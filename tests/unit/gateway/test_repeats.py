@@ -55,6 +55,8 @@ KEYED = {
     "/v1/topics/{topic}/consumers/{consumer}/forward": "ack",
 }
 """What test_retries.py, test_forward.py and tests/cluster/test_recipes.py repeat, and by what."""
+OF_SHARDS = ("/v1/shards", "/v1/families")
+"""These routes need several shards; tests/cluster/test_splitting.py repeats them."""
 OTHER_EACH_TIME = {("POST", "/v1/pull")}
 """What is leased is delivered again when its lease ends, not to a repeat."""
 
@@ -117,6 +119,6 @@ async def test_every_route_that_writes_is_repeated_by_a_test() -> None:
     http = Http()
     repeated = {(sent.method, http.pattern(sent)) for sent, _ in REPEATS} | {("POST", path) for path in KEYED}
     writing = {(method, route.pattern) for route in http.routes() for method in route.methods if method not in READING}
-    assert writing == repeated | OTHER_EACH_TIME
+    assert {each for each in writing if not each[1].startswith(OF_SHARDS)} == repeated | OTHER_EACH_TIME
     rows = rows_of("http.md")
     assert not [path for path, key in KEYED.items() if f"`{key}`" not in rows[path][-1]]

@@ -27,6 +27,7 @@ from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.telemetry import Metrics
 from tests.unit.broker.service_rig import Rig
 from tests.unit.gateway.node_status import SetStatus
+from tests.unit.gateway.rig import only_shard
 
 DEFAULTS = Settings()
 LIMITS = GatewayLimits(**{name: getattr(DEFAULTS, name) for name in GatewayLimits.__dataclass_fields__})
@@ -55,6 +56,7 @@ class Http:
             Gateway(
                 service=service,
                 node=SetStatus(),
+                shards=only_shard(service, self._rig.cluster[name].proposals),
                 clock=self._rig.cluster.clock,
                 metrics=Metrics(CollectorRegistry()),
                 limits=LIMITS,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from falconq_cluster.errors import CorruptionError
+from falconq_cluster.machine.commands import directory as d
 from falconq_cluster.machine.commands.access import CreateToken, RevokeToken
 from falconq_cluster.machine.commands.append import (
     Append,
@@ -301,6 +302,17 @@ ROWS = [
     (rows.MetaRow(7, 2, 1000, bytes(16), 900), "01950702cd03e8c41000000000000000000000000000000000cd0384"),
     (rows.ClusterRow("cid", {"n2": "", "n1": "d1"}, 9, version=2), "0196a363696482a26e31a26431a26e32a00990a002"),
     (rows.TokenRow(b"\xaa", ("publish:t",), 1000, 2000), "0194c401aa91a97075626c6973683a74cd03e8cd07d0"),
+    (rows.DirectoryRow(d.Layout(1, "cid", 0)), "0191940101a363696400"),
+    (
+        rows.DirectoryRow(d.Shard(2, "s", 2, d.ShardState.ACTIVE, "c", True, (d.Member("n", "a:1", "a:2"),))),
+        "0191980202a1730201a163c39193a16ea3613a31a3613a32",
+    ),
+    (
+        rows.DirectoryRow(d.Home(3, "f", 2, -1, 1, (d.TopicSeed("f", b"\1", (("c", b"\2"),)),))),
+        "0191970303a16602ff019193a166c401019192a163c40102",
+    ),
+    (rows.DirectoryRow(d.TokensChanged(4)), "0191920404"),
+    (rows.CopyRow(d.CopyState(1, "s", 2, "c", "cid", 4, 5)), "01919701a17302a163a36369640405"),
     (rows.OriginRow(5, 6, b"\xaa"), "01930506c401aa"),
     (
         rows.TopicRow(258, 1000, TopicConfig(), 259),

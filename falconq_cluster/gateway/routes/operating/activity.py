@@ -31,7 +31,7 @@ from falconq_cluster.broker.api.activity import (
 )
 from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError, bad_field
-from falconq_cluster.gateway.declarations import Choice, HttpOperation, HttpReply, Name, Number, Text
+from falconq_cluster.gateway.declarations import Choice, HttpOperation, HttpReply, Name, Number, Scope, Text
 from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.ports import NodeStatus, Service
@@ -94,6 +94,7 @@ MAX = Number(name="max", text="Maximum number of rows in the response.", least=1
 
 ACTIVITY = HttpOperation(
     id="getActivity",
+    scope=Scope.SHARD,
     summary="Get totals and rates, with the last 15 minutes",
     tag="Operations",
     role=Role.ANY,
@@ -104,6 +105,7 @@ ACTIVITY = HttpOperation(
 )
 TOPICS = HttpOperation(
     id="listTopicActivity",
+    scope=Scope.SHARD,
     summary="List topics with their rates, the worst first",
     tag="Operations",
     role=Role.ANY,
@@ -112,6 +114,7 @@ TOPICS = HttpOperation(
 )
 CONSUMERS = HttpOperation(
     id="listConsumerActivity",
+    scope=Scope.SHARD,
     summary="List consumers with their rates, the worst first",
     tag="Operations",
     role=Role.ANY,

@@ -22,6 +22,7 @@ from falconq_cluster.gateway.declarations import (
     Body,
     HttpOperation,
     HttpReply,
+    Scope,
     Text,
     describe,
 )
@@ -81,6 +82,7 @@ QUORUM = HttpOperation(
 )
 CLUSTER = HttpOperation(
     id="getCluster",
+    scope=Scope.SHARD,
     summary="Get the cluster's status as this node sees it",
     tag="Operations",
     role=Role.ANY,
@@ -98,6 +100,7 @@ class LeaderBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 MOVE = HttpOperation(
     id="moveLeader",
+    scope=Scope.SHARD,
     summary="Move leadership to another member",
     tag="Operations",
     role=Role.ADMIN,
@@ -208,6 +211,7 @@ BACKUP_TYPE = "application/octet-stream"
 
 BACKUP = HttpOperation(
     id="getBackup",
+    scope=Scope.SHARD,
     summary="Download a backup",
     tag="Operations",
     role=Role.ADMIN,

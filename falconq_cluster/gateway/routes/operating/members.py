@@ -12,7 +12,15 @@ import msgspec
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.config.addresses import Address
 from falconq_cluster.errors import bad_field
-from falconq_cluster.gateway.declarations import JSON, PROBLEMS_OF_WRITES, Body, HttpOperation, HttpReply, describe
+from falconq_cluster.gateway.declarations import (
+    JSON,
+    PROBLEMS_OF_WRITES,
+    Body,
+    HttpOperation,
+    HttpReply,
+    Scope,
+    describe,
+)
 from falconq_cluster.gateway.http.audit import acts_on
 from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.bodies import read_body
@@ -37,6 +45,7 @@ class MemberBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 MEMBERS = HttpOperation(
     id="addMember",
+    scope=Scope.SHARD,
     summary="Add a member, or replace one",
     tag="Operations",
     role=Role.ADMIN,
@@ -50,6 +59,7 @@ MEMBERS = HttpOperation(
 )
 MEMBER = HttpOperation(
     id="removeMember",
+    scope=Scope.SHARD,
     summary="Remove a member",
     tag="Operations",
     role=Role.ADMIN,

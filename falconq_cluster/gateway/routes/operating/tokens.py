@@ -24,6 +24,7 @@ from falconq_cluster.gateway.declarations import (
     Body,
     HttpOperation,
     HttpReply,
+    Scope,
     describe,
 )
 from falconq_cluster.gateway.http.access import digest_of
@@ -108,6 +109,7 @@ class TokenRevokedAnswer(msgspec.Struct, frozen=True):
 TOKENS: dict[str, HttpOperation] = {
     "GET": HttpOperation(
         id="listTokens",
+        scope=Scope.DIRECTORY,
         summary="List access tokens",
         tag="Access",
         role=Role.ADMIN,
@@ -118,24 +120,37 @@ TOKENS: dict[str, HttpOperation] = {
     ),
     "POST": HttpOperation(
         id="createToken",
+        scope=Scope.DIRECTORY,
         summary="Create an access token",
         tag="Access",
         role=Role.ADMIN,
         text="The token is valid on every node at once. This route works only if the node has an `admin_token`.",
         headers=(MIN_INDEX,),
         body=Body(content={JSON: TokenBody}, examples={JSON: _EXAMPLE}),
-        replies=(HttpReply(text="The token.", status=201, body=NewTokenAnswer, headers=("Location", "Cache-Control")),),
+        replies=(
+            HttpReply(
+                text="The token.",
+                status=201,
+                body=NewTokenAnswer,
+                headers=("Location", "Cache-Control", "FalconQ-Late-Shards"),
+            ),
+        ),
         problems=("already_exists", "precondition_failed", *PROBLEMS_OF_WRITES),
     ),
 }
 TOKEN: dict[str, HttpOperation] = {
     "DELETE": HttpOperation(
         id="revokeToken",
+        scope=Scope.DIRECTORY,
         summary="Revoke an access token",
         tag="Access",
         role=Role.ADMIN,
         headers=(MIN_INDEX,),
-        replies=(HttpReply(text="The token is refused from now on.", body=TokenRevokedAnswer),),
+        replies=(
+            HttpReply(
+                text="The token is refused from now on.", body=TokenRevokedAnswer, headers=("FalconQ-Late-Shards",)
+            ),
+        ),
         problems=("token_not_found", "request_timeout", "body_too_large", *PROBLEMS_OF_WRITES),
     ),
 }

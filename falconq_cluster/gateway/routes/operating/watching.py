@@ -17,7 +17,7 @@ from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.quotas.usage import Usage
 from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.declarations import HttpOperation, HttpReply, Name, Number, Text
+from falconq_cluster.gateway.declarations import HttpOperation, HttpReply, Name, Number, Scope, Text
 from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.ports import NodeStatus, Service
@@ -37,6 +37,7 @@ MAX = Number(name="max", text="Maximum number of past events in the response.", 
 LAST_EVENT_ID = Text(name="Last-Event-ID", text="A stream continues after this event, if the node still knows it.")
 EVENTS = HttpOperation(
     id="listClusterEvents",
+    scope=Scope.SHARD,
     summary="List the cluster's events",
     tag="Operations",
     role=Role.ANY,
@@ -51,6 +52,7 @@ AFTER = Name(name="after", text="Last topic on the previous page.")
 TOPIC = Name(name="topic", text="Show only this topic.")
 OVERVIEW = HttpOperation(
     id="getOverview",
+    scope=Scope.SHARD,
     summary="Get members, events, topics and consumers at once",
     tag="Operations",
     role=Role.ANY,

@@ -22,6 +22,7 @@ from falconq_cluster.machine.events import DeadLettered, TopicChanged
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import Record, batch_records, pack_record, read_batch_header
 from falconq_cluster.machine.operations.append import store
+from falconq_cluster.machine.operations.homes import is_foreign
 from falconq_cluster.machine.operations.topics import create_topic
 from falconq_cluster.machine.settings import dead_letter_config, dead_letter_topic
 from falconq_cluster.machine.state.in_flight import InFlightMessage
@@ -121,7 +122,7 @@ def _dead_topic_of(tx: Transaction, topic: TopicState) -> TopicState:
     """The topic's dead-letter topic: created if missing, and extended by levels that the topic gained."""
     name = dead_letter_topic(topic.name, topic.config)
     dead_topic = tx.state.topics.get(name)
-    if dead_topic is not None and topic.config.dead_letter_topic and _is_taken(tx, dead_topic):
+    if topic.config.dead_letter_topic and (is_foreign(tx.state, name) or (dead_topic and _is_taken(tx, dead_topic))):
         topic.configure(replace(topic.config, dead_letter_topic=""), tx.next_number())
         tx.put(keys.topic_key(topic.name), topic.row())
         tx.events.append(TopicChanged(topic.name))

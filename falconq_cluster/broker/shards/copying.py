@@ -1,0 +1,119 @@
+"""Copies the directory from shard 0 into the log of another shard.
+
+The follower requests the entries after its position, and gets a page. Its leader turns the page into an operation,
+which the machine accepts only in the state for which it was prepared.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from itertools import islice
+from operator import attrgetter
+
+import msgspec
+from msgspec.structs import asdict, replace
+
+from falconq_cluster.machine.commands.base import NO_DEADLINE
+from falconq_cluster.machine.commands.directory import (
+    FIRST,
+    CopiedToken,
+    CopyDirectory,
+    CopyState,
+    Entry,
+    Home,
+    TokensChanged,
+)
+from falconq_cluster.machine.format.rows import TokenRow
+from falconq_cluster.machine.state.state import State
+
+PAGE_ENTRIES_MAX = 400
+PAGE_SEEDED_MAX = 4
+"""A page has this many families that bring topics with them, since each may write a hundred keys."""
+TOKEN_CHANGES_MAX = 100
+
+
+class Page(msgspec.Struct, frozen=True):
+    """Consecutive entries of a directory."""
+
+    source_id: str
+    """The cluster id of the group that made the page."""
+    entries: tuple[Entry, ...]
+    end: int
+    """The page has every entry after the requested position, up to this one."""
+    last: int
+    """The position of the source."""
+    tokens: dict[str, CopiedToken] | None
+    """All tokens, if their last change is among the entries."""
+
+
+def page_after(state: State, position: int) -> Page:
+    """Returns the next page of this group's directory or copy."""
+    directory = state.directory
+    later: list[Entry] = []
+    if position < directory.last_position:
+        later = [entry for entry in directory.entries.values() if entry.position > position]
+        later.sort(key=attrgetter("position"))
+    entries = later[:PAGE_ENTRIES_MAX]
+    seeded = [index for index, entry in enumerate(entries) if isinstance(entry, Home) and entry.seeds]
+    if len(seeded) > PAGE_SEEDED_MAX:
+        entries = entries[: seeded[PAGE_SEEDED_MAX]]
+    end = entries[-1].position if len(entries) < len(later) else directory.last_position
+    tokens = None
+    if any(isinstance(entry, TokensChanged) for entry in entries):
+        tokens = {name: _copied(row) for name, row in state.tokens.items()}
+    return Page(state.cluster.cluster_id, tuple(entries), end, directory.last_position, tokens)
+
+
+def resumed_position(copy: CopyState, source_id: str) -> int:
+    """Returns where a copy continues. A restored shard 0 has merged entries of any position, so it is read anew."""
+    return copy.position if copy.source_id == source_id else 0
+
+
+def copy_operation(state: State, asked: CopyState, page: Page, *, shard: str, number: int) -> CopyDirectory | None:
+    """Returns the operation that stores a page for the shard of this name and number, or None if there is none to do.
+
+    `asked` is the state of the copy when the page was requested.
+    """
+    copy = state.directory.copy
+    if copy != asked or is_stale(copy, page):
+        return None
+    following = replace(copy, shard=shard, number=number, seen=page.last)
+    entries, tokens = page.entries, _token_changes(state.tokens, page.tokens)
+    if len(tokens) > TOKEN_CHANGES_MAX:
+        entries, tokens = (), dict(islice(tokens.items(), TOKEN_CHANGES_MAX))  # The page is requested again.
+    else:
+        following = replace(following, source_id=page.source_id, position=page.end)
+        if page.end == page.last:
+            following = replace(following, cluster_id=state.cluster.cluster_id)
+    if following == copy and not tokens:
+        return None
+    return CopyDirectory(NO_DEADLINE, replace(following, serial=copy.serial + 1), entries, tokens)
+
+
+def is_stale(copy: CopyState, page: Page) -> bool:
+    """Whether the page comes from a member of shard 0 that is behind an earlier source."""
+    return page.last < copy.seen
+
+
+def merge_operation(state: State, page: Page, shard: str) -> tuple[CopyDirectory, bool]:
+    """Returns an operation that merges another copy's page into a restored shard 0, and whether it is the last one."""
+    known = state.directory.entries.get(TokensChanged(0).key)
+    theirs = next((entry for entry in page.entries if isinstance(entry, TokensChanged)), None)
+    is_later = theirs is not None and (known is None or known.position < theirs.position)
+    tokens = _token_changes(state.tokens, page.tokens if is_later else None)
+    is_whole = len(tokens) <= TOKEN_CHANGES_MAX
+    copy = CopyState(state.directory.copy.serial + 1, shard, FIRST)
+    some = dict(islice(tokens.items(), TOKEN_CHANGES_MAX))
+    return CopyDirectory(NO_DEADLINE, copy, page.entries if is_whole else (), some), is_whole
+
+
+def _copied(row: TokenRow) -> CopiedToken:
+    return CopiedToken(**asdict(row))
+
+
+def _token_changes(own: Mapping[str, TokenRow], wanted: dict[str, CopiedToken] | None) -> dict[str, CopiedToken | None]:
+    """Returns what turns the group's tokens into the wanted ones, with revocations first."""
+    if wanted is None:
+        return {}
+    changes: dict[str, CopiedToken | None] = {name: None for name in own if name not in wanted}
+    return changes | {name: token for name, token in wanted.items() if name not in own or _copied(own[name]) != token}

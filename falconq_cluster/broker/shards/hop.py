@@ -1,0 +1,51 @@
+"""What the home of a topic knows about a request that another node has relayed to it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextvars import ContextVar
+
+import msgspec
+from msgspec.structs import replace
+
+from falconq_cluster.broker.api.messages import PullRequest
+
+
+class Hop(msgspec.Struct, array_like=True):
+    """It travels with the request."""
+
+    client: str = ""
+    """The IP address of the client."""
+    remaining_ms: int = 0
+    """The time until the request's deadline, not counting a long poll."""
+    position: int = 0
+    """The position of the directory by which the request was routed."""
+    waited_ms: int = 0
+    """How long the request has already waited for messages in another shard."""
+    is_misplaced: bool = False
+    """Whether the response means that the request belongs to another shard."""
+    is_hurried: bool = False
+    """Whether the relaying node is stopping, so that a long poll must end."""
+
+    def shortened(self, request: PullRequest) -> PullRequest:
+        """Returns the pull with the time that it may still wait."""
+        waited_ms = request.wait_ms if self.is_hurried else self.waited_ms
+        if not waited_ms or not request.wait_ms:
+            return request
+        return replace(request, wait_ms=max(1, request.wait_ms - waited_ms))
+
+
+class Waits:
+    """Lets a hop end the long poll of its request."""
+
+    def __init__(self, hop: Hop) -> None:
+        self.hop = hop
+        self.end: Callable[[], None] = lambda: None
+
+    def hurry(self) -> None:
+        self.hop.is_hurried = True
+        self.end()
+
+
+WAITS: ContextVar[Waits | None] = ContextVar("waits", default=None)
+"""It is set while a task serves a request that was relayed or routed again."""

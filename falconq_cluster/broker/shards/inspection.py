@@ -1,0 +1,88 @@
+"""Describes what a Raft group holds, for the decisions of shard 0 and for operators."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import msgspec
+
+from falconq_cluster.machine.commands.directory import NOWHERE, TopicSeed
+from falconq_cluster.machine.format.rows import encode_row
+from falconq_cluster.machine.operations.homes import is_foreign, topics_of
+from falconq_cluster.machine.state.directory import family_of
+from falconq_cluster.machine.state.state import State, TopicState
+
+SEEDED_MAX = 100
+"""A family moves without a backup only if it has at most this many topics and consumers together."""
+
+
+class FamilySize(msgspec.Struct, frozen=True):
+    """The topics of one family in one shard."""
+
+    family: str
+    topics: int
+    messages: int
+    bytes: int
+
+
+class Examination(msgspec.Struct, frozen=True):
+    """Whether some families could leave a shard."""
+
+    link: tuple[str, str] | None
+    """A topic and its dead-letter topic, of which only one belongs to the families."""
+    seeds: tuple[TopicSeed, ...] | None
+    """Their topics, or None if one of them has ever held a message, or they are too many."""
+
+
+def family_sizes(state: State, family_dots: int) -> list[FamilySize]:
+    """Returns the families that have topics here, the largest first."""
+    families: dict[str, list[TopicState]] = {}
+    for name, topic in state.topics.items():
+        families.setdefault(family_of(name, family_dots), []).append(topic)
+    sizes = [
+        FamilySize(
+            family,
+            len(topics),
+            sum(topic.retained_count + topic.delayed_count for topic in topics),
+            sum(topic.retained_bytes + topic.delayed_bytes for topic in topics),
+        )
+        for family, topics in families.items()
+    ]
+    return sorted(sizes, key=lambda size: (-size.bytes, size.family))
+
+
+def foreign_topics(state: State) -> list[str]:
+    """Returns the topics that were left here when their families moved, or that came with a backup."""
+    if state.shard_number == NOWHERE:
+        return []
+    return [name for name in state.topics.sorted_names if is_foreign(state, name)]
+
+
+def crossing_link(state: State, families: Collection[str], family_dots: int) -> tuple[str, str] | None:
+    """Returns a topic and its dead-letter topic that would be parted if these families left."""
+    for name in state.topics.sorted_names:
+        target = state.topics[name].config.dead_letter_topic
+        if target and (family_of(name, family_dots) in families) != (family_of(target, family_dots) in families):
+            return name, target
+    return None
+
+
+def examine(state: State, families: Collection[str], family_dots: int, *, is_split: bool) -> Examination:
+    """A split needs only the link. Any other move needs the seeds, which are None if there is a link."""
+    if is_split:
+        return Examination(crossing_link(state, frozenset(families), family_dots), None)
+    topics = [state.topics[name] for family in families for name in topics_of(state, family)]
+    is_small = sum(1 + len(topic.consumers) for topic in topics) <= SEEDED_MAX
+    if not is_small or not all(map(_is_unused, topics)):
+        return Examination(None, None)
+    link = crossing_link(state, frozenset(families), family_dots)
+    return Examination(link, None if link else tuple(map(_seed, topics)))
+
+
+def _is_unused(topic: TopicState) -> bool:
+    return not topic.delayed_count and not any(partition.next_offset for partition in topic.partitions)
+
+
+def _seed(topic: TopicState) -> TopicSeed:
+    consumers = tuple((name, encode_row(topic.consumers[name].row())) for name in topic.consumers.sorted_names)
+    return TopicSeed(topic.name, encode_row(topic.row()), consumers)

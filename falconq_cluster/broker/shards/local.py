@@ -1,0 +1,123 @@
+"""The shard of this node, for code that awaits: its state, its proposals, and waits for its copy of the directory."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from falconq_cluster.broker.proposals.futures import AwaitedProposals
+from falconq_cluster.broker.proposals.pipeline import Proposals
+from falconq_cluster.broker.proposals.waiters import accepted
+from falconq_cluster.config.shards import FIRST_SHARD
+from falconq_cluster.errors import FalconQError
+from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
+from falconq_cluster.machine.commands.directory import NOWHERE, ChangeDirectory, DirectoryOperation, Entry, Member
+from falconq_cluster.machine.events import DirectoryChanged, Event
+from falconq_cluster.machine.operations.directory import OUTDATED
+from falconq_cluster.machine.operations.homes import misplaced
+from falconq_cluster.machine.state.directory import Directory
+from falconq_cluster.machine.state.state import State
+from falconq_cluster.raft.ports import RaftView
+
+
+class LocalShard(AwaitedProposals):
+    """One member's view of its shard."""
+
+    def __init__(self, proposals: Proposals, loop: asyncio.AbstractEventLoop, *, name: str, member: Member) -> None:
+        """The member's `shard_address` is empty if other shards can't connect to this node."""
+        super().__init__(proposals, loop)
+        self.name = name
+        self.member = member
+        self.clock = proposals.clock
+        self.auto_create = proposals.limits.auto_create
+        self.pull_bytes_max = proposals.limits.pull_bytes_max
+        self.has_shards = False
+        """Whether requests need routing. It is False in a cluster that has only shard 0."""
+        self.position = self.moved_position = 0
+        self.is_swept = False
+        """Whether this group is known to have no topics that belong elsewhere."""
+        self.on_change: Callable[[], None] = lambda: None
+        self._changed = asyncio.Event()
+        proposals.listen(self.refresh, frozenset((DirectoryChanged,)))
+        self.refresh()
+
+    @property
+    def state(self) -> State:
+        """The state is for reading only, and holds until the caller awaits."""
+        return self._proposals.views().state
+
+    @property
+    def directory(self) -> Directory:
+        return self.state.directory
+
+    @property
+    def raft(self) -> RaftView:
+        return self._proposals.raft
+
+    @property
+    def is_first(self) -> bool:
+        return self.name == FIRST_SHARD
+
+    def refresh(self, _events: Sequence[Event] = ()) -> None:
+        """Takes note of a changed directory, and wakes those who wait for one."""
+        directory = self.directory
+        self.has_shards = directory.layout is not None or not self.is_first
+        self.is_swept = self.is_swept and self.moved_position == directory.moved_position
+        self.position, self.moved_position = directory.position, directory.moved_position
+        self.on_change()
+        self._changed.set()
+        self._changed = asyncio.Event()
+
+    def why_unavailable(self) -> str | None:
+        """Returns why this group does not serve as a shard, or None if it does."""
+        if not self.has_shards or self.state.shard_number != NOWHERE:
+            return None
+        if self.is_first:
+            return f"{self.name} was restored, and may have forgotten where topics live: run 'falconq shard adopt'"
+        if self.directory.layout is None:
+            return f"{self.name} is not in the directory of shards yet: run 'falconq shard add {self.name}'"
+        return f"the directory does not name this group as {self.name}: finish its split, or run 'falconq shard accept'"
+
+    def check_available(self) -> None:
+        """Raises: shard_unavailable."""
+        if (reason := self.why_unavailable()) is not None:
+            raise FalconQError("shard_unavailable", reason, details={"shard": self.name})
+
+    def check_home(self, topic: str) -> None:
+        """Raises: wrong_shard, family_moving or shard_unavailable, unless this shard serves the topic."""
+        if (refusal := misplaced(self.state, topic)) is not None:
+            raise FalconQError(refusal.code, refusal.detail)
+
+    async def until(self, is_done: Callable[[], bool], deadline_ms: int | None) -> bool:
+        """Waits for a condition on the directory, and returns whether it holds."""
+        if not is_done():
+            with suppress(TimeoutError):
+                left_s = None if deadline_ms is None else (deadline_ms - self.clock.monotonic_ms()) / 1000
+                async with asyncio.timeout(left_s):
+                    while not is_done():
+                        await self._changed.wait()
+        return is_done()
+
+    async def reach(self, position: int, deadline_ms: int) -> bool:
+        """Waits until this node's copy has the position, and returns whether it has."""
+        return await self.until(lambda: self.position >= position, deadline_ms)
+
+    async def propose(self, operation: DirectoryOperation, deadline_ms: int) -> None:
+        """Raises: FalconQError."""
+        accepted(await self.outcome(operation, deadline_ms), Done)
+
+    async def change(self, entries: tuple[Entry, ...], deadline_ms: int) -> None:
+        """Changes the directory. Raises: precondition_failed if the entries are outdated, or another FalconQError."""
+        if entries:
+            await self.propose(ChangeDirectory(NO_DEADLINE, entries), deadline_ms)
+
+    async def try_change(self, entries: tuple[Entry, ...], deadline_ms: int) -> bool:
+        """Changes the directory, and returns False if the entries are outdated. Raises: FalconQError."""
+        try:
+            await self.change(entries, deadline_ms)
+        except FalconQError as error:
+            if error.code.code != OUTDATED.code:
+                raise
+            return False
+        return True

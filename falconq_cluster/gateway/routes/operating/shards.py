@@ -1,0 +1,460 @@
+"""The routes that show and change shards, and the homes of families of topics."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Annotated, Literal, TypeVar
+
+import msgspec
+
+from falconq_cluster.auth.roles import Role
+from falconq_cluster.broker.shards.changes import moving_to
+from falconq_cluster.broker.shards.inspection import FamilySize
+from falconq_cluster.errors import FalconQError, bad_field
+from falconq_cluster.gateway.declarations import (
+    JSON,
+    PROBLEMS_OF_WRITES,
+    Body,
+    HttpOperation,
+    HttpReply,
+    Number,
+    Scope,
+    describe,
+)
+from falconq_cluster.gateway.http.audit import acts_on
+from falconq_cluster.gateway.http.routing import Request, Response, Route
+from falconq_cluster.gateway.parsing.bodies import read_body
+from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
+from falconq_cluster.gateway.parsing.query import Query
+from falconq_cluster.gateway.ports import Service
+from falconq_cluster.gateway.rendering.answers import encode
+from falconq_cluster.gateway.routes.consistency import confirm_token
+from falconq_cluster.gateway.shards.calls import GetFamilies, GetStatus, Status
+from falconq_cluster.gateway.shards.shards import Shards
+from falconq_cluster.machine.commands.directory import FIRST, Shard, ShardState
+from falconq_cluster.machine.state.directory import family_of
+
+T = TypeVar("T", bound=msgspec.Struct)
+
+READ = ("GET", "HEAD")
+STATUS_MS = 1000
+FAMILIES_MS = 4000
+SPLIT_FAMILIES_MAX = 400
+FamilyDots = Annotated[
+    Annotated[int, msgspec.Meta(ge=0, le=8)] | None,
+    describe("The number of dots that a family's name may contain; default 0. The first add or split fixes it."),
+]
+Force = Annotated[bool, describe("Delete the restored topics whose families live in other shards now.")]
+
+
+class AddShardBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
+    """A running shard without topics."""
+
+    name: Annotated[str, describe("The `shard` setting of its members.")]
+    open: Annotated[bool, describe("Whether new families are placed there automatically; default `false`.")] = False
+    family_dots: FamilyDots = None
+
+
+class ShardBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The settings of a shard."""
+
+    open: Annotated[bool, describe("Whether new families are placed there automatically.")]
+
+
+class SplitBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
+    """The families that a new shard takes over."""
+
+    source: Annotated[str, describe("The shard in which they live.")] = msgspec.field(name="from")
+    families: Annotated[
+        Annotated[list[str], msgspec.Meta(min_length=1, max_length=SPLIT_FAMILIES_MAX)], describe("Their names.")
+    ]
+    family_dots: FamilyDots = None
+
+
+class AcceptBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Options of accepting a shard."""
+
+    force: Force = False
+
+
+class AdoptBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Options of an adoption."""
+
+    without: Annotated[list[str], describe("Shards that don't respond, and are marked as lost.")] = []
+    force: Force = False
+
+
+class FamilyBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The home of a family."""
+
+    shard: Annotated[str, describe("The shard's name.")]
+
+
+class ShardMemberAnswer(msgspec.Struct, frozen=True, rename="camel"):
+    """A member of a shard."""
+
+    id: Annotated[str, describe("Its node id.")]
+    shard_address: Annotated[str, describe("Where other shards reach it.")]
+    http_address: Annotated[str, describe("Where clients reach it.")]
+
+
+class SplitAnswer(msgspec.Struct, frozen=True):
+    """A split in progress."""
+
+    source: Annotated[str, describe("The shard that the families leave.")] = msgspec.field(name="from")
+    families: Annotated[list[str], describe("The families, which refuse requests meanwhile.")]
+    fenced: Annotated[bool, describe("Whether the source has the fence, so that its backup can be taken.")]
+
+
+class ShardStatusAnswer(msgspec.Struct, frozen=True, rename="camel"):
+    """What one member says about its shard."""
+
+    node: Annotated[str, describe("The member that responded.")]
+    leader: Annotated[str | None, describe("The leader that it knows.")]
+    position: Annotated[int, describe("The position of its copy of the directory.")]
+    topics: Annotated[int, describe("The number of topics.")]
+    messages: Annotated[int, describe("The number of retained and delayed messages.")]
+    bytes: Annotated[int, describe("Their size.")]
+    foreign_topics: Annotated[int, describe("The topics that belong to other shards, and are about to be deleted.")]
+    copy_age_ms: Annotated[int, describe("The time since its copy of the directory was known to be complete.")]
+
+
+class ShardAnswer(msgspec.Struct, frozen=True):
+    """A shard."""
+
+    name: Annotated[str, describe("Its name.")]
+    state: Annotated[Literal["active", "splitting", "leaving", "lost"], describe("Only an active shard serves.")]
+    open: Annotated[bool, describe("Whether new families are placed there automatically.")]
+    cluster_id: Annotated[str | None, describe("The id of its Raft group.")] = msgspec.field(name="clusterID")
+    families: Annotated[int, describe("The number of families that the directory places there.")]
+    members: Annotated[list[ShardMemberAnswer], describe("Its members.")]
+    split: Annotated[SplitAnswer | None, describe("The split that makes the shard, while it lasts.")]
+    status: Annotated[ShardStatusAnswer | None, describe("It is null if no member responded within a second.")]
+
+
+class PendingShardAnswer(msgspec.Struct, frozen=True, rename="camel"):
+    """A running group that waits to be added or accepted."""
+
+    name: Annotated[str, describe("The `shard` setting of its members.")]
+    cluster_id: Annotated[str, describe("The id of its Raft group.")] = msgspec.field(name="clusterID")
+    shard_address: Annotated[str, describe("The address of one member.")]
+
+
+class ShardsAnswer(msgspec.Struct, frozen=True, rename="camel"):
+    """All shards, by the directory of the node that responds."""
+
+    position: Annotated[int, describe("The directory's last change, or 0 without shards.")]
+    family_dots: Annotated[int, describe("The number of dots that a family's name may contain.")]
+    shard: Annotated[str, describe("The shard of the node that responds.")]
+    shards: Annotated[list[ShardAnswer], describe("The shards, sorted by name.")]
+    pending: Annotated[list[PendingShardAnswer], describe("The groups that wait to be added or accepted.")]
+
+
+class ShardRemovedAnswer(msgspec.Struct, frozen=True):
+    """The shard is no longer in the directory."""
+
+    status: Annotated[str, describe("Outcome of the request.", const="removed")]
+    name: Annotated[str, describe("Its name.")]
+
+
+class FamilySizeAnswer(msgspec.Struct, frozen=True):
+    """The topics of one family."""
+
+    family: Annotated[str, describe("Its name.")]
+    topics: Annotated[int, describe("The number of topics.")]
+    messages: Annotated[int, describe("The number of retained and delayed messages.")]
+    bytes: Annotated[int, describe("Their size.")]
+
+
+class FamiliesAnswer(msgspec.Struct, frozen=True):
+    """The families that have topics in a shard."""
+
+    families: Annotated[list[FamilySizeAnswer], describe("The largest come first.")]
+
+
+class FamilyAnswer(msgspec.Struct, frozen=True, rename="camel"):
+    """Where a family lives."""
+
+    family: Annotated[str, describe("Its name.")]
+    shard: Annotated[str, describe("The shard that takes its requests.")]
+    placed: Annotated[bool, describe("Whether the directory names it. Other families belong to shard 0.")]
+    moving_to: Annotated[str | None, describe("The shard that it is moving to.")]
+
+
+def _change(
+    name: str, summary: str, text: str, body: Body | None, *replies: HttpReply, scope: Scope = Scope.DIRECTORY
+) -> HttpOperation:
+    problems = ("shard_not_found", "already_exists", "precondition_failed", "request_timeout", "body_too_large")
+    return HttpOperation(
+        id=name,
+        summary=summary,
+        tag="Shards",
+        role=Role.ADMIN,
+        text=text,
+        scope=scope,
+        body=body,
+        replies=replies,
+        problems=(*problems, "other_shard", "shard_unavailable", *PROBLEMS_OF_WRITES),
+    )
+
+
+def _body(shape: type, example: object, *, is_required: bool = True) -> Body:
+    return Body(content={JSON: shape}, examples={JSON: example}, is_required=is_required)
+
+
+_SHARD = HttpReply(text="The shard.", body=ShardAnswer)
+_NEW_SHARD = HttpReply(text="The shard is new.", status=201, body=ShardAnswer)
+_SHARDS = HttpReply(text="All shards.", body=ShardsAnswer)
+_FAMILY = HttpReply(text="The family's home.", body=FamilyAnswer)
+MAX = Number(name="max", text="Maximum number of families; default 100.", least=1, most=100_000, default=100)
+SHARDS = {
+    "GET": HttpOperation(id="listShards", summary="List shards", tag="Shards", role=Role.ANY, replies=(_SHARDS,)),
+    "POST": _change(
+        "addShard",
+        "Add a shard",
+        "Start its members with `shard`, `shard_address` and `directory` first. Existing topics stay where they are.",
+        _body(AddShardBody, {"name": "shard-1"}),
+        _SHARD,
+        _NEW_SHARD,
+    ),
+}
+SHARD = {
+    "PATCH": _change(
+        "patchShard",
+        "Open or close a shard",
+        "A new family is placed in the open shard that has the fewest.",
+        _body(ShardBody, {"open": True}),
+        _SHARD,
+    ),
+    "DELETE": _change(
+        "removeShard",
+        "Remove a shard, or abort its split",
+        "The shard must have no topics, unless it is splitting or lost.",
+        None,
+        HttpReply(text="The shard is removed.", body=ShardRemovedAnswer),
+    ),
+}
+SPLIT = _change(
+    "splitShard",
+    "Begin a split",
+    "The families refuse requests from now on. Restore a backup of their shard as the new one, and accept that.",
+    _body(SplitBody, {"from": "shard-0", "families": ["orders"]}),
+    _SHARD,
+    _NEW_SHARD,
+)
+ACCEPT = _change(
+    "acceptShard",
+    "Finish a split, or accept a restored shard",
+    "The running group of this name becomes the shard, if its data fits the directory.",
+    _body(AcceptBody, {"force": False}, is_required=False),
+    _SHARD,
+)
+ADOPT = _change(
+    "adoptShards",
+    "Put a restored shard 0 into service",
+    "Send it to a member of that shard, which merges the other shards' copies of the directory.",
+    _body(AdoptBody, {"without": []}, is_required=False),
+    _SHARDS,
+    scope=Scope.NODE,
+)
+FAMILIES = HttpOperation(
+    id="listFamilies",
+    summary="List a shard's families",
+    tag="Shards",
+    role=Role.ANY,
+    parameters=(MAX,),
+    replies=(HttpReply(text="The largest families.", body=FamiliesAnswer),),
+    problems=("shard_not_found", "shard_unavailable", "no_leader", "index_not_reached"),
+)
+FAMILY = {
+    "GET": HttpOperation(
+        id="getFamily", summary="Find the shard of a family or topic", tag="Shards", role=Role.ANY, replies=(_FAMILY,)
+    ),
+    "PUT": _change(
+        "placeFamily",
+        "Place a family",
+        "A family that already lives in another shard moves only if it has never held a message.",
+        _body(FamilyBody, {"shard": "shard-1"}),
+        _FAMILY,
+    ),
+}
+
+
+class ShardRoutes:
+    """Handles the routes. Changes have been relayed to shard 0 before they get here."""
+
+    def __init__(self, shards: Shards, service: Service, *, json_depth_max: int) -> None:
+        self._shards = shards
+        self._local = shards.local
+        self._service = service
+        self._json_depth_max = json_depth_max
+
+    def routes(self) -> list[Route]:
+        return [
+            Route((*READ, "POST"), "/v1/shards", self.shards, SHARDS),
+            Route(("PATCH", "DELETE"), "/v1/shards/{shard}", self.shard, SHARD),
+            Route(READ, "/v1/shards/{shard}/families", self.families, FAMILIES),
+            Route(("POST",), "/v1/shards/{shard}/split", self.split, SPLIT),
+            Route(("POST",), "/v1/shards/{shard}/accept", self.accept, ACCEPT),
+            Route(("POST",), "/v1/shards:adopt", self.adopt, ADOPT),
+            Route((*READ, "PUT"), "/v1/families/{family}", self.family, FAMILY),
+        ]
+
+    async def shards(self, call: Request) -> Response:
+        """Lists the shards, or adds one."""
+        if call.method != "POST":
+            Query(call.query, call.operation.parameters)
+            return Response(encode(await self._all(call)))
+        body = await self._read(call, AddShardBody)
+        acts_on(target_shard=(name := read_name(body.name, "name")))
+        is_new = await self._shards.admin.add(
+            name, is_open=body.open, family_dots=body.family_dots, deadline_ms=call.deadline_ms
+        )
+        return await self._shown(call, name, is_new=is_new)
+
+    async def shard(self, call: Request) -> Response:
+        """Opens, closes or removes a shard."""
+        name = _shard_in_path(call)
+        if call.method == "PATCH":
+            body = await self._read(call, ShardBody)
+            await self._shards.admin.set_open(name, is_open=body.open, deadline_ms=call.deadline_ms)
+            return await self._shown(call, name)
+        Query(call.query, call.operation.parameters)
+        if await call.body():
+            raise bad_field("body", "a shard is removed without a body; send an empty one")
+        await confirm_token(self._service, call)
+        await self._shards.admin.remove(name, call.deadline_ms)
+        return Response(encode(ShardRemovedAnswer("removed", name)))
+
+    async def split(self, call: Request) -> Response:
+        name, body = _shard_in_path(call), await self._read(call, SplitBody)
+        dots = self._family_dots() if body.family_dots is None else body.family_dots
+        for family in body.families:
+            if family_of(read_name(family, "families"), dots) != family:
+                raise bad_field(
+                    "families", f"{family!r} is a topic of the family {family_of(family, dots)!r}; name that"
+                )
+        families = sorted(set(body.families))
+        acts_on(families=families)
+        is_new = await self._shards.admin.split(
+            name, read_name(body.source, "from"), families, family_dots=body.family_dots, deadline_ms=call.deadline_ms
+        )
+        return await self._shown(call, name, is_new=is_new)
+
+    async def accept(self, call: Request) -> Response:
+        name, body = _shard_in_path(call), await self._read(call, AcceptBody)
+        await self._shards.accepting.accept(name, force=body.force, deadline_ms=call.deadline_ms)
+        return await self._shown(call, name)
+
+    async def adopt(self, call: Request) -> Response:
+        body = await self._read(call, AdoptBody)
+        without = [read_name(name, "without") for name in body.without]
+        await self._shards.accepting.adopt(without, force=body.force, deadline_ms=call.deadline_ms)
+        return Response(encode(await self._all(call)))
+
+    async def families(self, call: Request) -> Response:
+        name = read_name(call.variable("shard"), "shard")
+        limit = Query(call.query, call.operation.parameters).number_or_default(MAX)
+        shard = self._own() if name == self._local.name else self._shards.peers.named(name)
+        request = GetFamilies(family_dots=self._family_dots())
+        sizes = await self._shards.peers.call(shard, request, list[FamilySize], FAMILIES_MS)
+        shown = [FamilySizeAnswer(*msgspec.structs.astuple(size)) for size in sizes if call.caller.sees(size.family)]
+        return Response(encode(FamiliesAnswer(shown[:limit])))
+
+    async def family(self, call: Request) -> Response:
+        """Shows where a family lives, or places it."""
+        family = self._local.directory.family_of(read_name(call.variable("family"), "family"))
+        if call.method == "PUT":
+            name = read_name((await self._read(call, FamilyBody)).shard, "shard")
+            acts_on(families=[family], target_shard=name)
+            await self._shards.admin.place(family, name, call.deadline_ms)
+        else:
+            Query(call.query, call.operation.parameters)
+        directory = self._local.directory
+        home = directory.home(family)
+        shard = directory.shards.get(directory.shard_of(family))
+        target = None if home is None else directory.shards.get(home.moving_to)
+        name = self._local.name if shard is None else shard.name
+        return Response(encode(FamilyAnswer(family, name, home is not None, None if target is None else target.name)))
+
+    async def _read(self, call: Request, shape: type[T]) -> T:
+        """Reads the body of a change, and confirms its token."""
+        declared = call.operation.body
+        assert declared is not None
+        Query(call.query, call.operation.parameters)
+        data = await call.body()
+        if data or declared.is_required:
+            check_content_type(call.header("Content-Type"), call.header("Content-Encoding"))
+        example = msgspec.json.encode(declared.examples[JSON]).decode()
+        body = read_body(data or b"{}", shape, depth_max=self._json_depth_max, example=example)
+        await confirm_token(self._service, call)
+        return body
+
+    def _family_dots(self) -> int:
+        layout = self._local.directory.layout
+        return 0 if layout is None else layout.family_dots
+
+    def _own(self) -> Shard:
+        """Describes this node's group without the directory."""
+        local = self._local
+        state = ShardState.ACTIVE if local.why_unavailable() is None else ShardState.LOST
+        return Shard(0, local.name, FIRST, state, local.state.cluster.cluster_id, local.is_first, (local.member,))
+
+    async def _status(self, shard: Shard) -> Status | None:
+        with suppress(FalconQError, TimeoutError):
+            async with asyncio.timeout(STATUS_MS / 1000):
+                return await self._shards.peers.call(shard, GetStatus(), Status, STATUS_MS)
+        return None
+
+    async def _statuses(self, shards: list[Shard]) -> dict[int, Status | None]:
+        results = await asyncio.gather(*map(self._status, shards))
+        return {shard.number: status for shard, status in zip(shards, results, strict=True)}
+
+    async def _all(self, call: Request) -> ShardsAnswer:
+        local = self._local
+        shards = sorted(local.directory.shards.values(), key=lambda shard: shard.name) or [self._own()]
+        statuses = await self._statuses(shards)
+        first = statuses.get(FIRST)
+        candidates = self._shards.responder.candidates() if first is None else first.candidates
+        pending = [PendingShardAnswer(each.name, each.cluster_id, each.members[0].shard_address) for each in candidates]
+        shown = [self._described(call, shard, statuses) for shard in shards]
+        return ShardsAnswer(local.position, self._family_dots(), local.name, shown, pending)
+
+    async def _shown(self, call: Request, name: str, *, is_new: bool = False) -> Response:
+        shard, directory = self._shards.peers.named(name), self._local.directory
+        sources = {home.shard for home in moving_to(directory, shard.number)}
+        statuses = await self._statuses(
+            [shard, *(each for each in directory.shards.values() if each.number in sources)]
+        )
+        return Response(encode(self._described(call, shard, statuses)), status=201 if is_new else 200)
+
+    def _described(self, call: Request, shard: Shard, statuses: dict[int, Status | None]) -> ShardAnswer:
+        directory, status, split = self._local.directory, statuses.get(shard.number), None
+        homes = moving_to(directory, shard.number) if shard.state is ShardState.SPLITTING else []
+        if homes and homes[0].shard in directory.shards:
+            source = statuses.get(homes[0].shard)
+            is_fenced = source is not None and source.position >= max(home.position for home in homes)
+            families = [home.family for home in homes if call.caller.sees(home.family)]
+            split = SplitAnswer(directory.shards[homes[0].shard].name, families, is_fenced)
+        return ShardAnswer(
+            name=shard.name,
+            state=shard.state.name.lower(),  # type: ignore[arg-type]  # Removed shards are never shown.
+            open=shard.is_open,
+            cluster_id=shard.cluster_id or None,
+            families=directory.home_counts[shard.number],
+            members=[ShardMemberAnswer(each.node, each.shard_address, each.http_address) for each in shard.members],
+            split=split,
+            status=None if status is None else msgspec.convert(_renamed(status), ShardStatusAnswer),
+        )
+
+
+def _renamed(status: Status) -> dict[str, object]:
+    fields = msgspec.structs.fields(ShardStatusAnswer)
+    return {field.encode_name: getattr(status, field.name) for field in fields}
+
+
+def _shard_in_path(call: Request) -> str:
+    name = read_name(call.variable("shard"), "shard")
+    acts_on(target_shard=name)
+    return name

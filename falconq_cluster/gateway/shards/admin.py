@@ -1,0 +1,247 @@
+"""Changes of shards and homes. They run on any member of shard 0, and each can be retried after any failure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from falconq_cluster.broker.shards import changes
+from falconq_cluster.broker.shards.changes import Entries, refused
+from falconq_cluster.broker.shards.inspection import Examination
+from falconq_cluster.broker.shards.local import LocalShard
+from falconq_cluster.errors import FalconQError
+from falconq_cluster.gateway.shards.calls import Candidate, Examine, GetStatus, Reach, Status
+from falconq_cluster.gateway.shards.peers import Peers
+from falconq_cluster.machine.commands.directory import FIRST, Home, Shard, ShardState
+from falconq_cluster.machine.operations.directory import OUTDATED
+from falconq_cluster.machine.operations.homes import OTHER_SHARD, topics_of
+from falconq_cluster.machine.state.directory import Directory
+
+CALL_MS = 4000
+CANDIDATE_WAIT_MS = 5000
+CANDIDATE_POLL_MS = 50
+
+
+class Admin:
+    """Adds, opens and removes shards, places families, and begins splits."""
+
+    def __init__(self, local: LocalShard, peers: Peers, candidates: Callable[[], list[Candidate]]) -> None:
+        self._local = local
+        self._peers = peers
+        self._candidates = candidates
+
+    async def change(self, plan: Callable[[Directory], Entries], deadline_ms: int) -> None:
+        """Plans a change and applies it, again if another one came first. Raises: FalconQError."""
+        while not await self._local.try_change(plan(self._local.directory), deadline_ms):
+            pass  # The refusal came from the log, so this node has the other change by now.
+
+    async def catch_up(self) -> None:
+        """Raises: not_ready, shard_unavailable."""
+        if not await self._local.fresh():
+            raise FalconQError("not_ready", "this node has no contact with the leader of shard 0; retry")
+        self._local.check_available()
+
+    async def candidate(self, name: str) -> tuple[Candidate, Status]:
+        """Returns the running group of this name that is not on record. Raises: precondition_failed."""
+        local = self._local
+        self._require_address()
+        until_ms = local.clock.monotonic_ms() + CANDIDATE_WAIT_MS
+        while True:
+            found = await self.running_candidates(name)
+            if len(found) > 1:
+                raise refused(f"{len(found)} running clusters call themselves {name}; stop all but one")
+            if found:
+                return found[0]
+            if local.clock.monotonic_ms() >= until_ms:
+                raise refused(
+                    f"no new {name} is in contact with shard 0; start its members with --shard {name}, "
+                    f"--shard-address, --directory {local.member.shard_address} and the same cluster secret"
+                )
+            await local.rest(CANDIDATE_POLL_MS)
+
+    async def running_candidates(self, name: str) -> list[tuple[Candidate, Status]]:
+        found = []
+        for candidate in (each for each in self._candidates() if each.name == name):
+            addresses = [member.shard_address for member in candidate.members]
+            with self._peers.visit(name, candidate.cluster_id, addresses) as pool, suppress(FalconQError):
+                found.append((candidate, await pool.call(GetStatus(), Status, CALL_MS)))
+        return found
+
+    def _require_address(self) -> None:
+        if not self._local.member.shard_address:
+            raise refused("this node has no shard_address; restart every member of shard 0 with one")
+
+    async def _begin_directory(self, family_dots: int | None, deadline_ms: int) -> None:
+        local = self._local
+
+        def plan(directory: Directory) -> Entries:
+            self._family_dots(family_dots)
+            if directory.layout is not None:
+                return ()
+            return changes.first_entries(local.name, local.state.cluster.cluster_id, local.member, family_dots or 0)
+
+        self._require_address()
+        await self.change(plan, deadline_ms)
+
+    def _family_dots(self, wanted: int | None) -> int:
+        layout = self._local.directory.layout
+        if layout is not None and wanted not in (None, layout.family_dots):
+            raise refused(f"familyDots was fixed at {layout.family_dots} when the second shard was added")
+        return (wanted or 0) if layout is None else layout.family_dots
+
+    async def add(self, name: str, *, is_open: bool, family_dots: int | None, deadline_ms: int) -> bool:
+        """Adds an empty shard, and returns whether it is new."""
+        await self.catch_up()
+        known = self._local.directory.shard_named(name)
+        if name == self._local.name or (known is not None and known.state is not ShardState.ACTIVE):
+            raise FalconQError("already_exists", f"{name} is already a shard; GET /v1/shards shows its state")
+        if known is None:
+            candidate, status = await self.candidate(name)
+            if status.topics or status.copy.serial:
+                raise refused(
+                    f"{name} has data of an earlier shard; start it with empty data directories, or accept it"
+                )
+            await self._begin_directory(family_dots, deadline_ms)
+
+            def plan(directory: Directory) -> Entries:
+                if directory.shard_named(name) is not None:
+                    return ()
+                shard = changes.new_shard(directory, name, ShardState.ACTIVE)
+                added = replace(shard, cluster_id=candidate.cluster_id, is_open=is_open, members=candidate.members)
+                return directory.shards[FIRST], added
+
+            await self.change(plan, deadline_ms)
+        await self.await_copy(name)
+        return known is None
+
+    async def await_copy(self, name: str) -> None:
+        """Waits a while for the shard to copy the directory. The change holds even if it does not."""
+        with suppress(FalconQError):
+            await self._peers.call(self._peers.named(name), Reach(position=self._local.position), type(None), CALL_MS)
+
+    async def set_open(self, name: str, *, is_open: bool, deadline_ms: int) -> None:
+        await self.catch_up()
+        await self.change(lambda _: (replace(self._active(name), is_open=is_open),), deadline_ms)
+
+    def _active(self, name: str) -> Shard:
+        if self._local.directory.layout is None and name == self._local.name:
+            raise refused(f"{name} is the only shard; add another one first")
+        shard = self._peers.named(name)
+        if shard.state is not ShardState.ACTIVE:
+            raise refused(f"{name} is {shard.state.name.lower()}, so it takes no families")
+        return shard
+
+    async def remove(self, name: str, deadline_ms: int) -> None:
+        """Removes a shard that has no topics, aborts a split, or forgets a lost shard."""
+        await self.catch_up()
+        if name == self._local.name:
+            raise refused(f"{name} keeps the directory, so it can't be removed")
+        while True:
+            shard = self._peers.named(name)
+            if shard.state in (ShardState.ACTIVE, ShardState.LEAVING):
+                status = await self._peers.call(shard, GetStatus(position=self._local.position), Status, CALL_MS)
+                if status.topics:
+                    if shard.state is ShardState.LEAVING:
+                        await self._local.try_change((replace(shard, state=ShardState.ACTIVE),), deadline_ms)
+                    raise refused(f"{name} has {status.topics} topics; only a shard without topics can be removed")
+            if shard.state is ShardState.ACTIVE:
+                # It is checked again behind this fence, because a topic may be created meanwhile.
+                await self._local.try_change((replace(shard, state=ShardState.LEAVING),), deadline_ms)
+            elif await self._local.try_change(changes.removal(self._local.directory, shard), deadline_ms):
+                return
+
+    async def split(
+        self, name: str, source: str, families: Sequence[str], *, family_dots: int | None, deadline_ms: int
+    ) -> bool:
+        """Fences the families for a new shard, and returns whether the split is new."""
+        await self.catch_up()
+        local, dots = self._local, self._family_dots(family_dots)
+        known = local.directory.shard_named(name)
+        if known is not None or name == local.name:
+            moving = [] if known is None else changes.moving_to(local.directory, known.number)
+            if {(home.family, local.directory.shards[home.shard].name) for home in moving} != {
+                (family, source) for family in families
+            }:
+                raise FalconQError("already_exists", f"{name} is already a shard; a split makes a new one")
+        else:
+            own = Shard(0, local.name, FIRST, ShardState.ACTIVE, local.state.cluster.cluster_id)
+            examine = Examine(families=tuple(families), family_dots=dots, is_split=True)
+            home = own if source == local.name else self._active(source)
+            check_link(await self._peers.call(home, examine, Examination, CALL_MS))
+            await self._begin_directory(family_dots, deadline_ms)
+            await self.change(lambda now: changes.begin_split(now, name, self._active(source), families), deadline_ms)
+        await self.await_copy(source)
+        return known is None
+
+    async def place(self, family: str, name: str, deadline_ms: int) -> None:
+        """Gives the family a home, or moves it there. Raises: other_shard if it has held messages elsewhere."""
+        await self.catch_up()
+        if not await self._move(family, self._active(name).number, deadline_ms):
+            text = f"the family {family!r} has held messages, or shares a dead-letter topic with another family"
+            raise FalconQError(OTHER_SHARD, f"{text}; 'falconq shard split' moves such families to a new shard")
+
+    async def join(self, topic: str, other: str) -> int:
+        """Brings two topics into one shard, and returns the directory's position. Raises: other_shard if it can't."""
+        await self.catch_up()
+        local = self._local
+        deadline_ms = local.clock.monotonic_ms() + 2 * CALL_MS
+        for staying, going in ((topic, other), (other, topic)):
+            await local.until(lambda: not any(map(local.directory.moves_briefly, (topic, other))), deadline_ms)
+            directory = local.directory
+            if directory.shard_of(topic) == directory.shard_of(other):
+                return local.position
+            if await self._move(directory.family_of(going), directory.shard_of(staying), deadline_ms):
+                return local.position
+        raise FalconQError(OTHER_SHARD, "neither family can move")
+
+    async def _move(self, family: str, target: int, deadline_ms: int) -> bool:
+        """Moves a family that has never held a message. Returns False if it can't move."""
+        local = self._local
+        while True:
+            await local.until(lambda: not local.directory.moves_briefly(family), deadline_ms)
+            directory = local.directory
+            home = directory.home(family)
+            source = FIRST if home is None else home.shard
+            if home is None and (target == FIRST or not any(topics_of(local.state, family))):
+                if await local.try_change((changes.replacing(directory, Home(0, family, target)),), deadline_ms):
+                    return True
+                continue
+            fence = changes.fenced(directory, family, target)
+            if source == target:
+                return True
+            # The first look keeps a family that can't move from being paused.
+            if (await self._examine(source, family)).seeds is None:
+                return False
+            if await local.try_change((fence,), deadline_ms):
+                return await self._finish_move(local.directory.moving.get(family), deadline_ms)
+
+    async def _finish_move(self, fence: Home | None, deadline_ms: int) -> bool:
+        local = self._local
+        if fence is None:
+            raise refused(OUTDATED.detail)
+        try:
+            seeds = (await self._examine(fence.shard, fence.family)).seeds
+            while seeds is not None and local.directory.moving.get(fence.family) == fence:
+                target = local.directory.shards.get(fence.moving_to)
+                if target is None or target.state is not ShardState.ACTIVE:
+                    break
+                if await local.try_change(changes.finish_move(target, [fence], seeds), deadline_ms):
+                    return True
+        except FalconQError:
+            await local.try_change(changes.lifted([fence]), local.clock.monotonic_ms() + CALL_MS)
+            raise
+        await local.try_change(changes.lifted([fence]), deadline_ms)
+        return False
+
+    async def _examine(self, number: int, family: str) -> Examination:
+        examine = Examine(families=(family,), family_dots=self._family_dots(None), position=self._local.position)
+        return await self._peers.call(self._local.directory.shards[number], examine, Examination, CALL_MS)
+
+
+def check_link(examination: Examination) -> None:
+    """Raises: precondition_failed if a split would part a topic from its dead-letter topic."""
+    if examination.link is not None:
+        topic, target = examination.link
+        raise refused(f"topic {topic!r} sends its dead letters to {target!r}; split off both families, or neither")

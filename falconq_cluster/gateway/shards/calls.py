@@ -1,0 +1,118 @@
+"""The calls that nodes make to other shards, and their results. New fields need defaults, for rolling upgrades."""
+
+from __future__ import annotations
+
+import msgspec
+
+from falconq_cluster.broker.shards.copying import Page
+from falconq_cluster.machine.commands.directory import CopyState, Member
+
+
+class _Call(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    position: int = 0
+    """The receiver first waits until its copy of the directory has this position."""
+
+
+class Follow(_Call, frozen=True, kw_only=True):
+    """A member of another shard reports to shard 0, and waits for changes. The result is `Followed`."""
+
+    shard: str
+    cluster_id: str
+    root: str
+    """This names the directory that the caller has a copy of. It is empty if there is none."""
+    copy: CopyState
+    member: Member
+    present: tuple[str, ...] | None
+    """The shard's members, if the caller is its leader."""
+
+
+class Followed(msgspec.Struct, frozen=True):
+    number: int
+    page: Page
+
+
+class GetStatus(_Call, frozen=True, kw_only=True):
+    """The result is `Status`."""
+
+
+class Candidate(msgspec.Struct, frozen=True):
+    """A group that contacts shard 0 and gets no copy."""
+
+    name: str
+    cluster_id: str
+    members: tuple[Member, ...]
+
+
+class Status(msgspec.Struct, frozen=True):
+    node: str
+    leader: str | None
+    is_in_service: bool
+    copy: CopyState
+    position: int
+    copy_age_ms: int
+    topics: int
+    foreign_topics: int
+    messages: int
+    bytes: int
+    candidates: list[Candidate]
+
+
+class Reach(_Call, frozen=True, kw_only=True):
+    """This call only waits for the position. It has no result."""
+
+
+class GetPage(_Call, frozen=True, kw_only=True):
+    """The result is a `Page` of the receiver's own copy."""
+
+    after: int
+
+
+class GetFamilies(_Call, frozen=True, kw_only=True):
+    """The result is a list of `FamilySize`."""
+
+    family_dots: int
+
+
+class Examine(_Call, frozen=True, kw_only=True):
+    """The result is an `Examination`."""
+
+    families: tuple[str, ...]
+    family_dots: int
+    is_split: bool = False
+
+
+class Join(_Call, frozen=True, kw_only=True):
+    """Shard 0 brings two topics into one shard. The result is the directory's position afterwards."""
+
+    topic: str
+    other: str
+
+
+class Match(_Call, frozen=True, kw_only=True):
+    """The result lists the names of the receiver's topics that begin with a prefix, without dead-letter topics."""
+
+    prefixes: tuple[str, ...]
+
+
+class Watch(_Call, frozen=True, kw_only=True):
+    """The receiver waits until a consumer may have messages, and takes none. The result is a list of `Seen`."""
+
+    consumers: tuple[tuple[str, str], ...]
+    wait_ms: int
+
+
+class Seen(msgspec.Struct, frozen=True):
+    topic: str
+    consumer: str
+    reason: str | None
+    """Why there is no message. None means that there may be one."""
+
+
+class Failure(msgspec.Struct, frozen=True):
+    """The result of a call that raised `FalconQError`."""
+
+    code: str
+    message: str
+
+
+Call = Follow | GetStatus | Reach | GetPage | GetFamilies | Examine | Join | Match | Watch

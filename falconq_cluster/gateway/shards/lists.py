@@ -1,0 +1,77 @@
+"""Lists of topics over all shards. If a shard is missing, the response is its error, and never a shorter list."""
+
+from __future__ import annotations
+
+import asyncio
+from http import HTTPStatus
+
+import msgspec
+
+from falconq_cluster.broker.shards.local import LocalShard
+from falconq_cluster.errors import FalconQError
+from falconq_cluster.gateway.declarations import SHARD
+from falconq_cluster.gateway.http.routing import Response
+from falconq_cluster.gateway.parsing.query import Query
+from falconq_cluster.gateway.rendering.answers import encode, encode_topics
+from falconq_cluster.gateway.rendering.shapes import TopicNamesAnswer
+from falconq_cluster.gateway.routes.consistency import next_page
+from falconq_cluster.gateway.routes.topics import AFTER, LIST, MAX
+from falconq_cluster.gateway.shards.peers import Peers
+from falconq_cluster.gateway.shards.sending import POSITION, Relayable, Sending, moved_position_of, variant
+from falconq_cluster.gateway.shards.wire import Relayed
+from falconq_cluster.machine.operations.homes import WRONG_SHARD
+
+
+class _Page(msgspec.Struct):
+    topics: list[msgspec.Raw]
+    next: str | None
+
+
+class _Named(msgspec.Struct):
+    topic: str
+
+
+class Lists:
+    """Requests a list from every shard, and merges the responses by name."""
+
+    def __init__(self, local: LocalShard, peers: Peers, sending: Sending) -> None:
+        self._local = local
+        self._peers = peers
+        self._sending = sending
+
+    async def merged(self, call: Relayable, client: str) -> Response:
+        """Raises: wrong_shard if topics moved meanwhile, so that the list may lack them, and other FalconQErrors."""
+        position, start = self._local.position, call.query + "&" if call.query else ""
+        requests = [
+            self._sending.send(shard, variant(call, query=f"{start}{SHARD.name}={shard.name}"), client)
+            for shard in self._peers.serving()
+        ]
+        responses = []
+        for result in await asyncio.gather(*requests, return_exceptions=True):
+            if isinstance(result, BaseException):
+                raise result
+            if result.status != HTTPStatus.OK:
+                return result
+            responses.append(result)
+        if any(moved_position_of(response, self._local) > position for response in responses):
+            latest = max((each.position for each in responses if isinstance(each, Relayed)), default=0)
+            raise FalconQError(WRONG_SHARD, "the shards changed during the request; retry", details={POSITION: latest})
+        bodies = [response.body for response in responses]
+        return _merged_page(call, bodies) if call.operation is LIST else _merged_names(bodies)
+
+
+def _merged_names(bodies: list[bytes]) -> Response:
+    names = {name for body in bodies for name in msgspec.json.decode(body, type=TopicNamesAnswer).topics}
+    return Response(encode_topics(sorted(names)))
+
+
+def _merged_page(call: Relayable, bodies: list[bytes]) -> Response:
+    query = Query(call.query, call.operation.parameters)
+    limit = query.number_or_default(MAX)
+    pages = [msgspec.json.decode(body, type=_Page) for body in bodies]
+    topics = {msgspec.json.decode(raw, type=_Named).topic: raw for page in pages for raw in page.topics}
+    names = sorted(topics)[:limit]
+    if len(topics) <= limit and all(page.next is None for page in pages):
+        return Response(encode(_Page([topics[name] for name in names], None)))
+    link = next_page(call.route.pattern, {MAX.name: limit, AFTER.name: names[-1]}, query)
+    return Response(encode(_Page([topics[name] for name in names], names[-1])), headers=link)

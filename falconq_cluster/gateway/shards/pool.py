@@ -1,0 +1,261 @@
+"""The connections to one shard.
+
+Rules:
+- A request that may change something is written at most once, unless a member replied that it did nothing. If no
+  response comes, the outcome is unknown (504). Every other failure means that nothing was done (503).
+- A node keeps to one member while that works, so that its clients read their own writes as they would without shards.
+- The requests in progress are limited, so a hung shard can't use up the node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from functools import partial
+from http import HTTPStatus
+from typing import Any, TypeVar, cast
+
+import msgspec
+
+from falconq_cluster.broker.shards.hop import Hop
+from falconq_cluster.clock import Clock, Timer
+from falconq_cluster.errors import FalconQError
+from falconq_cluster.gateway.rendering.answers import PROBLEM_JSON
+from falconq_cluster.gateway.shards.calls import Call, Failure
+from falconq_cluster.gateway.shards.links import Dialler, Link
+from falconq_cluster.gateway.shards.wire import CALL_TYPE, Kind, Relayed, frame
+
+T = TypeVar("T")
+
+GRACE_MS = 1000
+"""The home responds at the request's deadline. Its response is awaited for this much longer."""
+IDLE_MS = 30_000
+SWEEP_MS = 100
+"""Deadlines are checked at this interval, which costs less than a timer for each request."""
+FOREVER_MS = 1 << 62
+RESPONDED, UNAVAILABLE, UNKNOWN, REFUSED = "responded", "unavailable", "unknown", "refused"
+
+
+class Pool:
+    """Sends requests and calls to the members of one shard."""
+
+    def __init__(
+        self, shard: str, cluster_id: str, *, dialler: Dialler, clock: Clock, requests_max: int, first_member: int = 0
+    ) -> None:
+        """An empty `cluster_id` accepts any group with the shard's name."""
+        self.shard, self.cluster_id = shard, cluster_id
+        self.counts = dict.fromkeys((RESPONDED, UNAVAILABLE, UNKNOWN, REFUSED), 0)
+        """The relayed requests by outcome."""
+        self._dialler = dialler
+        self._clock = clock
+        self._requests_max = requests_max
+        self._first_member = first_member
+        self._addresses: list[str] = []
+        """The first one is in use."""
+        self._all_addresses: Sequence[str] = ()
+        self._home_line = ""
+        self._idle: list[Link] = []
+        """These links all lead to the member in use."""
+        self._busy: set[Link] = set()
+        self._opening_count = 0
+        self._is_hurried = False
+        self._sweep: Timer | None = None
+
+    def set_members(self, addresses: Sequence[str], http_addresses: Sequence[str] = ()) -> None:
+        home_line = f"FalconQ-Home: {','.join(http_addresses)}\r\n" if http_addresses else ""
+        if (addresses, home_line) != (self._all_addresses, self._home_line):
+            self._all_addresses, self._home_line = addresses, home_line
+            first = self._first_member % max(len(addresses), 1)
+            self._addresses = [*addresses[first:], *addresses[:first]]
+            self.close_idle()
+
+    def avoid(self, address: str) -> None:
+        """Goes on to the next member, if this one is in use."""
+        if self._addresses[:1] == [address] and len(self._addresses) > 1:
+            self._addresses.append(self._addresses.pop(0))
+            self.close_idle()
+
+    def avoid_current(self) -> None:
+        if self._addresses:
+            self.avoid(self._addresses[0])
+
+    def close_idle(self) -> None:
+        while self._idle:
+            self._idle.pop().close()
+
+    def hurry(self) -> None:
+        """Ends all long polls and streams, because this node is stopping."""
+        self._is_hurried = True
+        for link in list(self._busy):
+            link.hurry()
+
+    def close(self) -> None:
+        self.close_idle()
+        for link in list(self._busy):
+            link.close()
+        if self._sweep is not None:
+            self._sweep.cancel()
+
+    def begin(self, hop: Hop, request: bytes, done: Callable[[Relayed | FalconQError | None], None]) -> Link | None:
+        """Writes a changing request to an idle link, if there is one. That link can cancel it.
+
+        `done` gets None if the member did nothing, and the request should be passed to `relay`.
+        """
+        link = None if self._is_full() else self._take_idle()
+        if link is not None:
+            until_ms = self._clock.monotonic_ms() + hop.remaining_ms + GRACE_MS
+            self._send(link, frame(Kind.REQUEST, hop, request), until_ms, partial(self._end_begun, done))
+        return link
+
+    def _end_begun(self, done: Callable[[Relayed | FalconQError | None], None], response: Relayed | None) -> None:
+        if response is None:
+            done(self._unknown())
+        elif response.status == HTTPStatus.SERVICE_UNAVAILABLE:
+            done(None)
+        else:
+            self.counts[RESPONDED] += 1
+            done(response)
+
+    async def relay(self, hop: Hop, request: bytes, *, changes: bool, wait_ms: int = 0) -> Relayed:
+        """Returns the shard's response to an HTTP request, which may wait there for `wait_ms` beyond its deadline.
+
+        Raises: shard_unavailable, unknown_outcome, overloaded.
+        """
+        deadline_ms = self._clock.monotonic_ms() + hop.remaining_ms
+
+        def framed() -> bytes:
+            hop.remaining_ms, hop.is_hurried = deadline_ms - self._clock.monotonic_ms(), self._is_hurried
+            return frame(Kind.REQUEST, hop, request)
+
+        try:
+            response = await self._exchange(framed, deadline_ms, wait_ms + GRACE_MS, changes=changes)
+        except FalconQError as error:
+            if error.code.code != "unknown_outcome":
+                self.counts[REFUSED if error.code.code == "overloaded" else UNAVAILABLE] += 1
+            raise
+        self.counts[RESPONDED] += 1
+        if response.stream is not None:
+            await anext(response.stream)  # Only a generator that has begun closes its link when it is closed.
+        return response
+
+    async def call(self, call: Call, result: type[T], within_ms: int) -> T:
+        """Makes a call, which must be safe to retry. Raises: FalconQError."""
+        deadline_ms = self._clock.monotonic_ms() + within_ms
+        response = await self._exchange(partial(frame, Kind.CALL, call), deadline_ms, 0, changes=False)
+        if response.status != HTTPStatus.OK:
+            failure = msgspec.msgpack.decode(response.body, type=Failure)
+            raise FalconQError(
+                failure.code, failure.message, details={"shard": self.shard, "position": response.position}
+            )
+        return cast(T, msgspec.msgpack.decode(response.body, type=cast(Any, result)))
+
+    async def _exchange(
+        self, framed: Callable[[], bytes], deadline_ms: int, extra_ms: int, *, changes: bool
+    ) -> Relayed:
+        """Tries each member at most once."""
+        if self._is_full():
+            text = f"{self._requests_max} requests already wait for {self.shard}; see relay_requests_max"
+            raise FalconQError("overloaded", text, details={"shard": self.shard})
+        reason, refusal = "no member has reported its shard_address", None
+        for address in list(self._addresses):
+            if self._clock.monotonic_ms() >= deadline_ms:
+                break
+            try:
+                link = await self._link_to(address)
+            except OSError as error:
+                reason = f"{address}: {error.strerror or error}"
+                self.avoid(address)
+                continue
+            response = await self._response(link, framed(), deadline_ms + extra_ms)
+            if response is None and changes:
+                raise self._unknown()
+            if response is None:
+                reason = f"{address} did not respond"
+            elif _did_nothing(response):
+                refusal = response
+                self.avoid(address)
+            else:
+                return response
+        if refusal is not None:
+            return refusal
+        text = f"{self.shard} is not reachable ({reason}); nothing was done"
+        raise FalconQError("shard_unavailable", text, details={"shard": self.shard})
+
+    def _is_full(self) -> bool:
+        return len(self._busy) + self._opening_count >= self._requests_max
+
+    def _unknown(self) -> FalconQError:
+        self.counts[UNKNOWN] += 1
+        text = f"{self.shard} got the request and did not respond; it may have taken effect, so check or retry"
+        return FalconQError("unknown_outcome", text, details={"shard": self.shard})
+
+    def _take_idle(self) -> Link | None:
+        while self._idle:
+            link = self._idle.pop()
+            if link.is_open:
+                return link
+        return None
+
+    async def _link_to(self, address: str) -> Link:
+        link = self._take_idle() if self._addresses[:1] == [address] else None
+        if link is None:
+            link = Link(address, self._home_line)
+            self._opening_count += 1
+            try:
+                await link.open(self._dialler, self.shard, self.cluster_id)
+            finally:
+                self._opening_count -= 1
+            if not link.is_open:
+                raise ConnectionError("it closed the connection")
+        return link
+
+    async def _response(self, link: Link, data: bytes, until_ms: int) -> Relayed | None:
+        future: asyncio.Future[Relayed | None] = asyncio.get_running_loop().create_future()
+        self._send(link, data, until_ms, lambda response: None if future.done() else future.set_result(response))
+        try:
+            return await future
+        except asyncio.CancelledError:
+            # Once the response is there, the link may carry another request.
+            if future.cancelled() and data[0] == Kind.CALL:
+                link.hurry()  # Most watches end like this, and a new link would cost more than their response.
+            elif future.cancelled() or link.is_streaming:
+                link.cancel()
+            raise
+
+    def _send(self, link: Link, data: bytes, until_ms: int, done: Callable[[Relayed | None], None]) -> None:
+        link.until_ms = until_ms
+        self._busy.add(link)
+        if self._sweep is None:
+            self._sweep = self._clock.call_later(SWEEP_MS, self._close_overdue)
+        link.send(data, partial(self._ended, link, done))
+
+    def _ended(self, link: Link, done: Callable[[Relayed | None], None], response: Relayed | None) -> None:
+        if link.is_streaming:
+            link.until_ms = FOREVER_MS
+        else:
+            self._busy.discard(link)
+            if link.is_open and self._addresses[:1] == [link.address] and link.extra_lines == self._home_line:
+                link.until_ms = self._clock.monotonic_ms() + IDLE_MS
+                self._idle.append(link)
+            else:
+                link.close()
+        done(response)
+
+    def _close_overdue(self) -> None:
+        now_ms = self._clock.monotonic_ms()
+        for link in [link for link in self._busy if link.until_ms <= now_ms or not link.is_open]:
+            self._busy.discard(link)
+            if link.is_open:
+                # The member may hang. Its idle links would take further requests, where a new handshake fails safely.
+                self.close_idle()
+                self.avoid(link.address)
+                link.close()
+        while self._idle and self._idle[0].until_ms <= now_ms:
+            self._idle.pop(0).close()
+        self._sweep = self._clock.call_later(SWEEP_MS, self._close_overdue) if self._busy or self._idle else None
+
+
+def _did_nothing(response: Relayed) -> bool:
+    """Whether another member of the shard may do better."""
+    is_ours = response.content_type in (PROBLEM_JSON, CALL_TYPE)  # The SQS endpoint also uses 503 for unknown outcomes.
+    return response.status == HTTPStatus.SERVICE_UNAVAILABLE and is_ours and not response.is_misplaced

@@ -1,0 +1,138 @@
+"""The accepting side of the shard address. After the handshake, relayed requests are served like those of clients."""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import secrets
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+
+from falconq_cluster.broker.shards.hop import WAITS, Hop, Waits
+from falconq_cluster.gateway.http.connections import BoundedServer
+from falconq_cluster.gateway.http.lane import Lane, LaneConnection
+from falconq_cluster.gateway.shards.calls import Call
+from falconq_cluster.gateway.shards.wire import (
+    FRAME,
+    FRAME_BYTES_MAX,
+    HELLO_BYTES_MAX,
+    MAC_BYTES,
+    NONCE_BYTES,
+    Hello,
+    Kind,
+    Verdict,
+    mac,
+)
+
+_hops = msgspec.msgpack.Decoder(Hop)
+_calls: msgspec.msgpack.Decoder[Call] = msgspec.msgpack.Decoder(Call)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Port:
+    """What all connections to a node's shard address share."""
+
+    secrets: Sequence[bytes]
+    shard: str
+    cluster_id: Callable[[], str]
+    handshake_timeout_ms: int
+    respond: Callable[[Call], Awaitable[bytes]]
+    """This returns the whole HTTP response to a call."""
+
+
+class ShardConnection(LaneConnection):
+    """A connection from a node of any shard."""
+
+    __slots__ = ("_buffer", "_call", "_handshake", "_nonce", "_port")
+
+    def __init__(self, server: BoundedServer, lane: Lane, port: Port, **kwargs: Any) -> None:
+        super().__init__(server, lane, **kwargs)
+        self.waits = Waits(Hop())
+        self._port = port
+        self._nonce = secrets.token_bytes(NONCE_BYTES)
+        self._buffer = bytearray()
+        self._handshake: asyncio.TimerHandle | None = None
+        """The time limit of the handshake. It is None once the dialler has proved itself."""
+        self._call: asyncio.Task[None] | None = None
+
+    @property
+    def address(self) -> str:
+        """The IP address of the client whose request was relayed."""
+        return "" if self.waits is None else self.waits.hop.client
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        self._handshake = self._loop.call_later(self._port.handshake_timeout_ms / 1000, self.force_close)
+        self._write(self._nonce)
+
+    def data_received(self, data: bytes) -> None:
+        buffer = self._buffer
+        buffer += data
+        while len(buffer) >= FRAME.size and self.transport is not None:
+            kind, meta_size, data_size = FRAME.unpack_from(buffer)
+            middle = FRAME.size + meta_size
+            end = middle + data_size
+            if end > (FRAME_BYTES_MAX if self._handshake is None else HELLO_BYTES_MAX):
+                self.force_close()
+                return
+            if len(buffer) < end:
+                return
+            meta, data = buffer[FRAME.size : middle], bytes(buffer[middle:end])
+            del buffer[:end]
+            try:
+                self._frame_received(kind, meta, data)
+            except msgspec.DecodeError:
+                self.force_close()
+
+    def _frame_received(self, kind: int, meta: bytearray, data: bytes) -> None:
+        if self._handshake is not None:
+            self._greet(msgspec.msgpack.decode(meta, type=Hello), data)
+        elif kind == Kind.REQUEST:
+            self.waits = Waits(_hops.decode(meta))
+            super().data_received(data)
+        elif kind == Kind.CALL and self._call is None:
+            self.waits = Waits(Hop())
+            self._call = self._loop.create_task(self._serve_call(_calls.decode(meta)))
+        elif kind == Kind.HURRY and self.waits is not None:
+            self.waits.hurry()
+        else:
+            self.force_close()
+
+    def _greet(self, hello: Hello, proof: bytes) -> None:
+        port = self._port
+        proven = (each for each in port.secrets if hmac.compare_digest(mac(each, b"dial", self._nonce, hello), proof))
+        secret = next(proven, None)
+        if secret is None or hello.shard != port.shard or hello.cluster_id not in ("", port.cluster_id()):
+            self._write(bytes([Verdict.OTHER_SECRET if secret is None else Verdict.OTHER_SHARD]) + bytes(MAC_BYTES))
+            self.force_close()
+            return
+        if self._handshake is not None:
+            self._handshake.cancel()
+        self._handshake = None
+        self._write(bytes([Verdict.ACCEPTED]) + mac(secret, b"accept", self._nonce, hello))
+
+    async def _serve_call(self, call: Call) -> None:
+        WAITS.set(self.waits)
+        response = await self._port.respond(call)
+        self._call = None
+        self._write(response)
+
+    def _write(self, data: bytes) -> None:
+        if self.transport is not None:
+            self.transport.write(data)
+
+    def eof_received(self) -> bool:  # type: ignore[override]  # As in the base class.
+        """A dialler closes only when its client is gone or its time is over, so the work is cancelled at once."""
+        return False
+
+    def _process_keepalive(self) -> None:
+        """The dialler closes idle connections. If this side did, a request on its way would have an unknown outcome."""
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        for pending in (self._handshake, self._call):
+            if pending is not None:
+                pending.cancel()
+        super().connection_lost(exc)

@@ -1,0 +1,215 @@
+"""A pull over topics of several shards.
+
+All shards are watched, which takes nothing. Messages are then taken from one shard after another, each with what the
+earlier ones left of the limits. So a pull never leases more than it may return. A shard that fails holds up no other:
+its error is the response only if the others have no message until the wait is over.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Iterable, Sequence
+from http import HTTPStatus
+from itertools import groupby
+
+import msgspec
+from msgspec.structs import replace
+
+from falconq_cluster.broker.api.messages import EMPTY
+from falconq_cluster.broker.shards.hop import WAITS
+from falconq_cluster.broker.shards.local import LocalShard
+from falconq_cluster.errors import FalconQError
+from falconq_cluster.gateway.http.routing import Response
+from falconq_cluster.gateway.limits import GatewayLimits
+from falconq_cluster.gateway.rendering.answers import encode
+from falconq_cluster.gateway.routes.pull import TopicsPullBody, check_wait, named_consumers, read_topics_pull
+from falconq_cluster.gateway.shards.calls import Match, Seen, Watch
+from falconq_cluster.gateway.shards.peers import Peers
+from falconq_cluster.gateway.shards.sending import Relayable, Sending, variant
+from falconq_cluster.machine.commands.directory import FIRST, Shard
+from falconq_cluster.machine.operations.homes import WRONG_SHARD
+
+LOOK_MS = 2000
+"""The time for a shard to say what it has now."""
+ORDER_MS = 250
+"""Once one shard has messages, the others get this long to show that theirs go first."""
+
+Consumer = tuple[str, str]
+
+
+class _Taken(msgspec.Struct):
+    deliveries: list[msgspec.Raw]
+    reasons: dict[str, str]
+
+
+class ShardedPull:
+    """One request to /v1/pull."""
+
+    def __init__(self, local: LocalShard, peers: Peers, sending: Sending, call: Relayable, client: str) -> None:
+        self._local = local
+        self._peers = peers
+        self._sending = sending
+        self._call = call
+        self._client = client
+        self._words: dict[Consumer, str] = {}
+        """How the request names each consumer, in the order in which messages are taken."""
+        self._homes: dict[Consumer, Shard] = {}
+        self._reasons: dict[Consumer, str] = {}
+        self._failed: set[int] = set()
+        """The shards that are left out for the rest of this pull."""
+        self._failure: FalconQError | Response | None = None
+
+    async def respond(self, limits: GatewayLimits, waited_ms: int) -> Response:
+        """Raises: wrong_shard if nothing was taken and a topic has another home, and other FalconQErrors."""
+        call, clock = self._call, self._local.clock
+        body = await read_topics_pull(call, limits.json_depth_max)
+        check_wait(body.wait_ms, limits.long_poll_ms_max)
+        until_ms = clock.monotonic_ms() + body.wait_ms - waited_ms
+        await self._resolve(body)
+        shards = list({shard.number: shard for shard in self._homes.values()}.values())
+        if len(shards) == 1 and self._failure is None:
+            whole = variant(call, body=encode(replace(body, topics=list(self._words.values()))))
+            return await self._sending.send(shards[0], whole, self._client, waited_ms)
+        WAITS.set(None)  # The time already waited is part of `until_ms`.
+        call.deadline_ms += body.wait_ms
+        while True:
+            found = await self._watch(0)
+            if found and (deliveries := await self._take(body, found)):
+                return Response(encode(_Taken(deliveries, {})))
+            left_ms = until_ms - clock.monotonic_ms()
+            if left_ms <= 0 or self._peers.is_stopping or not self._may_wait() or not await self._watch(left_ms):
+                break
+        if isinstance(self._failure, FalconQError):
+            raise self._failure
+        reasons = {word: self._reasons.get(consumer, EMPTY) for consumer, word in self._words.items()}
+        return self._failure or Response(encode(_Taken([], reasons)))
+
+    async def _resolve(self, body: TopicsPullBody) -> None:
+        """Finds the topics that the request names, and their homes."""
+        prefixes = tuple(word[:-1] for word in body.topics if word.endswith("*"))
+        names = await self._matching(prefixes) if prefixes else []
+        try:
+            words = named_consumers(body, self._call.caller, lambda start: [n for n in names if n.startswith(start)])
+        except FalconQError as error:
+            if error.code.code == "topic_not_found" and isinstance(self._failure, FalconQError):
+                raise self._failure from error
+            raise
+        consumers = list(words)
+        if body.order == "fair":
+            random.shuffle(consumers)
+        directory = self._local.directory
+        self._words = {consumer: words[consumer] for consumer in consumers}
+        self._homes = {consumer: directory.shards[directory.shard_of(consumer[0])] for consumer in consumers}
+
+    async def _matching(self, prefixes: tuple[str, ...]) -> list[str]:
+        """Asks every shard that may have a topic with one of the prefixes."""
+        directory = self._local.directory
+        families = directory.homes.matching([prefix + "*" for prefix in prefixes])
+        numbers = {directory.homes[family].shard for family in families} | set(map(directory.shard_of, prefixes))
+        for prefix in prefixes:
+            family = directory.family_of(prefix)
+            if directory.family_of(prefix + "x") != family or directory.home(family) is None:
+                numbers.add(FIRST)  # The prefix spans families, and those without an entry live there.
+            numbers.add(directory.shard_of(prefix.rpartition(".")[0] or prefix))  # "a.de" also fits "a.dead".
+        shards = [shard for number, shard in directory.shards.items() if number in numbers]
+        match = Match(prefixes=prefixes, position=self._local.position)
+        calls = (self._peers.call(shard, match, list[str], LOOK_MS) for shard in shards)
+        names: set[str] = set()
+        for shard, result in zip(shards, await asyncio.gather(*calls, return_exceptions=True), strict=True):
+            if isinstance(result, FalconQError):
+                self._fail(shard, result)
+            elif isinstance(result, BaseException):
+                raise result
+            else:
+                names.update(result)
+        return sorted(names)
+
+    def _fail(self, shard: Shard, failure: FalconQError | Response) -> None:
+        self._failed.add(shard.number)
+        if self._failure is None or _status_of(failure) < HTTPStatus.TOO_MANY_REQUESTS or _is_misplaced(failure):
+            self._failure = failure
+
+    def _may_wait(self) -> bool:
+        """Whether waiting makes sense. A mistake in the request, or a topic that moved, ends the pull at once."""
+        failure = self._failure
+        if failure is None:
+            return True
+        is_passing = _status_of(failure) in (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE)
+        return is_passing and not _is_misplaced(failure)
+
+    async def _watch(self, wait_ms: int) -> set[Consumer]:
+        """Returns the consumers that may have messages. With a wait, it returns as soon as one shard has a result."""
+        groups: dict[int, list[Consumer]] = {}
+        for consumer, shard in self._homes.items():
+            if shard.number not in self._failed:
+                groups.setdefault(shard.number, []).append(consumer)
+        found: set[Consumer] = set()
+        pending = {asyncio.create_task(self._watch_shard(group, wait_ms, found)) for group in groups.values()}
+        try:
+            while pending:
+                timeout_s = ORDER_MS / 1000 if found else None
+                done, pending = await asyncio.wait(pending, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+                has_result = any([task.result() for task in done])  # noqa: C419 (every exception is retrieved)
+                if not done or (wait_ms and (has_result or not self._may_wait())):
+                    break
+        finally:
+            for task in pending:
+                task.cancel()
+        return found
+
+    async def _watch_shard(self, consumers: Sequence[Consumer], wait_ms: int, found: set[Consumer]) -> bool:
+        """Adds to `found`, and returns whether the shard responded."""
+        shard = self._homes[consumers[0]]
+        watch = Watch(consumers=tuple(consumers), wait_ms=wait_ms, position=self._local.position)
+        try:
+            seen = await self._peers.call(shard, watch, list[Seen], wait_ms + LOOK_MS)
+        except FalconQError as error:
+            self._fail(shard, error)
+            return False
+        for each in seen:
+            if each.reason is None:
+                found.add((each.topic, each.consumer))
+            else:
+                self._reasons[each.topic, each.consumer] = each.reason
+        return True
+
+    async def _take(self, body: TopicsPullBody, found: set[Consumer]) -> list[msgspec.Raw]:
+        """Leases from the shards in turn, as long as there is room in the response."""
+        deliveries: list[msgspec.Raw] = []
+        bytes_left = body.bytes_max or self._local.pull_bytes_max
+        for shard, run in groupby((each for each in self._homes if each in found), self._homes.__getitem__):
+            count_left = body.count - len(deliveries)
+            if count_left <= 0 or bytes_left <= 0:
+                break
+            part = replace(body, order="listed", count=count_left, bytes_max=bytes_left, wait_ms=0)
+            taken = await self._take_from(shard, run, part)
+            if isinstance(taken, list):
+                deliveries += taken
+                bytes_left -= sum(map(len, taken))
+                continue
+            if _status_of(taken) == HTTPStatus.GATEWAY_TIMEOUT:
+                self._failure = taken
+                break  # That shard may have leased all that was left.
+            self._fail(shard, taken)
+        return deliveries
+
+    async def _take_from(
+        self, shard: Shard, consumers: Iterable[Consumer], part: TopicsPullBody
+    ) -> list[msgspec.Raw] | FalconQError | Response:
+        body = encode(replace(part, topics=[self._words[consumer] for consumer in consumers]))
+        try:
+            response = await self._sending.send(shard, variant(self._call, body=body), self._client)
+        except FalconQError as error:
+            return error
+        if response.status != HTTPStatus.OK:
+            return response
+        return msgspec.json.decode(response.body, type=_Taken).deliveries
+
+
+def _status_of(failure: FalconQError | Response) -> int:
+    return failure.code.status if isinstance(failure, FalconQError) else failure.status
+
+
+def _is_misplaced(failure: FalconQError | Response) -> bool:
+    return isinstance(failure, FalconQError) and failure.code.code == WRONG_SHARD

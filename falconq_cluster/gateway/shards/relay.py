@@ -1,0 +1,248 @@
+"""Routes each request to its shard: this node serves it, or relays it to the home.
+
+Rules:
+- The asked node routes by its own copy of the directory, which may be behind. A shard that is not the home does nothing
+  and names its position. The asked node waits until its copy has that position, and routes again.
+- A relayed request is never relayed further.
+- Both nodes check the token. The asked node counts connection and request; the home counts all else, and audits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from http import HTTPStatus
+
+from msgspec.structs import replace
+
+from falconq_cluster.auth.roles import Role
+from falconq_cluster.broker.shards.hop import WAITS, Hop, Waits
+from falconq_cluster.broker.shards.local import LocalShard
+from falconq_cluster.errors import FalconQError, bad_field
+from falconq_cluster.gateway.declarations import SHARD, Scope
+from falconq_cluster.gateway.http.access import Access
+from falconq_cluster.gateway.http.connections import ClientConnection
+from falconq_cluster.gateway.http.heads import Head
+from falconq_cluster.gateway.http.routing import Response
+from falconq_cluster.gateway.limits import GatewayLimits
+from falconq_cluster.gateway.parsing.query import Query
+from falconq_cluster.gateway.shards.calls import Join, Reach
+from falconq_cluster.gateway.shards.links import Link
+from falconq_cluster.gateway.shards.lists import Lists
+from falconq_cluster.gateway.shards.peers import Peers
+from falconq_cluster.gateway.shards.pool import Pool
+from falconq_cluster.gateway.shards.pulls import ShardedPull
+from falconq_cluster.gateway.shards.sending import POSITION, Relayable, Sending
+from falconq_cluster.gateway.shards.wire import Relayed
+from falconq_cluster.machine.commands.base import NO_DEADLINE
+from falconq_cluster.machine.commands.directory import FIRST, NOWHERE, PlaceFamily, Shard
+from falconq_cluster.machine.operations.homes import OTHER_SHARD, WRONG_SHARD, chosen_home, misplaced
+
+TRIES_MAX = 5
+COPY_WAIT_MS = 2000
+"""How long a request waits for a copy of the directory to catch up."""
+CACHED_MAX = 16_384
+LATE_SHARDS = "FalconQ-Late-Shards"
+
+
+class Relay:
+    """Serves or relays the requests of one node."""
+
+    def __init__(self, local: LocalShard, peers: Peers, access: Access, limits: GatewayLimits) -> None:
+        self._local = local
+        self._peers = peers
+        self._access = access
+        self._limits = limits
+        self._sending = Sending(local, peers, limits)
+        self._lists = Lists(local, peers, self._sending)
+        self._routes: dict[str, Pool | bool] = {}
+        """The results of `route_of`, until the directory changes."""
+        local.on_change = self._routes.clear
+
+    def route_of(self, topic: str) -> Pool | bool:
+        """Returns the pool of the topic's home, True if this node serves it, or False if it needs `serve`."""
+        if not self._local.has_shards:
+            return True
+        route = self._routes.get(topic)
+        if route is None:
+            state = self._local.state
+            number = state.directory.shard_of(topic)
+            if state.shard_number == NOWHERE or self._needs_home(topic):
+                return False
+            if len(self._routes) >= CACHED_MAX:
+                self._routes.clear()
+            is_own = number == state.shard_number
+            route = misplaced(state, topic) is None if is_own else self._peers.pool(state.directory.shards[number])
+            self._routes[topic] = route
+        return route
+
+    def begin(
+        self, pool: Pool, head: Head, body: bytes, client: str, done: Callable[[Relayed | FalconQError | None], None]
+    ) -> Link | None:
+        """Relays a publish of the lane without a task, as `Pool.begin` does."""
+        return pool.begin(Hop(client, self._limits.request_timeout_ms, self._local.position), head.raw + body, done)
+
+    async def serve(self, call: Relayable, headers: Mapping[str, str], connection: ClientConnection) -> Response:
+        """Returns the response of the request's shard. Raises: FalconQError."""
+        local, waits = self._local, connection.waits
+        if waits is not None:
+            return await self._serve_relayed(call, headers, connection, waits)
+        started_ms, waited_ms = local.clock.monotonic_ms(), 0
+        for tries_left in reversed(range(TRIES_MAX)):
+            try:
+                return await self._route(call, headers, connection, waited_ms)
+            except FalconQError as error:
+                if error.code.code != WRONG_SHARD or not tries_left:
+                    raise
+                position = error.details.get(POSITION, 0)
+                assert isinstance(position, int)
+                if not await local.reach(position, local.clock.monotonic_ms() + COPY_WAIT_MS):
+                    raise
+            if call.operation.role == Role.CONSUME:
+                # A long poll may be past its deadline. It goes on in the new home for the rest of its wait.
+                waited_ms = local.clock.monotonic_ms() - started_ms
+                call.deadline_ms = local.clock.monotonic_ms() + self._limits.request_timeout_ms
+        raise AssertionError("the last try returns or raises")
+
+    async def _serve_relayed(
+        self, call: Relayable, headers: Mapping[str, str], connection: ClientConnection, waits: Waits
+    ) -> Response:
+        local, hop = self._local, waits.hop
+        now_ms = local.clock.monotonic_ms()
+        call.deadline_ms = min(call.deadline_ms, now_ms + hop.remaining_ms)
+        if call.operation.scope is not Scope.SHARD:
+            if not await local.reach(hop.position, min(call.deadline_ms, now_ms + COPY_WAIT_MS)) and not call.topic:
+                raise FalconQError("not_ready", f"this member of {local.name} is behind the directory; retry")
+            local.check_available()
+        token = WAITS.set(waits)
+        try:
+            return await self._serve_here(call, headers, connection)
+        except FalconQError as error:
+            hop.is_misplaced = error.code.code == WRONG_SHARD and local.position >= hop.position
+            raise
+        finally:
+            WAITS.reset(token)
+
+    async def _route(
+        self, call: Relayable, headers: Mapping[str, str], connection: ClientConnection, waited_ms: int
+    ) -> Response:
+        local, scope = self._local, call.operation.scope
+        if scope is Scope.NODE and not call.topic:
+            return await self._access.admit_and_handle(call, headers, connection)
+        if not local.has_shards and SHARD.name not in call.query:
+            return await self._serve_here(call, headers, connection)
+        await self._access.admit(call, headers, connection)
+        handle = partial(self._access.admit_and_handle, call, headers, connection)
+        token = WAITS.set(Waits(Hop(waited_ms=waited_ms)))
+        try:
+            shard = self._shard_of(call)
+            if shard is not None:
+                response = await self._sending.send(shard, call, connection.address, waited_ms)
+                if scope is Scope.DIRECTORY and isinstance(response, Relayed):
+                    # The client's next request to this node must find the change.
+                    await local.reach(response.position, local.clock.monotonic_ms() + COPY_WAIT_MS)
+                return response
+            if scope is Scope.ALL and local.has_shards and self._named_shard(call) is None:
+                return await handle(lambda _: self._lists.merged(call, connection.address))
+            if scope is Scope.BODY and local.has_shards:
+                pull = ShardedPull(local, self._peers, self._sending, call, connection.address)
+                return await handle(lambda _: pull.respond(self._limits, waited_ms))
+            return await self._serve_here(call, headers, connection)
+        finally:
+            WAITS.reset(token)
+
+    def _named_shard(self, call: Relayable) -> str | None:
+        return Query(call.query, call.operation.parameters).name(SHARD)
+
+    def _shard_of(self, call: Relayable) -> Shard | None:
+        """Returns the one other shard that takes the request, or None. Raises: FalconQError."""
+        local, operation = self._local, call.operation
+        directory = local.directory
+        if operation.scope in (Scope.SHARD, Scope.ALL):
+            name = self._named_shard(call)
+            if name is not None:
+                return None if name == local.name else self._peers.named(name)
+            if operation.scope is Scope.SHARD:
+                if operation.role == Role.ADMIN and len(directory.shards) > 1:
+                    raise bad_field(SHARD.name, f"the cluster has several shards; name one, as in ?shard={local.name}")
+                return None
+        if not local.has_shards:
+            return None
+        local.check_available()
+        if operation.scope in (Scope.ALL, Scope.BODY):
+            return None
+        shard = directory.shards[directory.shard_of(call.topic) if call.topic else FIRST]
+        return None if self._peers.is_own(shard) else shard
+
+    async def _serve_here(self, call: Relayable, headers: Mapping[str, str], connection: ClientConnection) -> Response:
+        """Runs the handler. Raises: wrong_shard if this shard turns out not to be the home, and has done nothing."""
+        local, topic = self._local, call.topic
+        if topic and local.has_shards:
+            await self._prepare(call, headers, connection)
+        tokens = local.state.tokens if local.has_shards else None
+        try:
+            response = await self._access.admit_and_handle(call, headers, connection)
+        except FalconQError as error:
+            if error.code.code == OTHER_SHARD and topic:
+                await self._join(error, call.deadline_ms)
+                local.check_home(topic)
+                return await self._access.admit_and_handle(call, headers, connection)
+            if topic and error.code.status in (HTTPStatus.BAD_REQUEST, HTTPStatus.NOT_FOUND):
+                local.check_home(topic)  # The handler may have caught up with a leader that has placed the topic.
+            raise
+        if topic and not call.operation.changes and response.stream is None:
+            local.check_home(topic)  # A read that waited for the leader may have read a family that has left.
+        elif call.operation.scope is Scope.DIRECTORY and tokens is not None and tokens is not local.state.tokens:
+            late = await self._late_shards()
+            return replace(response, headers={**response.headers, LATE_SHARDS: ",".join(late)}) if late else response
+        return response
+
+    async def _prepare(self, call: Relayable, headers: Mapping[str, str], connection: ClientConnection) -> None:
+        """Makes sure that this shard is the topic's home. Raises: FalconQError."""
+        local, topic = self._local, call.topic
+        if call.operation.role == Role.PUBLISH and call.method == "POST" and self._needs_home(topic):
+            # The machine would place the family as well, but a batch would then get one refusal for each message.
+            await self._access.admit(call, headers, connection)
+            await local.propose(PlaceFamily(NO_DEADLINE, topic), call.deadline_ms)
+        if local.directory.moving:
+            until_ms = min(call.deadline_ms, local.clock.monotonic_ms() + COPY_WAIT_MS)
+            await local.until(lambda: not local.directory.moves_briefly(topic), until_ms)
+        local.check_home(topic)
+
+    def _needs_home(self, topic: str) -> bool:
+        """Whether a publish would create the topic, and shard 0, which this is, would place its family."""
+        state = self._local.state
+        if state.shard_number != FIRST or topic in state.topics or not self._local.auto_create:
+            return False
+        return chosen_home(state, topic) != NOWHERE
+
+    async def _join(self, refusal: FalconQError, deadline_ms: int) -> None:
+        """Lets shard 0 bring the two topics of the refusal into one shard. Raises: other_shard if it can't."""
+        local = self._local
+        join = Join(topic=str(refusal.details["topic"]), other=str(refusal.details["other"]), position=local.position)
+        try:
+            position = await self._peers.call(self._peers.first(), join, int, deadline_ms - local.clock.monotonic_ms())
+        except FalconQError as error:
+            if error.code.code == OTHER_SHARD:
+                raise refusal from error
+            text = f"the topics must first be brought into one shard, which failed: {error}"
+            raise FalconQError("shard_unavailable", text) from error
+        if not await local.reach(position, deadline_ms):
+            raise FalconQError("not_ready", f"this member of {local.name} is behind the directory; retry")
+
+    async def _late_shards(self) -> list[str]:
+        """Waits until the other shards have the directory as it is now, and returns those that don't."""
+        reach = Reach(position=self._local.position)
+
+        async def is_late(shard: Shard) -> bool:
+            with suppress(FalconQError):
+                await self._peers.call(shard, reach, type(None), COPY_WAIT_MS)
+                return False
+            return True
+
+        shards = self._peers.serving()
+        return [
+            shard.name for shard, late in zip(shards, await asyncio.gather(*map(is_late, shards)), strict=True) if late
+        ]

@@ -1,0 +1,133 @@
+"""Responds to the calls of other nodes (`calls.py`)."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import assert_never
+
+from falconq_cluster.broker.api.messages import PullRequest, TopicsPullRequest
+from falconq_cluster.broker.shards.changes import with_member
+from falconq_cluster.broker.shards.copying import page_after, resumed_position
+from falconq_cluster.broker.shards.inspection import examine, family_sizes, foreign_topics
+from falconq_cluster.broker.shards.local import LocalShard
+from falconq_cluster.errors import FalconQError
+from falconq_cluster.gateway.ports import Service
+from falconq_cluster.gateway.shards import calls
+from falconq_cluster.machine.commands.directory import Member, Shard
+from falconq_cluster.machine.operations.homes import is_foreign
+
+FOLLOW_WAIT_MS = 2000
+"""Shard 0 responds to a follower after this time, even if nothing has changed."""
+POSITION_WAIT_MS = 1500
+CANDIDATE_MS = 5000
+"""A group that has not called for this long is no longer a candidate."""
+
+
+class Responder:
+    """Serves calls from this node's state."""
+
+    def __init__(self, local: LocalShard, service: Service) -> None:
+        self._local = local
+        self._service = service
+        self.join: Callable[[str, str], Awaitable[int]]
+        self.copy_age_ms: Callable[[], int]
+        self._callers: dict[tuple[str, str, str], tuple[Member, int]] = {}
+        """The members that got no copy, by shard, cluster id and node, with the time of their last call."""
+
+    async def serve(self, call: calls.Call) -> object:
+        """Returns the call's result. Raises: FalconQError."""
+        local = self._local
+        if not await local.reach(call.position, local.clock.monotonic_ms() + POSITION_WAIT_MS):
+            raise FalconQError("not_ready", f"{local.name} has not copied the directory up to {call.position} yet")
+        match call:
+            case calls.Follow():
+                return await self._follow(call)
+            case calls.GetStatus():
+                return self._status()
+            case calls.Reach():
+                return None
+            case calls.GetPage():
+                await self._catch_up()
+                return page_after(local.state, call.after)
+            case calls.GetFamilies():
+                await self._catch_up()
+                return family_sizes(local.state, call.family_dots)
+            case calls.Examine():
+                await self._catch_up()
+                return examine(local.state, call.families, call.family_dots, is_split=call.is_split)
+            case calls.Join():
+                return await self.join(call.topic, call.other)
+            case calls.Match():
+                return self._match(call)
+            case calls.Watch():
+                return await self._watch(call)
+            case _:
+                assert_never(call)
+
+    async def _catch_up(self) -> None:
+        await self._service.confirm_read(self._local.clock.monotonic_ms() + POSITION_WAIT_MS)
+
+    def candidates(self) -> list[calls.Candidate]:
+        """Returns the groups that have called lately and got no copy."""
+        since_ms, directory = self._local.clock.monotonic_ms() - CANDIDATE_MS, self._local.directory
+        self._callers = {key: caller for key, caller in self._callers.items() if caller[1] >= since_ms}
+        groups: dict[tuple[str, str], list[Member]] = {}
+        for (name, cluster_id, _), (member, _) in sorted(self._callers.items(), key=lambda item: item[0]):
+            shard = directory.shard_named(name)
+            if shard is None or shard.cluster_id != cluster_id or self._local.why_unavailable():
+                groups.setdefault((name, cluster_id), []).append(member)
+        return [calls.Candidate(name, cluster_id, tuple(members)) for (name, cluster_id), members in groups.items()]
+
+    async def _follow(self, call: calls.Follow) -> calls.Followed:
+        local = self._local
+        entry = local.directory.entries.get(f"shard/{call.shard}")
+        shard = entry if isinstance(entry, Shard) else None
+        if shard is None or shard.cluster_id != call.cluster_id or local.why_unavailable():
+            self._callers[call.shard, call.cluster_id, call.member.node] = call.member, local.clock.monotonic_ms()
+            self.candidates()  # This forgets the callers that are gone.
+        local.check_available()
+        layout = local.directory.layout
+        # A group that was replaced goes on copying, because that is how it learns to stop serving.
+        if layout is None or shard is None or call.cluster_id not in (shard.cluster_id, call.copy.cluster_id):
+            text = f"{call.shard} with cluster id {call.cluster_id} is not in the directory"
+            raise FalconQError("shard_unavailable", f"{text}; run 'falconq shard add' or 'falconq shard accept'")
+        if call.root not in ("", layout.root):
+            raise FalconQError("shard_unavailable", f"{call.shard} has the directory of another cluster")
+        until_ms = local.clock.monotonic_ms() + FOLLOW_WAIT_MS
+        is_on_record = shard.cluster_id == call.cluster_id
+        if is_on_record:
+            await local.try_change(with_member(shard, call.member, call.present), until_ms)
+        after = resumed_position(call.copy, local.state.cluster.cluster_id)
+        if not await local.until(lambda: local.position > after, until_ms) and not await local.fresh():
+            raise FalconQError("not_ready", f"this member of {local.name} has no contact with a leader")
+        return calls.Followed(shard.number if is_on_record else call.copy.number, page_after(local.state, after))
+
+    def _status(self) -> calls.Status:
+        local = self._local
+        topics = local.state.topics.values()
+        return calls.Status(
+            node=local.member.node,
+            leader=local.raft.leader,
+            is_in_service=local.why_unavailable() is None,
+            copy=local.directory.copy,
+            position=local.position,
+            copy_age_ms=self.copy_age_ms(),
+            topics=len(topics),
+            foreign_topics=0 if local.is_swept else len(foreign_topics(local.state)),
+            messages=sum(topic.retained_count + topic.delayed_count for topic in topics),
+            bytes=sum(topic.retained_bytes + topic.delayed_bytes for topic in topics),
+            candidates=self.candidates(),
+        )
+
+    def _match(self, call: calls.Match) -> list[str]:
+        state = self._local.state
+        names = state.topics.matching([prefix + "*" for prefix in call.prefixes])
+        return [name for name in names if not state.topics[name].is_dead_letters and not is_foreign(state, name)]
+
+    async def _watch(self, call: calls.Watch) -> list[calls.Seen]:
+        deadline_ms = self._local.clock.monotonic_ms() + call.wait_ms + POSITION_WAIT_MS
+        options = PullRequest(topic="", consumer="", wait_ms=call.wait_ms, deadline_ms=deadline_ms)
+        seen = await self._service.pull_topics(
+            TopicsPullRequest(consumers=call.consumers, options=options, only_watches=True)
+        )
+        return [calls.Seen(each.topic, each.consumer or "", each.reason) for each in seen]

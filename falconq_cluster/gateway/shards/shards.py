@@ -1,0 +1,125 @@
+"""Assembles a node's part in a cluster with shards."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from ssl import SSLContext
+
+import msgspec
+import structlog
+
+from falconq_cluster.broker.shards.local import LocalShard
+from falconq_cluster.errors import FalconQError, StopProcess
+from falconq_cluster.gateway.http.routing import Response
+from falconq_cluster.gateway.http.wire import encode_answer
+from falconq_cluster.gateway.ports import Service
+from falconq_cluster.gateway.shards.accepting import Accepting
+from falconq_cluster.gateway.shards.admin import Admin
+from falconq_cluster.gateway.shards.calls import Call, Failure
+from falconq_cluster.gateway.shards.links import Dialler
+from falconq_cluster.gateway.shards.peers import Peers
+from falconq_cluster.gateway.shards.port import Port
+from falconq_cluster.gateway.shards.responder import Responder
+from falconq_cluster.gateway.shards.upkeep import Upkeep
+from falconq_cluster.gateway.shards.wire import CALL_TYPE, hop_line
+from falconq_cluster.machine.operations.homes import WRONG_SHARD
+from falconq_cluster.telemetry import Metrics
+from falconq_cluster.tls import BUFFER_BYTES, Tls
+
+log = structlog.get_logger(__name__)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ShardSettings:
+    """docs/configuration.md has the meanings of the settings with these names."""
+
+    directory: Sequence[str] = ()
+    secrets: Sequence[bytes] = (b"",)
+    tls: Tls | None = None
+    connect_timeout_ms: int = 1000
+    handshake_timeout_ms: int = 3000
+    relay_requests_max: int = 2500
+
+
+class Shards:
+    """The parts that talk to other shards, and their background tasks."""
+
+    def __init__(self, local: LocalShard, service: Service, settings: ShardSettings, metrics: Metrics) -> None:
+        self.local = local
+        self._metrics = metrics
+        tls = settings.tls
+        self.server_tls: Callable[[], SSLContext] | None = None if tls is None else tls.server
+        dialler = Dialler(
+            secret=settings.secrets[0],
+            tls=None if tls is None else tls.client,
+            timeout_ms=settings.connect_timeout_ms,
+            decrypted=memoryview(bytearray(0 if tls is None else BUFFER_BYTES)),
+        )
+        self.responder = Responder(local, service)
+        self.peers = Peers(local, dialler, requests_max=settings.relay_requests_max, serve=self.responder.serve)
+        self.admin = Admin(local, self.peers, self.responder.candidates)
+        self.accepting = Accepting(local, self.peers, self.admin, self.responder)
+        self._upkeep = Upkeep(local, self.peers, settings.directory)
+        self.responder.join, self.responder.copy_age_ms = self.admin.join, self._upkeep.copy_age_ms
+        self.port = Port(
+            secrets=settings.secrets,
+            shard=local.name,
+            cluster_id=lambda: local.state.cluster.cluster_id,
+            handshake_timeout_ms=settings.handshake_timeout_ms,
+            respond=self._respond,
+        )
+        self._naming_lines = ""
+        self._tasks: list[asyncio.Task[None]] = []
+        metrics.before_scrape(self._update_metrics)
+
+    def start(self) -> None:
+        self.local.refresh()
+        loops = [self._upkeep.tend] if self.local.is_first else [self._upkeep.tend, self._upkeep.follow]
+        self._tasks = [asyncio.create_task(loop()) for loop in loops]
+        for task in self._tasks:
+            task.add_done_callback(_ended)
+
+    def stop(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        self.peers.close()
+
+    def naming_lines(self) -> str:
+        """Returns the header lines by which a client knows which shard it has reached."""
+        if not self._naming_lines and (cluster_id := self.local.state.cluster.cluster_id):
+            self._naming_lines = f"FalconQ-Shard: {self.local.name}\r\nFalconQ-Cluster: {cluster_id}\r\n"
+        return self._naming_lines
+
+    def hop_line(self, *, is_misplaced: bool) -> str:
+        return hop_line(self.local.position, self.local.moved_position, is_misplaced=is_misplaced)
+
+    async def _respond(self, call: Call) -> bytes:
+        status, is_misplaced = 200, False
+        try:
+            result = await self.responder.serve(call)
+        except FalconQError as error:
+            result, status = Failure(error.code.code, error.message), error.code.status
+            is_misplaced = error.code.code == WRONG_SHARD
+        except Exception as error:  # Any defect becomes a 500.
+            log.error("request_failed", method="CALL", route=type(call).__name__, exc_info=error)
+            result, status = Failure("internal", "internal error; the log of the other shard has the details"), 500
+        response = Response(msgspec.msgpack.encode(result), status, CALL_TYPE)
+        return b"".join(encode_answer(response, self.hop_line(is_misplaced=is_misplaced)))
+
+    def _update_metrics(self) -> None:
+        metrics, directory = self._metrics, self.local.directory
+        metrics.directory_position.set(directory.position)
+        metrics.directory_shards.set(max(1, len(self.peers.serving())))
+        metrics.directory_copy_age.set(self._upkeep.copy_age_ms() / 1000)
+        metrics.fenced_families.set(len(directory.moving))
+        metrics.relayed.clear()
+        for (home, outcome), count in sorted(self.peers.counts().items()):
+            metrics.relayed.add(home, outcome, value=count)
+
+
+def _ended(task: asyncio.Task[None]) -> None:
+    """A node that no longer copies the directory would accept revoked tokens, so a defect there ends the process."""
+    if not task.cancelled():
+        raise StopProcess(f"the upkeep of the shard failed: {task.exception()!r}")

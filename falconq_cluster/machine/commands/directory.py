@@ -1,0 +1,193 @@
+"""The entries of the shards' directory, and the operations that change and copy it.
+
+The directory is a table with one entry for each shard and for each placed family of topics. Shard 0 owns it, and every
+change gives its entry the next position. The other shards copy the entries in the order of their positions. An entry is
+replaced but never deleted, so two copies are merged by keeping the later entry of each key.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import ClassVar
+
+import msgspec
+
+from falconq_cluster.machine.commands.base import KeysWritten, Operation
+from falconq_cluster.machine.settings import Quotas
+from falconq_cluster.machine.versions import SHARDS_VERSION
+
+FIRST = 0
+"""The number of shard 0."""
+NOWHERE = -1
+"""This stands in for a shard's number where there is no shard."""
+
+
+class _Entry(msgspec.Struct, frozen=True, array_like=True, tag_field="kind"):
+    position: int
+    """The number of the change that wrote the entry. In `ChangeDirectory` it is that of the entry to replace, or 0."""
+
+
+class Layout(_Entry, frozen=True, tag=1):
+    """The first entry of a directory, which never changes."""
+
+    root: str
+    """The cluster id that shard 0 had when the directory began. It tells unrelated directories apart."""
+    family_dots: int
+    """The number of dots that a family's name may contain."""
+
+    @property
+    def key(self) -> str:
+        return "layout"
+
+
+class ShardState(IntEnum):
+    ACTIVE = 1
+    SPLITTING = 2
+    """The shard is being made from a backup of another one, and does not serve yet."""
+    LEAVING = 3
+    """The shard refuses all requests, so that it can be found empty and removed."""
+    LOST = 4
+    """The shard was missing when a restored shard 0 adopted the others."""
+    REMOVED = 5
+
+
+class Member(msgspec.Struct, frozen=True, array_like=True):
+    """The addresses of a shard's member."""
+
+    node: str
+    shard_address: str
+    http_address: str
+
+
+class Shard(_Entry, frozen=True, tag=2):
+    """One Raft group."""
+
+    name: str
+    number: int
+    """Homes refer to this number, which is never used again, even if the name is."""
+    state: ShardState
+    cluster_id: str = ""
+    """Only the group with this id serves as the shard. It is empty while there is none."""
+    is_open: bool = False
+    """Whether new families are placed here automatically."""
+    members: tuple[Member, ...] = ()
+
+    @property
+    def key(self) -> str:
+        return f"shard/{self.name}"
+
+
+class TopicSeed(msgspec.Struct, frozen=True, array_like=True):
+    """A topic that has never held a message, from which another shard creates the same topic."""
+
+    name: str
+    row: bytes
+    """Its stored `TopicRow`."""
+    consumers: tuple[tuple[str, bytes], ...]
+    """The name and the stored `ConsumerRow` of each consumer."""
+
+
+class Home(_Entry, frozen=True, tag=3):
+    """The shard in which a family of topics lives."""
+
+    family: str
+    shard: int
+    moving_to: int = NOWHERE
+    """While this names a shard, the family is fenced: no shard accepts its requests."""
+    move_id: int = 0
+    """The position of the fence under which the family last moved, or 0 if it never did."""
+    seeds: tuple[TopicSeed, ...] | None = None
+    """The topics that the shard creates when the family arrives. After a split it is None: a backup brought them."""
+
+    @property
+    def key(self) -> str:
+        return f"home/{self.family}"
+
+
+class TokensChanged(_Entry, frozen=True, tag=4):
+    """The last change of the access tokens. They are copied together with this entry."""
+
+    @property
+    def key(self) -> str:
+        return "tokens"
+
+
+Entry = Layout | Shard | Home | TokensChanged
+
+
+class CopyState(msgspec.Struct, frozen=True, array_like=True):
+    """What a Raft group knows about its own copy of the directory. It is not part of the directory."""
+
+    serial: int = 0
+    """The number of times that this state has changed."""
+    shard: str = ""
+    number: int = NOWHERE
+    cluster_id: str = ""
+    """The id that the group had when its copy was last complete. Restored data has another id, and does not serve."""
+    source_id: str = ""
+    """The cluster id of the shard 0 that `position` refers to."""
+    position: int = 0
+    """The copy has every entry up to this position."""
+    seen: int = 0
+    """The highest position that a source has had. An earlier source would bring revoked tokens back."""
+
+
+class CopiedToken(msgspec.Struct, frozen=True, array_like=True):
+    """An access token, with the fields of `rows.TokenRow`."""
+
+    digest: bytes
+    roles: tuple[str, ...]
+    created_ms: int
+    expires_ms: int
+    quotas: Quotas
+
+
+class _DirectoryOperation(Operation, frozen=True):
+    since: ClassVar[int] = SHARDS_VERSION
+    topic: ClassVar[str] = ""
+    not_after_ms: int
+
+    def size_bytes(self) -> int:
+        return len(msgspec.msgpack.encode(self))
+
+
+class ChangeDirectory(_DirectoryOperation, frozen=True, tag=100):
+    """Writes all entries in shard 0, or none if one of them has changed since it was read."""
+
+    entries: tuple[Entry, ...]
+
+    def keys_written(self, _partitions: int) -> KeysWritten:
+        return KeysWritten(len(self.entries) + 1)
+
+
+class PlaceFamily(_DirectoryOperation, frozen=True, tag=101):
+    """Chooses a home for a topic's family in shard 0, unless it has one."""
+
+    name: str
+
+    def keys_written(self, _partitions: int) -> KeysWritten:
+        return KeysWritten(1)
+
+
+class CopyDirectory(_DirectoryOperation, frozen=True, tag=102):
+    """Adds entries to a group's copy, unless another copy was applied since this one was prepared."""
+
+    state: CopyState
+    entries: tuple[Entry, ...]
+    tokens: dict[str, CopiedToken | None]
+    """The tokens that differ from those of the group. None revokes a token."""
+
+    def keys_written(self, _partitions: int) -> KeysWritten:
+        return KeysWritten(len(self.entries) + len(self.tokens) + 1)
+
+
+class DeleteForeign(_DirectoryOperation, frozen=True, tag=103):
+    """Deletes those of these topics whose families live in another shard."""
+
+    topics: tuple[str, ...]
+
+    def keys_written(self, _partitions: int) -> KeysWritten:
+        return KeysWritten(2 * len(self.topics))
+
+
+DirectoryOperation = ChangeDirectory | PlaceFamily | CopyDirectory | DeleteForeign

@@ -1,0 +1,146 @@
+"""The operations that change the shards' directory in shard 0, and copy it into the other shards.
+
+`broker/shards/` decides what to write. The machine only makes sure that those decisions rest on its present state.
+"""
+
+from __future__ import annotations
+
+from typing import assert_never
+
+from msgspec.structs import asdict, replace
+
+from falconq_cluster.machine.commands.base import NO_DEADLINE, Done, Refused
+from falconq_cluster.machine.commands.directory import (
+    FIRST,
+    ChangeDirectory,
+    CopyDirectory,
+    CopyState,
+    DeleteForeign,
+    DirectoryOperation,
+    Entry,
+    Home,
+    PlaceFamily,
+    Shard,
+    TopicSeed,
+)
+from falconq_cluster.machine.commands.topics import ANY_VERSION, DeleteTopic
+from falconq_cluster.machine.events import DirectoryChanged, TopicChanged
+from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.rows import ConsumerRow, CopyRow, TokenRow, TopicRow, decode_row
+from falconq_cluster.machine.operations.homes import is_foreign, place, topics_of, write, write_next
+from falconq_cluster.machine.operations.topics import delete_topic
+from falconq_cluster.machine.state.state import State, add_consumer, add_topic
+from falconq_cluster.machine.transaction import Transaction
+
+OUTDATED = Refused("precondition_failed", "the directory of shards changed during the request; retry it")
+
+
+def manage_directory(tx: Transaction, operation: DirectoryOperation) -> Done | Refused:
+    if tx.is_expired(operation.not_after_ms):
+        return Refused("expired", f"the deadline {operation.not_after_ms} passed before {tx.log_time_ms}")
+    match operation:
+        case ChangeDirectory():
+            return _change(tx, operation.entries)
+        case CopyDirectory():
+            return _copy(tx, operation)
+        case PlaceFamily():
+            if tx.state.shard_number == FIRST:
+                place(tx, operation.name)
+        case DeleteForeign():
+            for topic in operation.topics:
+                if is_foreign(tx.state, topic):
+                    _delete(tx, topic)
+        case _:
+            assert_never(operation)
+    return Done()
+
+
+def _change(tx: Transaction, entries: tuple[Entry, ...]) -> Done | Refused:
+    """Writes the entries. A group becomes shard 0 by writing that shard's entry with its own cluster id."""
+    state, directory = tx.state, tx.state.directory
+    first = next((entry for entry in entries if isinstance(entry, Shard) and entry.number == FIRST), None)
+    if not all(is_current(state, entry) for entry in entries):
+        return OUTDATED
+    if state.shard_number != FIRST:
+        if first is None or first.cluster_id != state.cluster.cluster_id:
+            return OUTDATED
+        if directory.layout is not None:
+            # A shard that was not heard may have positions that the restored data lacks. The time is above them all.
+            write(tx, replace(first, position=max(tx.log_time_ms, directory.last_position + 1)))
+        _set_copy(tx, CopyState(directory.copy.serial + 1, first.name, FIRST, first.cluster_id))
+    for entry in entries:
+        old = directory.entries.get(entry.key)
+        write_next(tx, entry)
+        _plant(tx, old, entry)
+    return Done()
+
+
+def is_current(state: State, entry: Entry) -> bool:
+    """Whether the entry replaces the one that its author read, and sends away no topic that shard 0 has."""
+    old = state.directory.entries.get(entry.key)
+    if entry.position != (0 if old is None else old.position):
+        return False
+    if isinstance(entry, Home) and entry.shard != FIRST and state.directory.home(entry.family) is None:
+        return not any(topics_of(state, entry.family))
+    return True
+
+
+def _copy(tx: Transaction, operation: CopyDirectory) -> Done | Refused:
+    directory = tx.state.directory
+    if not follows(directory.copy, operation.state):
+        return OUTDATED
+    _set_copy(tx, operation.state)
+    for entry in operation.entries:
+        old = directory.entries.get(entry.key)
+        if old is None or old.position < entry.position:
+            write(tx, entry)
+            _plant(tx, old, entry)
+    if operation.tokens:
+        tokens = tx.state.tokens = dict(tx.state.tokens)
+        for name, token in sorted(operation.tokens.items()):
+            if token is None:
+                tokens.pop(name, None)
+                tx.delete(keys.token_key(name))
+            else:
+                tokens[name] = TokenRow(**asdict(token))
+                tx.put(keys.token_key(name), tokens[name])
+    return Done()
+
+
+def follows(present: CopyState, following: CopyState) -> bool:
+    """Whether a copy was prepared for the present state. A deposed leader's copy may reach the log after later ones."""
+    return following.serial == present.serial + 1
+
+
+def _set_copy(tx: Transaction, copy: CopyState) -> None:
+    tx.state.directory.copy = copy
+    tx.put(keys.DIRECTORY_COPY, CopyRow(copy))
+    tx.events.append(DirectoryChanged())
+
+
+def _plant(tx: Transaction, old: Entry | None, entry: Entry) -> None:
+    """Creates the topics of a family that has just moved here without messages."""
+    if not isinstance(entry, Home) or entry.seeds is None or entry.shard != tx.state.directory.copy.number:
+        return
+    if isinstance(old, Home) and old.move_id == entry.move_id:
+        return
+    for left_over in list(topics_of(tx.state, entry.family)):
+        _delete(tx, left_over)
+    for seed in entry.seeds:
+        _create(tx, seed)
+
+
+def _create(tx: Transaction, seed: TopicSeed) -> None:
+    """Numbers and elapsed times are valid in one log only, so they are replaced."""
+    number = tx.next_number()
+    topic = add_topic(tx.state, seed.name, replace(decode_row(seed.row, TopicRow), number=number, version=number))
+    tx.state.watch(topic)
+    tx.put(keys.topic_key(seed.name), topic.row())
+    tx.events.append(TopicChanged(seed.name))
+    for name, stored in seed.consumers:
+        row = replace(decode_row(stored, ConsumerRow), number=tx.next_number(), used_ms=tx.elapsed_ms)
+        tx.consumer_changed(topic, add_consumer(tx.state, topic, name, row))
+
+
+def _delete(tx: Transaction, topic: str) -> None:
+    delete_topic(tx, DeleteTopic(NO_DEADLINE, topic, ANY_VERSION))

@@ -1,0 +1,145 @@
+"""Placement and the fence: at any time, at most one shard accepts the operations of a family of topics.
+
+Rules:
+- A family with an entry in the directory lives in that shard. Any other family lives in shard 0.
+- Only shard 0 places families, and it never sends away one of which it has a topic. So its log decides every race.
+- Each shard checks each operation against its own copy of the directory, whatever the gateway believed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from falconq_cluster.machine.commands.append import Append, AppendMany
+from falconq_cluster.machine.commands.base import Refused
+from falconq_cluster.machine.commands.codec import AnyOperation
+from falconq_cluster.machine.commands.deliver import AckAndAppend
+from falconq_cluster.machine.commands.directory import FIRST, NOWHERE, Entry, Home, Shard, ShardState
+from falconq_cluster.machine.commands.topics import DeleteTopic, SetTopic
+from falconq_cluster.machine.events import DirectoryChanged
+from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.rows import DirectoryRow
+from falconq_cluster.machine.state.directory import FAMILY_CHARS_MAX
+from falconq_cluster.machine.state.names import is_name
+from falconq_cluster.machine.state.state import State
+from falconq_cluster.machine.transaction import Transaction
+
+WRONG_SHARD, FAMILY_MOVING, OTHER_SHARD = "wrong_shard", "family_moving", "other_shard"
+HOMES_MAX = 100_000
+"""Once this many families are placed, new ones stay in shard 0 unless an operator places them."""
+
+
+def fence(tx: Transaction, operation: AnyOperation) -> Refused | None:
+    """Returns why this shard must not apply a client's operation. Shard 0 first places what the operation creates."""
+    topic: str = getattr(operation, "topic", "")
+    if not topic or not hasattr(operation, "not_after_ms"):
+        return None
+    state, linked = tx.state, _linked_topic(operation)
+    if state.shard_number == FIRST and not tx.is_expired(operation.not_after_ms):
+        if topic not in state.topics and _may_create(operation):
+            place(tx, topic, beside=linked)
+        elif topic in state.topics and isinstance(operation, DeleteTopic):
+            place(tx, topic)  # If it is created again, it must still be beside the topics that it worked with.
+    refusal = misplaced(state, topic)
+    if refusal is not None or not linked:
+        return refusal
+    refusal = misplaced(state, linked)
+    return apart(topic, linked) if refusal is not None and refusal.code == WRONG_SHARD else refusal
+
+
+def _may_create(operation: AnyOperation) -> bool:
+    if isinstance(operation, Append | AppendMany):
+        return operation.may_create
+    return isinstance(operation, SetTopic) and not operation.is_change
+
+
+def _linked_topic(operation: AnyOperation) -> str:
+    """Returns the second topic that the operation needs in the same shard, or ""."""
+    name = ""
+    if isinstance(operation, AckAndAppend):
+        name = operation.append.topic
+    elif isinstance(operation, SetTopic):
+        name = operation.given.dead_letter_topic or ""
+    return name if is_name(name) else ""
+
+
+def misplaced(state: State, topic: str) -> Refused | None:
+    """Returns why this group does not serve the topic now, or None if it does."""
+    directory = state.directory
+    if directory.layout is None:
+        return None
+    own, family = state.shard_number, directory.family_of(topic)
+    if own == NOWHERE or directory.shards[own].state is not ShardState.ACTIVE:
+        return Refused("shard_unavailable", "this shard is not in service; 'falconq shard list' shows its state")
+    home = directory.home(family)
+    if (FIRST if home is None else home.shard) != own:
+        return Refused(WRONG_SHARD, f"topic {topic[:200]!r} lives in another shard now; nothing was done, so retry")
+    if family in directory.moving:
+        return Refused(FAMILY_MOVING, f"the family {family!r} is moving to another shard; nothing was done, so retry")
+    return None
+
+
+def apart(topic: str, other: str) -> Refused:
+    """Returns the refusal of a request that needs two topics in one shard."""
+    text = f"topics {topic!r} and {other!r} live in different shards, and this request needs them in one"
+    advice = f"name topics that work together alike, such as {topic + '.next'!r}"
+    return Refused(OTHER_SHARD, f"{text}; {advice}", {"topic": topic, "other": other})
+
+
+def is_foreign(state: State, topic: str) -> bool:
+    """Whether the topic's family belongs to another shard. A group that is not in service does not know."""
+    own, directory = state.shard_number, state.directory
+    if own == NOWHERE:
+        return False
+    home = directory.home(directory.family_of(topic))
+    return own != FIRST if home is None else own not in (home.shard, home.moving_to)
+
+
+def topics_of(state: State, family: str) -> Iterator[str]:
+    """Yields the names of the family's topics in this group."""
+    patterns = [family + "*"] if len(family) == FAMILY_CHARS_MAX else [family, family + ".*"]
+    return (name for name in state.topics.matching(patterns) if state.directory.family_of(name) == family)
+
+
+def chosen_home(state: State, topic: str, beside: str = "") -> int:
+    """Returns the shard in which shard 0 would place the topic's family, or NOWHERE if it would write no entry."""
+    directory = state.directory
+    family = directory.family_of(topic)
+    if directory.home(family) is not None or not is_name(topic):
+        return NOWHERE
+    others = [shard for shard in directory.shards.values() if _takes_families(shard) and shard.number != FIRST]
+    neighbour = directory.home(directory.family_of(beside)) if beside else None
+    if neighbour is None and (not others or len(directory.homes) >= HOMES_MAX):
+        return NOWHERE
+    if any(topics_of(state, family)):
+        return FIRST
+    if neighbour is not None:
+        return neighbour.shard
+    if beside and any(topics_of(state, directory.family_of(beside))):
+        return FIRST
+    numbers = [shard.number for shard in directory.shards.values() if _takes_families(shard)]
+    return min(numbers, key=lambda number: (directory.home_counts[number], number))
+
+
+def _takes_families(shard: Shard) -> bool:
+    return shard.is_open and shard.state is ShardState.ACTIVE
+
+
+def place(tx: Transaction, topic: str, beside: str = "") -> None:
+    """Gives the topic's family a home in shard 0's directory, if it needs one."""
+    number = chosen_home(tx.state, topic, beside)
+    if number != NOWHERE:
+        write_next(tx, Home(0, tx.state.directory.family_of(topic), number))
+
+
+def write_next(tx: Transaction, entry: Entry) -> None:
+    """Stores the entry as the directory's next change."""
+    write(tx, replace(entry, position=tx.state.directory.last_position + 1))
+
+
+def write(tx: Transaction, entry: Entry) -> None:
+    tx.state.directory.put(entry)
+    tx.put(keys.DIRECTORY + entry.key.encode(), DirectoryRow(entry))
+    tx.events.append(DirectoryChanged())
