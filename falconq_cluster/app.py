@@ -37,11 +37,13 @@ from falconq_cluster.assembly import (
 from falconq_cluster.broker.access import AccessTokens
 from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.limits import BrokerLimits
+from falconq_cluster.broker.sqs_queues import QueueService
 from falconq_cluster.clock import LoopClock
 from falconq_cluster.config.addresses import Address
 from falconq_cluster.config.problems import why_not_listening
 from falconq_cluster.config.settings import Settings
 from falconq_cluster.errors import EXIT_CONFIGURATION, EXIT_DISK, ConfigurationError, CorruptionError, StopProcess
+from falconq_cluster.gateway.http.endpoints import Endpoint
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.server import Gateway
 from falconq_cluster.node.activity import SAMPLED_EVENTS, Sampler
@@ -169,17 +171,20 @@ class _Process:
             await self._transport.start()
         self._node.start()
         self._shards.start()
-        operators = {}
+        others = {}
         if settings.shard_address is not None:
             await listening("shard_address", settings.shard_address, self._gateway.start_for_shards)
         if settings.admin_address is not None:
             address = await listening("admin_address", settings.admin_address, self._gateway.start_for_operators)
-            operators["admin"] = str(address)
+            others["admin"] = str(address)
+        if settings.sqs_address is not None:
+            start = partial(self._gateway.start_endpoint, self._new_sqs_endpoint())
+            others["sqs"] = str(await listening("sqs_address", settings.sqs_address, start))
         address = await listening("http_address", settings.http_address, self._gateway.start)
         access = "tokens" if self._gateway.access.is_on else "anyone"
         url = f"{'http' if settings.http_tls is None else 'https'}://{address}"
         self._history.log(
-            "node_started", version=__version__, http=url, data_dir=str(settings.data_dir), access=access, **operators
+            "node_started", version=__version__, http=url, data_dir=str(settings.data_dir), access=access, **others
         )
         await self._watch_until(stop, report)
         await self._stop()
@@ -195,6 +200,7 @@ class _Process:
             pages=page_rules(settings),
             tokens=AccessTokens(self._node.proposals, asyncio.get_running_loop()),
             admin_tokens=settings.admin_tokens,
+            key_secret=next(iter(settings.sqs_secrets), ""),
             web_tokens=open_web_tokens(settings.web_tokens, self._clock),
             tls=None if settings.http_tls is None else open_tls("http", settings.http_tls, monotonic_ms).server,
             tracing=self._tracing,
@@ -202,6 +208,26 @@ class _Process:
         )
         gateway.access.refusals.limit(settings.refusal_lines_max, self._clock)
         return gateway
+
+    def _new_sqs_endpoint(self) -> Endpoint:
+        from falconq_cluster.sqs.endpoint import SqsEndpoint, SqsSettings  # noqa: PLC0415 (most nodes have none)
+
+        settings, proposals, loop = self._settings, self._node.proposals, asyncio.get_running_loop()
+        return SqsEndpoint(
+            SqsSettings(
+                url=settings.sqs_url,
+                has_tls=settings.http_tls is not None,
+                secrets=settings.sqs_secrets,
+                body_bytes_max=settings.sqs_body_bytes_max,
+                long_poll_ms_max=settings.long_poll_ms_max,
+                heavy_requests_max=settings.heavy_requests_max,
+            ),
+            service=self._service,
+            queues=QueueService(proposals, loop),
+            access=self._gateway.access,
+            tokens=AccessTokens(proposals, loop),
+            clock=self._clock,
+        )
 
     def _last_entry(self) -> tuple[int, int]:
         return self._node.machine.applied_index, self._node.machine.log_time_ms

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
+from urllib.parse import urlsplit
 
 from falconq_cluster.broker.proposals.pipeline import Proposals
 from falconq_cluster.broker.shards.local import LocalShard
@@ -106,9 +107,10 @@ def advertised_admin(settings: Settings) -> str | None:
 
 def page_rules(settings: Settings) -> PageRules:
     """Returns the origins that may send requests, and the host names that the node accepts."""
-    served = [settings.http_address, *([] if settings.admin_address is None else [settings.admin_address])]
+    served = [each for each in (settings.http_address, settings.admin_address, settings.sqs_address) if each]
     addresses = (*served, settings.advertised_http, settings.raft_bind, *settings.peers.values())
-    names = (settings.node_id, *settings.peers, *(address.host for address in addresses))
+    names = [settings.node_id, *settings.peers, *(address.host for address in addresses)]
+    names += filter(None, [urlsplit(settings.sqs_url).hostname])
     return PageRules(
         own_hosts=frozenset(name.lower() for name in names),
         hosts=frozenset(settings.http_hosts),

@@ -28,6 +28,7 @@ class SentMessage(msgspec.Struct, frozen=True, kw_only=True):
     idempotency_key: str | None = None
     producer: Producer | None = None
     expected_last_offset: int | None = None
+    ignores_content: bool = False
 
 
 def batch_of(messages: Sequence[SentMessage], *, key: str | None = None, is_atomic: bool = False) -> PublishBatch:

@@ -16,6 +16,7 @@ x-node: &node
 x-environment: &environment
   FALCONQ_PEERS: falconq-0=falconq-0:7000,falconq-1=falconq-1:7000,falconq-2=falconq-2:7000
   FALCONQ_RAFT_ADDRESS: 0.0.0.0:7000
+  FALCONQ_SQS_ADDRESS: 0.0.0.0:9324
   # The network of this file is the nodes' own; there is no TLS yet.
   FALCONQ_INSECURE: "true"
   FALCONQ_CLUSTER_SECRET: ${FALCONQ_CLUSTER_SECRET:?set it first, as docs/operating.md shows}
@@ -25,17 +26,17 @@ services:
     <<: *node
     environment: {<<: *environment, FALCONQ_NODE_ID: falconq-0, FALCONQ_HTTP_ADVERTISE: "falconq-0:8080"}
     volumes: ["falconq-0:/var/lib/falconq"]
-    ports: ["127.0.0.1:8081:8080"]
+    ports: ["127.0.0.1:8081:8080", "127.0.0.1:9324:9324"]
   falconq-1:
     <<: *node
     environment: {<<: *environment, FALCONQ_NODE_ID: falconq-1, FALCONQ_HTTP_ADVERTISE: "falconq-1:8080"}
     volumes: ["falconq-1:/var/lib/falconq"]
-    ports: ["127.0.0.1:8082:8080"]
+    ports: ["127.0.0.1:8082:8080", "127.0.0.1:9325:9324"]
   falconq-2:
     <<: *node
     environment: {<<: *environment, FALCONQ_NODE_ID: falconq-2, FALCONQ_HTTP_ADVERTISE: "falconq-2:8080"}
     volumes: ["falconq-2:/var/lib/falconq"]
-    ports: ["127.0.0.1:8083:8080"]
+    ports: ["127.0.0.1:8083:8080", "127.0.0.1:9326:9324"]
 
   prometheus:
     image: prom/prometheus:v2.53.4

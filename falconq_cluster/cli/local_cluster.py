@@ -9,8 +9,10 @@ import typer
 
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.node_support import require_node
-from falconq_cluster.cli.output import stop
+from falconq_cluster.cli.output import stop, warn
 from falconq_cluster.errors import EXIT_CONFIGURATION
+
+HTTP_PORT, SQS_PORT = 8081, 9324
 
 app = App(help="Run a local cluster for development.")
 
@@ -22,8 +24,12 @@ def up(
     data_dir: Annotated[Path, typer.Option(metavar="DIR", help="Directory for data and logs.")] = Path(
         "falconq-data/dev"
     ),
-    http_port: Annotated[int, typer.Option(min=1024, max=65000, help="HTTP port of the first node.")] = 8081,
+    http_port: Annotated[int, typer.Option(min=1024, max=65000, help="HTTP port of the first node.")] = HTTP_PORT,
     raft_port: Annotated[int, typer.Option(min=1024, max=65000, help="Raft port of the first node.")] = 7001,
+    sqs_port: Annotated[
+        int | None,
+        typer.Option(min=1024, max=65000, help=f"SQS port of the first node; {SQS_PORT} with the default HTTP port."),
+    ] = None,
     demo: Annotated[bool, typer.Option("--demo", help="Publish and consume a few messages first.")] = False,
     restart: Annotated[bool, typer.Option("--restart", help="Restart a node that was killed.")] = False,
 ) -> None:
@@ -38,6 +44,10 @@ def up(
     from falconq_cluster.dev import cluster, up
 
     local = cluster.LocalCluster(count=nodes, data_dir=data_dir, http_port=http_port, raft_port=raft_port)
+    if sqs_port is not None and not local.serve_sqs(sqs_port):
+        raise stop(f"a port from {sqs_port} on is taken; choose others with --sqs-port", 1)
+    if sqs_port is None and http_port == HTTP_PORT and not local.serve_sqs(SQS_PORT):
+        warn(f"there is no SQS endpoint, because a port from {SQS_PORT} on is taken; choose others with --sqs-port")
     try:
         raise typer.Exit(up.up(local, Console(), demo=demo, restart=restart))
     except (FileExistsError, NotADirectoryError, PermissionError) as error:

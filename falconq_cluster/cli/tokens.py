@@ -9,8 +9,9 @@ import typer
 from falconq_cluster.cli.connection import Connection, with_connection
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.options import AsJson, duration_option, size_option, to_ms
-from falconq_cluster.cli.output import EXIT_USAGE, print_json, show, stop
+from falconq_cluster.cli.output import EXIT_USAGE, echo, print_json, show, stop
 from falconq_cluster.cli.tables import table
+from falconq_cluster.client.answers import KeyPair
 from falconq_cluster.config.units import DAY_MS
 
 app = App(help="Create, list and revoke access tokens.")
@@ -74,6 +75,28 @@ def create(
         ttl_ms = to_ms(ttl_s) if days is None else int(days * DAY_MS)
         made = client.create_token(name, role, ttl_ms=ttl_ms, quotas=given or None)
     show(made, as_json=as_json, text=made.token)
+    if made.keys is not None and not as_json:
+        echo("For SQS clients:", *_variables(made.keys), err=True)  # Scripts capture stdout as the token.
+
+
+@app.command()
+@with_connection
+def keys(name: Name, *, as_json: AsJson = False, connection: Connection) -> None:
+    """Print a token's key pair for SQS clients.
+
+    Examples:
+        falconq token keys billing
+    """
+    with connection.client() as client:
+        pair = client.token_keys(name)
+    if as_json:
+        print_json(pair)
+    else:
+        echo(*_variables(pair))
+
+
+def _variables(pair: KeyPair) -> tuple[str, str]:
+    return f"AWS_ACCESS_KEY_ID={pair.access_key_id}", f"AWS_SECRET_ACCESS_KEY={pair.secret_access_key}"
 
 
 @app.command("list")

@@ -272,7 +272,16 @@ class Token(Answer, frozen=True):
     quotas: dict[str, int] = {}
 
 
+class KeyPair(Answer, frozen=True):
+    """The credentials with which AWS clients use a token at the SQS endpoint."""
+
+    access_key_id: str
+    secret_access_key: str
+
+
 class NewToken(Token, frozen=True, kw_only=True):
     """An access token with its secret, which is shown only once."""
 
     token: str
+    keys: KeyPair | None = None
+    """The key pair is None unless the node has an SQS endpoint."""

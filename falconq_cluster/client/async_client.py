@@ -161,6 +161,7 @@ class AsyncClient:
     remove_member = _asks(of_cluster.remove_member)
     tokens = _asks(of_cluster.tokens)
     create_token = _asks(of_cluster.create_token)
+    token_keys = _asks(of_cluster.token_keys)
     revoke_token = _asks(of_cluster.revoke_token)
 
     async def consume(

@@ -12,7 +12,7 @@ from typing import Any, Literal, get_args, get_origin
 from pydantic import ValidationError
 from pydantic.fields import FieldInfo
 
-SECRETS = frozenset({"cluster_secret", "admin_token"})
+SECRETS = frozenset({"cluster_secret", "admin_token", "sqs_secret"})
 """These settings are never printed. They have no flags, because other users can read command lines."""
 
 _SERVICE = re.compile(r"_SERVICE_HOST$|_SERVICE_PORT(_|$)|_PORT_[0-9]+_(TCP|UDP|SCTP)(_|$)")

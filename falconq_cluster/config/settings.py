@@ -59,6 +59,15 @@ class Settings(FromAllSources):
         description="Separate address for the dashboard and for routes that need manage, admin or metrics. They then"
         " leave http_address.",
     )
+    sqs_address: AddressField | None = Field(None, description="Address that serves Amazon SQS clients.")
+    sqs_url: UrlField = Field("", description="Beginning of SQS queue URLs. Defaults to the Host of each request.")
+    sqs_secret: SecretStr = Field(
+        SecretStr(""),
+        description="Secret from which tokens' key pairs derive. Defaults to the cluster secret, or the admin token.",
+    )
+    sqs_secret_file: Path | None = Field(
+        None, description="File with the SQS secret, or two during a rotation. It is read at startup."
+    )
     http_cert_file: Path | None = Field(
         None, description="PEM certificate chain for serving clients over TLS. It is reloaded when it changes."
     )
@@ -278,6 +287,9 @@ class Settings(FromAllSources):
         4 * MIB, ge=KIB, le=16 * MIB, description="Bytes of the body of a batch of messages (413 beyond it)."
     )
     json_depth_max: int = Field(64, ge=8, le=200, description="Levels of nesting in a JSON body (400 beyond it).")
+    sqs_body_bytes_max: int = Field(
+        8 * MIB, ge=KIB, le=16 * MIB, description="Bytes of an SQS request, in which a message is escaped."
+    )
     request_line_bytes_max: int = Field(8190, ge=1024, description="Bytes of a request line (400 beyond it).")
     header_bytes_max: int = Field(8190, ge=1024, description="Bytes of one request header (400 beyond it).")
     request_timeout_ms: int = Field(
@@ -362,10 +374,12 @@ class Settings(FromAllSources):
             raise ValueError(
                 f"admin_address is {self.admin_address}, which is also the HTTP or Raft address: choose another port"
             )
+        if self.sqs_address is not None and self.sqs_address in (self.http_address, self.admin_address, self.raft_bind):
+            raise ValueError(f"sqs_address is {self.sqs_address}, which is also another address of the node: change it")
         self._check_files()
         self._check_shard()
         self._check_exposure()
-        _ = self.secrets, self.admin_tokens, self.web_tokens  # Reading them validates them.
+        _ = self.secrets, self.admin_tokens, self.sqs_secrets, self.web_tokens  # Reading them validates them.
         return self
 
     def doubts(self) -> list[str]:
@@ -383,6 +397,12 @@ class Settings(FromAllSources):
     def admin_tokens(self) -> tuple[str, ...]:
         """The admin token, followed by the second one that is accepted during a rotation."""
         return read_secrets("admin_token", self.admin_token.get_secret_value(), self.admin_token_file)
+
+    @cached_property
+    def sqs_secrets(self) -> tuple[str, ...]:
+        """The secret of new key pairs, followed by one that is still accepted. Without any use for SQS it is empty."""
+        own = read_secrets("sqs_secret", self.sqs_secret.get_secret_value(), self.sqs_secret_file)
+        return own if own or self.sqs_address is None else self.secrets or self.admin_tokens
 
     @cached_property
     def web_tokens(self) -> WebTokenSettings | None:
@@ -445,6 +465,7 @@ class Settings(FromAllSources):
             has_tls, has_tokens = self.http_tls is not None, bool(self.admin_tokens or self.jwt_issuer)
             check_for_clients("http_address", self.http_address, has_tls=has_tls, has_tokens=has_tokens)
             check_for_clients("admin_address", self.admin_address, has_tls=has_tls, has_tokens=has_tokens)
+            check_for_clients("sqs_address", self.sqs_address, has_tls=has_tls, has_tokens=has_tokens)
         if self.is_cluster and self.raft_tls is None:
             check_for_nodes(self.raft_bind, is_trusted=self.insecure, has_secret=bool(self.secrets))
 

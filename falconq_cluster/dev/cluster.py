@@ -39,6 +39,7 @@ class LocalNode:
     http_port: int
     raft_port: int
     directory: Path
+    sqs_port: int | None = None
     command: list[str] = field(default_factory=list, repr=False)
     process: subprocess.Popen[bytes] | None = field(default=None, repr=False)
     log_start: int = 0
@@ -131,6 +132,16 @@ class LocalCluster:
             node.command = [sys.executable, "-m", "falconq_cluster", "serve", "--node-id", node.name]
             node.command += ["--data-dir", str(node.directory), "--http-address", f"127.0.0.1:{node.http_port}"]
             node.command += ["--raft-address", f"127.0.0.1:{node.raft_port}", "--peers", peers]
+
+    def serve_sqs(self, first_port: int) -> bool:
+        """Gives each node an SQS endpoint, on consecutive ports. Returns False, and gives none, if one is taken."""
+        ports = range(first_port, first_port + len(self.nodes))
+        if not all(map(_is_free, ports)):
+            return False
+        for node, port in zip(self.nodes, ports, strict=True):
+            node.sqs_port = port
+            node.command += ["--sqs-address", f"127.0.0.1:{port}"]
+        return True
 
     def taken_port(self) -> str | None:
         """Returns which port is in use and by whom, or None if all are free."""

@@ -126,9 +126,25 @@ def _show_next(cluster: LocalCluster, console: Console) -> None:
     leader = next((node for node in cluster.nodes if node.name == cluster.leader()), None)
     if leader is not None and len(cluster.nodes) > 2:  # noqa: PLR2004 (a majority must be left)
         console.print(f"  kill -9 {leader.pid}   # kill the leader; the other nodes keep working", highlight=False)
+    _show_sqs(cluster, console)
     # The dashboard comes last, where it is seen first.
     console.print(f"\n[bold]Dashboard:[/] http://127.0.0.1:{first}/dashboard", highlight=False, soft_wrap=True)
     console.print("Ctrl-C stops all nodes.")
+
+
+def _show_sqs(cluster: LocalCluster, console: Console) -> None:
+    first, last = cluster.nodes[0].sqs_port, cluster.nodes[-1].sqs_port
+    if first is None:
+        return
+    console.print(f"\n[bold]Amazon SQS clients[/] use port {first}" + (f" to {last}:" if last != first else ":"))
+    aws = f"aws --endpoint-url http://127.0.0.1:{first} sqs"
+    for line in (
+        "export AWS_DEFAULT_REGION=us-east-1 AWS_ACCESS_KEY_ID=any AWS_SECRET_ACCESS_KEY=any",
+        f"{aws} create-queue --queue-name mail",
+        f"{aws} send-message --queue-url mail --message-body hello",
+        f"{aws} receive-message --queue-url mail",
+    ):
+        console.print(f"  {line}", highlight=False, markup=False, soft_wrap=True)
 
 
 def _watch(cluster: LocalCluster, console: Console, *, restart: bool) -> int:

@@ -31,16 +31,17 @@ from falconq_cluster.gateway.declarations import HttpOperation
 from falconq_cluster.gateway.http.access import Access, WebTokenVerifier
 from falconq_cluster.gateway.http.compression import COMPRESSED_BYTES_MIN, compressed
 from falconq_cluster.gateway.http.connections import BoundedServer, ClientConnection
+from falconq_cluster.gateway.http.endpoints import Endpoint, EndpointRouter, Exchange
 from falconq_cluster.gateway.http.heads import HEADERS_MAX, Head, Heads
 from falconq_cluster.gateway.http.lane import Lane, LaneCall, LaneConnection
 from falconq_cluster.gateway.http.listener import ClientListener
 from falconq_cluster.gateway.http.origins import Origins, PageRules
-from falconq_cluster.gateway.http.routing import NO_VARIABLES, Response, Route, Router
+from falconq_cluster.gateway.http.routing import NO_HEADERS, NO_VARIABLES, Response, Route, Router
 from falconq_cluster.gateway.http.wire import HttpCall, Sender, WireAnswer, WireStream, encode_answer, framing_doubt
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.ports import Begun, NodeStatus, Service, TokenService
 from falconq_cluster.gateway.rendering.answers import created_answer, published_answer
-from falconq_cluster.gateway.rendering.problems import NO_ROUTE, defect, problem
+from falconq_cluster.gateway.rendering.problems import NO_ROUTE, defect, error_of_defect, problem
 from falconq_cluster.gateway.routes.publish import BASIC_PUBLISH, PUBLISH, LanePublishes
 from falconq_cluster.gateway.routes.routes import all_routes
 from falconq_cluster.gateway.shards.port import ShardConnection
@@ -76,6 +77,7 @@ class Gateway:
         tokens: TokenService,
         shards: Shards,
         admin_tokens: Sequence[str] = (),
+        key_secret: str = "",
         web_tokens: WebTokenVerifier | None = None,
         tls: Callable[[], SSLContext] | None = None,
         tracing: RequestTracing | None = None,
@@ -120,15 +122,21 @@ class Gateway:
                 limits=limits,
                 is_draining=lambda: self._is_draining,
                 shards=shards,
+                key_secret=key_secret,
             )
         )
         self._publishes = LanePublishes(service, json_depth_max=limits.json_depth_max)
         self._published = {BASIC_PUBLISH.id: published_answer, PUBLISH.id: created_answer}
         """The function that builds the response, for each operation that publishes one message."""
         self._has_lane = has_lane
-        heads = Heads(self.router, line_bytes_max=min(limits.request_line_bytes_max, limits.header_bytes_max))
-        self._lane = Lane(heads, takes=self._takes, serve=self._serve, gone=self._leave)
+        self._lane = self._new_lane(self.router)
+        self._endpoint: Endpoint | None = None
+        self._endpoint_router = self.router
         metrics.before_scrape(self._update_gauges)
+
+    def _new_lane(self, router: Router) -> Lane:
+        heads = Heads(router, line_bytes_max=min(self._limits.request_line_bytes_max, self._limits.header_bytes_max))
+        return Lane(heads, takes=self._takes, serve=self._serve, gone=self._leave)
 
     @property
     def inflight_count(self) -> int:
@@ -153,6 +161,18 @@ class Gateway:
     async def start(self, address: Address) -> Address:
         """Starts to listen; the returned address has the port that the system chose. Raises: OSError."""
         return await self._listen(address, self._shared_server(), self._tls)
+
+    async def start_endpoint(self, endpoint: Endpoint, address: Address) -> Address:
+        """Serves another protocol at this address, within the same limits. Raises: OSError."""
+        self._endpoint, self._endpoint_router = endpoint, EndpointRouter(endpoint.route, self.router)
+        server, lane = self._shared_server(), self._new_lane(self._endpoint_router)
+
+        def connect() -> LaneConnection:
+            connection = cast(LaneConnection, server())
+            connection.use_for_endpoint(lane)
+            return connection
+
+        return await self._listen(address, connect, self._tls)
 
     async def start_for_shards(self, address: Address) -> Address:
         """Serves the nodes of all shards at this address. Raises: OSError."""
@@ -254,12 +274,12 @@ class Gateway:
         """Returns the matched route (None if there is none), its variables, and the response."""
         route: Route | None = None
         variables = NO_VARIABLES
+        router = self._endpoint_router if connection.is_for_endpoint else self.router
         try:
             if request.method == "OPTIONS" and "Origin" in request.headers:
-                route = self.router.route_of(request.rel_url.raw_path)
+                route = router.route_of(request.rel_url.raw_path)
                 return route, variables, self._origins.preflight(route, request.headers)
-            route, variables = self.router.find(request.method, request.rel_url.raw_path)
-            self._check_room(connection, route, route.operation(request.method))
+            route, variables = router.find(request.method, request.rel_url.raw_path)
             call = HttpCall(
                 request,
                 route,
@@ -268,6 +288,9 @@ class Gateway:
                 body_bytes_max=route.body_bytes_max or self._limits.body_bytes_max,
                 body_timeout_ms=self._limits.request_timeout_ms,
             )
+            if self._endpoint is not None and route is self._endpoint.route:
+                return await self._exchange(self._endpoint.exchange(call, request.headers), request.headers, connection)
+            self._check_room(connection, route, call.operation)
             if connection.waits is None:
                 self._origins.judge(call.method, call.operation, request.headers)
             call.operation.refuse_unknown(request.headers)
@@ -278,9 +301,26 @@ class Gateway:
             answer = defect(request.method, route, error)
         return route, variables, answer
 
+    async def _exchange(
+        self, exchange: Exchange, headers: Mapping[str, str], connection: ClientConnection
+    ) -> tuple[Route, Mapping[str, str], Response]:
+        """Serves a request to the endpoint, and returns what `_answer` does."""
+        try:
+            self._check_room(connection, exchange.route, exchange.operation)  # This comes before the body is read.
+            await exchange.identify(connection.address)
+            self._check_room(connection, exchange.route, exchange.operation)
+            self._origins.judge(exchange.method, exchange.operation, headers)
+            self._usages.begin(connection, exchange.caller.usage)
+            answer = await self.access.handle(exchange, connection)
+        except FalconQError as error:
+            answer = exchange.failure(error, self._refusal(error).headers)
+        except Exception as error:  # noqa: BLE001  # Any defect becomes a 500.
+            answer = exchange.failure(error_of_defect(exchange.method, exchange.route, error), NO_HEADERS)
+        return exchange.route, exchange.variables, answer
+
     def _check_room(self, connection: ClientConnection, route: Route, operation: HttpOperation) -> None:
         """Checks that the node can serve this request on this connection now. Raises: FalconQError."""
-        is_trusted = connection.is_for_operators or connection.waits is not None
+        is_trusted = connection.is_for_operators or connection.is_for_endpoint or connection.waits is not None
         if operation.is_for_operators and self._has_operators_address and not is_trusted:
             raise FalconQError(
                 "route_not_found", f"{route.pattern} is for operators: send the request to the node's admin_address"
@@ -354,11 +394,16 @@ class Gateway:
 
     async def _answer_call(self, connection: LaneConnection, head: Head, call: LaneCall, started_ns: int) -> None:
         try:
-            self._check_room(connection, head.route, head.operation)
-            if connection.waits is None:
-                self._origins.judge(head.method, head.operation, head.headers)
-            head.operation.refuse_unknown(head.headers)
-            answer = await self._relay.serve(call, head.headers, connection)
+            if self._endpoint is not None and head.route is self._endpoint.route:
+                exchange = self._endpoint.exchange(call, head.headers)
+                head.route, head.variables, answer = await self._exchange(exchange, head.headers, connection)
+                del exchange  # It refers to the stored messages too.
+            else:
+                self._check_room(connection, head.route, head.operation)
+                if connection.waits is None:
+                    self._origins.judge(head.method, head.operation, head.headers)
+                head.operation.refuse_unknown(head.headers)
+                answer = await self._relay.serve(call, head.headers, connection)
         except FalconQError as error:
             answer = self._refusal(error)
         except asyncio.CancelledError:

@@ -41,6 +41,7 @@ from falconq_cluster.machine.commands.deliver import (
 )
 from falconq_cluster.machine.commands.directory import ChangeDirectory, CopyDirectory, DeleteForeign, PlaceFamily
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveMessage
+from falconq_cluster.machine.commands.sqs import QueueCommand
 from falconq_cluster.machine.commands.topics import ApplyRetention, DeleteTopic, EraseDeleted, Purge, SetTopic
 from falconq_cluster.machine.delivery.key_index import index_appended
 from falconq_cluster.machine.events import Event, OriginOpened
@@ -64,6 +65,7 @@ from falconq_cluster.machine.operations.leases.lease import lease_each, lease_pu
 from falconq_cluster.machine.operations.members import change_record
 from falconq_cluster.machine.operations.pull import pull
 from falconq_cluster.machine.operations.retention import apply_retention, purge
+from falconq_cluster.machine.operations.sqs.queues import manage_queue
 from falconq_cluster.machine.operations.stream import open_stream
 from falconq_cluster.machine.operations.topics import delete_topic, set_topic
 from falconq_cluster.machine.state.state import OriginState, State, read_state
@@ -260,6 +262,8 @@ def _apply_operation(tx: Transaction, operation: AnyOperation) -> Result:
             return ack_ranges(tx, operation)
         case Pull():
             return pull(tx, operation)
+        case QueueCommand():
+            return manage_queue(tx, operation)
         case AppendMany():
             return append_many(tx, operation)
         case AckAndAppend():

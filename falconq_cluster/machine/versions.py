@@ -51,6 +51,8 @@ KEY_QUEUES_VERSION = 8
 """Consumers sort waiting messages into key queues, which serve fair topics and replace blocked messages."""
 SHARDS_VERSION = 8
 """A cluster can have several shards, and a directory that says where each topic lives."""
+SQS_VERSION = 8
+"""A topic can be an SQS queue, whose consumer follows Amazon's rules for leases and dead letters."""
 LEGACY_DATA_VERSION = 8
 """Data of builds before 0.1.0 is converted to this version, whose redrive respects their consumer `_redrive`."""
 

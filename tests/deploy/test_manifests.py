@@ -352,7 +352,14 @@ def test_operators_have_a_port_of_their_own_which_clients_do_not_reach(tmp_path:
     assert may_ask(resources, space=None, pod={"falconq.io/client": "true"})
 
 
-@pytest.mark.parametrize("secured", ["", "access", "service-accounts", "tls-secret", "access tls operators"])
+def test_the_sqs_port_admits_the_clients_of_the_http_port(tmp_path: Path) -> None:
+    resources = rendered_with(tmp_path, components=["sqs"])
+    assert may_ask(resources, space=None, pod={"falconq.io/client": "true"}, port="sqs")
+    assert may_ask(resources, space={"falconq.io/clients": "true"}, pod={"app": "shop"}, port="sqs")
+    assert not may_ask(resources, space={}, pod={"app": "shop"}, port="sqs")
+
+
+@pytest.mark.parametrize("secured", ["", "access", "service-accounts", "tls-secret", "access tls sqs operators"])
 def test_prometheus_uses_a_token_and_the_certificate_where_there_are_any(tmp_path: Path, secured: str) -> None:
     monitor = only(rendered_with(tmp_path, components=["monitoring", *secured.split()]), "ServiceMonitor")
     assert crds.mistakes(monitor) == []

@@ -34,6 +34,7 @@ from falconq_cluster.machine.commands.consumers import (
     StartKind,
 )
 from falconq_cluster.machine.commands.deliver import (
+    ZERO_LEASE,
     AckRanges,
     LeaseEach,
     LeasePull,
@@ -65,6 +66,14 @@ from falconq_cluster.machine.commands.directory import (
     TopicSeed,
 )
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveMessage
+from falconq_cluster.machine.commands.sqs import (
+    CancelMove,
+    DeleteQueue,
+    PurgeQueue,
+    SetQueue,
+    StartMove,
+    UseGroups,
+)
 from falconq_cluster.machine.commands.topics import (
     ApplyRetention,
     DeleteTopic,
@@ -97,6 +106,7 @@ from falconq_cluster.raft.membership.disk_identity import load_or_create_identit
 from falconq_cluster.raft.replica import Replica
 from falconq_cluster.raft.snapshots.backup import write_backup
 from falconq_cluster.raft.snapshots.transfer import KEY_SPACE_END
+from falconq_cluster.sqs.queue_settings import config_of, default_attributes
 from falconq_cluster.storage.files import RealFileSystem
 from falconq_cluster.storage.leveldb import LevelStore
 from tests.stored.opened import archive_of, without_owner
@@ -202,6 +212,13 @@ def commands(disk_id: str) -> list[list[AnyOperation]]:
         [SetBatchingConsumer(0, "fair", "fifo", ConsumerSettings(ordering=Ordering.KEY), messages_per_key=2)],
         [*(append("fair", str(number), key="flood") for number in range(40)), append("fair", "40", key="quiet")],
         [lease("fair", "fifo", 3), lease("fair", "turns", 2)],
+        [queue("sqs-dead"), queue("sqs", "sqs-dead"), UseGroups(0, "sqs"), append("sqs", "84", "85", "86")],
+        [LeasePull(0, "sqs", "sqs", 2, 1000, ZERO_LEASE, 0, NONCE, 0), lease("sqs", "sqs", 3)],
+        [StartMove(0, "sqs-dead", "first", "", 0), CancelMove(0, "sqs-dead", "first")],
+        [StartMove(0, "sqs-dead", "second", "sqs", 1)],
+        [queue("sqs.fifo"), append("sqs.fifo", "87"), PurgeQueue(0, "sqs.fifo"), append("sqs.fifo", "88", "89")],
+        [LeasePull(0, "sqs.fifo", "sqs", 2, 1000, 0, 0, NONCE, 0, attempt="try")],
+        [queue("sqs-deleted"), DeleteQueue(0, "sqs-deleted")],
         *_directory(),
     ]
 
@@ -220,6 +237,12 @@ def _directory() -> list[list[AnyOperation]]:
         [ChangeDirectory(0, (replace(first, cluster_id="c1"), Home(0, "moved", FIRST, move_id=6, seeds=(seed,))))],
         [PlaceFamily(0, "stays"), DeleteForeign(0, ("left",))],
     ]
+
+
+def queue(name: str, target: str = "") -> SetQueue:
+    attributes = default_attributes(is_fifo=name.endswith(".fifo"))
+    config = replace(config_of(attributes, {"team": "a"}), dead_letter_topic=target, receives_max=1)
+    return SetQueue(0, name, 0, config)
 
 
 def _erasure(machine: Machine) -> Iterator[bytes]:

@@ -48,6 +48,8 @@ LAYERS = (
     "broker",
     "auth",
     "gateway",
+    "aws",
+    "sqs",
     "node",
     "dev",
     "bench",

@@ -165,6 +165,8 @@ class DeliveredSlice(msgspec.Struct, frozen=True, gc=False):
     nonce: bytes = b""
     expires_ms: int = 0
     """Log time at which the leases expire, or 0 without leases."""
+    first_ms: int = 0
+    """In an SQS queue, the log time of the first delivery."""
 
 
 class Deliveries(msgspec.Struct, frozen=True, kw_only=True, gc=False):

@@ -44,6 +44,8 @@ class Options(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """A producer deduplicates by sequence, and excludes an idempotency key."""
     expected_last_offset: int | None = None
     """The message is appended only if this is the last offset of `partition`, or -1 and the partition is empty."""
+    ignores_content: bool = False
+    """Any message with the same idempotency key counts as a retry. Otherwise a different one is refused."""
 
 
 NO_OPTIONS = Options()
@@ -67,6 +69,8 @@ class PublishBatch(msgspec.Struct):
     """The trace context is stored among each message's headers. A retry may have another one."""
     is_atomic: bool = False
     has_binary: bool = False
+    may_create: bool = True
+    """Whether a missing topic is created, provided that the node's settings allow it."""
 
     def add(
         self,

@@ -70,7 +70,9 @@ def leased(views: Views, request: PullRequest, result: Leased | None, index: int
     levels = known_config(views, name).levels
     ranges = [found.messages for found in result.ranges]
     slices = [
-        DeliveredSlice(stored, levels[stored.level], found.delivery_count, result.nonce, result.expires_ms)
+        DeliveredSlice(
+            stored, levels[stored.level], found.delivery_count, result.nonce, result.expires_ms, found.first_ms
+        )
         for found, parts in zip(result.ranges, views.read_slices(name, ranges), strict=True)
         for stored in parts
     ]

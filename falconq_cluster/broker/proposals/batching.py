@@ -21,6 +21,7 @@ from falconq_cluster.machine.commands.capacity import Capacity, WithinCapacity
 from falconq_cluster.machine.commands.codec import ClientOperation
 from falconq_cluster.machine.commands.consumers import Seek, SetConsumer
 from falconq_cluster.machine.commands.deliver import AckAndAppend, LeasePull, Pull
+from falconq_cluster.machine.commands.sqs import PurgeQueue
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.state.state import TopicState
 
@@ -50,6 +51,8 @@ class BatchedOperation:
 
 def cursors_max(operation: ClientOperation, topic: TopicState | None) -> int:
     """Most cursors that the operation may write, counted in partitions."""
+    if topic is not None and isinstance(operation, PurgeQueue):
+        return len(topic.partitions)
     if topic is None or not isinstance(operation, Pull | LeasePull | SetConsumer | Seek):
         return 1
     if operation.consumer not in topic.consumers or isinstance(operation, SetConsumer | Seek):

@@ -29,7 +29,8 @@ LEASES_MAX = MachineLimits().lease_count_max
 
 def can_share(operation: LeasePull) -> bool:
     """Returns whether a `LeaseEach` can do this pull's work."""
-    return operation.count_max == 1 and not (operation.auto_commit or operation.stream or operation.in_flight_max)
+    has_options = operation.auto_commit or operation.stream or operation.in_flight_max or operation.attempt
+    return operation.count_max == 1 and not has_options
 
 
 def merge_deliveries(operations: list[BatchedOperation]) -> list[BatchedOperation]:

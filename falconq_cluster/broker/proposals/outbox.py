@@ -26,10 +26,13 @@ from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import Appended
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.codec import ClientOperation, Command, Result, encode_command
+from falconq_cluster.machine.commands.sqs import DeleteQueue, PurgeQueue, SetQueue
 from falconq_cluster.machine.commands.topics import TopicOperation
 from falconq_cluster.machine.operations.append import PARTITIONS_CHANGED
 from falconq_cluster.machine.settings import TopicConfig
 from falconq_cluster.raft.ports import RaftView
+
+_ALONE = TopicOperation | SetQueue | DeleteQueue | PurgeQueue
 
 
 @dataclass(slots=True)
@@ -294,7 +297,7 @@ class Outbox:
         size = 0
         while self._waiting and len(taken) < limits.command_operations_max:
             waiter = next(iter(self._waiting))
-            is_alone = isinstance(waiter.operation, TopicOperation)
+            is_alone = isinstance(waiter.operation, _ALONE)
             if taken and is_alone:
                 break
             size += waiter.size_bytes

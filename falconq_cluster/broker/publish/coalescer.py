@@ -90,12 +90,12 @@ class Coalescer:
         self._proposals = proposals
         self._planner = Planner(proposals.limits, proposals.views)
         self._groups: list[_Group] = []
-        self._open: dict[tuple[str, int], _Group] = {}
-        """The groups that accept more single publishes, by topic and rounded deadline."""
+        self._open: dict[tuple[str, int, bool], _Group] = {}
+        """The groups that accept more single publishes, by topic, rounded deadline and `may_create`."""
 
     def add(self, pending: PendingPublish) -> None:
         batch = pending.batch
-        key = batch.topic, pending.deadline_ms // DEADLINE_GRAIN_MS
+        key = batch.topic, pending.deadline_ms // DEADLINE_GRAIN_MS, batch.may_create
         is_single = len(batch.records) == 1 and not (
             batch.is_atomic or batch.errors or batch.has_binary or batch.idempotency_key
         )
@@ -146,5 +146,6 @@ def _merged(singles: list[PublishBatch]) -> tuple[PublishBatch, list[bytes]]:
         [each.priorities[0] for each in singles],
         [each.partition_keys[0] for each in singles],
         {index: each.options[0] for index, each in enumerate(singles) if each.options},
+        may_create=singles[0].may_create,
     )
     return batch, [(stored_records(each) if each.traceparent else each.records)[0] for each in singles]

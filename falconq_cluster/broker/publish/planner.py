@@ -43,6 +43,7 @@ Planned = tuple[Append | AppendMany, Sequence[int]]
 
 _UNTIMED: Timing = (0, 0, 0, 0)
 _DEFAULTS = TopicConfig()
+_ANY_CONTENT = digest_of()
 _PARTS_MAX = MachineLimits().append_parts_max
 
 
@@ -78,7 +79,7 @@ class Planner:
 class Plan:
     """The operations that append some messages of a batch, and the errors of those that do not fit the topic."""
 
-    __slots__ = ("_batch", "_planner", "_records", "_runs", "_shapes", "_turn", "config", "errors")
+    __slots__ = ("_batch", "_may_create", "_planner", "_records", "_runs", "_shapes", "_turn", "config", "errors")
 
     def __init__(
         self,
@@ -101,7 +102,8 @@ class Plan:
         if batch.is_atomic and batch.idempotency_key and (any(batch.partition_keys) or _names_partitions(batch)):
             # A retry gets the first positions part by part, so it must group its messages as the first try did.
             self._turn = partition_of_key(batch.idempotency_key, self.config.partitions)
-        if config is None and not planner.limits.auto_create:
+        self._may_create = batch.may_create and planner.limits.auto_create
+        if config is None and not self._may_create:
             text = f"there is no topic {batch.topic!r}, and this cluster does not create topics by publishing"
             self.errors = dict.fromkeys(indexes, FalconQError("topic_not_found", text))
             return
@@ -231,7 +233,7 @@ class Plan:
         batch, shape, indexes = self._batch, run.shape, run.indexes
         records = list(map(self._records.__getitem__, indexes))
         part = run.partition, run.level, len(records), b"".join(records)
-        may_create, routed_by = self._planner.limits.auto_create, self.config.partitions if shape.is_routed else 0
+        may_create, routed_by = self._may_create, self.config.partitions if shape.is_routed else 0
         fields = NO_DEADLINE, batch.topic, *part, may_create, routed_by
         if shape is self._planner.plain:
             return Append(*fields)
@@ -240,7 +242,7 @@ class Plan:
             if shape.keyed_as is AppendKeyed:
                 return AppendKeyed(*fields, key=batch.idempotency_key or "", places=indexes, sizes=sizes)
             keys = [batch.key_of(index) or "" for index in indexes]
-            digests = [digest_of((run.level, batch.records[index])) for index in indexes]
+            digests = [self._digest(index, run.level) for index in indexes]
             return AppendEach(*fields, keys=keys, digests=digests, sizes=sizes, timing=shape.timing)
         expected = self._expected(indexes[:1])
         needs_parts = bool(expected) or shape.timing != _UNTIMED
@@ -252,13 +254,19 @@ class Plan:
 
     def _dedupe_id(self, index: int, level: int, *, needs_digest: bool) -> DedupeId | None:
         batch = self._batch
-        producer, key = batch.options.get(index, NO_OPTIONS).producer, batch.key_of(index)
+        options = batch.options.get(index, NO_OPTIONS)
+        producer, key = options.producer, batch.key_of(index)
         if producer is None and key is None:
             return None
         # The digest leaves the trace context out. Without one, each node can compute it from the stored record.
-        record = batch.records[index]
-        digest = digest_of((level, record)) if needs_digest or record is not self._records[index] else b""
+        needs_digest = needs_digest or options.ignores_content or batch.records[index] is not self._records[index]
+        digest = self._digest(index, level) if needs_digest else b""
         return DedupeId(key or "", 0, digest) if producer is None else DedupeId(producer.id, producer.sequence, digest)
+
+    def _digest(self, index: int, level: int) -> bytes:
+        if self._batch.options.get(index, NO_OPTIONS).ignores_content:
+            return _ANY_CONTENT
+        return digest_of((level, self._batch.records[index]))
 
     def _expected(self, indexes: Sequence[int]) -> tuple[tuple[int, int], ...]:
         """Returns the distinct pairs of partition and expected last offset."""
@@ -283,7 +291,7 @@ class Plan:
             not_after_ms=NO_DEADLINE,
             topic=batch.topic,
             parts=parts,
-            may_create=self._planner.limits.auto_create,
+            may_create=self._may_create,
             expected=self._expected(list(batch.options)),
             dedupe_id=dedupe_id,
             routed_by=self.config.partitions if is_routed else 0,

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
-from falconq_cluster.client.answers import Cluster, NewToken, Token
+from falconq_cluster.client.answers import Cluster, KeyPair, NewToken, Token
 from falconq_cluster.client.calls.building import JSON, body, listed, nothing, path, reads
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.values import Duration, milliseconds
@@ -60,6 +60,11 @@ def create_token(
     """
     sent = body(name=name, roles=listed(roles, "roles"), ttlMs=milliseconds(ttl_ms), quotas=quotas)
     return Call("POST", path("v1", "tokens"), reads(NewToken), sent, JSON, is_repeatable=False)
+
+
+def token_keys(name: str) -> Call[KeyPair]:
+    """Returns the token's key pair for the SQS endpoint."""
+    return Call("GET", path("v1", "tokens", name, "keys"), reads(KeyPair))
 
 
 def revoke_token(name: str) -> Call[None]:

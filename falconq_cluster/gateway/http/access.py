@@ -115,20 +115,30 @@ class Access:
         value = headers.get(AUTHORIZATION, "")
         caller = self._known.get(value)
         if caller is None:
-            digest = digest_of(_secret_in(value))
-            caller = callers.get(digest)
+            caller = self.caller_of(digest_of(_secret_in(value)))
             if caller is None:
                 return None
-            caller.is_revoked = partial(self._is_unknown, digest)
-            self._remember(value, caller, f"token '{caller.name}'")
+            self._remember(value, caller)
         if caller.expires_ms and caller.expires_ms <= self._now_ms():
             return None
         return caller
 
-    def _remember(self, value: str, caller: Caller, whose: str) -> None:
+    def caller_of(self, digest: bytes) -> Caller | None:
+        """Returns the caller of the valid token with this digest. The request must have proved that it holds it."""
+        caller = self._current().get(digest)
+        if caller is None or (caller.expires_ms and caller.expires_ms <= self._now_ms()):
+            return None
+        if caller.usage is None:
+            caller.is_revoked = partial(self._is_unknown, digest)
+            self._count_usage(caller, f"token '{caller.name}'")
+        return caller
+
+    def _count_usage(self, caller: Caller, whose: str) -> None:
         published, consumed = caller.topics(Role.PUBLISH), caller.topics(Role.CONSUME)
         caller.usage = self.usages.of(whose, caller.quotas, published, consumed=consumed)
         caller.share = caller.usage.share
+
+    def _remember(self, value: str, caller: Caller) -> None:
         if len(self._known) >= KNOWN_MAX:
             self._known.clear()
         self._known[value] = caller
@@ -141,7 +151,8 @@ class Access:
         secret = _secret_in(value)
         if self._web_tokens is not None and self._web_tokens.reads(secret):
             caller = await self._web_tokens.caller(secret, self._now_ms())
-            self._remember(value, caller, f"web token '{caller.name}'")
+            self._count_usage(caller, f"web token '{caller.name}'")
+            self._remember(value, caller)
             return caller
         is_sure = await self._tokens.fresh()  # The token may have just been created through another node.
         if not is_sure and self._is_unknown(digest_of(secret)):
@@ -186,20 +197,25 @@ class Access:
         operation = call.operation
         if operation.role == Role.EVERYBODY:
             return await call.route.handler(call)
-        caller = await self.admit(call, headers, connection)
+        await self.admit(call, headers, connection)
+        answer = await self.handle(call, connection, handler)
+        if answer.stream is None or operation.role != Role.CONSUME:
+            return answer
+        return replace(answer, stream=self._while_admitted(answer.stream, call, headers, connection.address))
+
+    async def handle(self, call: Request, connection: Connection, handler: Handler | None = None) -> Response:
+        """Runs the handler of a request that was admitted, and logs it if it is administrative or refused."""
+        operation, caller = call.operation, call.caller
         try:
             if self.usages.intake is not None and operation.role == Role.PUBLISH and call.method == "POST":
                 return await _publish_within(self.usages.intake, call, connection)
             if operation.role in (Role.MANAGE, Role.ADMIN):
                 return await handle_audited(call, connection.address)
-            answer = await (handler or call.route.handler)(call)
+            return await (handler or call.route.handler)(call)
         except FalconQError as error:
             if error.code.code in REFUSALS:
                 self.refusals.add(call, error, caller.name, connection.address)
             raise
-        if answer.stream is None or operation.role != Role.CONSUME:
-            return answer
-        return replace(answer, stream=self._while_admitted(answer.stream, call, headers, connection.address))
 
     async def _while_admitted(
         self, parts: AsyncGenerator[bytes, None], call: Request, headers: Mapping[str, str], address: str

@@ -93,6 +93,7 @@ class ClientConnection(RequestHandler):
     __slots__ = (
         "_bounded",
         "_dismissal",
+        "is_for_endpoint",
         "is_for_operators",
         "is_half_closed",
         "is_spare",
@@ -107,6 +108,8 @@ class ClientConnection(RequestHandler):
         self._bounded = server
         self.is_for_operators = False
         """Whether the client connected to the operators' address."""
+        self.is_for_endpoint = False
+        """Whether the client connected to the address of another protocol (`endpoints.py`)."""
         self.is_spare = False
         """Whether the connection is beyond the limit."""
         self.is_half_closed = False

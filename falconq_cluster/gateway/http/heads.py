@@ -37,7 +37,7 @@ LENGTH_DIGITS_MAX = 9
 
 _PRINTABLE = bytes(range(0x20, 0x7F))
 _REQUEST_LINE = re.compile(
-    r"(GET|POST|PUT|PATCH|DELETE) ((?:/[A-Za-z0-9_:~-][A-Za-z0-9._:~-]*+)++)(?:\?([!$-;=?-Z_a-z~]*))? HTTP/1\.1"
+    r"(GET|POST|PUT|PATCH|DELETE) ((?:/[A-Za-z0-9_:~-][A-Za-z0-9._:~-]*+)++|/)(?:\?([!$-;=?-Z_a-z~]*))? HTTP/1\.1"
 )
 _NAME = re.compile(r"[a-z0-9_.-]+")
 _LEFT_TO_AIOHTTP = frozenset(

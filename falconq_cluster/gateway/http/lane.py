@@ -130,6 +130,10 @@ class LaneConnection(ClientConnection):
         self._work: Work | None = None
         self._timer: asyncio.TimerHandle | None = None
 
+    def use_for_endpoint(self, lane: Lane) -> None:
+        """Makes this a connection to the endpoint's address, whose lane has other routes."""
+        self.is_for_endpoint, self._lane = True, lane
+
     def data_received(self, data: bytes) -> None:
         state = self._state
         if state is _State.IDLE:

@@ -25,15 +25,18 @@ RETRY_MS_DEFAULT = 1000
 
 def defect(method: str, route: Route | None, error: Exception) -> Response:
     """Returns the response to an unexpected exception."""
+    return problem(error_of_defect(method, route, error))
+
+
+def error_of_defect(method: str, route: Route | None, error: Exception) -> FalconQError:
+    """Logs an unexpected exception, and returns the error that its client may see."""
     if isinstance(error, StoreClosedError):
         reason = "the node's store is being replaced by a snapshot, or the node is stopping"
         if route is not None and route.operation(method).changes:
-            return problem(
-                FalconQError("unknown_outcome", f"{reason}; the request may have taken effect, so check or retry")
-            )
-        return problem(FalconQError("not_ready", f"{reason}; retry, or use another node"))
+            return FalconQError("unknown_outcome", f"{reason}; the request may have taken effect, so check or retry")
+        return FalconQError("not_ready", f"{reason}; retry, or use another node")
     log.error("request_failed", method=method, route=route.pattern if route else NO_ROUTE, exc_info=error)
-    return problem(FalconQError("internal", "internal error; the node's log has the details"))
+    return FalconQError("internal", "internal error; the node's log has the details")
 
 
 def problem(error: FalconQError) -> Response:

@@ -45,6 +45,7 @@ def all_routes(
     limits: GatewayLimits,
     is_draining: Callable[[], bool],
     shards: Shards,
+    key_secret: str = "",
 ) -> list[Route]:
     """Creates each route with its handler."""
     routes: list[Route] = []
@@ -66,7 +67,7 @@ def all_routes(
     consumers = ConsumerRoutes(service, gate, json_depth_max=limits.json_depth_max)
     dead_letters = DeadLetterRoutes(service, gate, json_depth_max=limits.json_depth_max)
     queues = (consumers, HeldLeaseRoutes(service), KeyRoutes(service), dead_letters, pulls, acks, forward, events)
-    tokens = TokenRoutes(tokens_service, service, json_depth_max=limits.json_depth_max)
+    tokens = TokenRoutes(tokens_service, service, json_depth_max=limits.json_depth_max, key_secret=key_secret)
     groups = (
         publishes,
         basic,

@@ -21,6 +21,12 @@ _RANGE_BYTES = 32
 """Encoded size of a range that an attempt remembers, at most."""
 LEASE_BYTES = 128
 """A lease in an operation, and its row with its key."""
+SQS_CONSUMER = "sqs"
+"""The consumer that receives the messages of an SQS queue."""
+ZERO_LEASE = -1
+"""A lease of this length ends at once. Only the consumer of an SQS queue can have one."""
+DEAD_PER_ENTRY_MAX = 20
+"""The pulls of one entry move at most this many messages to dead-letter queues, with up to six keys each."""
 
 
 class StreamKind(IntEnum):
@@ -80,7 +86,7 @@ class LeasePull(Operation, frozen=True, tag=20):
     """With a stream, `nonce` is the stream's and its deliveries are numbered."""
     attempt: str = ""
     worker: str = ""
-    """Both as in `Pull`; only with auto_commit."""
+    """Both are as in `Pull`, and need `auto_commit`. The consumer of an SQS queue also takes an attempt without it."""
 
     def size_bytes(self) -> int:
         named = len(self.attempt) + len(self.worker) + self.count_max * LEASE_BYTES
@@ -91,9 +97,10 @@ class LeasePull(Operation, frozen=True, tag=20):
         own = 1 + 2 * min(self.count_max, _LEASES_MAX)
         # No name of a consumer begins with a slash, so a Pull of the same consumer counts apart.
         group = (self.topic, f"/{self.consumer}")
+        shared = partitions + (6 * DEAD_PER_ENTRY_MAX if self.consumer == SQS_CONSUMER else 0)
         if self.attempt:
-            return KeysWritten(own + 2, partitions + ATTEMPTS_FORGOTTEN_MAX, group)
-        return KeysWritten(own, partitions, group)
+            return KeysWritten(own + 2, shared + ATTEMPTS_FORGOTTEN_MAX, group)
+        return KeysWritten(own, shared, group)
 
 
 class PullExisting(Pull, frozen=True, tag=36):
@@ -278,6 +285,8 @@ class LeasedRange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """This delivery, and the failed ones before it."""
     acquired_count: int
     """All deliveries, this one included."""
+    first_ms: int = 0
+    """In an SQS queue, the log time of the first delivery."""
 
 
 class Leased(msgspec.Struct, frozen=True, tag=True):

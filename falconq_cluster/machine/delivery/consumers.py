@@ -13,7 +13,7 @@ from falconq_cluster.machine.delivery.key_queues import KeyQueues
 from falconq_cluster.machine.events import InFlightChanged, MessagesExpired
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import InFlightRow
-from falconq_cluster.machine.settings import LATEST
+from falconq_cluster.machine.settings import LATEST, Retry
 from falconq_cluster.machine.state.attempts import Attempts
 from falconq_cluster.machine.state.in_flight import InFlight, InFlightMessage
 from falconq_cluster.machine.state.levels import Cursor, PartitionState
@@ -23,6 +23,7 @@ from falconq_cluster.machine.transaction import Transaction
 
 USED_GRAIN_MS = 60_000
 """Precision of a consumer's last use, since each update writes a key."""
+_AT_ONCE = Retry(0, 0)
 
 
 def refusal_of_new(tx: Transaction, topic: TopicState, name: str) -> Refused | None:
@@ -135,6 +136,11 @@ def wake_key(tx: Transaction, topic: TopicState, consumer: ConsumerState, order_
 def lease_ms_of(topic: TopicState, consumer: ConsumerState) -> int:
     """Default duration of the consumer's leases; its own setting overrides the topic's."""
     return consumer.config.lease_ms or topic.config.lease_ms
+
+
+def retry_of(topic: TopicState, consumer: ConsumerState) -> Retry:
+    """Returns the delays before redeliveries. An SQS queue has none."""
+    return _AT_ONCE if topic.is_queue(consumer.name) else topic.config.retry
 
 
 def in_flight_max_of(topic: TopicState, consumer: ConsumerState) -> int:

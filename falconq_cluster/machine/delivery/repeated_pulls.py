@@ -80,6 +80,7 @@ def remember(
     name: tuple[str, str],
     taken: Taken,
     counts: Sequence[tuple[int, int]] = (),
+    leased_until_ms: int = 0,
 ) -> None:
     """Keep the result of the attempt with this (id, worker), unless it is empty."""
     attempt, worker = name
@@ -89,7 +90,8 @@ def remember(
     if before is not None:
         _forget(tx, topic, consumer, before)
     until_ms = tx.elapsed_ms + tx.limits.attempt_ms
-    row = AttemptRow(attempt, until_ms, taken.ranges, list(taken.start_offsets.items()), worker, list(counts))
+    start_offsets = list(taken.start_offsets.items())
+    row = AttemptRow(attempt, until_ms, taken.ranges, start_offsets, worker, list(counts), leased_until_ms)
     number = tx.next_number()
     consumer.attempts.add(Attempt(number, row))
     tx.put(keys.attempt_key(topic.number, consumer.number, number), row)

@@ -11,6 +11,7 @@ Rules:
 from __future__ import annotations
 
 import struct
+from enum import IntEnum
 from typing import ClassVar, TypeVar
 
 import msgspec
@@ -19,6 +20,7 @@ from falconq_cluster.errors import CorruptionError
 from falconq_cluster.machine.commands.consumers import ConsumerConfig, Ordering
 from falconq_cluster.machine.commands.deliver import Range
 from falconq_cluster.machine.commands.directory import CopyState, Entry
+from falconq_cluster.machine.commands.sqs import QueueConfig
 from falconq_cluster.machine.settings import NO_FAIRNESS, NO_QUOTAS, Fairness, Quotas, TopicConfig
 from falconq_cluster.machine.versions import FIRST_VERSION
 
@@ -124,8 +126,53 @@ class RedriveRow(Row, frozen=True):
     """Elapsed time of the last move."""
 
 
+class MoveStatus(IntEnum):
+    """The state of a move task. The last three are failures."""
+
+    RUNNING = 1
+    COMPLETED = 2
+    CANCELLED = 3
+    NO_DESTINATION = 4
+    NO_SOURCE = 5
+    """A message does not name a queue whose dead letter it could be."""
+    OVER_QUOTA = 6
+
+
+class MoveTask(Row, frozen=True):
+    """A task that moves the messages of a dead-letter queue. Its topic's redrive fields hold its pace."""
+
+    id: str
+    destination: str
+    rate: int
+    """Both are as in `StartMove`."""
+    started_ms: int
+    total_count: int
+    moved_count: int
+    status: MoveStatus
+
+
+class QueueRow(Row, frozen=True):
+    """What makes a topic an SQS queue. All times are log times."""
+
+    config: QueueConfig
+    version: int
+    """This number changes whenever `config` is set."""
+    created_ms: int
+    modified_ms: int
+    owns_topic: bool
+    """Whether the topic was created with the queue."""
+    id_seed: str
+    """Message ids are derived from this text, so they are unique across clusters and survive a restore."""
+    has_groups: bool = False
+    """Whether a message with a group was sent to this standard queue."""
+    held_until_ms: int = 0
+    """Messages that were sent before the queue's delay was shortened may be delayed until this time."""
+    tasks: tuple[MoveTask, ...] = ()
+    """The latest move tasks, newest first. Only the first can be running."""
+
+
 class TopicRow(Row, frozen=True):
-    later_count: ClassVar[int] = 5
+    later_count: ClassVar[int] = 6
     number: int
     created_ms: int
     config: TopicConfig
@@ -146,6 +193,7 @@ class TopicRow(Row, frozen=True):
     fairness: Fairness = NO_FAIRNESS
     edited_ms: int = 0
     """Log time at which a message was last taken out of its level while a consumer had key queues."""
+    sqs: QueueRow | None = None
 
 
 class DeletionRow(Row, frozen=True):
@@ -299,6 +347,7 @@ class CursorRow(Row, frozen=True):
 class AttemptRow(Row, frozen=True):
     """The result of a pull, returned again if the pull is repeated."""
 
+    later_count: ClassVar[int] = 1
     attempt: str
     until_ms: int
     """Elapsed time at which it expires."""
@@ -309,11 +358,14 @@ class AttemptRow(Row, frozen=True):
     """The worker that made the attempt; empty if it named none."""
     counts: list[tuple[int, int]] = []
     """By range, (delivery count, acquired count) as in `commands.LeasedRange`; empty when all are first deliveries."""
+    leased_until_ms: int = 0
+    """The elapsed time at which the pull's leases end, or 0 if it took none."""
 
 
 class InFlightRow(Row, frozen=True):
     """A message in flight: leased and not settled, waiting for redelivery, or blocked by its ordering key."""
 
+    later_count: ClassVar[int] = 1
     level: int
     """The level in which it is stored."""
     batch_offset: int
@@ -345,6 +397,12 @@ class InFlightRow(Row, frozen=True):
     """Log time from which it is no longer redelivered; 0 for never."""
     stream_before: tuple[bytes, int] | None = None
     """(line, number) of its delivery to an event stream that was replaced since; None without one."""
+    received: tuple[int, int] | None = None
+    """In an SQS queue, the log time of its first delivery and the elapsed time of its latest."""
+
+    @property
+    def first_ms(self) -> int:
+        return 0 if self.received is None else self.received[0]
 
 
 class LeaseRunRow(Row, frozen=True):
@@ -412,6 +470,8 @@ RowT = TypeVar("RowT", bound=Row)
 
 
 def encode_row(row: Row) -> bytes:
+    if type(row) is LeaseRunRow:
+        return _VERSION_BYTE + _encoder.encode((_without_later(row.lease), row.members))
     return _VERSION_BYTE + _encoder.encode(_without_later(row) if row.later_count else row)
 
 

@@ -16,6 +16,7 @@ from falconq_cluster.machine.events import ConsumerExpired, ExpireApplied, InFli
 from falconq_cluster.machine.operations.consumers import delete_consumer, is_abandoned
 from falconq_cluster.machine.operations.dead_letters.dead_letters import dead_letter_failed
 from falconq_cluster.machine.operations.dead_letters.redrive import redrive_on
+from falconq_cluster.machine.operations.sqs.moves import move_on
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.machine.transaction import Transaction
 
@@ -43,7 +44,10 @@ def expire(tx: Transaction, operation: Expire) -> None:
     for topic_name in operation.redrives[:EXPIRED_MAX]:
         dead_topic = tx.state.topics.get(topic_name)
         if dead_topic is not None and dead_topic.redrive_left:
-            redrive_on(tx, dead_topic)
+            if dead_topic.sqs is None:
+                redrive_on(tx, dead_topic)
+            else:
+                move_on(tx, dead_topic)
             if dead_topic.redrive_left:
                 redrives.append(topic_name)
     tx.events.append(ExpireApplied())

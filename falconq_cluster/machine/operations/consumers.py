@@ -14,6 +14,8 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from typing import assert_never
 
+from msgspec.structs import replace
+
 from falconq_cluster.machine.commands.base import Done, Refused
 from falconq_cluster.machine.commands.consumers import (
     CREATED_CONFIG,
@@ -59,7 +61,7 @@ def manage_consumer(tx: Transaction, operation: ConsumerOperation) -> ConsumerSe
     if topic is None:
         return Refused("topic_not_found", f"there is no topic {operation.topic[:200]!r}")
     if isinstance(operation, SetConsumer):
-        return _set(tx, topic, operation)
+        return _refusal_by_queue(topic, operation) or set_consumer(tx, topic, operation)
     consumer = topic.consumers.get(operation.consumer)
     if consumer is None:
         return _missing(topic, operation.consumer)
@@ -82,7 +84,11 @@ def manage_consumer(tx: Transaction, operation: ConsumerOperation) -> ConsumerSe
 
 
 def delete_consumer(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> None:
-    """Frees the name at once; the consumer's keys are erased later."""
+    """Frees the name at once; the consumer's keys are erased later. An SQS queue ends with its consumer."""
+    if topic.is_queue(consumer.name):
+        tx.state.set_queue(topic, None)
+        topic.redrive_left = 0
+        tx.put(keys.topic_key(topic.name), topic.row())
     _unlink(tx, topic, consumer)
     del topic.consumers[consumer.name]
     tx.delete(keys.consumer_key(topic.number, consumer.name))
@@ -127,7 +133,19 @@ def _missing(topic: TopicState, name: str) -> Refused:
     return Refused("consumer_not_found", f"topic {topic.name!r} has no consumer {name[:200]!r}")
 
 
-def _set(tx: Transaction, topic: TopicState, operation: SetConsumer) -> ConsumerSet | Refused:
+def _refusal_by_queue(topic: TopicState, operation: SetConsumer) -> Refused | None:
+    """Refuses a change of those settings that an SQS queue's attributes decide."""
+    if not topic.is_queue(operation.consumer):
+        return None
+    config = topic.consumers[operation.consumer].config
+    if with_consumer_settings(config, replace(operation.given, in_flight_max=None)) == config:
+        return None
+    text = f"consumer {operation.consumer!r} belongs to an SQS queue, so only its 'maxInFlight' can be changed"
+    return Refused("bad_request", f"{text}; use SetQueueAttributes")
+
+
+def set_consumer(tx: Transaction, topic: TopicState, operation: SetConsumer) -> ConsumerSet | Refused:
+    """Creates or changes the consumer, or changes nothing."""
     consumer = topic.consumers.get(operation.consumer)
     if consumer is None and operation.is_change:
         return _missing(topic, operation.consumer)

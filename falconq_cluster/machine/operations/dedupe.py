@@ -174,6 +174,13 @@ def drop_over(tx: Transaction, count: int) -> None:
         _drop(tx, *first)
 
 
+def forget_keys(tx: Transaction, topic: TopicState) -> None:
+    """Drops all keys and producers that the topic remembers. Their rows are erased later."""
+    for generation in list(tx.state.dedupe.generations(topic.number)):
+        _drop(tx, topic.number, generation)
+    tx.remembered = {name: known for name, known in tx.remembered.items() if name[0] != topic.number}
+
+
 def _remembered(tx: Transaction, topic: int, dedupe_id: DedupeId) -> Remembered | None:
     """The row of the key or producer, unless it is over. The store is read once for each name in an entry."""
     name = topic, dedupe_id.name, dedupe_id.sequence > 0

@@ -167,6 +167,8 @@ def _claim_dead_letter_topic(tx: Transaction, config: TopicConfig) -> Refused | 
         if refusal is None:
             create_topic(tx, name, dead_letter_config(config.levels), is_dead_letters=True)
         return refusal
+    if found.sqs is not None:
+        return Refused("bad_request", f"'deadLetterTopic' is {name!r}, an SQS queue; name another topic")
     if found.delayed_count or any(partition.next_offset for partition in found.partitions):
         text = f"'deadLetterTopic' is {name!r}, a topic that has held ordinary messages"
         return Refused("bad_request", f"{text}; name a new topic or an existing dead-letter topic")
@@ -210,6 +212,7 @@ def delete_topic(tx: Transaction, operation: DeleteTopic) -> Done | Refused:
     del tx.state.topics[topic.name]
     tx.state.trimmable.pop(topic.name, None)
     tx.state.dedupe.forget(topic.number)
+    tx.state.set_queue(topic, None)
     for consumer in topic.consumers.values() if topic.held_count.value or tx.state.attempt_count.value else ():
         consumer.in_flight.forget()
         consumer.attempts.forget()

@@ -155,6 +155,11 @@ class InFlight:
         """Messages whose lease had not ended at the last `advance`."""
         return self._leases.to_come_count
 
+    def leased_count_at(self, now_ms: int) -> int:
+        """Counts the leases that last beyond this time, which may be after the last `advance`. Reads only."""
+        leases = self._leases
+        return leases.to_come_count + leases.past_count - leases.past_count_at(now_ms)
+
     def get(self, partition: int, offset: int) -> InFlightMessage | None:
         held = self._held.get((partition, offset))
         if held is None and (run := self.runs.find(partition, offset)) is not None:

@@ -10,6 +10,8 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterable, Iterator
 
+from falconq_cluster.machine.commands.deliver import SQS_CONSUMER
+from falconq_cluster.machine.format.rows import MoveStatus
 from falconq_cluster.machine.state.in_flight import InFlight, Phase
 from falconq_cluster.machine.state.levels import LevelState
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
@@ -49,6 +51,12 @@ def _broken_topic(topic: TopicState) -> Iterator[str]:
             yield f"partition {partition.number}: {appended} messages have offsets up to {partition.next_offset}"
         for number, level in enumerate(partition.levels):
             yield from (f"partition {partition.number}, level {number}: {text}" for text in _broken_level(level))
+    if topic.sqs is not None:
+        if SQS_CONSUMER not in topic.consumers or topic.is_dead_letters:
+            yield "it is a queue without its consumer, or holds the dead letters of topics"
+        running = [task.total_count - task.moved_count for task in topic.sqs.tasks if task.status is MoveStatus.RUNNING]
+        if running != ([topic.redrive_left] if topic.redrive_left else []):
+            yield f"{topic.redrive_left} messages are left to move, and its running tasks have {running} left"
     for consumer in topic.consumers.values():
         yield from (f"consumer {consumer.name}: {text}" for text in _broken_consumer(topic, consumer))
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 
 from falconq_cluster.errors import CorruptionError
 from falconq_cluster.machine.commands.consumers import ConsumerConfig
+from falconq_cluster.machine.commands.deliver import SQS_CONSUMER
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import (
     AdditionRow,
@@ -28,6 +29,7 @@ from falconq_cluster.machine.format.rows import (
     LeaseRunRow,
     OriginRow,
     PartitionRow,
+    QueueRow,
     RedriveRow,
     TokenRow,
     TopicRow,
@@ -41,6 +43,7 @@ from falconq_cluster.machine.state.in_flight import InFlight, InFlightCount
 from falconq_cluster.machine.state.lease_runs import LeaseRun
 from falconq_cluster.machine.state.levels import Cursor, PartitionState, read_cursors
 from falconq_cluster.machine.state.names import Named
+from falconq_cluster.machine.state.sqs_queues import SqsQueues
 from falconq_cluster.storage.store import Reader
 
 
@@ -154,6 +157,8 @@ class TopicState:
     fairness: Fairness = NO_FAIRNESS
     edited_ms: int = 0
     """These nine are as in `rows.TopicRow`."""
+    sqs: QueueRow | None = None
+    """If this is set, the topic has the consumer `SQS_CONSUMER`."""
     retained_count: int = 0
     retained_bytes: int = 0
     """Both are totals over all levels and partitions."""
@@ -174,6 +179,10 @@ class TopicState:
             level.trimmed_count for partition in self.partitions for level in partition.levels
         )
 
+    def is_queue(self, consumer: str) -> bool:
+        """Whether the topic is an SQS queue, and this consumer is the queue's."""
+        return self.sqs is not None and consumer == SQS_CONSUMER
+
     def row(self) -> TopicRow:
         """The topic as stored, without partitions and consumers."""
         return TopicRow(
@@ -190,6 +199,7 @@ class TopicState:
             self.tombstone_count,
             self.fairness,
             self.edited_ms,
+            self.sqs,
         )
 
     def configure(self, config: TopicConfig, version: int) -> None:
@@ -272,6 +282,13 @@ class State:
     trimmable: dict[str, None] = field(default_factory=dict)
     """Topics that may have something to trim or erase, now or later."""
 
+    sqs_queues: SqsQueues = field(default_factory=SqsQueues)
+
+    def set_queue(self, topic: TopicState, row: QueueRow | None) -> None:
+        """Replaces or removes the topic's queue row."""
+        self.sqs_queues.replace(topic.name, topic.sqs, row)
+        topic.sqs = row
+
     @property
     def shard_number(self) -> int:
         """The number of the shard that this group serves as. It is NOWHERE without shards, or before it is accepted."""
@@ -342,6 +359,7 @@ def add_topic(state: State, name: str, row: TopicRow) -> TopicState:
     topic.redrive_left, topic.redrive_to, topic.redrive = row.redrive_left, row.redrive_to, row.redrive
     topic.quotas, topic.purged_to = row.quotas, row.purged_to
     topic.tombstone_count, topic.fairness, topic.edited_ms = row.tombstone_count, row.fairness, row.edited_ms
+    state.set_queue(topic, row.sqs)
     state.topics[name] = topic
     return topic
 

@@ -25,6 +25,7 @@ from falconq_cluster.machine.views.keys import deliverable_count
 from falconq_cluster.machine.views.messages import MessageViews
 from falconq_cluster.machine.views.quota_usage import QuotaUsage
 from falconq_cluster.machine.views.reading import StoredMessages, partitions_of
+from falconq_cluster.machine.views.sqs_queues import QueueViews
 
 MANY_DELAYED = 5_000
 """More than five nodes have under way at a time when each publishes single delayed messages: 8 commands of 122."""
@@ -140,6 +141,11 @@ class Views(StoredMessages):
     def consumers(self) -> ConsumerViews:
         """Views of consumers, for the current applied index."""
         return ConsumerViews(self._machine.state, self._reader, self._machine.ahead_ms)
+
+    @property
+    def sqs(self) -> QueueViews:
+        """Views of SQS queues, for the current applied index."""
+        return QueueViews(self._machine.state)
 
     @property
     def messages(self) -> MessageViews:

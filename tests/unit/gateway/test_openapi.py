@@ -215,7 +215,7 @@ async def test_the_document_is_served_and_is_not_sent_again_while_it_is_the_same
 
 async def test_a_request_of_all_examples_together_works(told: dict[str, Any]) -> None:
     """As the page at /v1/docs puts it into a curl command."""
-    async with running_gateway(admin_tokens=["secret"]) as rig:
+    async with running_gateway(admin_tokens=["secret"], key_secret="other") as rig:
         rig.session.headers["Authorization"] = "Bearer secret"
         await _ask_all(rig, told)
 

@@ -47,6 +47,7 @@ from falconq_cluster.machine.commands.deliver import (
     StreamKind,
 )
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage
+from falconq_cluster.machine.commands.sqs import QueueConfig
 from falconq_cluster.machine.commands.topics import (
     ANY_VERSION,
     MISSING_VERSION,
@@ -341,6 +342,15 @@ ROWS = [
     (rows.DelayedRow(1, 2, b"\xaa"), "01940102c401aa00"),
     (rows.PlacedRow(1, 2, 300), "01930102cd012c"),
     (rows.AttemptRow("a", 1000, [Range(0, 1, 4, 6, 2)], [(0, 6)]), "0196a161cd03e89195000104060291920006a090"),
+    (rows.MoveTask("t", "q", 5, 1000, 3, 2, rows.MoveStatus.RUNNING), "0197a174a17105cd03e8030201"),
+    (
+        rows.QueueRow(QueueConfig(1, 2, 3, "d", 4, {"b": "1", "a": "2"}, {}), 5, 6, 7, True, "s"),
+        "019997010203a1640482a161a132a162a13180050607c3a173c20090",
+    ),
+    (
+        rows.InFlightRow(0, 1, 2, 0, 0, 1, b"n", 9, 0, received=(7, 8)),
+        "01dc0011000102000001c4016e0900c2a000c400c200c0920708",
+    ),
 ]
 
 

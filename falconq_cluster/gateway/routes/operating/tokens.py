@@ -1,4 +1,4 @@
-"""The routes that manage access tokens: /v1/tokens and /v1/tokens/{token}.
+"""The routes that manage access tokens: /v1/tokens and those below it.
 
 A token's secret is generated here and shown only once, in the response to its creation. The first tokens are created
 with the node's `admin_token`, because without one access control could lock everybody out.
@@ -12,6 +12,7 @@ from typing import Annotated
 import msgspec
 
 from falconq_cluster.auth.caller import ANYONE
+from falconq_cluster.auth.key_pairs import secret_access_key
 from falconq_cluster.auth.roles import Role, read_roles
 from falconq_cluster.broker.api.access import Token, TokenRequest
 from falconq_cluster.config.addresses import NAME_PATTERN
@@ -87,10 +88,18 @@ class TokenAnswer(msgspec.Struct, frozen=True):
     quotas: Annotated[TokenQuotas, describe("The token's quotas.")]
 
 
-class NewTokenAnswer(TokenAnswer, frozen=True):
+class KeyPair(msgspec.Struct, frozen=True, rename="camel"):
+    """The credentials with which AWS clients use a token at the SQS endpoint."""
+
+    access_key_id: Annotated[str, describe("For `AWS_ACCESS_KEY_ID`.")]
+    secret_access_key: Annotated[str, describe("For `AWS_SECRET_ACCESS_KEY`.")]
+
+
+class NewTokenAnswer(TokenAnswer, frozen=True, omit_defaults=True):
     """The new token with its secret."""
 
     token: Annotated[str, describe("For `Authorization: Bearer …`. It is shown only here.")]
+    keys: Annotated[KeyPair | None, describe("The token's key pair, if the node has an SQS endpoint.")] = None
 
 
 class TokensAnswer(msgspec.Struct, frozen=True):
@@ -154,12 +163,22 @@ TOKEN: dict[str, HttpOperation] = {
         problems=("token_not_found", "request_timeout", "body_too_large", *PROBLEMS_OF_WRITES),
     ),
 }
+TOKEN_KEYS = HttpOperation(
+    id="getTokenKeys",
+    summary="Get a token's key pair for the SQS endpoint",
+    tag="Access",
+    role=Role.ADMIN,
+    replies=(HttpReply(text="The key pair.", body=KeyPair, headers=("Cache-Control",)),),
+    problems=("token_not_found", "precondition_failed", *PROBLEMS_OF_READS),
+)
 
 
 class TokenRoutes:
     """Handlers that create, list and revoke tokens."""
 
-    def __init__(self, tokens: TokenService, service: Service, *, json_depth_max: int) -> None:
+    def __init__(self, tokens: TokenService, service: Service, *, json_depth_max: int, key_secret: str) -> None:
+        """Key pairs are derived from `key_secret`. It is empty if the node has no SQS endpoint."""
+        self._key_secret = key_secret
         self._tokens = tokens
         self._service = service
         self._json_depth_max = json_depth_max
@@ -167,6 +186,7 @@ class TokenRoutes:
     def routes(self) -> list[Route]:
         return [
             Route((*READ, "POST"), "/v1/tokens", self.tokens, TOKENS),
+            Route(READ, "/v1/tokens/{token}/keys", self.keys, TOKEN_KEYS),
             Route(("DELETE",), "/v1/tokens/{token}", self.revoke, TOKEN),
         ]
 
@@ -203,9 +223,25 @@ class TokenRoutes:
             deadline_ms=call.deadline_ms,
         )
         token, index = await self._tokens.create_token(request)
-        answer = NewTokenAnswer(*_fields(token), secret)
+        answer = NewTokenAnswer(*_fields(token), secret, self._key_pair(token) if self._key_secret else None)
         headers = {"Location": f"/v1/tokens/{name}", "Cache-Control": "no-store"}
         return Response(encode(answer), status=201, index=index, headers=headers)
+
+    async def keys(self, call: Request) -> Response:
+        """Shows the key pair of an existing token."""
+        name = read_name(call.variable("token"), "token")
+        Query(call.query, call.operation.parameters)
+        await self._service.confirm_read(call.deadline_ms)
+        token = self._tokens.tokens().get(name)
+        if token is None:
+            raise FalconQError("token_not_found", "no token has this name; GET /v1/tokens lists them")
+        acts_on(token_name=name)
+        if not self._key_secret:
+            raise FalconQError("precondition_failed", "this node has no SQS endpoint; set sqs_address")
+        return Response(encode(self._key_pair(token)), headers={"Cache-Control": "no-store"})
+
+    def _key_pair(self, token: Token) -> KeyPair:
+        return KeyPair(token.name, secret_access_key(self._key_secret, token.digest))
 
     async def revoke(self, call: Request) -> Response:
         """Revokes one token."""

@@ -20,6 +20,7 @@ from falconq_cluster.machine.commands.append import Part
 from falconq_cluster.machine.delivery.consumers import add_in_flight, drop_if_trimmed, drop_in_flight
 from falconq_cluster.machine.events import DeadLettered, TopicChanged
 from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format import sqs_messages as sqs
 from falconq_cluster.machine.format.records import Record, batch_records, pack_record, read_batch_header
 from falconq_cluster.machine.operations.append import store
 from falconq_cluster.machine.operations.homes import is_foreign
@@ -27,7 +28,8 @@ from falconq_cluster.machine.operations.topics import create_topic
 from falconq_cluster.machine.settings import dead_letter_config, dead_letter_topic
 from falconq_cluster.machine.state.in_flight import InFlightMessage
 from falconq_cluster.machine.state.levels import LevelState
-from falconq_cluster.machine.state.state import ConsumerState, TopicState
+from falconq_cluster.machine.state.sqs_queues import is_fifo
+from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import OWN_DEAD_LETTERS_VERSION
 
@@ -59,9 +61,10 @@ class DeadLettering:
             return False
         stored = self._mover.read(level, held.row.batch_offset, held.offset)
         if self._dead_topic is None:
-            self._dead_topic = _dead_topic_of(self._tx, self._topic)
+            queue = dead_letter_queue(self._tx.state, self._topic, self._consumer)
+            self._dead_topic = queue or _dead_topic_of(self._tx, self._topic)
         dead_level = min(held.row.level, len(self._dead_topic.config.levels) - 1)
-        record = self._marked(held, stored.record, stored.id)
+        record = self._marked(held, stored)
         self._mover.add(self._dead_topic, held.partition % len(self._dead_topic.partitions), dead_level, record)
         drop_in_flight(self._tx, self._topic, self._consumer, held)
         self._tx.changes.append((keys.dead_lettered_key(level.prefix, held.offset, self._consumer.number), b""))
@@ -74,8 +77,8 @@ class DeadLettering:
         if self._count:
             self._tx.events.append(DeadLettered(self._topic.name, self._consumer.name, self._count))
 
-    def _marked(self, held: InFlightMessage, record: Record, message_id: str) -> bytes:
-        row = held.row
+    def _marked(self, held: InFlightMessage, stored: MovedMessage) -> bytes:
+        row, record = held.row, stored.record
         # A lease that expired is a failed delivery that the row does not count yet.
         deliveries = row.failed_count + (1 if row.nonce else 0)
         headers = without_marks(read_headers(record.headers)) | {
@@ -83,11 +86,32 @@ class DeadLettering:
             TOPIC: self._topic.name,
             PARTITION: str(held.partition),
             OFFSET: str(held.offset),
-            ID: message_id,
+            ID: stored.id,
             CONSUMER: self._consumer.name,
             DELIVERIES: str(deliveries),
         }
+        if self._topic.sqs is not None and self._dead_topic is not None and self._dead_topic.sqs is not None:
+            _keep_history(headers, self._topic.sqs.id_seed, stored, deliveries, row.first_ms)
+            if is_fifo(self._topic.name):
+                headers[sqs.DEDUPLICATION_ID] = headers[sqs.MESSAGE_ID]
+                del headers[sqs.SENT_MS]
         return pack_record(record.message, record.key, write_headers(headers))
+
+
+def dead_letter_queue(state: State, topic: TopicState, consumer: ConsumerState) -> TopicState | None:
+    """Returns the dead-letter queue if the consumer is that of an SQS queue, and its redrive policy names one."""
+    if topic.sqs is None or not topic.is_queue(consumer.name):
+        return None
+    target = state.topics.get(topic.sqs.config.dead_letter_topic)
+    return None if target is None or target.sqs is None else target
+
+
+def _keep_history(headers: dict[str, str], seed: str, stored: MovedMessage, receives: int, first_ms: int) -> None:
+    """Adds what an SQS message keeps in a dead-letter queue. In a chain of them, the first id and times stay."""
+    headers.setdefault(sqs.MESSAGE_ID, sqs.message_id(seed, stored.id))
+    headers.setdefault(sqs.SENT_MS, str(stored.timestamp_ms))
+    headers.setdefault(sqs.FIRST_RECEIVE_MS, str(first_ms or stored.timestamp_ms))
+    headers[sqs.RECEIVES] = str(sqs.number_in(headers, sqs.RECEIVES, 0) + receives)
 
 
 def dead_letter_failed(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> None:
@@ -151,10 +175,11 @@ _headers_encoder = msgspec.json.Encoder()
 
 
 class MovedMessage(msgspec.Struct, frozen=True, gc=False):
-    """A record and its message id."""
+    """A record with its message id and the time of its append."""
 
     record: Record
     id: str
+    timestamp_ms: int
 
 
 @dataclass(slots=True)
@@ -199,7 +224,7 @@ class Mover:
         place = offset - batch.base
         if not 0 <= place < len(records):
             raise CorruptionError(f"offset {offset} is not in {batch}, in level {level.prefix.hex()}")
-        return MovedMessage(records[place], f"{log_index}.{first_id + place}")
+        return MovedMessage(records[place], f"{log_index}.{first_id + place}", batch.stamp_ms)
 
     def add(self, topic: TopicState, partition: int, level: int, record: bytes) -> None:
         """Collect the record for this level of this partition."""

@@ -12,6 +12,8 @@ Rules (P12, P15):
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from msgspec.structs import replace
 
 from falconq_cluster.machine.commands.base import Refused
@@ -112,15 +114,19 @@ def redrive_wait_ms(dead_topic: TopicState, elapsed_ms: int) -> int:
     return -(-missing // rate) if missing > 0 else 0
 
 
-def redrive_on(tx: Transaction, dead_topic: TopicState) -> None:
-    """Moves as many dead letters as the entry has room for and the rate allows."""
+def redrive_on(
+    tx: Transaction,
+    dead_topic: TopicState,
+    move: Callable[[Transaction, TopicState, int], tuple[int, bool]] | None = None,
+) -> None:
+    """Moves as many dead letters as the entry has room for and the rate allows. `move` replaces `_move_oldest`."""
     pace = dead_topic.redrive
     if dead_topic.redrive_to not in tx.state.topics:
         dead_topic.redrive_left = 0
     credit = _credit(pace, tx.elapsed_ms)
     count_max = min(dead_topic.redrive_left, credit // _ONE) if pace.rate else dead_topic.redrive_left
     if count_max:
-        moved_count, has_more = _move_oldest(tx, dead_topic, count_max)
+        moved_count, has_more = (move or _move_oldest)(tx, dead_topic, count_max)
         dead_topic.redrive_left = dead_topic.redrive_left - moved_count if has_more else 0
         dead_topic.redrive = replace(pace, credit=credit - moved_count * _ONE if pace.rate else 0, at_ms=tx.elapsed_ms)
         tx.state.watch(dead_topic)

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.consumers import Ordering
 from falconq_cluster.machine.commands.deliver import (
+    ZERO_LEASE,
     Leased,
     LeasedEach,
     LeasedRange,
@@ -40,6 +41,7 @@ from falconq_cluster.machine.delivery.consumers import (
     lease_ms_of,
     leave_run,
     refusal_of_pulled,
+    retry_of,
     used,
     wake_key,
 )
@@ -51,6 +53,7 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import InFlightRow
 from falconq_cluster.machine.operations.dead_letters.dead_letters import REASON_CHARS_MAX, TOO_OFTEN, DeadLettering
 from falconq_cluster.machine.operations.quotas import in_flight_left, refusal_of_in_flight
+from falconq_cluster.machine.operations.sqs.receives import dead_letter_exhausted, receive_again
 from falconq_cluster.machine.settings import LEASE_MS_MAX, LEASE_MS_MIN, RETURN_MS_MAX
 from falconq_cluster.machine.state.in_flight import InFlightMessage, Phase
 from falconq_cluster.machine.state.lease_runs import LeaseRun
@@ -99,33 +102,39 @@ def lease_pull(tx: Transaction, operation: LeasePull, nonces: Sequence[bytes] = 
         consumer = create_pulled(tx, topic, operation.consumer)
     used(tx, topic, consumer)
     advance(tx, topic, consumer)
+    lease_ms = max(operation.lease_ms or lease_ms_of(topic, consumer), 0)
     row = recalled(consumer, operation.attempt, operation.worker) if operation.attempt else None
-    if row is not None:
+    if row is not None and not operation.auto_commit:
+        if (repeated := receive_again(tx, topic, consumer, row, lease_ms)) is not None:
+            return repeated
+    elif row is not None:
         counts = row.counts or [(1, 1)] * len(row.ranges)
         again = [LeasedRange(found, *count) for found, count in zip(row.ranges, counts, strict=True)]
         return Leased(topic.name, consumer.name, again, operation.nonce, 0)
     if consumer.is_paused:
         return Leased(topic.name, consumer.name, [], operation.nonce, 0)
     taken = _choose(tx, topic, consumer, operation, is_for_one_worker=not nonces)
+    while isinstance(taken, Taken) and dead_letter_exhausted(tx, topic, consumer, taken) and not taken.ranges:
+        taken = _choose(tx, topic, consumer, operation, is_for_one_worker=not nonces)
     if isinstance(taken, Refused):
         return taken
-    lease_ms = 0 if operation.auto_commit else operation.lease_ms or lease_ms_of(topic, consumer)
     first_number = consumer.delivery_number + 1 if operation.stream else 0
-    until_ms = tx.elapsed_ms + lease_ms if lease_ms else 0
+    until_ms = 0 if operation.auto_commit else max(tx.elapsed_ms + lease_ms, 1)
     if nonces:
         taken.split()
     leasing = _Leasing(tx, topic, consumer, until_ms, first_number, taken)
     ranges = list(map(leasing.deliver, taken.ranges, nonces or [operation.nonce] * len(taken.ranges)))
-    if operation.attempt:
+    # A leased pull goes on without its attempt if the table is full, because its messages can't be lost.
+    if operation.attempt and (operation.auto_commit or not refusal_of_attempt(tx, consumer, operation.attempt, "")):
         counts = [(found.delivery_count, found.acquired_count) for found in ranges]
-        remember(tx, topic, consumer, (operation.attempt, operation.worker), taken, counts)
+        remember(tx, topic, consumer, (operation.attempt, operation.worker), taken, counts, until_ms)
     if ranges or taken.blocked_count:
         tx.events.append(InFlightChanged(topic.name, consumer.name))
     if ranges and operation.stream:
         consumer.delivery_number += sum(found.count for found in taken.ranges)
         tx.consumer_changed(topic, consumer)
     expired_count = sum(1 for row in taken.returned.values() if row.nonce)
-    expires_ms = tx.log_time_ms + lease_ms if lease_ms else 0
+    expires_ms = tx.log_time_ms + lease_ms if until_ms else 0
     return Leased(topic.name, consumer.name, ranges, operation.nonce, expires_ms, first_number, expired_count)
 
 
@@ -181,7 +190,9 @@ def _refusal(
         return Refused("bad_request", "a pull takes at least 1 message, and allows at least 1 in flight")
     if len(operation.nonce) != NONCE_BYTES:
         return Refused("bad_request", f"a nonce has {NONCE_BYTES} bytes, not {len(operation.nonce)}")
-    if operation.lease_ms and not LEASE_MS_MIN <= operation.lease_ms <= LEASE_MS_MAX:
+    is_queue = topic.is_queue(operation.consumer)
+    is_zero = is_queue and operation.lease_ms == ZERO_LEASE
+    if operation.lease_ms and not is_zero and not LEASE_MS_MIN <= operation.lease_ms <= LEASE_MS_MAX:
         return Refused(
             "bad_request", f"a lease must last {LEASE_MS_MIN} to {LEASE_MS_MAX} ms, not {operation.lease_ms}"
         )
@@ -195,7 +206,7 @@ def _refusal(
         return Refused(
             "lease_lost", f"the stream of consumer {operation.consumer!r} has ended or was replaced by another"
         )
-    if operation.attempt or operation.worker:
+    if operation.worker or (operation.attempt and (operation.auto_commit or not is_queue)):
         if not operation.auto_commit:
             text = "only a pull with autoCommit takes an attempt; leased messages are redelivered without one"
             return Refused("bad_request", text)
@@ -276,20 +287,21 @@ class _Leasing:
         self._number = number
         """Number of the next delivery to an event stream; 0 without one."""
         self._taken = taken
+        self._is_queue = topic.is_queue(consumer.name)
 
     def deliver(self, found: Range, nonce: bytes) -> LeasedRange:
         before = self._taken.returned.get((found.partition, found.offset))  # A redelivered message has an old row.
         if before is None and not self._until_ms:
             return LeasedRange(found, 1, 1)
         row = self._fresh(found, nonce) if before is None else self._again(before, nonce)
-        retry, delivery_count = self._topic.config.retry, row.failed_count + 1
+        retry, delivery_count = retry_of(self._topic, self._consumer), row.failed_count + 1
         range_ms = retry.range_ms(delivery_count)
         if found.count > 1 and self._may_share(row):
             backoff_ms = retry.wait_within(range_ms, delivery_count, found.partition, found.offset)
             run = LeaseRun(found.partition, found.offset, replace(row, backoff_ms=backoff_ms), (1 << found.count) - 1)
             self._consumer.in_flight.put_run(run)
             self._tx.run_changed(self._topic, self._consumer, run)
-            return LeasedRange(found, 1, 1)
+            return LeasedRange(found, 1, 1, row.first_ms)
         for offset in range(found.offset, found.offset + found.count):
             place = (found.partition, offset)
             if self._until_ms:
@@ -302,7 +314,7 @@ class _Leasing:
                 if row.order_key:
                     self._consumer.in_flight.free_key(*place, row)
                     wake_key(self._tx, self._topic, self._consumer, row.order_key)
-        return LeasedRange(found, row.failed_count + 1, row.acquired_count)
+        return LeasedRange(found, row.failed_count + 1, row.acquired_count, row.first_ms)
 
     def _may_share(self, row: InFlightRow) -> bool:
         """Whether new messages may form a lease run. Redeliveries and messages with an order come one to a range."""
@@ -324,6 +336,7 @@ class _Leasing:
             is_last=self._is_last(1),
             order_key=self._taken.order_keys.get(place, b""),
             expires_ms=batch.expires_ms,
+            received=self._received(0),
         )
 
     def _again(self, before: InFlightRow, nonce: bytes) -> InFlightRow:
@@ -338,11 +351,15 @@ class _Leasing:
             is_last=self._is_last(failed_count + 1),
             number=0,
             is_blocked=False,
+            received=self._received(before.first_ms),
         )
+
+    def _received(self, first_ms: int) -> tuple[int, int] | None:
+        return (first_ms or self._tx.log_time_ms, self._tx.elapsed_ms) if self._is_queue else None
 
     def _is_last(self, delivery_count: int) -> bool:
         most = self._topic.config.deliveries_max
-        return 0 < most <= delivery_count and not self._topic.is_dead_letters
+        return 0 < most <= delivery_count and not self._topic.is_dead_letters and not self._is_queue
 
 
 def _mistake(item: SettleItem, topic: TopicState) -> str | None:
@@ -380,7 +397,7 @@ def _settle_one(
         case SettleKind.NACK:
             priority = row.priority if item.priority < 0 else item.priority
             failed_count = row.failed_count + 1
-            until_ms = now_ms + (topic.config.retry.wait_ms(failed_count, *place) if item.ms < 0 else item.ms)
+            until_ms = now_ms + (retry_of(topic, consumer).wait_ms(failed_count, *place) if item.ms < 0 else item.ms)
             waiting = replace(
                 row,
                 nonce=b"",

@@ -1,0 +1,77 @@
+"""Proposes the operations on SQS queues. Their messages are published and pulled like those of any topic."""
+
+from __future__ import annotations
+
+from falconq_cluster.broker.proposals.futures import AwaitedProposals
+from falconq_cluster.broker.proposals.waiters import accepted
+from falconq_cluster.machine.commands.base import NO_DEADLINE, Done, Refused
+from falconq_cluster.machine.commands.deliver import LeaseSettled
+from falconq_cluster.machine.commands.sqs import (
+    DELETE,
+    CancelMove,
+    DeleteQueue,
+    PurgeQueue,
+    QueueConfig,
+    Receipt,
+    SetQueue,
+    SettleReceipts,
+    SqsOperation,
+    StartMove,
+    UseGroups,
+)
+from falconq_cluster.machine.views.sqs_queues import QueueCounts, QueueViews
+
+
+class QueueService(AwaitedProposals):
+    """Each method that changes a queue returns the log index of the change, or raises a FalconQError."""
+
+    @property
+    def views(self) -> QueueViews:
+        """This node's queues. The result is valid until the next `await`."""
+        return self._proposals.views().sqs
+
+    def now_ms(self) -> int:
+        """Returns the cluster's time, or this node's if that is unknown."""
+        return self._proposals.raft.log_time_ms() or self._proposals.clock.wall_ms()
+
+    def counts(self, topic: str) -> QueueCounts:
+        """Counts the messages of an existing queue."""
+        return self.views.counts(topic, self._proposals.raft.elapsed_ms())
+
+    async def set_queue(self, topic: str, if_version: int, config: QueueConfig, *, deadline_ms: int) -> int | None:
+        """Returns None if the queue does not have this version."""
+        outcome = await self.outcome(SetQueue(NO_DEADLINE, topic, if_version, config), deadline_ms)
+        if isinstance(outcome.result, Refused) and outcome.result.code == "precondition_failed":
+            return None
+        accepted(outcome, Done)
+        return outcome.index
+
+    async def delete_queue(self, topic: str, *, deadline_ms: int) -> int:
+        return await self._apply(DeleteQueue(NO_DEADLINE, topic), deadline_ms)
+
+    async def purge_queue(self, topic: str, *, deadline_ms: int) -> int:
+        return await self._apply(PurgeQueue(NO_DEADLINE, topic), deadline_ms)
+
+    async def use_groups(self, topic: str, *, deadline_ms: int) -> int:
+        return await self._apply(UseGroups(NO_DEADLINE, topic), deadline_ms)
+
+    async def start_move(self, topic: str, task_id: str, destination: str, rate: int, *, deadline_ms: int) -> int:
+        return await self._apply(StartMove(NO_DEADLINE, topic, task_id, destination, rate), deadline_ms)
+
+    async def cancel_move(self, topic: str, task_id: str, *, deadline_ms: int) -> int:
+        return await self._apply(CancelMove(NO_DEADLINE, topic, task_id), deadline_ms)
+
+    async def settle(
+        self, topic: str, receipts: list[Receipt], deadline_ms: int
+    ) -> tuple[list[tuple[int, str, str]], int]:
+        """Returns the index, reason and explanation of each receipt that failed, and the log index."""
+        outcome = await self.outcome(SettleReceipts(NO_DEADLINE, topic, receipts), deadline_ms)
+        result = accepted(outcome, LeaseSettled)
+        if receipts[0].visibility_ms == DELETE:
+            self._proposals.metrics.count_acked(topic, result.ok_count)
+        return result.failed, outcome.index
+
+    async def _apply(self, operation: SqsOperation, deadline_ms: int) -> int:
+        outcome = await self.outcome(operation, deadline_ms)
+        accepted(outcome, Done)
+        return outcome.index

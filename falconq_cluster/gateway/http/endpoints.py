@@ -1,0 +1,84 @@
+"""Lets another protocol use the gateway's connections, limits and telemetry, at an address of its own.
+
+The route of such a request does not follow from its path, so an endpoint has one route for all paths. The exchange
+replaces that route once it has read the request.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from typing import Protocol
+
+from multidict import MultiMapping
+
+from falconq_cluster.auth.caller import ANYONE, Caller
+from falconq_cluster.errors import FalconQError
+from falconq_cluster.gateway.http.routing import NO_VARIABLES, Request, Response, Route, Router
+
+PATH = "path"
+"""This variable of an endpoint's route holds the whole path, as it was sent."""
+
+
+class Exchange(ABC):
+    """One request to an endpoint. It implements `Request`."""
+
+    __slots__ = ("_call", "caller", "deadline_ms", "method", "operation", "query", "route", "topic")
+
+    def __init__(self, call: Request) -> None:
+        self._call = call
+        self.method, self.query, self.deadline_ms = call.method, call.query, call.deadline_ms
+        self.route, self.operation = call.route, call.operation
+        self.caller: Caller = ANYONE
+        self.topic = ""
+
+    @abstractmethod
+    async def identify(self, address: str) -> None:
+        """Sets the caller, route, operation and topic, and checks the caller's role. Raises: FalconQError."""
+
+    @abstractmethod
+    def failure(self, error: FalconQError, headers: Mapping[str, str]) -> Response:
+        """Renders an error. `headers` are those that the native response would have."""
+
+    @property
+    def variables(self) -> Mapping[str, str]:
+        return {"topic": self.topic} if self.topic else NO_VARIABLES
+
+    def variable(self, name: str) -> str:
+        return self._call.variable(name)
+
+    def header(self, name: str) -> str | None:
+        return self._call.header(name)
+
+    def headers(self, name: str) -> Sequence[str]:
+        return self._call.headers(name)
+
+    def prefixed_headers(self) -> Sequence[tuple[str, str]]:
+        return self._call.prefixed_headers()
+
+    async def body(self) -> bytes:
+        return await self._call.body()
+
+
+class Endpoint(Protocol):
+    """The server side of another protocol."""
+
+    route: Route
+
+    def exchange(self, call: Request, headers: MultiMapping[str]) -> Exchange: ...
+
+
+class EndpointRouter(Router):
+    """Gives every path to the endpoint, except those of the health probes, which load balancers need."""
+
+    def __init__(self, route: Route, native: Router) -> None:
+        super().__init__([])
+        self._route = route
+        self._probes = {each.pattern: each for each in native.routes if each.pattern in ("/livez", "/readyz")}
+
+    def route_of(self, raw_path: str) -> Route:
+        return self._probes.get(raw_path, self._route)
+
+    def find(self, method: str, raw_path: str) -> tuple[Route, Mapping[str, str]]:
+        route, _ = super().find(method, raw_path)
+        return route, {PATH: raw_path} if route is self._route else NO_VARIABLES

@@ -1,0 +1,120 @@
+"""The operations on SQS queues.
+
+A queue is a topic with a queue row and the consumer `sqs`. The machine understands only the settings that affect
+delivery. It keeps attributes and tags as text, and replaces them only if the proposer has seen their latest version, so
+concurrent changes through several nodes lose no update.
+"""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+import msgspec
+
+from falconq_cluster.machine.commands.base import KeysWritten, Operation
+from falconq_cluster.machine.commands.deliver import LEASE_BYTES
+from falconq_cluster.machine.versions import SQS_VERSION
+
+NO_QUEUE = 0
+"""The version of a queue that does not exist."""
+DELETE = -1
+"""A receipt with this visibility timeout deletes its message."""
+FOREIGN_RECEIPT, EXPIRED_RECEIPT, MESSAGE_GONE, HIDDEN_TOO_LONG = "foreign", "expired", "gone", "too_long"
+"""The reasons for which a receipt fails."""
+
+
+class QueueConfig(msgspec.Struct, frozen=True, array_like=True):
+    """The settings of a queue."""
+
+    visibility_ms: int
+    delay_ms: int
+    retention_ms: int
+    dead_letter_topic: str
+    """The topic of the dead-letter queue, or "" if messages are redelivered without end."""
+    receives_max: int
+    attributes: dict[str, str]
+    """All attributes as clients see them. The fields above are derived from these."""
+    tags: dict[str, str]
+
+
+class QueueCommand(Operation, frozen=True):
+    """The base of the operations on one queue."""
+
+    since: ClassVar[int] = SQS_VERSION
+    not_after_ms: int
+    topic: str
+
+    def size_bytes(self) -> int:
+        return len(self.topic) + 256
+
+    def keys_written(self, partitions: int) -> KeysWritten:
+        """A purge writes most: each partition and its cursors, the consumer, and deletions of keys and delays."""
+        return KeysWritten(2 * partitions + 16)
+
+
+class SetQueue(QueueCommand, frozen=True, tag=100):
+    """Create or change a queue, if it still has this version. An existing topic becomes a queue."""
+
+    if_version: int
+    config: QueueConfig
+
+    def size_bytes(self) -> int:
+        pairs = (*self.config.attributes.items(), *self.config.tags.items())
+        return len(self.topic) + 512 + sum(len(name.encode()) + len(value.encode()) + 8 for name, value in pairs)
+
+
+class DeleteQueue(QueueCommand, frozen=True, tag=101):
+    """Delete a queue. Its topic stays if it was there before the queue."""
+
+
+class PurgeQueue(QueueCommand, frozen=True, tag=102):
+    """Remove all messages, also hidden and delayed ones, and forget their deduplication ids."""
+
+
+class UseGroups(QueueCommand, frozen=True, tag=106):
+    """Let the message groups of a standard queue take turns. A queue that never sees a group saves that work."""
+
+
+class Receipt(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A received message, and what to do with it."""
+
+    topic_number: int
+    """A queue that is created again under the same name reuses offsets, but has another number."""
+    partition: int
+    offset: int
+    nonce: bytes
+    visibility_ms: int
+    """The time from now for which the message stays hidden, or `DELETE`."""
+
+
+class SettleReceipts(QueueCommand, frozen=True, tag=103):
+    """Delete messages or change their visibility. Each receipt succeeds or fails alone."""
+
+    receipts: list[Receipt]
+
+    def size_bytes(self) -> int:
+        return len(self.topic) + 64 + len(self.receipts) * LEASE_BYTES
+
+    def keys_written(self, partitions: int) -> KeysWritten:
+        """Counts a lease for each receipt, with its run or the cursors of a trimmed message."""
+        del partitions
+        return KeysWritten(2 * len(self.receipts) + 1)
+
+
+class StartMove(QueueCommand, frozen=True, tag=104):
+    """Start a task that moves the visible messages of a dead-letter queue."""
+
+    task_id: str
+    destination: str
+    """The topic of the destination queue, or "" to return each message to its source."""
+    rate: int
+    """The most messages to move per second, or 0 for no limit."""
+
+
+class CancelMove(QueueCommand, frozen=True, tag=105):
+    """Cancel a running move task."""
+
+    task_id: str
+
+
+SqsOperation = SetQueue | DeleteQueue | PurgeQueue | UseGroups | SettleReceipts | StartMove | CancelMove

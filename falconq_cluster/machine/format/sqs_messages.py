@@ -1,0 +1,35 @@
+"""How the system attributes of an SQS message are stored among its headers.
+
+The names contain a colon, which no message attribute may. A header is present only if the record itself can't tell the
+value, so a plain message has none. Native publishers can set any header, so every reader tolerates any text.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from hashlib import blake2b
+
+PREFIX = "sqs:"
+MESSAGE_ID = PREFIX + "id"
+SENT_MS = PREFIX + "sent"
+SENDER = PREFIX + "sender"
+DEDUPLICATION_ID = PREFIX + "deduplication-id"
+TRACE = PREFIX + "trace"
+RECEIVES = PREFIX + "receives"
+"""The number of receives in the queues that the message has left as a dead letter."""
+FIRST_RECEIVE_MS = PREFIX + "first-receive"
+
+_DIGITS_MAX = 18
+_VARIANTS = "89ab"
+
+
+def message_id(seed: str, native_id: str) -> str:
+    """Returns the UUID of the message with this native id, in the queue with this seed."""
+    text = blake2b(f"{seed} {native_id}".encode(), digest_size=16).hexdigest()
+    return f"{text[:8]}-{text[8:12]}-4{text[13:16]}-{_VARIANTS[int(text[16], 16) & 3]}{text[17:20]}-{text[20:]}"
+
+
+def number_in(headers: Mapping[str, str], name: str, default: int) -> int:
+    """Returns the header's value if it is a number."""
+    text = headers.get(name, "")
+    return int(text) if text.isascii() and text.isdigit() and len(text) <= _DIGITS_MAX else default

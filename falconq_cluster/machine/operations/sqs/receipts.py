@@ -1,0 +1,74 @@
+"""Deletes received messages of an SQS queue, or changes how long they stay hidden.
+
+A FIFO queue accepts only the receipt of a running lease, as native settlements do. A standard queue accepts the receipt
+of any earlier receive, because Amazon does and slow workers depend on it (P14).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from falconq_cluster.machine.commands.base import Refused
+from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, LeaseSettled
+from falconq_cluster.machine.commands.sqs import (
+    DELETE,
+    EXPIRED_RECEIPT,
+    FOREIGN_RECEIPT,
+    HIDDEN_TOO_LONG,
+    MESSAGE_GONE,
+    Receipt,
+)
+from falconq_cluster.machine.delivery.consumers import add_in_flight, drop_if_trimmed, drop_in_flight, used
+from falconq_cluster.machine.events import InFlightChanged
+from falconq_cluster.machine.operations.leases.lease import advance
+from falconq_cluster.machine.settings import LEASE_MS_MAX
+from falconq_cluster.machine.state.in_flight import Phase
+from falconq_cluster.machine.state.sqs_queues import is_fifo
+from falconq_cluster.machine.state.state import ConsumerState, TopicState
+from falconq_cluster.machine.transaction import Transaction
+
+_SECOND_MS = 1000
+_GONE = MESSAGE_GONE, "the message was deleted, or has moved to the dead-letter queue"
+
+
+def settle_receipts(tx: Transaction, topic: TopicState, receipts: Sequence[Receipt]) -> LeaseSettled | Refused:
+    """Applies each receipt by itself, in order. The result lists those that failed."""
+    if len(receipts) > tx.limits.lease_count_max:
+        return Refused("bad_request", f"at most {tx.limits.lease_count_max} receipts can be settled at a time")
+    consumer = topic.consumers[SQS_CONSUMER]
+    used(tx, topic, consumer)
+    advance(tx, topic, consumer)
+    failed = []
+    for index, receipt in enumerate(receipts):
+        if (failure := _settle(tx, topic, consumer, receipt)) is not None:
+            failed.append((index, *failure))
+    return LeaseSettled(len(receipts) - len(failed), failed)
+
+
+def _settle(tx: Transaction, topic: TopicState, consumer: ConsumerState, receipt: Receipt) -> tuple[str, str] | None:
+    """Returns the reason and the explanation if the receipt fails."""
+    if receipt.topic_number != topic.number:
+        return FOREIGN_RECEIPT, "the receipt handle is from another queue, or from an earlier one of this name"
+    held = consumer.in_flight.get(receipt.partition, receipt.offset)
+    if held is None or not held.row.acquired_count or drop_if_trimmed(tx, topic, consumer, held):
+        return None if receipt.visibility_ms == DELETE else _GONE
+    row = held.row
+    if is_fifo(topic.name) and (held.phase is not Phase.LEASED or row.nonce != receipt.nonce):
+        return EXPIRED_RECEIPT, "the receipt handle has expired"
+    if receipt.visibility_ms == DELETE:
+        drop_in_flight(tx, topic, consumer, held)
+        return None
+    if held.phase is Phase.DEAD:
+        return _GONE
+    hidden_ms = 0 if row.received is None else (tx.elapsed_ms - row.received[1]) // _SECOND_MS * _SECOND_MS
+    if receipt.visibility_ms < 0 or (receipt.visibility_ms and hidden_ms + receipt.visibility_ms > LEASE_MS_MAX):
+        return HIDDEN_TOO_LONG, f"a message stays hidden for at most {LEASE_MS_MAX // _SECOND_MS} s after its receive"
+    changed = replace(row, until_ms=tx.elapsed_ms + receipt.visibility_ms)
+    if not row.nonce:
+        # The end of a lease counts as a failed delivery, and this receive was counted when it was released.
+        changed = replace(changed, nonce=receipt.nonce, failed_count=max(row.failed_count - 1, 0))
+    add_in_flight(tx, topic, consumer, (held.partition, held.offset), changed)
+    tx.events.append(InFlightChanged(topic.name, consumer.name))
+    return None

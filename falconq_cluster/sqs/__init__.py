@@ -1,0 +1,1 @@
+"""The Amazon SQS endpoint. It translates requests into the broker's publishes, pulls and queue operations."""

@@ -1,0 +1,35 @@
+"""What the handler of an action knows about its request, besides the parameters."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from falconq_cluster.auth.caller import Caller
+from falconq_cluster.gateway.http.routing import Subject
+
+Result = dict[str, object]
+"""The members of a response, by their names in the JSON protocol."""
+
+
+class Call(Protocol):
+    """One authenticated request."""
+
+    caller: Caller
+    queue_name: str
+    topic: str
+    """The topic of the queue. Both names are empty for ListQueues."""
+    deadline_ms: int
+    index: int | None
+    about: Subject | None
+    """The handler may set these two, as in `Response`."""
+
+    @property
+    def region(self) -> str:
+        """The region that the client is configured for. It only appears in ARNs."""
+
+    @property
+    def trace_header(self) -> str | None:
+        """The request's X-Ray trace context."""
+
+    def url_of(self, queue: str) -> str:
+        """Returns the URL at which this client reaches the queue."""

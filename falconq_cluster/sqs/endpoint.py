@@ -1,0 +1,285 @@
+"""The SQS endpoint: it authenticates a request, decodes it, and renders the result of its action.
+
+The gateway serves the connections and applies its limits, page rules, quotas, audit log and telemetry. For those, each
+action is a route named `sqs:<action>`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import count
+from typing import Any
+from uuid import uuid4
+
+from multidict import MultiMapping
+
+from falconq_cluster.auth.caller import ANYONE, Caller
+from falconq_cluster.auth.key_pairs import secret_access_key
+from falconq_cluster.auth.roles import Role
+from falconq_cluster.aws import errors, json_protocol, query_protocol
+from falconq_cluster.aws.errors import AwsError
+from falconq_cluster.aws.signatures import Signature, read_signature, region_of
+from falconq_cluster.broker.sqs_queues import QueueService
+from falconq_cluster.clock import Clock
+from falconq_cluster.errors import FalconQError, quoted
+from falconq_cluster.gateway.declarations import PROBLEMS_OF_WRITES, HttpOperation
+from falconq_cluster.gateway.http.access import REFUSALS, Access, forbidden
+from falconq_cluster.gateway.http.endpoints import PATH, Exchange
+from falconq_cluster.gateway.http.gate import BODY_UNIT, LoadGate, units_of_body
+from falconq_cluster.gateway.http.routing import Request, Response, Route, Subject
+from falconq_cluster.gateway.ports import Service, TokenService
+from falconq_cluster.machine.state.sqs_queues import topic_of
+from falconq_cluster.sqs import requests
+from falconq_cluster.sqs.call import Call, Result
+from falconq_cluster.sqs.errors import NAMESPACE, type_of
+from falconq_cluster.sqs.move_actions import MoveActions
+from falconq_cluster.sqs.names import ACCOUNT, DEFAULT_REGION
+from falconq_cluster.sqs.queue_actions import QueueActions
+from falconq_cluster.sqs.receiving import Receiving
+from falconq_cluster.sqs.sending import Sending
+
+TARGET_PREFIX = "AmazonSQS."
+METHODS = ("POST", "GET")
+
+_HOST = re.compile(r"[A-Za-z0-9_.:\[\]-]{1,300}")
+_QUEUE_PATH = re.compile(r"/[0-9]{12}/[^/]+/?")
+_KEPT_HEADERS = ("Retry-After", "Connection")
+
+Handler = Callable[[Call, Any], Awaitable[Result | None]]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SqsSettings:
+    """The node's settings that concern the endpoint; docs/configuration.md explains them."""
+
+    url: str
+    has_tls: bool
+    secrets: Sequence[str]
+    body_bytes_max: int
+    long_poll_ms_max: int
+    heavy_requests_max: int
+
+
+@dataclass(frozen=True, slots=True)
+class Action:
+    name: str
+    parameters: type[requests.Parameters]
+    handler: Handler
+    role: Role
+    """The role that a caller needs for the queue. The route's role decides how the request is audited."""
+    route: Route
+
+
+class SqsEndpoint:
+    """Implements `gateway.http.endpoints.Endpoint`."""
+
+    def __init__(
+        self,
+        settings: SqsSettings,
+        *,
+        service: Service,
+        queues: QueueService,
+        access: Access,
+        tokens: TokenService,
+        clock: Clock,
+    ) -> None:
+        self.settings, self.access, self.clock = settings, access, clock
+        self._tokens = tokens
+        self.gate = LoadGate(clock, units=settings.heavy_requests_max)
+        self.route = Route(METHODS, "sqs", _run, _operation("", Role.ANY), settings.body_bytes_max)
+        self.actions: dict[str, Action] = {}
+        self._add_actions(service, queues)
+        self._id_prefix, self._id_numbers = str(uuid4())[:24], count()
+
+    def _add_actions(self, service: Service, queues: QueueService) -> None:
+        managing, moving = QueueActions(queues, lambda: frozenset(self.actions)), MoveActions(queues)
+        sending = Sending(service, queues)
+        receiving = Receiving(service, queues, wait_ms_max=self.settings.long_poll_ms_max)
+        table: tuple[tuple[str, type[requests.Parameters], Handler, Role], ...] = (
+            ("SendMessage", requests.SendMessage, sending.send, Role.PUBLISH),
+            ("SendMessageBatch", requests.SendMessageBatch, sending.send_batch, Role.PUBLISH),
+            ("ReceiveMessage", requests.ReceiveMessage, receiving.receive, Role.CONSUME),
+            ("DeleteMessage", requests.SettleMessage, receiving.delete, Role.CONSUME),
+            ("DeleteMessageBatch", requests.SettleMessageBatch, receiving.delete_batch, Role.CONSUME),
+            ("ChangeMessageVisibility", requests.SettleMessage, receiving.change_visibility, Role.CONSUME),
+            (
+                "ChangeMessageVisibilityBatch",
+                requests.SettleMessageBatch,
+                receiving.change_visibility_batch,
+                Role.CONSUME,
+            ),
+            ("GetQueueUrl", requests.GetQueueUrl, managing.get_url, Role.ANY),
+            ("GetQueueAttributes", requests.GetQueueAttributes, managing.get_attributes, Role.ANY),
+            ("ListQueues", requests.ListQueues, managing.list_queues, Role.ANY),
+            ("ListQueueTags", requests.OfQueue, managing.list_tags, Role.ANY),
+            ("ListDeadLetterSourceQueues", requests.ListDeadLetterSourceQueues, managing.list_sources, Role.ANY),
+            ("ListMessageMoveTasks", requests.ListMessageMoveTasks, moving.list_tasks, Role.ANY),
+            ("CreateQueue", requests.CreateQueue, managing.create, Role.MANAGE),
+            ("DeleteQueue", requests.OfQueue, managing.delete, Role.MANAGE),
+            ("PurgeQueue", requests.OfQueue, managing.purge, Role.MANAGE),
+            ("SetQueueAttributes", requests.SetQueueAttributes, managing.set_attributes, Role.MANAGE),
+            ("TagQueue", requests.TagQueue, managing.tag, Role.MANAGE),
+            ("UntagQueue", requests.UntagQueue, managing.untag, Role.MANAGE),
+            ("AddPermission", requests.AddPermission, managing.add_permission, Role.MANAGE),
+            ("RemovePermission", requests.RemovePermission, managing.remove_permission, Role.MANAGE),
+            ("StartMessageMoveTask", requests.StartMessageMoveTask, moving.start, Role.MANAGE),
+            ("CancelMessageMoveTask", requests.CancelMessageMoveTask, moving.cancel, Role.MANAGE),
+        )
+        for name, parameters, handler, role in table:
+            route = Route(METHODS, f"sqs:{name}", _run, _operation(name, role))
+            needed = Role.ANY if name == "CreateQueue" else role  # Its handler decides whether it needs more.
+            self.actions[name] = Action(name, parameters, handler, needed, route)
+
+    def exchange(self, call: Request, headers: MultiMapping[str]) -> SqsExchange:
+        return SqsExchange(self, call, headers)
+
+    def next_request_id(self) -> str:
+        """Returns a unique text in the form of a UUID, at a fraction of its cost."""
+        return f"{self._id_prefix}{next(self._id_numbers):012x}"
+
+    async def signer(self, signature: Signature) -> Caller:
+        """Returns the caller whose key made the signature. Raises: AwsError, not_ready."""
+        caller = self._signer(signature)
+        if isinstance(caller, Caller):
+            return caller
+        is_sure = await self._tokens.fresh()  # The token may have just been created through another node.
+        caller = self._signer(signature)
+        if isinstance(caller, Caller):
+            return caller
+        if not is_sure and signature.access_key_id not in self._tokens.tokens():
+            raise FalconQError("not_ready", "this node does not know the key, but may be behind; try another node")
+        raise caller
+
+    def _signer(self, signature: Signature) -> Caller | AwsError:
+        token = self._tokens.tokens().get(signature.access_key_id)
+        caller = None if token is None else self.access.caller_of(token.digest)
+        if token is None or caller is None:
+            return AwsError(errors.UNKNOWN_KEY, "the access key id is not the name of a valid token")
+        for secret in self.settings.secrets:
+            if signature.is_made_with(secret_access_key(secret, token.digest)):
+                return caller
+        text = "the signature does not match; check the secret access key, and that proxies keep the Host header"
+        return AwsError(errors.WRONG_SIGNATURE, text)
+
+
+def _operation(action: str, role: Role) -> HttpOperation:
+    return HttpOperation(
+        id=f"sqs{action}",
+        summary=action,
+        tag="SQS",
+        role=role,
+        replies=(),
+        problems=() if role == Role.ANY else PROBLEMS_OF_WRITES,
+        has_large_answers=action == "ReceiveMessage",
+        is_hot=True,
+    )
+
+
+def _run(call: Request) -> Awaitable[Response]:
+    assert isinstance(call, SqsExchange)
+    return call.run()
+
+
+class SqsExchange(Exchange):
+    """One request, from its bytes to its response. It also implements `Call`."""
+
+    __slots__ = ("_action", "_endpoint", "_headers", "_parameters", "_target", "about", "index", "queue_name")
+
+    _action: Action
+    _parameters: requests.Parameters
+
+    def __init__(self, endpoint: SqsEndpoint, call: Request, headers: MultiMapping[str]) -> None:
+        super().__init__(call)
+        self._endpoint, self._headers = endpoint, headers
+        self._target = headers.get(json_protocol.TARGET)
+        """Only requests of the JSON protocol have a target."""
+        self.queue_name = ""
+        self.index: int | None = None
+        self.about: Subject | None = None
+
+    @property
+    def region(self) -> str:
+        return region_of(self._headers, self.query) or DEFAULT_REGION
+
+    @property
+    def trace_header(self) -> str | None:
+        return self._headers.get("X-Amzn-Trace-Id")
+
+    def url_of(self, queue: str) -> str:
+        settings, host = self._endpoint.settings, self._headers.get("Host", "")
+        scheme = "https" if settings.has_tls or self._headers.get("X-Forwarded-Proto") == "https" else "http"
+        base = settings.url.rstrip("/") or f"{scheme}://{host if _HOST.fullmatch(host) else 'localhost'}"
+        return f"{base}/{ACCOUNT}/{queue}"
+
+    async def identify(self, address: str) -> None:
+        endpoint, path, body = self._endpoint, self.variable(PATH), await self.body()
+        if len(body) > BODY_UNIT:
+            # The work on the body follows in this loop iteration, for the whole of which the gate's units stay taken.
+            async with endpoint.gate.passed(units_of_body(len(body)), deadline_ms=self.deadline_ms):
+                pass
+        try:
+            if endpoint.access.is_on:
+                now_ms = endpoint.clock.wall_ms()
+                self.caller = await endpoint.signer(
+                    read_signature(self.method, path, self.query, self._headers, body, service="sqs", now_ms=now_ms)
+                )
+            self._decode(path, body)
+            if not self.caller.may(self._action.role, self.topic):
+                raise forbidden(self.caller, self._action.role, self.topic)
+        except FalconQError as error:
+            if error.code.code in REFUSALS:
+                endpoint.access.refusals.add(self, error, "" if self.caller is ANYONE else self.caller.name, address)
+            raise
+
+    def _decode(self, path: str, body: bytes) -> None:
+        if self._target is not None:
+            name = self._target.removeprefix(TARGET_PREFIX)
+            action = self._choose(name if name != self._target else "", errors.UNKNOWN_OPERATION)
+            self._parameters = json_protocol.read_parameters(body, action.parameters)
+        else:
+            form = query_protocol.read_form(b"&".join((self.query.encode(errors="surrogateescape"), body)))
+            if "Action" not in form:
+                raise AwsError(errors.MISSING_ACTION, "this is an SQS endpoint, and the request names no action")
+            action = self._choose(form["Action"], errors.INVALID_ACTION)
+            if action.name in ("CreateQueue", "ListQueues") and _QUEUE_PATH.fullmatch(path):
+                raise AwsError(errors.INVALID_ACTION, f"{action.name} is not an action of a queue; send it to /")
+            self._parameters = query_protocol.read_parameters(form, action.parameters, action.name, requests.VOCABULARY)
+        self.queue_name = requests.queue_name_of(self._parameters, path)
+        self.topic = topic_of(self.queue_name)
+
+    def _choose(self, name: str, unknown: errors.ErrorType) -> Action:
+        action = self._endpoint.actions.get(name)
+        if action is None:
+            raise AwsError(unknown, f"{quoted(self._target or name)} is not an action of SQS")
+        self._action, self.route, self.operation = action, action.route, action.route.operation(self.method)
+        return action
+
+    async def run(self) -> Response:
+        action = self._action
+        result = await action.handler(self, self._parameters)
+        request_id = self._endpoint.next_request_id()
+        if self._target is None:
+            body = query_protocol.write_result(action.name, result, request_id, requests.VOCABULARY)
+        else:
+            body = json_protocol.write_result(result)
+        return self._response(body, 200, {"x-amzn-RequestId": request_id})
+
+    def failure(self, error: FalconQError, headers: Mapping[str, str]) -> Response:
+        kind, request_id = type_of(error), self._endpoint.next_request_id()
+        own = {name: headers[name] for name in _KEPT_HEADERS if name in headers}
+        own["x-amzn-RequestId"] = request_id
+        if self._target is None:
+            body = query_protocol.write_error(kind, error.message, request_id, requests.VOCABULARY)
+        else:
+            body = json_protocol.write_error(NAMESPACE, kind, error.message)
+            own["x-amzn-query-error"] = f"{kind.code};{kind.fault}"
+        self.about = None
+        return self._response(body, kind.status, own)
+
+    def _response(self, body: bytes, status: int, headers: dict[str, str]) -> Response:
+        if self.method == "GET":
+            headers["Cache-Control"] = "no-store"
+        content_type = query_protocol.CONTENT_TYPE if self._target is None else json_protocol.CONTENT_TYPE
+        return Response(body, status, content_type, self.index, headers, about=self.about)

@@ -1,0 +1,84 @@
+"""The actions on move tasks, which empty a dead-letter queue."""
+
+from __future__ import annotations
+
+from uuid import uuid4
+
+from falconq_cluster.aws.errors import AwsError, invalid
+from falconq_cluster.broker.sqs_queues import QueueService
+from falconq_cluster.machine.format.rows import MoveStatus, MoveTask
+from falconq_cluster.machine.operations.sqs.moves import RATE_MAX, TASKS_MAX
+from falconq_cluster.machine.state.sqs_queues import is_fifo, queue_name, topic_of
+from falconq_cluster.sqs import requests
+from falconq_cluster.sqs.call import Call, Result
+from falconq_cluster.sqs.errors import NO_SUCH_QUEUE, NO_SUCH_RESOURCE, UNSUPPORTED
+from falconq_cluster.sqs.names import TaskHandle, arn_of, queue_of_arn, read_task_handle
+from falconq_cluster.sqs.queue_actions import check_may_fill, latest_queue
+
+_FAILURES = {
+    MoveStatus.NO_DESTINATION: NO_SUCH_QUEUE.code,
+    MoveStatus.NO_SOURCE: "CouldNotDetermineMessageSource",
+    MoveStatus.OVER_QUOTA: "OverLimit",
+}
+
+
+class MoveActions:
+    """Handles the actions on move tasks."""
+
+    def __init__(self, queues: QueueService) -> None:
+        self._queues = queues
+
+    async def _tasks(self, call: Call) -> tuple[MoveTask, ...]:
+        return (await latest_queue(self._queues, call.queue_name, NO_SUCH_RESOURCE)).row.tasks
+
+    async def start(self, call: Call, request: requests.StartMessageMoveTask) -> Result:
+        given_rate = request.max_number_of_messages_per_second
+        rate = requests.in_range("MaxNumberOfMessagesPerSecond", given_rate, 1, RATE_MAX, default=0)
+        destination = queue_of_arn(request.destination_arn, "DestinationArn") if request.destination_arn else ""
+        await self._tasks(call)
+        if next(self._queues.views.sources(call.topic, ""), None) is None:
+            raise invalid("the source must be the dead-letter queue of another queue")
+        if destination:
+            check_may_fill(call, topic_of(destination))
+            await latest_queue(self._queues, destination, NO_SUCH_RESOURCE)
+            if destination == call.queue_name or is_fifo(destination) != is_fifo(call.queue_name):
+                raise invalid("the destination must be another queue, and a FIFO queue exactly if the source is one")
+        task_id = str(uuid4())
+        call.index = await self._queues.start_move(
+            call.topic, task_id, topic_of(destination), rate, deadline_ms=call.deadline_ms
+        )
+        return {"TaskHandle": TaskHandle(task_id, arn_of(call.queue_name, call.region)).text()}
+
+    async def cancel(self, call: Call, request: requests.CancelMessageMoveTask) -> Result:
+        task_id = read_task_handle(request.task_handle or "").task_id
+        if _find(await self._tasks(call), task_id).status is not MoveStatus.RUNNING:
+            raise AwsError(UNSUPPORTED, "the task has ended, so it can't be cancelled")
+        call.index = await self._queues.cancel_move(call.topic, task_id, deadline_ms=call.deadline_ms)
+        return {"ApproximateNumberOfMessagesMoved": _find(await self._tasks(call), task_id).moved_count}
+
+    async def list_tasks(self, call: Call, request: requests.ListMessageMoveTasks) -> Result:
+        count = requests.in_range("MaxResults", request.max_results, 1, TASKS_MAX, default=1)
+        return {"Results": [_described(call, task) for task in (await self._tasks(call))[:count]]}
+
+
+def _find(tasks: tuple[MoveTask, ...], task_id: str) -> MoveTask:
+    for task in tasks:
+        if task.id == task_id:
+            return task
+    raise AwsError(NO_SUCH_RESOURCE, "the task does not exist")
+
+
+def _described(call: Call, task: MoveTask) -> Result:
+    source_arn = arn_of(call.queue_name, call.region)
+    members = {
+        "TaskHandle": TaskHandle(task.id, source_arn).text() if task.status is MoveStatus.RUNNING else None,
+        "Status": "FAILED" if task.status in _FAILURES else task.status.name,
+        "SourceArn": source_arn,
+        "DestinationArn": arn_of(queue_name(task.destination), call.region) if task.destination else None,
+        "MaxNumberOfMessagesPerSecond": task.rate or None,
+        "ApproximateNumberOfMessagesMoved": task.moved_count,
+        "ApproximateNumberOfMessagesToMove": task.total_count,
+        "FailureReason": _FAILURES.get(task.status),
+        "StartedTimestamp": task.started_ms,
+    }
+    return {name: value for name, value in members.items() if value is not None}

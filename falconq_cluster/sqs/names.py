@@ -1,0 +1,97 @@
+"""Queue names, ARNs, and the opaque texts that clients hand back: receipt handles, task handles and page tokens."""
+
+from __future__ import annotations
+
+import re
+import struct
+from base64 import b64decode, b64encode
+from zlib import crc32
+
+import msgspec
+
+from falconq_cluster.aws.errors import AwsError, invalid, missing
+from falconq_cluster.errors import quoted
+from falconq_cluster.machine.commands.sqs import Receipt
+from falconq_cluster.sqs.errors import INVALID_HANDLE
+
+ACCOUNT = "000000000000"
+DEFAULT_REGION = "us-east-1"
+NAME = re.compile(r"[A-Za-z0-9_-]{1,80}")
+"""Standard queues, batch entries and permissions have such names."""
+QUEUE_NAME = re.compile(rf"{NAME.pattern}|[A-Za-z0-9_-]{{1,75}}\.fifo")
+
+_ARN = re.compile(rf"arn:[a-z-]{{1,32}}:sqs:[\w.-]{{0,64}}:[\w-]{{0,64}}:({QUEUE_NAME.pattern})", re.ASCII)
+_RECEIPT = struct.Struct(">HQIQ16s")
+_RECEIPT_FORMAT = 0x0101
+_URL_SAFE = b"-_"
+
+
+def arn_of(queue: str, region: str) -> str:
+    return f"arn:aws:sqs:{region}:{ACCOUNT}:{queue}"
+
+
+def queue_of_arn(arn: object, parameter: str) -> str:
+    """Returns the name in a queue's ARN, whatever its region and account. Raises: AwsError."""
+    if arn is None:
+        raise missing(parameter)
+    found = _ARN.fullmatch(arn) if isinstance(arn, str) else None
+    if found is None:
+        raise invalid(f"{parameter} is {quoted(str(arn))}, not an ARN like {arn_of('orders', DEFAULT_REGION)}")
+    return found[1]
+
+
+def receipt_handle(topic_number: int, partition: int, offset: int, nonce: bytes) -> str:
+    fields = _RECEIPT.pack(_RECEIPT_FORMAT, topic_number, partition, offset, nonce)
+    return b64encode(fields + crc32(fields).to_bytes(4), _URL_SAFE).decode()
+
+
+def read_receipt(handle: str, visibility_ms: int) -> Receipt:
+    """Raises: AwsError. The checksum keeps a damaged handle from deleting another message."""
+    if not handle:
+        raise missing("ReceiptHandle")
+    data = _decoded(handle, _URL_SAFE)
+    fields = data[: _RECEIPT.size]
+    if len(fields) < _RECEIPT.size or data[_RECEIPT.size :] != crc32(fields).to_bytes(4):
+        raise AwsError(INVALID_HANDLE, f"{quoted(handle)} is not a receipt handle")
+    _, topic_number, partition, offset, nonce = _RECEIPT.unpack(fields)
+    return Receipt(topic_number, partition, offset, nonce, visibility_ms)
+
+
+class TaskHandle(msgspec.Struct, frozen=True, rename="camel"):
+    """A move task's handle, which has the same form as Amazon's."""
+
+    task_id: str
+    source_arn: str
+
+    def text(self) -> str:
+        return b64encode(msgspec.json.encode(self)).decode()
+
+
+def read_task_handle(text: str) -> TaskHandle:
+    """Raises: AwsError."""
+    if not text:
+        raise missing("TaskHandle")
+    try:
+        return msgspec.json.decode(_decoded(text), type=TaskHandle)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise invalid(f"{quoted(text)} is not a task handle") from error
+
+
+def page_token(last_queue: str) -> str:
+    return b64encode(f"after {last_queue}".encode()).decode()
+
+
+def read_page_token(token: str) -> str:
+    """Returns the name after which the page begins. Raises: AwsError."""
+    word, _, name = _decoded(token).decode("latin-1").partition(" ")
+    if token and (word != "after" or not QUEUE_NAME.fullmatch(name)):
+        raise invalid(f"NextToken is {quoted(token)}, which no response has returned")
+    return name
+
+
+def _decoded(text: str, alphabet: bytes | None = None) -> bytes:
+    """Returns nothing for invalid base64."""
+    try:
+        return b64decode(text, alphabet, validate=True)
+    except ValueError:
+        return b""

@@ -1,0 +1,215 @@
+"""The actions that create, change, list and delete queues."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import islice, takewhile
+
+from falconq_cluster.auth.roles import Role
+from falconq_cluster.aws.errors import AwsError, ErrorType, invalid, missing
+from falconq_cluster.broker.reads.freshness import unconfirmed
+from falconq_cluster.broker.sqs_queues import QueueService
+from falconq_cluster.errors import FalconQError, quoted
+from falconq_cluster.gateway.http.access import forbidden
+from falconq_cluster.machine.commands.sqs import NO_QUEUE, QueueConfig
+from falconq_cluster.machine.state.sqs_queues import is_fifo, queue_name, topic_of
+from falconq_cluster.machine.views.sqs_queues import QueueView
+from falconq_cluster.sqs import queue_settings as settings
+from falconq_cluster.sqs import requests
+from falconq_cluster.sqs.call import Call, Result
+from falconq_cluster.sqs.errors import NO_SUCH_QUEUE, QUEUE_EXISTS, no_such_queue
+from falconq_cluster.sqs.names import arn_of, page_token, read_page_token
+
+PAGE_MAX = 1000
+
+
+async def latest_queue(queues: QueueService, name: str, kind: ErrorType = NO_SUCH_QUEUE) -> QueueView:
+    """Returns the queue after catching up with the leader, since another node may just have changed it.
+
+    Raises: an error of this kind if the queue does not exist, or not_ready if this node can't tell.
+    """
+    is_sure = await queues.fresh()
+    queue = queues.views.queue(topic_of(name))
+    if queue is None:
+        raise no_such_queue(name, kind) if is_sure else _unconfirmed(name)
+    return queue
+
+
+def _unconfirmed(name: str) -> FalconQError:
+    return unconfirmed(FalconQError("topic_not_found", f"this node does not know the queue {quoted(name)}"))
+
+
+def check_may_fill(call: Call, topic: str) -> None:
+    """Raises: forbidden unless the caller may have messages moved into that topic."""
+    if not call.caller.may(Role.MANAGE, topic) and not call.caller.may(Role.PUBLISH, topic):
+        raise forbidden(call.caller, Role.PUBLISH, topic)
+
+
+class QueueActions:
+    """Handles the actions on queues."""
+
+    def __init__(self, queues: QueueService, action_names: Callable[[], frozenset[str]]) -> None:
+        self._queues = queues
+        self._action_names = action_names
+
+    async def create(self, call: Call, request: requests.CreateQueue) -> Result:
+        """Needs the role `manage` only if the queue is new, because frameworks create their queues at every start."""
+        name, given = call.queue_name, request.attributes or {}
+        if is_fifo(name) != (given.get(settings.FIFO, "").lower() == "true"):
+            raise invalid("a queue's name must end in .fifo exactly if its attribute FifoQueue is true")
+        tags = settings.with_tags({}, request.tags or {})
+        while True:
+            is_sure = await self._queues.fresh()
+            if (queue := self._queues.views.queue(call.topic)) is not None:
+                _check_is_same(queue, given, tags)
+                break
+            attributes = settings.with_attributes(settings.default_attributes(is_fifo=is_fifo(name)), given)
+            if not call.caller.may(Role.MANAGE, call.topic):
+                raise forbidden(call.caller, Role.MANAGE, call.topic) if is_sure else _unconfirmed(name)
+            config = settings.config_of(attributes, tags)
+            self._check_target(call, config, is_sure=is_sure)
+            if await self._replace(call, NO_QUEUE, config):
+                break
+        return {"QueueUrl": call.url_of(name)}
+
+    async def _change(self, call: Call, changed: Callable[[QueueConfig], QueueConfig]) -> None:
+        """Applies the change to the latest settings, and again whenever another change came between."""
+        while True:
+            row = (await latest_queue(self._queues, call.queue_name)).row
+            config = changed(row.config)
+            if config.dead_letter_topic != row.config.dead_letter_topic:
+                self._check_target(call, config, is_sure=True)
+            if await self._replace(call, row.version, config):
+                return
+
+    async def _replace(self, call: Call, version: int, config: QueueConfig) -> bool:
+        """Returns False if the queue no longer has this version. The request's deadline ends the caller's retries."""
+        call.index = await self._queues.set_queue(call.topic, version, config, deadline_ms=call.deadline_ms)
+        return call.index is not None
+
+    def _check_target(self, call: Call, config: QueueConfig, *, is_sure: bool) -> None:
+        if not config.dead_letter_topic:
+            return
+        check_may_fill(call, config.dead_letter_topic)
+        name, target = queue_name(config.dead_letter_topic), self._queues.views.queue(config.dead_letter_topic)
+        if name == call.queue_name:
+            problem = "is the queue itself"
+        elif target is None:
+            if not is_sure:
+                raise _unconfirmed(name)
+            problem = "does not exist"
+        elif is_fifo(name) != is_fifo(call.queue_name):
+            problem = "must be a FIFO queue exactly if this queue is one"
+        elif not settings.allows_source(target.row.config.attributes, call.queue_name):
+            problem = "does not allow this queue in its RedriveAllowPolicy"
+        else:
+            return
+        raise invalid(f"the dead-letter queue {quoted(name)} of RedrivePolicy {problem}")
+
+    async def delete(self, call: Call, _request: requests.OfQueue) -> None:
+        await latest_queue(self._queues, call.queue_name)
+        call.index = await self._queues.delete_queue(call.topic, deadline_ms=call.deadline_ms)
+
+    async def purge(self, call: Call, _request: requests.OfQueue) -> None:
+        await latest_queue(self._queues, call.queue_name)
+        call.index = await self._queues.purge_queue(call.topic, deadline_ms=call.deadline_ms)
+
+    async def get_url(self, call: Call, _request: requests.GetQueueUrl) -> Result:
+        await latest_queue(self._queues, call.queue_name)
+        return {"QueueUrl": call.url_of(call.queue_name)}
+
+    async def list_queues(self, call: Call, request: requests.ListQueues) -> Result:
+        prefix, after = request.queue_name_prefix or "", read_page_token(request.next_token or "")
+        if not await self._queues.fresh():
+            raise FalconQError("not_ready", "this node can't confirm that it knows all queues; retry")
+        names = takewhile(lambda name: name.startswith(prefix), self._queues.views.names(after, least=prefix))
+        page = _page(call, names, request.max_results, "QueueUrls")
+        return page if page["QueueUrls"] else {}
+
+    async def list_sources(self, call: Call, request: requests.ListDeadLetterSourceQueues) -> Result:
+        after = read_page_token(request.next_token or "")
+        await latest_queue(self._queues, call.queue_name)
+        return _page(call, self._queues.views.sources(call.topic, after), request.max_results, "queueUrls")
+
+    async def get_attributes(self, call: Call, request: requests.GetQueueAttributes) -> Result:
+        row = (await latest_queue(self._queues, call.queue_name)).row
+        counts = self._queues.counts(call.topic)
+        attributes = {
+            "QueueArn": arn_of(call.queue_name, call.region),
+            "ApproximateNumberOfMessages": str(counts.visible),
+            "ApproximateNumberOfMessagesNotVisible": str(counts.hidden),
+            "ApproximateNumberOfMessagesDelayed": str(counts.delayed),
+            "CreatedTimestamp": str(row.created_ms // 1000),
+            "LastModifiedTimestamp": str(row.modified_ms // 1000),
+            **row.config.attributes,
+        }
+        wanted = request.attribute_names or []
+        for name in wanted:
+            if name != "All" and name not in attributes:
+                settings.check_name(name, attributes)
+        chosen = attributes if "All" in wanted else {name: attributes[name] for name in wanted if name in attributes}
+        return {"Attributes": chosen} if chosen else {}
+
+    async def set_attributes(self, call: Call, request: requests.SetQueueAttributes) -> None:
+        given = request.attributes
+        if not given:
+            raise missing("Attributes")
+        await self._change_attributes(call, lambda current: settings.with_attributes(current, given))
+
+    async def _change_attributes(
+        self, call: Call, changed: Callable[[settings.Attributes], settings.Attributes]
+    ) -> None:
+        await self._change(call, lambda config: settings.config_of(changed(config.attributes), config.tags))
+
+    async def tag(self, call: Call, request: requests.TagQueue) -> None:
+        given = request.tags
+        if not given:
+            raise missing("Tags")
+        await self._change(call, lambda old: settings.config_of(old.attributes, settings.with_tags(old.tags, given)))
+
+    async def untag(self, call: Call, request: requests.UntagQueue) -> None:
+        keys = set(request.tag_keys or ())
+        if not keys:
+            raise missing("TagKeys")
+
+        def changed(old: QueueConfig) -> QueueConfig:
+            return settings.config_of(old.attributes, {key: old.tags[key] for key in old.tags.keys() - keys})
+
+        await self._change(call, changed)
+
+    async def list_tags(self, call: Call, _request: requests.OfQueue) -> Result:
+        tags = (await latest_queue(self._queues, call.queue_name)).row.config.tags
+        return {"Tags": dict(sorted(tags.items()))} if tags else {}
+
+    async def add_permission(self, call: Call, request: requests.AddPermission) -> None:
+        label, accounts, actions = request.label, request.accounts, request.actions
+        if not label or not accounts or not actions:
+            raise missing("Actions" if label and accounts else "AWSAccountIds" if label else "Label")
+        if unknown := set(actions) - self._action_names() - {"*"}:
+            raise invalid(f"{quoted(min(unknown))} in Actions is not an action of SQS")
+        arn = arn_of(call.queue_name, call.region)
+        await self._change_attributes(call, lambda old: settings.with_permission(old, arn, label, accounts, actions))
+
+    async def remove_permission(self, call: Call, request: requests.RemovePermission) -> None:
+        label = request.label
+        if not label:
+            raise missing("Label")
+        await self._change_attributes(call, lambda old: settings.without_permission(old, label))
+
+
+def _check_is_same(queue: QueueView, attributes: settings.Attributes, tags: dict[str, str]) -> None:
+    """Raises: AwsError unless the existing queue has the attributes and tags that CreateQueue names."""
+    config = queue.row.config
+    different = settings.first_difference(config.attributes, settings.with_attributes(config.attributes, attributes))
+    if different is not None or (tags and tags != config.tags):
+        raise AwsError(QUEUE_EXISTS, f"the queue already exists, with a different value of {different or 'its tags'}")
+
+
+def _page(call: Call, names: Iterator[str], max_results: int | None, member: str) -> Result:
+    """Lists the queues that the caller may see. As on Amazon, there is a next page only with MaxResults."""
+    count = requests.in_range("MaxResults", max_results, 1, PAGE_MAX, default=PAGE_MAX)
+    found = list(islice((name for name in names if call.caller.sees(topic_of(name))), count + 1))
+    page: Result = {member: [call.url_of(name) for name in found[:count]]}
+    if max_results is not None and len(found) > count:
+        page["NextToken"] = page_token(found[count - 1])
+    return page

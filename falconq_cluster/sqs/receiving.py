@@ -1,0 +1,185 @@
+"""ReceiveMessage, which is a pull of the queue's consumer, and the actions that take its receipt handles."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import msgspec
+
+from falconq_cluster.aws.errors import INVALID_PARAMETER_VALUE, AwsError, missing
+from falconq_cluster.broker.api.messages import DeliveredSlice, PullRequest
+from falconq_cluster.broker.sqs_queues import QueueService
+from falconq_cluster.errors import FalconQError
+from falconq_cluster.gateway.ports import Service
+from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, ZERO_LEASE
+from falconq_cluster.machine.commands.sqs import DELETE, FOREIGN_RECEIPT, Receipt
+from falconq_cluster.machine.format import sqs_messages as stored
+from falconq_cluster.machine.operations.dead_letters import dead_letters
+from falconq_cluster.machine.state.sqs_queues import queue_name
+from falconq_cluster.machine.views.reading import DeliveredMessage
+from falconq_cluster.machine.views.sqs_queues import QueueView
+from falconq_cluster.sqs import message_attributes as attributes
+from falconq_cluster.sqs.batches import ENTRIES_MAX, Outcome, batch_result, checked_entries
+from falconq_cluster.sqs.call import Call, Result
+from falconq_cluster.sqs.errors import INVALID_HANDLE, no_such_queue
+from falconq_cluster.sqs.names import ACCOUNT, arn_of, read_receipt, receipt_handle
+from falconq_cluster.sqs.queue_actions import latest_queue
+from falconq_cluster.sqs.queue_settings import VISIBILITY_S_MAX, WAIT_S_MAX
+from falconq_cluster.sqs.requests import ReceiveMessage, SettleMessage, SettleMessageBatch, in_range
+from falconq_cluster.sqs.sending import TRACE_HEADER, check_identifier, sequence_number
+
+_decode_text = msgspec.json.Decoder(str).decode
+
+
+class Receiving:
+    """Handles the actions that receive, delete and hide messages."""
+
+    def __init__(self, service: Service, queues: QueueService, *, wait_ms_max: int) -> None:
+        self._service = service
+        self._queues = queues
+        self._wait_ms_max = wait_ms_max
+
+    async def receive(self, call: Call, request: ReceiveMessage) -> Result:
+        count = in_range("MaxNumberOfMessages", request.max_number_of_messages, 1, ENTRIES_MAX, default=1)
+        visibility_s = in_range("VisibilityTimeout", request.visibility_timeout, 0, VISIBILITY_S_MAX, default=-1)
+        wait_s = in_range("WaitTimeSeconds", request.wait_time_seconds, 0, WAIT_S_MAX, default=-1)
+        check_identifier("ReceiveRequestAttemptId", request.receive_request_attempt_id)
+        queue = self._queues.views.queue(call.topic) or await latest_queue(self._queues, call.queue_name)
+        if wait_s < 0:
+            wait_s = int(queue.row.config.attributes["ReceiveMessageWaitTimeSeconds"])
+        if visibility_s < 0 and not queue.row.config.visibility_ms:
+            visibility_s = 0  # Any other default is that of the queue's consumer.
+        wait_ms = min(wait_s * 1000, self._wait_ms_max)
+        deliveries = await self._service.pull(
+            PullRequest(
+                topic=call.topic,
+                consumer=SQS_CONSUMER,
+                count=count,
+                wait_ms=wait_ms,
+                lease_ms=None if visibility_s < 0 else visibility_s * 1000 or ZERO_LEASE,
+                attempt=(request.receive_request_attempt_id or "") if queue.is_fifo else "",
+                may_create=False,
+                share=call.caller.share,
+                is_revoked=call.caller.is_revoked,
+                deadline_ms=call.deadline_ms + wait_ms,
+            )
+        )
+        call.index, call.about = deliveries.index, deliveries
+        # The handles need the number of the topic that the pull found, and the queue may have been replaced meanwhile.
+        latest = self._queues.views.queue(call.topic)
+        if latest is None:
+            raise no_such_queue(call.queue_name)
+        messages = [
+            _received(call, request, latest, delivered, message)
+            for delivered in deliveries.slices
+            for message in delivered.stored.messages()
+        ]
+        return {"Messages": messages} if messages and latest.existed_at(deliveries.index) else {}
+
+    async def delete(self, call: Call, request: SettleMessage) -> None:
+        _raise_if_failed(await self._settle(call, (request,), _deletion))
+
+    async def delete_batch(self, call: Call, request: SettleMessageBatch) -> Result:
+        entries = checked_entries(request.entries)
+        return batch_result(entries, await self._settle(call, entries, _deletion))
+
+    async def change_visibility(self, call: Call, request: SettleMessage) -> None:
+        if request.visibility_timeout is None:
+            raise missing("VisibilityTimeout")
+        _raise_if_failed(await self._settle(call, (request,), _change))
+
+    async def change_visibility_batch(self, call: Call, request: SettleMessageBatch) -> Result:
+        entries = checked_entries(request.entries)
+        return batch_result(entries, await self._settle(call, entries, _change))
+
+    async def _settle(
+        self, call: Call, entries: Sequence[SettleMessage], read: Callable[[SettleMessage], Receipt]
+    ) -> list[Outcome]:
+        if self._queues.views.queue(call.topic) is None:
+            await latest_queue(self._queues, call.queue_name)
+        outcomes: list[Outcome] = []
+        receipts: dict[int, Receipt] = {}
+        for index, entry in enumerate(entries):
+            try:
+                receipts[index] = read(entry)
+                outcomes.append({})
+            except AwsError as error:
+                outcomes.append(error)
+        if receipts:
+            failed, call.index = await self._queues.settle(call.topic, [*receipts.values()], call.deadline_ms)
+            for number, reason, text in failed:
+                kind = INVALID_HANDLE if reason == FOREIGN_RECEIPT else INVALID_PARAMETER_VALUE
+                outcomes[list(receipts)[number]] = AwsError(kind, text)
+        return outcomes
+
+
+def _deletion(entry: SettleMessage) -> Receipt:
+    return read_receipt(entry.receipt_handle or "", DELETE)
+
+
+def _change(entry: SettleMessage) -> Receipt:
+    # Some SDKs leave a timeout of 0 out of a batch entry.
+    visibility_s = in_range("VisibilityTimeout", entry.visibility_timeout, 0, VISIBILITY_S_MAX, default=0)
+    return read_receipt(entry.receipt_handle or "", visibility_s * 1000)
+
+
+def _raise_if_failed(outcomes: list[Outcome]) -> None:
+    if isinstance(outcomes[0], FalconQError):
+        raise outcomes[0]
+
+
+def _received(
+    call: Call, request: ReceiveMessage, queue: QueueView, delivered: DeliveredSlice, message: DeliveredMessage
+) -> Result:
+    headers = dead_letters.read_headers(message.headers)
+    body = attributes.as_xml_text(_body_of(message.message))
+    message_id = headers.get(stored.MESSAGE_ID)
+    result: Result = {
+        "MessageId": attributes.as_xml_text(message_id) if message_id else queue.message_id(message.id),
+        "ReceiptHandle": receipt_handle(queue.number, message.partition, message.offset, delivered.nonce),
+        "MD5OfBody": attributes.digest(body.encode()),
+        "Body": body,
+    }
+    if request.attribute_names or request.message_system_attribute_names:
+        wanted = {*(request.attribute_names or ()), *(request.message_system_attribute_names or ())}
+        system = _system_attributes(call, queue, delivered, message, headers).items()
+        if shown := {name: text for name, text in system if text and ("All" in wanted or name in wanted)}:
+            result["Attributes"] = shown
+    names = request.message_attribute_names
+    if names and headers and (own := attributes.chosen_attributes(headers, names)):
+        result["MD5OfMessageAttributes"] = attributes.digest_of(own)
+        result["MessageAttributes"] = attributes.as_result(own)
+    return result
+
+
+def _body_of(stored_json: bytes) -> str:
+    """Returns the text of a JSON string. Any other message of a native publisher shows as its JSON."""
+    try:
+        return _decode_text(stored_json)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return stored_json.decode(errors="replace")
+
+
+def _system_attributes(
+    call: Call, queue: QueueView, delivered: DeliveredSlice, message: DeliveredMessage, headers: dict[str, str]
+) -> dict[str, str]:
+    """Returns all system attributes, with "" for those that the message does not have."""
+    first_ms = stored.number_in(headers, stored.FIRST_RECEIVE_MS, delivered.first_ms)
+    system = {
+        "SenderId": ACCOUNT,
+        "SentTimestamp": str(stored.number_in(headers, stored.SENT_MS, message.timestamp_ms)),
+        "ApproximateFirstReceiveTimestamp": str(first_ms),
+        "ApproximateReceiveCount": str(stored.number_in(headers, stored.RECEIVES, 0) + delivered.delivery_count),
+        "MessageGroupId": attributes.as_xml_text(message.key or ""),
+        "SequenceNumber": sequence_number(message.id) if queue.is_fifo else "",
+    }
+    if headers:
+        source = headers.get(dead_letters.TOPIC)
+        stored_texts = {
+            "SenderId": headers.get(stored.SENDER, ACCOUNT),
+            "MessageDeduplicationId": headers.get(stored.DEDUPLICATION_ID, ""),
+            TRACE_HEADER: headers.get(stored.TRACE, ""),
+            "DeadLetterQueueSourceArn": arn_of(queue_name(source), call.region) if source else "",
+        }
+        system |= {name: attributes.as_xml_text(text) for name, text in stored_texts.items()}
+    return system

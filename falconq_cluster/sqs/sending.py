@@ -1,0 +1,211 @@
+"""SendMessage and SendMessageBatch. They validate messages and pass them to the broker's publish path."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from hashlib import sha256
+
+import msgspec
+
+from falconq_cluster.auth.caller import ANYONE
+from falconq_cluster.aws.errors import AwsError, invalid, missing
+from falconq_cluster.aws.query_protocol import NOT_XML
+from falconq_cluster.broker.api.publish import Options, PublishBatch, Published
+from falconq_cluster.broker.sqs_queues import QueueService
+from falconq_cluster.errors import FalconQError, quoted
+from falconq_cluster.gateway.http.routing import PublishedBatch
+from falconq_cluster.gateway.ports import Service
+from falconq_cluster.machine.format import sqs_messages as stored
+from falconq_cluster.machine.views.sqs_queues import QueueView
+from falconq_cluster.sqs import message_attributes as attributes
+from falconq_cluster.sqs.batches import Outcome, batch_result, checked_entries
+from falconq_cluster.sqs.call import Call, Result
+from falconq_cluster.sqs.errors import BATCH_TOO_LONG, INVALID_CONTENTS
+from falconq_cluster.sqs.queue_actions import latest_queue
+from falconq_cluster.sqs.queue_settings import DELAY_S_MAX, MESSAGE_BYTES_MAX
+from falconq_cluster.sqs.requests import SendMessage, SendMessageBatch, in_range
+
+PRIORITY = "falconq.priority"
+TRACE_HEADER = "AWSTraceHeader"
+TRACE_CHARS_MAX = 4096
+RELEASE_MS = 1000
+"""Delayed messages may enter their queue this long after they were due."""
+
+_IDENTIFIER = re.compile(r"[!-~]{1,128}")
+_POSITION = re.compile(r"[0-9]{1,2}")
+_encode = msgspec.json.Encoder().encode
+
+
+def check_identifier(parameter: str, value: str | None) -> None:
+    """Raises: AwsError unless an optional group, deduplication or attempt id is valid."""
+    if value is not None and not _IDENTIFIER.fullmatch(value):
+        raise invalid(f"{parameter} is {quoted(value)}; it must have 1 to 128 visible ASCII characters")
+
+
+def sequence_number(native_id: str) -> str:
+    """Returns a number that grows with the id. It always has 20 digits, so it also sorts as text."""
+    log_index, _, number = native_id.partition(".")
+    return f"1{log_index:0>13}{number:0>6}"
+
+
+class Sending:
+    """Handles the actions that send."""
+
+    def __init__(self, service: Service, queues: QueueService) -> None:
+        self._service = service
+        self._queues = queues
+
+    async def send(self, call: Call, request: SendMessage) -> Result:
+        (outcome,) = await self._send(call, (request,), is_batch=False)
+        if isinstance(outcome, FalconQError):
+            raise outcome
+        return outcome
+
+    async def send_batch(self, call: Call, request: SendMessageBatch) -> Result:
+        entries = checked_entries(request.entries)
+        size = sum(map(_size_of, entries))
+        if size > MESSAGE_BYTES_MAX:
+            raise AwsError(BATCH_TOO_LONG, f"a batch has at most {MESSAGE_BYTES_MAX} bytes of messages, not {size}")
+        outcomes = await self._send(call, entries, is_batch=True)
+        call.about = PublishedBatch(len(entries))
+        return batch_result(entries, outcomes)
+
+    async def _send(self, call: Call, entries: Sequence[SendMessage], *, is_batch: bool) -> list[Outcome]:
+        queue = self._queues.views.queue(call.topic)
+        draft = None if queue is None else _Draft(call, queue, entries, self._queues)
+        if draft is None or draft.batch.errors:
+            # The queue may just have been created or changed through another node.
+            draft = _Draft(call, await latest_queue(self._queues, call.queue_name), entries, self._queues)
+        if is_batch and draft.incomplete is not None:
+            raise invalid(draft.incomplete.message)
+        batch, queue = draft.batch, draft.queue
+        if len(batch.errors) == len(entries):
+            return list(batch.errors.values())
+        if not queue.is_fifo and not queue.row.has_groups and any(batch.partition_keys):
+            await self._queues.use_groups(call.topic, deadline_ms=call.deadline_ms)
+        outcome = await self._service.publish(batch, account=call.caller, deadline_ms=call.deadline_ms)
+        if not outcome.ranges:
+            # SDKs retry a request that failed for lack of a leader or quota, but not the entries of a response.
+            raise outcome.errors[min(outcome.errors.keys() - batch.errors.keys())]
+        return [
+            each if isinstance(each, FalconQError) else _sent(call, queue, each, result)
+            for each, result in zip(outcome.each(), draft.results, strict=True)
+        ]
+
+
+def _sent(call: Call, queue: QueueView, published: Published, result: Result) -> Result:
+    assert published.id is not None, "only a producer's retry can lack an id"
+    result["MessageId"] = queue.message_id(published.id)
+    if queue.is_fifo:
+        result["SequenceNumber"] = sequence_number(published.id)
+    call.index, call.about = published.index, published
+    return result
+
+
+def _size_of(entry: SendMessage) -> int:
+    size = len((entry.message_body or "").encode(errors="surrogatepass"))
+    return size + attributes.size_of(entry.message_attributes) if entry.message_attributes else size
+
+
+class _Draft:
+    """The messages of one request, as a batch for the queue's topic."""
+
+    __slots__ = ("_call", "_queues", "batch", "incomplete", "queue", "results")
+
+    def __init__(self, call: Call, queue: QueueView, entries: Sequence[SendMessage], queues: QueueService) -> None:
+        self._call, self.queue, self._queues = call, queue, queues
+        self.batch = PublishBatch(call.topic, may_create=False)
+        self.results: list[Result] = []
+        """The digests of each message."""
+        self.incomplete: AwsError | None = None
+        """The error of a FIFO message that lacks its group or deduplication id, which fails a whole batch."""
+        for entry in entries:
+            try:
+                self.results.append(self._add(entry))
+            except AwsError as error:
+                self.results.append({})
+                self.batch.add_error(error)
+
+    def _add(self, entry: SendMessage) -> Result:
+        call, queue, text = self._call, self.queue, entry.message_body
+        if not text:
+            raise missing("MessageBody")
+        if NOT_XML.search(text):
+            raise AwsError(INVALID_CONTENTS, "the body has a character that XML does not allow; encode it in base64")
+        size, most = _size_of(entry), int(queue.row.config.attributes["MaximumMessageSize"])
+        if size > most:
+            raise invalid(f"the message has {size} bytes, and the queue's MaximumMessageSize is {most}")
+        body = text.encode()
+        result: Result = {"MD5OfMessageBody": attributes.digest(body)}
+        headers: dict[str, str] = {}
+        level = None
+        if entry.message_attributes:
+            own = attributes.read_attributes(entry.message_attributes)
+            result["MD5OfMessageAttributes"] = attributes.digest_of(own)
+            headers, level = attributes.as_headers(own), self._level(own)
+        trace = call.trace_header
+        if entry.message_system_attributes:
+            system = attributes.read_attributes(entry.message_system_attributes)
+            result["MD5OfMessageSystemAttributes"] = attributes.digest_of(system)
+            trace = _trace_in(system)
+        if trace and not NOT_XML.search(trace):
+            headers[stored.TRACE] = trace
+        if call.caller is not ANYONE:
+            headers[stored.SENDER] = call.caller.name
+        check_identifier("MessageGroupId", entry.message_group_id)
+        options = self._fifo_options(entry, body, headers) if queue.is_fifo else self._standard_options(entry)
+        if options is not None and (options.delay_ms or options.due_ms):
+            headers[stored.SENT_MS] = str(self._queues.now_ms())  # The record's own time will be that of its release.
+        self.batch.add(_encode(text), level, entry.message_group_id, _encode(headers) if headers else None, options)
+        return result
+
+    def _level(self, own: attributes.Attributes) -> int | None:
+        if PRIORITY not in own:
+            return None
+        if self.queue.is_fifo:
+            raise invalid(f"a FIFO queue does not take {PRIORITY}, because priorities would break its order")
+        value, levels = own[PRIORITY][1], self.queue.levels
+        if value in levels:
+            return levels.index(value)
+        if isinstance(value, str) and _POSITION.fullmatch(value) and int(value) < len(levels):
+            return int(value)
+        raise invalid(f"{PRIORITY} must name one of the queue's levels: {', '.join(levels)}")
+
+    def _standard_options(self, entry: SendMessage) -> Options | None:
+        if entry.message_deduplication_id is not None:
+            raise invalid("only FIFO queues take a MessageDeduplicationId")
+        delay_s = in_range("DelaySeconds", entry.delay_seconds, 0, DELAY_S_MAX, self.queue.row.config.delay_ms // 1000)
+        return Options(delay_ms=delay_s * 1000) if delay_s else None
+
+    def _fifo_options(self, entry: SendMessage, body: bytes, headers: dict[str, str]) -> Options:
+        row, group, identifier = self.queue.row, entry.message_group_id, entry.message_deduplication_id
+        check_identifier("MessageDeduplicationId", identifier)
+        if entry.delay_seconds:
+            raise invalid("a message of a FIFO queue can't have its own DelaySeconds; set that of the queue")
+        if identifier is None and row.config.attributes["ContentBasedDeduplication"] == "true":
+            identifier = sha256(body).hexdigest()
+        if group is None or identifier is None:
+            text = "a MessageDeduplicationId is required, unless the queue has ContentBasedDeduplication"
+            self.incomplete = missing("MessageGroupId") if group is None else invalid(text)
+            raise self.incomplete
+        headers[stored.DEDUPLICATION_ID] = identifier
+        if row.config.attributes["DeduplicationScope"] == "messageGroup":
+            identifier = sha256(f"{group} {identifier}".encode()).hexdigest()
+        delay_ms, due_ms = row.config.delay_ms, 0
+        if row.held_until_ms:
+            # After the queue's delay was shortened, new messages must not overtake those with the longer one.
+            left_ms = row.held_until_ms - self._queues.now_ms()
+            if left_ms > delay_ms:
+                delay_ms, due_ms = 0, row.held_until_ms
+            elif left_ms > -RELEASE_MS:
+                delay_ms = max(delay_ms, 1)
+        # The leading space keeps the key apart from those of native clients.
+        return Options(delay_ms=delay_ms, due_ms=due_ms, idempotency_key=f" sqs:{identifier}", ignores_content=True)
+
+
+def _trace_in(system: attributes.Attributes) -> str:
+    data_type, value = system.get(TRACE_HEADER, ("", ""))
+    if len(system) > 1 or data_type != attributes.STRING or not isinstance(value, str) or len(value) > TRACE_CHARS_MAX:
+        raise invalid(f"the only system attribute is {TRACE_HEADER}, a String of up to {TRACE_CHARS_MAX} characters")
+    return value
