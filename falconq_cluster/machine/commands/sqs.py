@@ -52,7 +52,7 @@ class QueueCommand(Operation, frozen=True):
         return KeysWritten(2 * partitions + 16)
 
 
-class SetQueue(QueueCommand, frozen=True, tag=100):
+class SetQueue(QueueCommand, frozen=True, tag=110):
     """Create or change a queue, if it still has this version. An existing topic becomes a queue."""
 
     if_version: int
@@ -63,15 +63,15 @@ class SetQueue(QueueCommand, frozen=True, tag=100):
         return len(self.topic) + 512 + sum(len(name.encode()) + len(value.encode()) + 8 for name, value in pairs)
 
 
-class DeleteQueue(QueueCommand, frozen=True, tag=101):
+class DeleteQueue(QueueCommand, frozen=True, tag=111):
     """Delete a queue. Its topic stays if it was there before the queue."""
 
 
-class PurgeQueue(QueueCommand, frozen=True, tag=102):
+class PurgeQueue(QueueCommand, frozen=True, tag=112):
     """Remove all messages, also hidden and delayed ones, and forget their deduplication ids."""
 
 
-class UseGroups(QueueCommand, frozen=True, tag=106):
+class UseGroups(QueueCommand, frozen=True, tag=116):
     """Let the message groups of a standard queue take turns. A queue that never sees a group saves that work."""
 
 
@@ -87,7 +87,7 @@ class Receipt(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The time from now for which the message stays hidden, or `DELETE`."""
 
 
-class SettleReceipts(QueueCommand, frozen=True, tag=103):
+class SettleReceipts(QueueCommand, frozen=True, tag=113):
     """Delete messages or change their visibility. Each receipt succeeds or fails alone."""
 
     receipts: list[Receipt]
@@ -101,7 +101,7 @@ class SettleReceipts(QueueCommand, frozen=True, tag=103):
         return KeysWritten(2 * len(self.receipts) + 1)
 
 
-class StartMove(QueueCommand, frozen=True, tag=104):
+class StartMove(QueueCommand, frozen=True, tag=114):
     """Start a task that moves the visible messages of a dead-letter queue."""
 
     task_id: str
@@ -111,7 +111,7 @@ class StartMove(QueueCommand, frozen=True, tag=104):
     """The most messages to move per second, or 0 for no limit."""
 
 
-class CancelMove(QueueCommand, frozen=True, tag=105):
+class CancelMove(QueueCommand, frozen=True, tag=115):
     """Cancel a running move task."""
 
     task_id: str
