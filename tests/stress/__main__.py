@@ -28,7 +28,7 @@ def main(
     target.mkdir(parents=True, exist_ok=True)
     plan = Plan(seconds, rate, kills)
     with tempfile.TemporaryDirectory(prefix="falconq-stress-") as directory:
-        report = uvloop.run(run(Path(directory) / "data", plan, console))
+        report = uvloop.run(run(Path(directory) / "data", target, plan, console))
     write_samples(target / "resources.csv", report.samples)
     write_svgs(target, report)
     (target / "report.md").write_text(page_of(report))

@@ -26,7 +26,7 @@ TIMED_EVERY = 23
 TICK_S = 0.005
 BURST_MAX = 1000
 LINGER_MS = 20
-CONCURRENCY = 1200
+CONCURRENCY = 2400
 LEASE_MS = 10_000
 LATENCIES = {
     "stored-from-due": "From due to stored",

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import random
+import shutil
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
@@ -72,8 +73,8 @@ class Report:
     """The findings of the ledger."""
 
 
-async def run(directory: Path, plan: Plan, console: Console) -> Report:
-    """Raises `AssertionError` if the stores differ."""
+async def run(directory: Path, target: Path, plan: Plan, console: Console) -> Report:
+    """Runs the nodes in `directory`, and keeps their logs in `target`. Raises `AssertionError` if the stores differ."""
     async with Http() as http:
         cluster = Cluster(directory, http)
         try:
@@ -82,6 +83,8 @@ async def run(directory: Path, plan: Plan, console: Console) -> Report:
             report = await _load(cluster, plan, console)
             await cluster.compare_stores()
         finally:
+            for log in directory.glob("*.log"):
+                shutil.copy(log, target)
             cluster.close()
     return report
 
