@@ -30,8 +30,8 @@ LEASE_MS = 60_000
 """By default, the tasks of a dead worker are redelivered after this time."""
 LEASE_MS_MIN, LEASE_MS_MAX = 100, 43_200_000
 """These are the limits of the cluster."""
-LINGER_S = 0.005
-"""How long an ack waits for a pull that can carry it."""
+LINGER_S = 0.02
+"""How long an ack waits for a pull that can carry it. That pull begins only after the one in progress has ended."""
 POLL_S = 0.002
 
 

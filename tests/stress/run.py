@@ -83,9 +83,9 @@ async def run(directory: Path, target: Path, plan: Plan, console: Console) -> Re
             report = await _load(cluster, plan, console)
             await cluster.compare_stores()
         finally:
-            for log in directory.glob("*.log"):
-                shutil.copy(log, target)
-            cluster.close()
+            cluster.close(is_kept=True)
+            for node in cluster.nodes.values():
+                shutil.copy(node.log, target)
     return report
 
 
