@@ -117,7 +117,7 @@ def _pull_us(node: Node, count: int) -> float:
 
 
 def many_keys() -> Iterator[str]:
-    yield "| keys | added memory, MB | added objects | longest entry, ms | pull 1, µs | pull 10, µs per message |"
+    yield "| keys | added memory, MB | added objects | entry p99, max, ms | pull 1, µs | pull 10, µs per message |"
     yield "|---:|---:|---:|---:|---:|---:|"
     with ExitStack() as stack:
         nodes, heads = [], []
@@ -127,10 +127,10 @@ def many_keys() -> Iterator[str]:
             node.configure("key")
             node.publish(f"tenant-{number % key_count}" for number in range(max(key_count, 200_000)))
             node.catch_up()
-            longest_ms = max(node.entry_ms)
+            entry_ms = f"{statistics.quantiles(node.entry_ms, n=100)[-1]:.0f}, {max(node.entry_ms):.0f}"
             node.entry_ms.clear()
             added = f"{_private_mb() - before[0]:.0f} | {sys.getallocatedblocks() - before[1]:,}"
-            heads.append(f"| {key_count:,} | {added} | {longest_ms:.1f} |")
+            heads.append(f"| {key_count:,} | {added} | {entry_ms} |")
             nodes.append(node)
         turns = [[(_pull_us(node, 1), _pull_us(node, 10)) for node in nodes] for _ in range(TURNS)]
         for head, costs in zip(heads, zip(*turns, strict=True), strict=True):

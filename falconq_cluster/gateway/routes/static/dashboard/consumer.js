@@ -74,7 +74,7 @@ function keysCard({ keys, unsorted, exact: isExact }, ordering) {
     { title: "Key", class: "first", cell: name },
     { title: "Waiting", class: "n", cell: (row) => number(row.waiting) },
     ...(keys.some((row) => row.inFlight !== null) ? [{ title: "In flight", class: "n", cell: (row) => dimZero(row.inFlight ?? 0) }] : []),
-    { title: "Oldest published", class: "n", cell: (row) => fromNow(row.oldestAt) },
+    { title: "Oldest published", class: "n", cell: (row) => dateTime(row.oldestAt) },
     { title: "Waits for", cell: (row) => WAITS_FOR[row.waitsFor] },
   ];
   const note = unsorted ? `${number(unsorted)} not sorted by key yet` : isExact ? "Largest first" : "A sample of many similar keys";
