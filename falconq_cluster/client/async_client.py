@@ -24,6 +24,7 @@ from falconq_cluster.client.calls import consumers as of_consumers
 from falconq_cluster.client.calls import dead_letters as of_dead_letters
 from falconq_cluster.client.calls import messages as of_messages
 from falconq_cluster.client.calls import queues as of_queues
+from falconq_cluster.client.calls import shards as of_shards
 from falconq_cluster.client.calls import topics as of_topics
 from falconq_cluster.client.calls.queues import LEASES_MAX
 from falconq_cluster.client.connections.async_transport import AsyncTransport
@@ -89,6 +90,7 @@ class AsyncClient:
         token: str | Path | None = None,
         ca_file: str | None = None,
         timeout_s: Duration = TIMEOUT_S,
+        direct: bool = True,
     ) -> None:
         """`urls` names some or all nodes, as a list or separated by commas. `timeout_s` bounds a call with its retries.
 
@@ -96,7 +98,7 @@ class AsyncClient:
         certificate authority of https addresses.
         """
         self._transport = AsyncTransport(
-            Nodes(urls, now=time.monotonic, chance=random.random), Credentials(token, ca_file)
+            Nodes(urls, now=time.monotonic, chance=random.random), Credentials(token, ca_file), direct=direct
         )
         self._timeout_s = seconds(timeout_s)
         self._attempts = OpenAttempts()
@@ -163,6 +165,17 @@ class AsyncClient:
     create_token = _asks(of_cluster.create_token)
     token_keys = _asks(of_cluster.token_keys)
     revoke_token = _asks(of_cluster.revoke_token)
+
+    shards = _asks(of_shards.shards)
+    families = _asks(of_shards.families)
+    home = _asks(of_shards.home)
+    place_family = _asks(of_shards.place_family)
+    add_shard = _asks(of_shards.add_shard)
+    update_shard = _asks(of_shards.update_shard)
+    remove_shard = _asks(of_shards.remove_shard)
+    split_shard = _asks(of_shards.split_shard)
+    accept_shard = _asks(of_shards.accept_shard)
+    adopt_shards = _asks(of_shards.adopt_shards)
 
     async def consume(
         self, topic: str, consumer: str, *, count: int = 1, wait_ms: Duration = 0, attempt: str | None = None
@@ -254,8 +267,8 @@ class AsyncClient:
             for done in following.take_unsettled():
                 await self.settle(topic, consumer, ack=done)
 
-    async def backup(self) -> AsyncGenerator[bytes, None]:
+    async def backup(self, *, shard: str | None = None) -> AsyncGenerator[bytes, None]:
         """Yields the bytes of a backup. Verify the saved file with `falconq backup check`."""
-        async with self._transport.open(of_cluster.backup(), self._timeout_s) as stream:
+        async with self._transport.open(of_cluster.backup(shard=shard), self._timeout_s) as stream:
             async for part in stream.parts():
                 yield part

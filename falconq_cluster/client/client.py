@@ -24,6 +24,7 @@ from falconq_cluster.client.calls import consumers as of_consumers
 from falconq_cluster.client.calls import dead_letters as of_dead_letters
 from falconq_cluster.client.calls import messages as of_messages
 from falconq_cluster.client.calls import queues as of_queues
+from falconq_cluster.client.calls import shards as of_shards
 from falconq_cluster.client.calls import topics as of_topics
 from falconq_cluster.client.calls.queues import LEASES_MAX
 from falconq_cluster.client.connections.credentials import Credentials
@@ -74,14 +75,15 @@ class Client:
         token: str | Path | None = None,
         ca_file: str | None = None,
         timeout_s: Duration = TIMEOUT_S,
+        direct: bool = True,
     ) -> None:
         """`urls` names some or all nodes, as a list or separated by commas. `timeout_s` bounds a call with its retries.
 
         `token` is an access token, or the `Path` of a file that is read for each request. `ca_file` holds the
-        certificate authority of https addresses.
+        certificate authority of https addresses. With `direct`, messages go straight to their shard if it is reachable.
         """
         nodes = Nodes(urls, now=time.monotonic, chance=random.random)
-        self._transport = Transport(nodes, Credentials(token, ca_file))
+        self._transport = Transport(nodes, Credentials(token, ca_file), direct=direct)
         self._timeout_s = seconds(timeout_s)
         self._attempts = OpenAttempts()
 
@@ -148,6 +150,17 @@ class Client:
     token_keys = _asks(of_cluster.token_keys)
     revoke_token = _asks(of_cluster.revoke_token)
 
+    shards = _asks(of_shards.shards)
+    families = _asks(of_shards.families)
+    home = _asks(of_shards.home)
+    place_family = _asks(of_shards.place_family)
+    add_shard = _asks(of_shards.add_shard)
+    update_shard = _asks(of_shards.update_shard)
+    remove_shard = _asks(of_shards.remove_shard)
+    split_shard = _asks(of_shards.split_shard)
+    accept_shard = _asks(of_shards.accept_shard)
+    adopt_shards = _asks(of_shards.adopt_shards)
+
     def consume(
         self, topic: str, consumer: str, *, count: int = 1, wait_ms: Duration = 0, attempt: str | None = None
     ) -> Consumed:
@@ -203,7 +216,12 @@ class Client:
             pull_max=pull_max,
         )
         return Worker(
-            [node.url for node in self._transport.nodes.all], topic, consumer, options, self._transport.credentials
+            [node.url for node in self._transport.nodes.all],
+            topic,
+            consumer,
+            options,
+            self._transport.credentials,
+            direct=self._transport.homes is not None,
         )
 
     def events(
@@ -232,7 +250,7 @@ class Client:
             for done in following.take_unsettled():
                 self.settle(topic, consumer, ack=done)
 
-    def backup(self) -> Generator[bytes, None, None]:
+    def backup(self, *, shard: str | None = None) -> Generator[bytes, None, None]:
         """Yields the bytes of a backup. Verify the saved file with `falconq backup check`."""
-        with self._transport.open(of_cluster.backup(), self._timeout_s) as stream:
+        with self._transport.open(of_cluster.backup(shard=shard), self._timeout_s) as stream:
             yield from stream.parts()

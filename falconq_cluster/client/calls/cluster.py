@@ -12,30 +12,30 @@ from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.values import Duration, milliseconds
 
 
-def cluster() -> Call[Cluster]:
-    """Returns the cluster as one of its nodes sees it."""
-    return Call("GET", path("v1", "cluster"), reads(Cluster))
+def cluster(*, shard: str | None = None) -> Call[Cluster]:
+    """Returns the cluster as one of its nodes sees it. With several shards, these calls concern one `shard`."""
+    return Call("GET", path("v1", "cluster", shard=shard), reads(Cluster))
 
 
-def move_leader(to: str) -> Call[Cluster]:
+def move_leader(to: str, *, shard: str | None = None) -> Call[Cluster]:
     """Transfers the leadership to this member. Writes pause for a few milliseconds."""
-    return Call("POST", path("v1", "cluster", "leader"), reads(Cluster), body(to=to), JSON)
+    return Call("POST", path("v1", "cluster", "leader", shard=shard), reads(Cluster), body(to=to), JSON)
 
 
-def add_member(member: str, address: str, *, replaces: str | None = None) -> Call[Cluster]:
+def add_member(member: str, address: str, *, replaces: str | None = None, shard: str | None = None) -> Call[Cluster]:
     """Adds the node at this address once it has all data, and then removes the member that it `replaces`."""
     sent = body(id=member, address=address, replaces=replaces)
-    return Call("POST", path("v1", "cluster", "members"), reads(Cluster), sent, JSON)
+    return Call("POST", path("v1", "cluster", "members", shard=shard), reads(Cluster), sent, JSON)
 
 
-def remove_member(member: str) -> Call[Cluster]:
+def remove_member(member: str, *, shard: str | None = None) -> Call[Cluster]:
     """Removes the member as soon as the others have a majority without it."""
-    return Call("DELETE", path("v1", "cluster", "members", member), reads(Cluster))
+    return Call("DELETE", path("v1", "cluster", "members", member, shard=shard), reads(Cluster))
 
 
-def backup() -> Call[None]:
+def backup(*, shard: str | None = None) -> Call[None]:
     """Streams a backup of the cluster's data."""
-    return Call("GET", path("v1", "cluster", "backup", consistency="linearizable"), lambda _: None)
+    return Call("GET", path("v1", "cluster", "backup", consistency="linearizable", shard=shard), lambda _: None)
 
 
 def tokens() -> Call[list[Token]]:

@@ -17,6 +17,7 @@ from typing import TypeVar
 
 from falconq_cluster.client.connections.credentials import Credentials
 from falconq_cluster.client.connections.exchange import Broken, Call, Pause, Reply, Send, Steps, exchange
+from falconq_cluster.client.connections.homes import Homes
 from falconq_cluster.client.connections.nodes import Node, Nodes
 from falconq_cluster.client.connections.wire import (
     CONNECT_S,
@@ -101,21 +102,22 @@ class _Pool:
 class AsyncTransport:
     """A pool of connections to all nodes."""
 
-    def __init__(self, nodes: Nodes, credentials: Credentials) -> None:
+    def __init__(self, nodes: Nodes, credentials: Credentials, *, direct: bool) -> None:
         self.nodes = nodes
+        self.homes = Homes(nodes) if direct else None
         self.credentials = credentials
         self._pools: dict[asyncio.AbstractEventLoop, _Pool] = {}
 
     async def ask(self, call: Call[T], timeout_s: float) -> T:
         """Returns the call's result, from whichever node responds. Raises: ProblemError."""
-        return await _run(exchange(call, self.nodes, timeout_s=timeout_s), self._send)
+        return await _run(exchange(call, self.nodes, self.homes, timeout_s=timeout_s), self._send)
 
     @asynccontextmanager
     async def open(self, call: Call[None], timeout_s: float) -> AsyncIterator[AsyncConnection]:
         """Opens a stream at whichever node responds, and yields its connection. Raises: ProblemError."""
         streams: list[AsyncConnection] = []
         try:
-            steps = exchange(call, self.nodes, timeout_s=timeout_s, seeks_leader=False)
+            steps = exchange(call, self.nodes, self.homes, timeout_s=timeout_s, seeks_leader=False)
             await _run(steps, lambda send: self._send(send, streams))
             yield streams[-1]
         finally:

@@ -4,6 +4,7 @@ Rules:
 - Only a 2xx response with the header `FalconQ-Node` is a success. Redirects and sign-in pages come from a proxy.
 - A request that certainly had no effect is retried. One that may have had an effect is retried only if that is safe.
 - After a 503 or a broken connection the next node is tried at once. After a 429 the call waits for `Retry-After`.
+- A call goes to its topic's home if that is known and reachable, and otherwise to the configured addresses.
 - No call outlives its deadline. A call that may have taken effect ends as `UnknownOutcome`, never as a failure.
 """
 
@@ -18,6 +19,7 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
+from falconq_cluster.client.connections.homes import CLUSTER, HOME, Home, Homes
 from falconq_cluster.client.connections.nodes import Node, Nodes
 from falconq_cluster.client.errors import (
     BodyTooLarge,
@@ -43,7 +45,9 @@ TRY_S = 7.0
 PROBE_S = 0.5
 PAUSE_S = 0.05
 PAUSE_S_MAX = 1.0
-NODE, LEADER = "falconq-node", "falconq-leader"
+NODE, LEADER, SHARD = "falconq-node", "falconq-leader", "falconq-shard"
+OTHER_SHARD_CODES = frozenset({"shard_unavailable", "family_moving", "wrong_shard"})
+"""These errors are no reason to avoid the responding node, which still serves other topics."""
 SUCCESSES, REDIRECTS = range(200, 300), range(300, 400)
 PROXY_REFUSALS: Mapping[int, type[ProblemError]] = {408: RequestTimeout, 413: BodyTooLarge, 429: Overloaded}
 """The statuses that mean the same from a proxy as from a node."""
@@ -95,6 +99,8 @@ class Call(Generic[T]):
     """Whether the request belongs to the caller's current span."""
     ambiguous_codes: frozenset[str] = frozenset()
     """Error codes that a retry gets both when the first request worked and when it could not have worked."""
+    is_anonymous: bool = False
+    """Whether the token is withheld, because the address may belong to somebody else."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,17 +128,20 @@ class Pause:
 
 Steps = Generator[Send | Pause, Reply | Broken | None, T]
 PROBE: Call[None] = Call("GET", "/readyz", lambda _: None)
+ANONYMOUS_PROBE = replace(PROBE, is_anonymous=True)
 
 
-def exchange(call: Call[T], nodes: Nodes, *, timeout_s: float, seeks_leader: bool = True) -> Steps[T]:
+def exchange(
+    call: Call[T], configured: Nodes, homes: Homes | None = None, *, timeout_s: float, seeks_leader: bool = True
+) -> Steps[T]:
     """Yields steps for the transport, receives their outcomes, and returns the result. Raises: ProblemError."""
     if call.is_traced and (trace := trace_headers()):
         call = replace(call, headers={**trace, **call.headers})
-    deadline = nodes.now() + timeout_s + call.wait_s
-    if seeks_leader and timeout_s > 2 * PROBE_S and (candidate := nodes.next_to_probe()) is not None:
-        reply = yield Send(candidate, PROBE, PROBE_S)
-        if isinstance(reply, Reply) and reply.is_success:
-            nodes.probed(candidate, reply.headers[NODE])
+    deadline = configured.now() + timeout_s + call.wait_s
+    home = homes.of(call.target) if homes else None
+    if seeks_leader and timeout_s > 2 * PROBE_S:
+        yield from _probe(configured, home)
+    nodes = (home and home.usable()) or configured
     tried: set[Node] = set()
     may_be_done = False
     refusal: ProblemError | None = None
@@ -145,7 +154,12 @@ def exchange(call: Call[T], nodes: Nodes, *, timeout_s: float, seeks_leader: boo
         error = error_of(reply, call, node)
         if error is None or error.code.code in call.result_codes | (call.done_codes if may_be_done else set()):
             assert isinstance(reply, Reply)
-            nodes.worked(node, reply.headers.get(NODE), reply.headers.get(LEADER))
+            if HOME not in reply.headers:
+                nodes.worked(node, _member(reply, NODE), _member(reply, LEADER))
+            else:  # A relayed response names the members of another shard.
+                nodes.worked(node, node.id)
+                if homes:
+                    homes.learn(call.target, node, reply.headers)
             try:
                 return call.read(reply)
             except ProblemError as refused:
@@ -170,15 +184,38 @@ def exchange(call: Call[T], nodes: Nodes, *, timeout_s: float, seeks_leader: boo
         if error.code.status == HTTPStatus.TOO_MANY_REQUESTS:
             wait_s = _retry_after_s(reply)
         else:
-            nodes.failed(node)
+            if error.code.code not in OTHER_SHARD_CODES:
+                nodes.failed(node)
             tried.add(node)
             if len(tried) == len(nodes.all):
                 tried.clear()
-                wait_s, pause_s = pause_s * (1 + nodes.chance()) / 2, min(pause_s * 2, PAUSE_S_MAX)
+                if nodes is configured:
+                    wait_s, pause_s = pause_s * (1 + nodes.chance()) / 2, min(pause_s * 2, PAUSE_S_MAX)
+                nodes = configured
         if nodes.now() + wait_s >= deadline:
             raise _given_up(error, refusal, may_be_done=may_be_done, timeout_s=timeout_s)
         if wait_s:
             yield Pause(wait_s)
+
+
+def _probe(configured: Nodes, home: Home | None) -> Steps[None]:
+    """Sends at most one probe, to find out whether a member of the home is reachable, or where the leader is."""
+    if home is not None and (candidate := home.next_to_prove()) is not None:
+        reply = yield Send(candidate, ANONYMOUS_PROBE, PROBE_S)
+        if isinstance(reply, Reply) and reply.is_success and reply.headers.get(CLUSTER) == home.cluster_id:
+            home.proven(candidate, _member(reply, NODE))
+        return
+    nodes = (home and home.usable()) or configured
+    if (candidate := nodes.next_to_probe()) is not None:
+        reply = yield Send(candidate, PROBE, PROBE_S)
+        if isinstance(reply, Reply) and reply.is_success and (node_id := _member(reply, NODE)):
+            nodes.probed(candidate, node_id)
+
+
+def _member(reply: Reply, header: str) -> str | None:
+    """Returns the node id in a header, with its shard if there are several, because ids may repeat between shards."""
+    node_id, shard = reply.headers.get(header), reply.headers.get(SHARD)
+    return f"{shard}/{node_id}" if shard and node_id else node_id
 
 
 def error_of(reply: Reply | Broken, call: Call[T], node: Node) -> ProblemError | None:

@@ -59,13 +59,15 @@ class Node:
 class Nodes:
     """All addresses of a client, and the one in use."""
 
-    def __init__(self, urls: str | Sequence[str], *, now: Callable[[], float], chance: Callable[[], float]) -> None:
+    def __init__(
+        self, urls: str | Sequence[str | Node], *, now: Callable[[], float], chance: Callable[[], float]
+    ) -> None:
         """`urls` may be one comma-separated string. `now` returns seconds, and `chance` a number from 0 to 1.
 
         Raises: ValueError.
         """
         words = urls.split(",") if isinstance(urls, str) else urls
-        found = [Node(word.strip()) for word in words if word.strip()]
+        found = [word if isinstance(word, Node) else Node(word.strip()) for word in words if str(word).strip()]
         if not found:
             raise ValueError("no node is named; give addresses such as http://localhost:8081,http://localhost:8082")
         self.all = tuple({node.url: node for node in found}.values())

@@ -11,13 +11,14 @@ import os
 import socket
 import ssl
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import TypeVar
 
 from falconq_cluster.client.connections.credentials import Credentials
 from falconq_cluster.client.connections.exchange import Broken, Call, Pause, Reply, Send, Steps, exchange
+from falconq_cluster.client.connections.homes import Homes
 from falconq_cluster.client.connections.nodes import Node, Nodes
 from falconq_cluster.client.connections.wire import (
     CONNECT_S,
@@ -106,21 +107,22 @@ class Connection:
 class Transport:
     """A pool of connections to all nodes."""
 
-    def __init__(self, nodes: Nodes, credentials: Credentials) -> None:
+    def __init__(self, nodes: Nodes, credentials: Credentials, *, direct: bool) -> None:
         self.nodes = nodes
+        self.homes = Homes(nodes) if direct else None
         self.credentials = credentials
-        self._idle: dict[Node, deque[Connection]] = {node: deque() for node in nodes.all}
+        self._idle: defaultdict[Node, deque[Connection]] = defaultdict(deque)
 
     def ask(self, call: Call[T], timeout_s: float) -> T:
         """Returns the call's result, from whichever node responds. Raises: ProblemError."""
-        return _run(exchange(call, self.nodes, timeout_s=timeout_s), self._send)
+        return _run(exchange(call, self.nodes, self.homes, timeout_s=timeout_s), self._send)
 
     @contextmanager
     def open(self, call: Call[None], timeout_s: float) -> Iterator[Connection]:
         """Opens a stream at whichever node responds, and yields its connection. Raises: ProblemError."""
         streams: list[Connection] = []
         try:
-            steps = exchange(call, self.nodes, timeout_s=timeout_s, seeks_leader=False)
+            steps = exchange(call, self.nodes, self.homes, timeout_s=timeout_s, seeks_leader=False)
             _run(steps, lambda send: self._send(send, streams))
             yield streams[-1]
         finally:
@@ -128,7 +130,7 @@ class Transport:
                 connection.close()
 
     def close(self) -> None:
-        for idle in self._idle.values():
+        for idle in list(self._idle.values()):
             while connection := _pop(idle):
                 connection.close()
 

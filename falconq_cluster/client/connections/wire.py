@@ -27,7 +27,8 @@ def encode_request(send: Send, credentials: Credentials) -> bytes:
     """Raises: ValueError for a header value that HTTP cannot carry."""
     node, call = send.node, send.call
     head = f"{call.method} {node.prefix}{call.target} HTTP/1.1\r\nHost: {node.authority}\r\n{COMMON_HEADERS}"
-    for name, value in {**node.headers, **credentials.headers, **call.headers}.items():
+    identity = {} if call.is_anonymous else credentials.headers
+    for name, value in {**node.headers, **identity, **call.headers}.items():
         if not str(value).isprintable():
             raise ValueError(f"the header {name} cannot carry {value!r}, which has a control character")
         head += f"{name}: {value}\r\n"

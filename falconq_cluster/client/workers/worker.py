@@ -22,9 +22,16 @@ class Worker:
     """A worker that shares a consumer's messages with other workers."""
 
     def __init__(
-        self, urls: Sequence[str], topic: str | Spread, consumer: str, options: WorkerOptions, credentials: Credentials
+        self,
+        urls: Sequence[str],
+        topic: str | Spread,
+        consumer: str,
+        options: WorkerOptions,
+        credentials: Credentials,
+        *,
+        direct: bool = True,
     ) -> None:
-        self._urls = urls
+        self._urls, self._direct = urls, direct
         self._credentials = credentials
         self._topic, self._consumer = topic, consumer
         self._options = options
@@ -55,7 +62,9 @@ class Worker:
     async def _run(self) -> None:
         loop = asyncio.get_running_loop()
         credentials = self._credentials
-        async with AsyncClient(self._urls, token=credentials.token, ca_file=credentials.ca_file) as client:
+        async with AsyncClient(
+            self._urls, token=credentials.token, ca_file=credentials.ca_file, direct=self._direct
+        ) as client:
             worker = client.worker(self._topic, self._consumer, **asdict(self._options))
             if self._handler is not None:
                 worker.handler(self._handler)

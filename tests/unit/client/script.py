@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, TypeVar
 
 from falconq_cluster.client.connections.exchange import Broken, Call, Pause, Reply, Send, exchange
+from falconq_cluster.client.connections.homes import Homes
 from falconq_cluster.client.connections.nodes import Nodes
 from falconq_cluster.errors import ERROR_CODES
 
@@ -34,13 +35,14 @@ class Script:
     def __init__(self) -> None:
         self.time = 100.0
         self.nodes = Nodes("http://a,http://b,http://c", now=lambda: self.time, chance=lambda: 0.0)
+        self.homes = Homes(self.nodes)
         self.asked: list[str] = []
         self.sent: list[Send] = []
         self.pauses: list[float] = []
 
     def play(self, call: Call[T], answers: Iterable[Reply | Broken], *, timeout_s: float = 30.0) -> T:
         """The call's result when nodes answer so, one after the other."""
-        steps = exchange(call, self.nodes, timeout_s=timeout_s)
+        steps = exchange(call, self.nodes, self.homes, timeout_s=timeout_s)
         step = next(steps)
         left = iter(answers)
         while True:

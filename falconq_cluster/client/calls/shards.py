@@ -1,0 +1,157 @@
+"""Calls that show and change the shards of a cluster, and their results. Every change can be retried safely."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from falconq_cluster.client.answers import Answer
+from falconq_cluster.client.calls.building import JSON, body, listed, nothing, path, reads
+from falconq_cluster.client.connections.exchange import Call
+
+
+class ShardMember(Answer, frozen=True):
+    """A member of a shard, with its addresses for other shards and for clients."""
+
+    id: str
+    shard_address: str | None = None
+    http_address: str | None = None
+
+
+class Split(Answer, frozen=True):
+    """A split in progress."""
+
+    source: str = msgspec.field(name="from")
+    families: list[str]
+    fenced: bool
+    """Whether the source has paused the families, so that a backup of it holds their final state."""
+
+
+class ShardStatus(Answer, frozen=True):
+    """What a member of a shard reports."""
+
+    node: str
+    leader: str | None
+    position: int
+    topics: int
+    messages: int
+    bytes: int
+    foreign_topics: int
+    """The number of topics that the shard has yet to delete after a split."""
+    copy_age_ms: int | None = None
+
+
+class Shard(Answer, frozen=True):
+    """A shard as the directory records it."""
+
+    name: str
+    state: str
+    """This is `active`, `splitting`, `leaving` or `lost`."""
+    open: bool
+    """Whether new families are placed here automatically."""
+    families: int
+    members: list[ShardMember]
+    cluster_id: str | None = msgspec.field(name="clusterID", default=None)
+    split: Split | None = None
+    status: ShardStatus | None = None
+    """This is None if no member responded."""
+
+
+class PendingShard(Answer, frozen=True):
+    """A running shard that has not been added or accepted."""
+
+    name: str
+    cluster_id: str = msgspec.field(name="clusterID")
+    shard_address: str | None = None
+
+
+class Shards(Answer, frozen=True):
+    """All shards of a cluster."""
+
+    position: int
+    family_dots: int
+    shard: str
+    """The shard of the responding node."""
+    shards: list[Shard]
+    pending: list[PendingShard]
+
+    def named(self, name: str) -> Shard | None:
+        return next((shard for shard in self.shards if shard.name == name), None)
+
+
+class Home(Answer, frozen=True):
+    """The shard that holds a family's topics."""
+
+    family: str
+    shard: str
+    placed: bool
+    """Whether the directory names the family. Other families belong to the first shard."""
+    moving_to: str | None = None
+
+
+class Family(Answer, frozen=True):
+    """The size of a family."""
+
+    family: str
+    topics: int
+    messages: int
+    bytes: int
+
+
+class _Families(Answer, frozen=True):
+    families: list[Family]
+
+
+_read_families = reads(_Families)
+
+
+def shards() -> Call[Shards]:
+    """Lists the shards with their status."""
+    return Call("GET", path("v1", "shards"), reads(Shards))
+
+
+def families(shard: str, *, count: int = 100) -> Call[list[Family]]:
+    """Lists the largest families of a shard."""
+    return Call("GET", path("v1", "shards", shard, "families", max=count), lambda reply: _read_families(reply).families)
+
+
+def home(topic: str) -> Call[Home]:
+    """Returns the home of a topic or a family."""
+    return Call("GET", path("v1", "families", topic), reads(Home))
+
+
+def place_family(family: str, shard: str) -> Call[Home]:
+    """Chooses the home of a family that has never held a message."""
+    return Call("PUT", path("v1", "families", family), reads(Home), body(shard=shard), JSON)
+
+
+def add_shard(name: str, *, is_open: bool = False, family_dots: int | None = None) -> Call[Shard]:
+    """Adds a running shard that has no topics."""
+    return Call("POST", path("v1", "shards"), reads(Shard), body(name=name, open=is_open, familyDots=family_dots), JSON)
+
+
+def update_shard(name: str, *, is_open: bool) -> Call[Shard]:
+    """Starts or stops the automatic placement of new families in a shard."""
+    return Call("PATCH", path("v1", "shards", name), reads(Shard), body(open=is_open), JSON)
+
+
+def remove_shard(name: str) -> Call[None]:
+    """Removes a shard that has no topics, or aborts the split that is creating it."""
+    return Call("DELETE", path("v1", "shards", name), nothing, done_codes=frozenset({"shard_not_found"}))
+
+
+def split_shard(name: str, source: str, moving: Sequence[str], *, family_dots: int | None = None) -> Call[Shard]:
+    """Begins to split these families off into a new shard. They pause until it is accepted or removed."""
+    sent = body(families=listed(moving, "families"), familyDots=family_dots, **{"from": source})
+    return Call("POST", path("v1", "shards", name, "split"), reads(Shard), sent, JSON)
+
+
+def accept_shard(name: str, *, force: bool = False) -> Call[Shard]:
+    """Finishes a split, or accepts a shard that was restored."""
+    return Call("POST", path("v1", "shards", name, "accept"), reads(Shard), body(force=force), JSON)
+
+
+def adopt_shards(*, without: Sequence[str] = ()) -> Call[Shards]:
+    """Merges all copies of the directory into a restored first shard. It must be sent to a node of that shard."""
+    return Call("POST", path("v1", "shards:adopt"), reads(Shards), body(without=listed(without, "without")), JSON)
