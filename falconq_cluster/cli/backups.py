@@ -6,28 +6,33 @@ file gets its name only when it is complete and on disk.
 
 from __future__ import annotations
 
+import glob
 import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import IO, Annotated
+from typing import IO, TYPE_CHECKING, Annotated
 
 import typer
 
 from falconq_cluster.cli.connection import Connection, with_connection
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.node_support import on_stored_data
-from falconq_cluster.cli.options import STANDARD_STREAM, AsJson
+from falconq_cluster.cli.options import STANDARD_STREAM, AsJson, ShardName
 from falconq_cluster.cli.output import EXIT_UNAVAILABLE, EXIT_USAGE, echo, print_json, show, stop
+from falconq_cluster.config.shards import FIRST_SHARD
 from falconq_cluster.errors import EXIT_DISK, CorruptionError
 from falconq_cluster.storage.files import RealFileSystem
 
+if TYPE_CHECKING:
+    from falconq_cluster.client import Client
+
 app = App(help="Check a backup file.")
 
-NAMES = "falconq-????????T??????Z.backup"
-"""Backups in a directory have such names, which sort by time."""
+STAMPED = "falconq-????????T??????Z"
+"""The names of backups in a directory begin like this, so they sort by time."""
 PART = ".part"
 MODE = 0o600
 """A backup holds every message, so its owner alone may read it."""
@@ -74,10 +79,13 @@ def backup(
     keep: Annotated[
         int, typer.Option(min=0, help="In a directory, keep only this many backups, and delete older ones.")
     ] = 0,
+    shard: ShardName = None,
     as_json: AsJson = False,
     connection: Connection,
 ) -> None:
     """Write a verified backup of the whole cluster.
+
+    With several shards, FILE is a directory, which gets one file for each shard.
 
     Examples:
         falconq cluster backup cluster.backup
@@ -85,28 +93,79 @@ def backup(
     """
     if keep and not target.is_dir():
         raise stop(f"--keep needs a directory, and {target} is not one", EXIT_USAGE)
-    file = target / f"falconq-{datetime.now(UTC):%Y%m%dT%H%M%SZ}.backup" if target.is_dir() else target
+    stamp = f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
+    with connection.client() as client:
+        names = [] if shard else _shard_names(client)
+        if len(names) <= 1:
+            _back_up(client, target, shard, stamp, keep=keep, as_json=as_json)
+            return
+        if not target.is_dir():
+            raise stop(f"the cluster has {len(names)} shards; name a directory, or one shard with --shard", EXIT_USAGE)
+        failed = []
+        for name in names:
+            try:
+                with connection.explained():
+                    _back_up(client, target, name, stamp, keep=keep, as_json=as_json)
+            except typer.Exit as end:  # One shard's outage must not leave the others without a backup.
+                failed.append((name, end.exit_code))
+        if failed:
+            raise stop(f"there is no new backup of {', '.join(name for name, _ in failed)}", failed[0][1])
+        if _shard_names(client) != names:
+            raise stop("the shards changed meanwhile, so families may be missing; run it again", EXIT_UNAVAILABLE)
+
+
+def _shard_names(client: Client) -> list[str]:
+    """Returns the shards that hold topics. The first shard comes last, so that its backup knows every home."""
+    from falconq_cluster.client.errors import RouteNotFound
+
+    try:
+        names = [shard.name for shard in client.shards().shards if shard.state in ("active", "lost")]
+    except RouteNotFound:  # The node runs a release without shards.
+        return []
+    return sorted(names, key=lambda name: (name == FIRST_SHARD, name))
+
+
+def _back_up(client: Client, target: Path, shard: str | None, stamp: str, *, keep: int, as_json: bool) -> None:
+    if target == STANDARD_STREAM:
+        with _disk_errors(target):
+            _write(sys.stdout.buffer, client, shard)
+        return
+    ending = f".{shard}.backup" if shard else ".backup"
+    file = target / f"falconq-{stamp}{ending}" if target.is_dir() else target
     if file.exists():
         raise stop(f"{file} already exists; choose another name", EXIT_USAGE)
-    try:
-        if target == STANDARD_STREAM:
-            _write(sys.stdout.buffer, connection)
-            return
+    # The backups from before the cluster had shards are those of its first shard.
+    endings = {ending, ".backup"} if shard == FIRST_SHARD else {ending}
+
+    def earlier(suffix: str = "") -> list[Path]:
+        return sorted(found for each in endings for found in target.glob(STAMPED + glob.escape(each) + suffix))
+
+    with _disk_errors(file):
         if keep:
-            _remove(sorted(target.glob(NAMES + PART)))  # A killed process leaves such files.
-        with _complete(file) as output:
-            index, size = _write(output, connection)
-        removed = _remove(sorted(target.glob(NAMES))[:-keep]) if keep else []
+            _remove(earlier(PART))  # A killed process leaves such files.
+        index, size = save(file, client, shard)
+        removed = _remove(earlier()[:-keep]) if keep else []
+    if as_json:
+        written = {"file": str(file), "bytes": size, "index": index, "removed": removed}
+        print_json(written | {"shard": shard} if shard else written)
+        return
+    echo(f"wrote and verified {file}: {size} bytes, up to index {index}", *(f"deleted {name}" for name in removed))
+
+
+def save(file: Path, client: Client, shard: str | None) -> tuple[int, int]:
+    """Writes a verified backup to the file, and returns its index and size. Otherwise it ends the command."""
+    with _disk_errors(file), _complete(file) as output:
+        return _write(output, client, shard)
+
+
+@contextmanager
+def _disk_errors(file: Path) -> Iterator[None]:
+    try:
+        yield
     except BrokenPipeError:  # The reader of stdout has exited.
         raise
     except OSError as error:
         raise stop(f"{file} could not be written: {error}", EXIT_DISK) from error
-    if as_json:
-        print_json({"file": str(file), "bytes": size, "index": index, "removed": removed})
-        return
-    echo(f"wrote and verified {file}: {size} bytes, up to index {index}")
-    for name in removed:
-        echo(f"deleted {name}")
 
 
 @app.command()
@@ -144,21 +203,20 @@ def check(
     )
 
 
-def _write(output: IO[bytes], connection: Connection) -> tuple[int, int]:
+def _write(output: IO[bytes], client: Client, shard: str | None) -> tuple[int, int]:
     """Downloads a backup, and returns its index and size. Raises OSError."""
     from falconq_cluster.raft.snapshots.backup import check_backup
 
-    with connection.client() as client:
-        arriving = _Arriving(client.backup(), output)
-        try:
-            checked = check_backup(arriving)
-            arriving.read(1)  # The response ends after the backup.
-        except (CorruptionError, ConnectionError) as error:
-            if isinstance(error, BrokenPipeError):
-                raise
-            raise stop(f"{error}; try again, or choose another node with --url", EXIT_UNAVAILABLE) from error
-        finally:
-            arriving.end()
+    arriving = _Arriving(client.backup(shard=shard), output)
+    try:
+        checked = check_backup(arriving)
+        arriving.read(1)  # The response ends after the backup.
+    except (CorruptionError, ConnectionError) as error:
+        if isinstance(error, BrokenPipeError):
+            raise
+        raise stop(f"{error}; try again, or choose another node with --url", EXIT_UNAVAILABLE) from error
+    finally:
+        arriving.end()
     output.flush()
     return checked.head.index, arriving.size
 

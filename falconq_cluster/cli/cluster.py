@@ -9,7 +9,7 @@ import typer
 from falconq_cluster.cli import backups
 from falconq_cluster.cli.connection import Connection, with_connection
 from falconq_cluster.cli.help import App
-from falconq_cluster.cli.options import AsJson
+from falconq_cluster.cli.options import AsJson, ShardName
 from falconq_cluster.cli.output import EXIT_USAGE, echo, print_json, show, stop
 from falconq_cluster.cli.tables import table
 from falconq_cluster.errors import quoted
@@ -19,14 +19,14 @@ app = App(help="Show the status, change members, or make a backup.")
 
 @app.command()
 @with_connection
-def status(*, as_json: AsJson = False, connection: Connection) -> None:
+def status(*, shard: ShardName = None, as_json: AsJson = False, connection: Connection) -> None:
     """Show the nodes, as one of them sees them.
 
     Examples:
         falconq cluster status
     """
     with connection.client() as client:
-        found = client.cluster()
+        found = client.cluster(shard=shard)
     if as_json:
         print_json(found)
         return
@@ -47,6 +47,7 @@ app.command()(backups.backup)
 def transfer(
     to: Annotated[str, typer.Argument(metavar="NODE", help="Name of the new leader.")],
     *,
+    shard: ShardName = None,
     as_json: AsJson = False,
     connection: Connection,
 ) -> None:
@@ -56,7 +57,7 @@ def transfer(
         falconq cluster transfer n2
     """
     with connection.client() as client:
-        show(client.move_leader(to), as_json=as_json, text=f"{to} is now the leader")
+        show(client.move_leader(to, shard=shard), as_json=as_json, text=f"{to} is now the leader")
 
 
 @app.command()
@@ -67,6 +68,7 @@ def add(
     replaces: Annotated[
         str | None, typer.Option(metavar="NODE", help="Remove this member once the new one has caught up.")
     ] = None,
+    shard: ShardName = None,
     as_json: AsJson = False,
     connection: Connection,
 ) -> None:
@@ -81,7 +83,7 @@ def add(
     if not equals:
         raise stop(f"{quoted(member)} is not NAME=HOST:PORT, such as n4=10.0.0.4:7000", EXIT_USAGE)
     with connection.client() as client:
-        found = client.add_member(name, address, replaces=replaces)
+        found = client.add_member(name, address, replaces=replaces, shard=shard)
     show(found, as_json=as_json, text=f"{name} becomes a member once it has caught up; see 'falconq cluster status'")
 
 
@@ -90,6 +92,7 @@ def add(
 def remove(
     member: Annotated[str, typer.Argument(metavar="NODE", help="Name of the member.")],
     *,
+    shard: ShardName = None,
     as_json: AsJson = False,
     connection: Connection,
 ) -> None:
@@ -101,5 +104,5 @@ def remove(
         falconq cluster remove n4
     """
     with connection.client() as client:
-        found = client.remove_member(member)
+        found = client.remove_member(member, shard=shard)
     show(found, as_json=as_json, text=f"{member} will be removed as soon as the other members can do without it")

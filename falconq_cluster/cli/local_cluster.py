@@ -21,6 +21,7 @@ app = App(help="Run a local cluster for development.")
 def up(
     *,
     nodes: Annotated[int, typer.Option(min=1, max=7, help="Number of nodes.")] = 3,
+    shards: Annotated[int, typer.Option(min=1, max=16, help="Number of shards, each with --nodes nodes.")] = 1,
     data_dir: Annotated[Path, typer.Option(metavar="DIR", help="Directory for data and logs.")] = Path(
         "falconq-data/dev"
     ),
@@ -43,7 +44,9 @@ def up(
 
     from falconq_cluster.dev import cluster, up
 
-    local = cluster.LocalCluster(count=nodes, data_dir=data_dir, http_port=http_port, raft_port=raft_port)
+    local = cluster.LocalCluster(
+        count=nodes, data_dir=data_dir, http_port=http_port, raft_port=raft_port, shard_count=shards
+    )
     if sqs_port is not None and not local.serve_sqs(sqs_port):
         raise stop(f"a port from {sqs_port} on is taken; choose others with --sqs-port", 1)
     if sqs_port is None and http_port == HTTP_PORT and not local.serve_sqs(SQS_PORT):

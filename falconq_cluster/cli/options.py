@@ -14,6 +14,13 @@ STANDARD_STREAM = Path("-")
 
 AsJson = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
+ShardName = Annotated[
+    str | None, typer.Option("--shard", metavar="NAME", help="The shard, if the cluster has several.")
+]
+FamilyDots = Annotated[
+    int | None,
+    typer.Option(min=0, metavar="COUNT", help="Dots within a family's name. Only the second shard can set this."),
+]
 
 
 def duration_option(flag: str, text: str, *, least: float = 0, most: float | None = None, **options: Any) -> Any:

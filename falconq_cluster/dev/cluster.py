@@ -18,6 +18,7 @@ import time
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from falconq_cluster.config.shards import FIRST_SHARD
 from falconq_cluster.config.sources import ENVIRONMENT_PREFIX
 from falconq_cluster.dev.http import call
 
@@ -27,6 +28,8 @@ STOP_SECONDS = 15.0
 POLL_SECONDS = 0.05
 LOG_TAIL_LINES = 10
 OK = 200
+SHARD_PORT_OFFSET = 200
+"""A node's port for other shards lies this far above its Raft port."""
 EXIT_EVENTS = frozenset({"start_refused", "start_failed", "process_ended"})
 """These log events say why a node exited."""
 
@@ -39,11 +42,19 @@ class LocalNode:
     http_port: int
     raft_port: int
     directory: Path
+    shard: str | None = None
+    """This is None in a cluster without shards."""
+    shard_port: int | None = None
     sqs_port: int | None = None
     command: list[str] = field(default_factory=list, repr=False)
     process: subprocess.Popen[bytes] | None = field(default=None, repr=False)
     log_start: int = 0
     """The size of the log when the process started. Everything before it belongs to earlier runs."""
+
+    @property
+    def label(self) -> str:
+        """The node's name, with its shard if there are several."""
+        return self.name if self.shard is None else f"{self.shard}/{self.name}"
 
     @property
     def log_file(self) -> Path:
@@ -119,19 +130,30 @@ class LocalNode:
 
 
 class LocalCluster:
-    """Nodes n1, n2, … on consecutive ports."""
+    """Nodes n1, n2, … of each shard, on consecutive ports."""
 
-    def __init__(self, *, count: int, data_dir: Path, http_port: int, raft_port: int) -> None:
-        data_dir = data_dir.absolute()
-        self.nodes = [
-            LocalNode(f"n{number + 1}", http_port + number, raft_port + number, data_dir / f"n{number + 1}")
-            for number in range(count)
-        ]
-        peers = ",".join(f"{node.name}=127.0.0.1:{node.raft_port}" for node in self.nodes)
-        for node in self.nodes:
-            node.command = [sys.executable, "-m", "falconq_cluster", "serve", "--node-id", node.name]
-            node.command += ["--data-dir", str(node.directory), "--http-address", f"127.0.0.1:{node.http_port}"]
-            node.command += ["--raft-address", f"127.0.0.1:{node.raft_port}", "--peers", peers]
+    def __init__(self, *, count: int, data_dir: Path, http_port: int, raft_port: int, shard_count: int = 1) -> None:
+        """Each shard gets `count` nodes. The first shard's data lies where that of a cluster without shards does."""
+        self.count = count
+        self.nodes: list[LocalNode] = []
+        for number in range(shard_count):
+            shard = f"shard-{number}" if shard_count > 1 else None
+            directory = data_dir.absolute() / (f"shard-{number}" if number else "")
+            members = [
+                LocalNode(f"n{index}", http_port + offset, raft_port + offset, directory / f"n{index}", shard)
+                for index, offset in enumerate(range(number * count, (number + 1) * count), 1)
+            ]
+            self.nodes += members
+            peers = ",".join(f"{node.name}=127.0.0.1:{node.raft_port}" for node in members)
+            for node in members:
+                node.command = [sys.executable, "-m", "falconq_cluster", "serve", "--node-id", node.name]
+                node.command += ["--data-dir", str(node.directory), "--http-address", f"127.0.0.1:{node.http_port}"]
+                node.command += ["--raft-address", f"127.0.0.1:{node.raft_port}", "--peers", peers]
+                if shard is not None:
+                    node.shard_port = node.raft_port + SHARD_PORT_OFFSET
+                    node.command += ["--shard", shard, "--shard-address", f"127.0.0.1:{node.shard_port}"]
+                if number:
+                    node.command += ["--directory", ",".join(f"127.0.0.1:{n.shard_port}" for n in self.nodes[:count])]
 
     def serve_sqs(self, first_port: int) -> bool:
         """Gives each node an SQS endpoint, on consecutive ports. Returns False, and gives none, if one is taken."""
@@ -146,8 +168,9 @@ class LocalCluster:
     def taken_port(self) -> str | None:
         """Returns which port is in use and by whom, or None if all are free."""
         for node in self.nodes:
-            for port, flag in ((node.http_port, "--http-port"), (node.raft_port, "--raft-port")):
-                if _is_free(port):
+            ports = ((node.http_port, "--http-port"), (node.raft_port, "--raft-port"), (node.shard_port, "--raft-port"))
+            for port, flag in ports:
+                if port is None or _is_free(port):
                     continue
                 other = call("GET", port, "/v1/cluster").body.get("node") if port == node.http_port else None
                 if other is None:
@@ -165,18 +188,32 @@ class LocalCluster:
 
     def wait_ready(self) -> LocalNode | None:
         """Waits until all are ready; returns None, or the first node that ended or is not ready in time."""
-        deadline = time.monotonic() + READY_SECONDS
         for node in self.nodes:
+            deadline = time.monotonic() + READY_SECONDS
             while not node.is_ready():
                 ended = next((other for other in self.nodes if other.exit_code is not None), None)
                 if ended is not None or time.monotonic() > deadline:
                     return ended or node
+                self._add_pending(node)
                 time.sleep(POLL_SECONDS)
         return None
 
-    def leader(self) -> str | None:
-        """Returns the leader according to the first node that responds."""
-        for node in self.nodes:
+    def _add_pending(self, node: LocalNode) -> None:
+        """Adds the node's shard if it waits for that. The nodes of the first shard are ready by now."""
+        if node.shard in (None, FIRST_SHARD):
+            return
+        port = self.nodes[0].http_port
+        if any(each["name"] == node.shard for each in call("GET", port, "/v1/shards").body.get("pending", ())):
+            call("POST", port, "/v1/shards", {"name": node.shard, "open": True})
+
+    def leaders(self) -> list[LocalNode]:
+        """Returns the leader of each shard that has one."""
+        names = {shard: self._leader(shard) for shard in {node.shard for node in self.nodes}}
+        return [node for node in self.nodes if node.name == names[node.shard]]
+
+    def _leader(self, shard: str | None) -> str | None:
+        """Returns the leader according to the shard's first node that responds."""
+        for node in (node for node in self.nodes if node.shard == shard):
             reply = call("GET", node.http_port, "/v1/cluster")
             if reply.status == OK:
                 leader = reply.body.get("leader")

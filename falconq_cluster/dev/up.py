@@ -38,7 +38,7 @@ def up(cluster: LocalCluster, console: Console, *, demo: bool, restart: bool = F
     if taken is not None:
         console.print(f"[red]Nothing was started:[/] {escape(taken)}", highlight=False, soft_wrap=True)
         return 1
-    for doubt in doubts_of_size(len(cluster.nodes)):
+    for doubt in doubts_of_size(cluster.count):
         console.print(f"[yellow]{doubt}[/]", highlight=False, soft_wrap=True)
     code = 0
     with _stop_signals():
@@ -49,7 +49,7 @@ def up(cluster: LocalCluster, console: Console, *, demo: bool, restart: bool = F
         finally:
             _ignore_signals()
             for node in cluster.stop():
-                console.print(f"[yellow]{node.name} did not stop in time and was killed[/]")
+                console.print(f"[yellow]{node.label} did not stop in time and was killed[/]")
                 code = 1
     console.print("All nodes have stopped; their data is kept.")
     return code
@@ -62,7 +62,7 @@ def _run(cluster: LocalCluster, console: Console, *, demo: bool, restart: bool) 
     if failed is not None:
         what = "is not ready" if failed.exit_code is None else "did not start"
         why = failed.why_not_ready() if failed.exit_code is None else failed.why_ended()
-        console.print(f"[red]{failed.name} {what}:[/] {escape(why)}", highlight=False, soft_wrap=True)
+        console.print(f"[red]{failed.label} {what}:[/] {escape(why)}", highlight=False, soft_wrap=True)
         console.print(f"Its log: {failed.log_file}", highlight=False, soft_wrap=True)
         return 1
     _show_nodes(cluster, console)
@@ -73,14 +73,14 @@ def _run(cluster: LocalCluster, console: Console, *, demo: bool, restart: bool) 
 
 
 def _show_nodes(cluster: LocalCluster, console: Console) -> None:
-    leader = cluster.leader()
+    leaders = cluster.leaders()
     table = Table(title="FalconQ Cluster", title_justify="left")
     for column in ("node", "role", "HTTP", "Raft", "pid"):
         table.add_column(column, no_wrap=True)
     for node in cluster.nodes:
-        role = "leader" if node.name == leader else "follower"
+        role = "leader" if node in leaders else "follower"
         http, raft = f"http://127.0.0.1:{node.http_port}", f"127.0.0.1:{node.raft_port}"
-        table.add_row(node.name, role, http, raft, str(node.pid))
+        table.add_row(node.label, role, http, raft, str(node.pid))
     console.print(table)
     console.print(f"Data and logs: {cluster.nodes[0].directory.parent}", highlight=False, soft_wrap=True)
 
@@ -94,20 +94,20 @@ def _show_demo(cluster: LocalCluster, console: Console) -> bool:
         reply = call("POST", node.http_port, f"/topic/{DEMO_TOPIC}/publish", body)
         if reply.status != OK:
             return _report_failure(console, node, reply.body)
-        console.print(f"  {node.name} → offset {reply.body['offset']}, {priority}: {text}")
+        console.print(f"  {node.label} → offset {reply.body['offset']}, {priority}: {text}")
     node = cluster.nodes[-1]
-    console.print(f"Consume through {node.name}: the urgent message comes first")
+    console.print(f"Consume through {node.label}: the urgent message comes first")
     query = f"consumerID={DEMO_TOPIC}&batch={len(DEMO_MESSAGES)}"
     reply = call("GET", node.http_port, f"/topic/{DEMO_TOPIC}/consume?{query}")
     if reply.status != OK:
         return _report_failure(console, node, reply.body)
     for message in reply.body["messages"]:
-        console.print(f"  {node.name} ← offset {message['offset']}, {message['priority']}: {message['message']}")
+        console.print(f"  {node.label} ← offset {message['offset']}, {message['priority']}: {message['message']}")
     return True
 
 
 def _report_failure(console: Console, node: LocalNode, problem: dict[str, object]) -> bool:
-    console.print(f"[red]{node.name} refused:[/] {escape(str(problem.get('detail', 'no response')))}")
+    console.print(f"[red]{node.label} refused:[/] {escape(str(problem.get('detail', 'no response')))}")
     return False
 
 
@@ -123,8 +123,8 @@ def _show_next(cluster: LocalCluster, console: Console) -> None:
     console.print("\n[bold]Try next[/], on any of the nodes:")
     for line in lines:
         console.print(f"  {line}", highlight=False, markup=False, soft_wrap=True)
-    leader = next((node for node in cluster.nodes if node.name == cluster.leader()), None)
-    if leader is not None and len(cluster.nodes) > 2:  # noqa: PLR2004 (a majority must be left)
+    leader = next(iter(cluster.leaders()), None)
+    if leader is not None and cluster.count > 2:  # noqa: PLR2004 (a majority must be left)
         console.print(f"  kill -9 {leader.pid}   # kill the leader; the other nodes keep working", highlight=False)
     _show_sqs(cluster, console)
     # The dashboard comes last, where it is seen first.
@@ -152,12 +152,12 @@ def _watch(cluster: LocalCluster, console: Console, *, restart: bool) -> int:
     running = list(cluster.nodes)
     while running:
         for node in [node for node in running if node.exit_code is not None]:
-            console.print(f"[yellow]{node.name} ended:[/] {escape(node.why_ended())}", highlight=False, soft_wrap=True)
+            console.print(f"[yellow]{node.label} ended:[/] {escape(node.why_ended())}", highlight=False, soft_wrap=True)
             # A node that refuses its settings or its data would refuse them again.
             if restart and node.exit_code not in FINAL_CODES:
                 time.sleep(RESTART_SECONDS)
                 node.start()
-                console.print(f"{node.name} was started again, with pid {node.pid}", highlight=False)
+                console.print(f"{node.label} was started again, with pid {node.pid}", highlight=False)
                 continue
             running.remove(node)
             if node.exit_code in FINAL_CODES:

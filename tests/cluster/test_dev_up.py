@@ -5,13 +5,15 @@ from __future__ import annotations
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from falconq_cluster.dev.cluster import SHARD_PORT_OFFSET
 from falconq_cluster.dev.http import call
 from tests.cluster.processes import free_ports
 
@@ -28,11 +30,21 @@ def until(what: str, is_true: Callable[[], bool]) -> None:
         time.sleep(0.05)
 
 
+def free_run(*offsets: int) -> int:
+    """Returns a port from which all of these offsets are free."""
+    while True:
+        (port,) = free_ports(1)
+        with ExitStack() as stack, suppress(OSError):
+            for offset in offsets:
+                stack.enter_context(socket.create_server(("127.0.0.1", port + offset)))
+            return port
+
+
 class LocalNode:
     """A local cluster of one node, in its own process."""
 
     def __init__(self, directory: Path) -> None:
-        self.http_port, raft_port = free_ports(2)
+        self.http_port, raft_port = free_run(0, 1), free_run(0, 1, SHARD_PORT_OFFSET, SHARD_PORT_OFFSET + 1)
         self.output = directory / "up.log"
         self.command = [sys.executable, "-m", "falconq_cluster", "dev", "up", "--nodes", "1"]
         self.command += ["--data-dir", os.path.relpath(directory / "data")]
@@ -104,3 +116,19 @@ def test_the_printed_line_brings_a_killed_node_back_from_any_directory(tmp_path:
     finally:
         back.terminate()
         assert back.wait(DEADLINE_SECONDS) == 0
+
+
+def test_a_local_cluster_gets_a_second_shard_and_keeps_it_over_a_restart(tmp_path: Path) -> None:
+    local = LocalNode(tmp_path)
+    with local.up():
+        assert call("POST", local.http_port, "/topic/old/publish", {"message": 1}).status == OK
+    assert "shard-0" not in local.text
+    for count in (1, 2):
+        with local.up("--shards", "2"):
+            for topic in ("a", "b"):
+                assert call("POST", local.http_port, f"/topic/{topic}/publish", {"message": 1}).status == OK
+            assert call("GET", local.http_port, "/v1/families/b").body["shard"] == "shard-1"
+            for topic, stored in (("old", 1), ("a", count), ("b", count)):
+                peeked = call("GET", local.http_port + 1, f"/topic/{topic}/peek?offset=0&batch=9")
+                assert len(peeked.body["messages"]) == stored
+        assert "shard-1/n1" in local.text

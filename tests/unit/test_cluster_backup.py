@@ -16,7 +16,7 @@ from tests.stored.opened import VERSION_1, unpack
 
 
 class Node(HTTPServer):
-    """Answers with a backup."""
+    """Responds like a node of 0.1.0, which has backups and no shards."""
 
     def __init__(self, backup: bytes) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
@@ -27,12 +27,14 @@ class Handler(BaseHTTPRequestHandler):
     server: Node
 
     def do_GET(self) -> None:
-        assert self.path == "/v1/cluster/backup?consistency=linearizable"
-        self.send_response(200)
+        status, body = 404, b'{"code": "route_not_found"}'
+        if self.path == "/v1/cluster/backup?consistency=linearizable":
+            status, body = 200, self.server.backup
+        self.send_response(status)
         self.send_header("FalconQ-Node", "n1")
-        self.send_header("Content-Length", str(len(self.server.backup)))
+        self.send_header("Content-Length", str(len(body)))
         self.end_headers()
-        self.wfile.write(self.server.backup)
+        self.wfile.write(body)
 
     def log_message(self, *_: object) -> None:
         pass

@@ -1,0 +1,291 @@
+"""`falconq shard` shows and changes the shards of a cluster."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from falconq_cluster.cli import shard_split
+from falconq_cluster.cli.connection import Connection, with_connection
+from falconq_cluster.cli.help import App
+from falconq_cluster.cli.options import AsJson, FamilyDots, Yes
+from falconq_cluster.cli.output import confirm, echo, print_json, show, warn
+from falconq_cluster.cli.tables import table
+
+if TYPE_CHECKING:
+    from falconq_cluster.client.calls.shards import Shard, ShardMember
+
+app = App(help="Add shards, and choose which topics they hold.")
+
+Name = Annotated[str, typer.Argument(metavar="SHARD", help="Name of the shard.")]
+SEPARATED = (
+    "new families may now get different homes; topics that are joined by forward or deadLetterTopic need the same "
+    "one, so name them alike or use 'falconq shard place'"
+)
+
+
+@app.command("list")
+@with_connection
+def list_shards(*, as_json: AsJson = False, connection: Connection) -> None:
+    """List the shards, with their leaders and sizes.
+
+    Examples:
+        falconq shard list
+    """
+    with connection.client() as client:
+        found = client.shards()
+    if as_json:
+        print_json(found)
+        return
+    table(("shard", "state", "placement", "members", "leader", "topics", "messages", "bytes"), map(_row, found.shards))
+    for shard in found.shards:
+        if shard.split is not None:
+            echo(
+                f"Paused in {shard.split.source}: {', '.join(shard.split.families)}. Continue with "
+                f"'falconq shard split {shard.name}', or abort with 'falconq shard remove {shard.name}'."
+            )
+    for pending in found.pending:
+        known = found.named(pending.name)
+        if known is None or known.split is None:
+            command = "add" if known is None else "accept"
+            echo(f"{pending.name} is running and waits for 'falconq shard {command} {pending.name}'.")
+
+
+def _row(shard: Shard) -> Sequence[object]:
+    recorded = (shard.name, shard.state, "open" if shard.open else "closed", len(shard.members))
+    status = shard.status
+    if status is None:
+        return (*recorded, "(no response)", None, None, None)
+    return (*recorded, status.leader or "(none)", status.topics, status.messages, status.bytes)
+
+
+@app.command()
+@with_connection
+def families(
+    shard: Name,
+    *,
+    count: Annotated[int, typer.Option("--max", min=1, help="Show at most this many.")] = 100,
+    as_json: AsJson = False,
+    connection: Connection,
+) -> None:
+    """List the families of a shard, the largest first.
+
+    A family is all topics whose names agree up to the first dot.
+
+    Examples:
+        falconq shard families shard-0 --max 10
+    """
+    with connection.client() as client:
+        found = client.families(shard, count=count)
+    if as_json:
+        print_json(found)
+        return
+    rows = [(each.family, each.topics, each.messages, each.bytes) for each in found]
+    table(("family", "topics", "messages", "bytes"), rows, shorten=("family",))
+
+
+@app.command()
+@with_connection
+def add(
+    shard: Name,
+    *,
+    is_open: Annotated[bool, typer.Option("--open", help="Place new families here automatically.")] = False,
+    family_dots: FamilyDots = None,
+    as_json: AsJson = False,
+    connection: Connection,
+) -> None:
+    """Add a running, empty shard.
+
+    Start its members first, with --shard, --shard-address and --directory. Existing topics stay where they are.
+
+    Examples:
+        falconq shard add shard-1 --open
+    """
+    with connection.client() as client:
+        found = client.add_shard(shard, is_open=is_open, family_dots=family_dots)
+    closed = "; it gets no topics until you run 'falconq shard place' or 'falconq shard open'"
+    show(found, as_json=as_json, text=f"added {shard}{'' if found.open else closed}")
+    if found.open:
+        warn(SEPARATED)
+
+
+@app.command("open")
+@with_connection
+def open_shard(shard: Name, *, as_json: AsJson = False, connection: Connection) -> None:
+    """Place new families in a shard automatically.
+
+    Examples:
+        falconq shard open shard-1
+    """
+    with connection.client() as client:
+        show(client.update_shard(shard, is_open=True), as_json=as_json, text=f"{shard} is open")
+    warn(SEPARATED)
+
+
+@app.command()
+@with_connection
+def close(shard: Name, *, as_json: AsJson = False, connection: Connection) -> None:
+    """Stop placing new families in a shard.
+
+    Examples:
+        falconq shard close shard-0
+    """
+    with connection.client() as client:
+        found = client.update_shard(shard, is_open=False)
+    show(found, as_json=as_json, text=f"{shard} is closed; it keeps serving its families")
+
+
+@app.command()
+@with_connection
+def place(
+    family: Annotated[str, typer.Argument(metavar="FAMILY", help="A family, or one of its topics.")],
+    shard: Annotated[str | None, typer.Argument(metavar="SHARD", help="Its new home.")] = None,
+    *,
+    as_json: AsJson = False,
+    connection: Connection,
+) -> None:
+    """Show or choose the home of a family.
+
+    A family that has held messages can move only by a split.
+
+    Examples:
+        falconq shard place shop.orders
+        falconq shard place shop shard-1
+    """
+    with connection.client() as client:
+        found = client.home(family) if shard is None else client.place_family(family, shard)
+    text = f"family {found.family} is in {found.shard}"
+    if found.moving_to:
+        text += f", and is moving to {found.moving_to}"
+    elif not found.placed:
+        text = f"family {found.family} is not placed; any topics that it has are in {found.shard}"
+    show(found, as_json=as_json, text=text)
+
+
+app.command()(shard_split.split)
+
+
+@app.command()
+@with_connection
+def balance(
+    *,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the transfers without making them.")] = False,
+    as_json: AsJson = False,
+    connection: Connection,
+) -> None:
+    """Spread the shards' leaders evenly over the hosts.
+
+    Members count as sharing a host if their addresses have the same host name.
+
+    Examples:
+        falconq shard balance --dry-run
+    """
+    with connection.client() as client:
+        shards = [shard for shard in client.shards().shards if shard.status and shard.status.leader]
+        reachable = {
+            shard.name: {node.id for node in client.cluster(shard=shard.name).nodes if node.connected}
+            for shard in shards
+        }
+        transfers = plan_transfers(shards, reachable)
+        for name, leader in transfers.items():
+            if not dry_run:
+                client.move_leader(leader, shard=name)
+            if not as_json:
+                echo(f"{leader} {'would lead' if dry_run else 'now leads'} {name}")
+    if as_json:
+        print_json({"leaders": transfers})
+    elif not transfers:
+        echo("the leaders are balanced")
+
+
+def plan_transfers(shards: Sequence[Shard], reachable: dict[str, set[str]]) -> dict[str, str]:
+    """Returns new leaders by shard. A leader moves only to a host that has at least two leaders fewer."""
+    before = {
+        shard.name: member
+        for shard in shards
+        for member in shard.members
+        if shard.status and member.id == shard.status.leader
+    }
+    leaders = dict(before)
+    counts = Counter(map(_host, leaders.values()))
+    has_moved = True
+    while has_moved:
+        has_moved = False
+        for shard in shards:
+            leader = leaders.get(shard.name)
+            candidates = [member for member in shard.members if member.id in reachable[shard.name]]
+            best = min(candidates, key=lambda member: counts[_host(member)], default=None)
+            if leader and best and counts[_host(best)] + 1 < counts[_host(leader)]:
+                counts[_host(leader)] -= 1
+                counts[_host(best)] += 1
+                leaders[shard.name], has_moved = best, True
+    return {name: leader.id for name, leader in leaders.items() if leader != before[name]}
+
+
+def _host(member: ShardMember) -> str:
+    return (member.shard_address or member.http_address or "").rpartition(":")[0]
+
+
+@app.command()
+@with_connection
+def remove(shard: Name, *, yes: Yes = False, as_json: AsJson = False, connection: Connection) -> None:
+    """Remove a shard that has no topics, or abort its split.
+
+    Examples:
+        falconq shard remove shard-1
+    """
+    with connection.client() as client:
+        known = client.shards().named(shard)
+        if known is not None and known.state == "lost":
+            confirm(f"Give up {shard} and all of its messages?", yes=yes)
+        client.remove_shard(shard)
+    text = f"removed {shard}" if known is None or known.split is None else f"aborted the split into {shard}"
+    show({"status": "removed", "name": shard}, as_json=as_json, text=f"{text}; stop its members and delete their data")
+
+
+@app.command()
+@with_connection
+def accept(
+    shards: Annotated[list[str], typer.Argument(metavar="SHARD", help="Names of the shards.")],
+    *,
+    force: Annotated[
+        bool, typer.Option("--force", help="Delete its topics whose families live elsewhere now.")
+    ] = False,
+    as_json: AsJson = False,
+    connection: Connection,
+) -> None:
+    """Accept shards that were restored or recovered.
+
+    Examples:
+        falconq shard accept shard-1 shard-2
+    """
+    with connection.client() as client:
+        for shard in shards:
+            show(client.accept_shard(shard, force=force), as_json=as_json, text=f"{shard} serves again")
+
+
+@app.command()
+@with_connection
+def adopt(
+    *,
+    without: Annotated[
+        list[str] | None, typer.Option(metavar="SHARD", help="Mark this shard as lost instead of waiting for it.")
+    ] = None,
+    as_json: AsJson = False,
+    connection: Connection,
+) -> None:
+    """Reconnect a restored shard-0 with the other shards.
+
+    It merges their copies of the homes and tokens. --url must name a node of shard-0.
+
+    Examples:
+        falconq shard adopt
+    """
+    with connection.client() as client:
+        found = client.adopt_shards(without=without or ())
+    show(
+        found, as_json=as_json, text="shard-0 serves again; 'falconq shard list' shows shards that wait to be accepted"
+    )
