@@ -1,6 +1,7 @@
 // Sends requests to the node that served this page. All paths are relative, so a proxy may add a prefix.
 
 const TOKEN = "falconq-token";
+const SHARD = "falconq-shard";
 const TIMEOUT_MS = 12000; // The node gives up after ten seconds, and then says why.
 export const ROOT = new URL("../", import.meta.url);
 
@@ -25,6 +26,19 @@ export const token = {
   },
 };
 
+// `shown` is the shard that the routes below v1/cluster last responded for; it stays null in a cluster without shards.
+// `wanted` is sent with those requests. `chosen` is the user's last choice, and is kept for this tab.
+export const shard = {
+  shown: null,
+  wanted: null,
+  get chosen() {
+    return sessionStorage.getItem(SHARD);
+  },
+  set chosen(name) {
+    name ? sessionStorage.setItem(SHARD, name) : sessionStorage.removeItem(SHARD);
+  },
+};
+
 // Returns the response's JSON. Each field "message" at `messageDepth` becomes a string with the stored bytes.
 export async function request(path, { method = "GET", body, headers = {}, messageDepth, timeoutMs = TIMEOUT_MS } = {}) {
   const options = { method, headers: { ...headers }, cache: "no-store", signal: AbortSignal.timeout(timeoutMs) };
@@ -33,9 +47,13 @@ export async function request(path, { method = "GET", body, headers = {}, messag
     options.headers["Content-Type"] = "application/json";
     options.body = typeof body === "string" ? body : JSON.stringify(body);
   }
+  const url = new URL(path, ROOT);
+  // A change must name its shard, also when that is the node's own.
+  const named = method === "GET" ? shard.wanted : shard.shown;
+  if (named && path.startsWith("v1/cluster")) url.searchParams.set("shard", named);
   let response, text;
   try {
-    response = await fetch(new URL(path, ROOT), options);
+    response = await fetch(url, options);
     text = await response.text();
   } catch (error) {
     throw new NoResponse(error.message);
@@ -46,6 +64,7 @@ export async function request(path, { method = "GET", body, headers = {}, messag
     throw new Problem(response.status, { detail });
   }
   if (!response.ok) throw new Problem(response.status, JSON.parse(text));
+  if (path === "v1/cluster") shard.shown = response.headers.get("FalconQ-Shard");
   return JSON.parse(messageDepth ? quoteMessages(text, messageDepth) : text);
 }
 

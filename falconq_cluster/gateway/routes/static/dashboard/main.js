@@ -4,7 +4,7 @@
 // missing after a change. An element names its handler in `data-do`.
 
 import { closeDialog, openDialog, submit } from "./actions.js";
-import { ROOT, isAlive, token } from "./api.js";
+import { ROOT, isAlive, shard, token } from "./api.js";
 import { clusterPage, dashboardAddress, nodePage, problems } from "./cluster.js";
 import { consumerPage } from "./consumer.js";
 import { make, morph } from "./dom.js";
@@ -14,6 +14,7 @@ import { messagePage } from "./messages.js";
 import { overviewPage } from "./overview.js";
 import { currentRoute, href, hrefWith } from "./route.js";
 import { inUnits } from "./settings.js";
+import { areAllServing, shardsPage } from "./shards.js";
 import { store } from "./store.js";
 import { signInForm, tokensPage } from "./tokens.js";
 import { topicPage } from "./topic.js";
@@ -38,6 +39,7 @@ function pageOf([section, name, part, item]) {
   if (section === "topics" && item && part === "consumers") return [consumerPage, "consumers"];
   if (section === "topics") return [item && part === "messages" ? messagePage : name ? topicPage : topicsPage, "topics"];
   if (section === "consumers") return [consumersPage, section];
+  if (section === "shards") return [shardsPage, section];
   if (section === "tokens") return [tokensPage, section];
   if (section === "nodes" && name) return [nodePage, "cluster"];
   return ["cluster", "raft"].includes(section) ? [clusterPage, "cluster"] : [overviewPage, ""];
@@ -50,7 +52,7 @@ async function refresh({ isChanged = false } = {}) {
   clearTimeout(timer);
   if (isChanged && shown) shown.address = null;
   try {
-    if (await store.read()) {
+    if (await store.read(route)) {
       const data = await page.load?.(route, shown?.address === address ? shown.data : undefined);
       if (own === turn) shown = { page, route, data, address };
     }
@@ -81,12 +83,14 @@ function health() {
   if (store.needsToken) return ["Signed out", ""];
   if (!store.cluster) return ["Refused", "bad"];
   if (!store.cluster.leader) return ["No leader", "bad"];
+  if (shown?.page === shardsPage && !areAllServing(shown.data)) return ["Degraded", "warn"];
   return problems().length ? ["Degraded", "warn"] : ["Nodes healthy", "good"];
 }
 
 function header() {
   const [, current] = pageOf(currentRoute().path);
-  const sections = [["", "Overview"], ["topics", "Topics"], ["consumers", "Consumers"], ["cluster", "Cluster"], store.may("admin") && ["tokens", "Tokens"]];
+  const shardName = shard.wanted ?? shard.shown;
+  const sections = [["", "Overview"], ["topics", "Topics"], ["consumers", "Consumers"], ["cluster", "Cluster"], shardName && ["shards", "Shards"], store.may("admin") && ["tokens", "Tokens"]];
   const menu = sections.filter(Boolean).map(([section, text]) => link(href(section), text, { "aria-current": section === current && "page" }));
   return [
     link("#/", [make("span", { class: "logo", "aria-hidden": "true" }, "F"), "FalconQ Cluster"], { class: "brand" }),
@@ -94,7 +98,9 @@ function header() {
     make(
       "div",
       { class: "session" },
-      store.cluster && muted("Connected to ", make("b", {}, store.cluster.node)),
+      shardName
+        ? current !== "shards" && muted("Showing ", make("b", {}, shardName))
+        : store.cluster && muted("Connected to ", make("b", {}, store.cluster.node)),
       make("span", { class: "health", role: "status" }, badge(...health())),
       token.value && make("button", { type: "button", "data-do": "signOut" }, "Sign out"),
     ),

@@ -1,6 +1,6 @@
 // The first page shows what is wrong, and whether the workers are catching up.
 
-import { get } from "./api.js";
+import { get, shard } from "./api.js";
 import { activityCharts } from "./charts.js";
 import { eventsCard, membersCard } from "./cluster.js";
 import { bytes, count, number } from "./format.js";
@@ -43,7 +43,7 @@ export const overviewPage = {
       get("v1/cluster/topics", { max: TOPICS_SHOWN }),
     ]),
   view: ([activity, consumers, topics]) => [
-    pageTitle("Overview", { notes: topics.error ? null : muted(`${count(topics.total, "topic")} on ${count(store.cluster.nodes.length, "node")}`) }),
+    pageTitle("Overview", { notes: topics.error ? null : muted(`${count(topics.total, "topic")} on ${count(store.cluster.nodes.length, "node")}${shard.shown ? ` of ${shard.shown}` : ""}`) }),
     activity.error ? empty(activity.error) : [totalTiles(activity.totals, LINKS), activityCharts(activity)],
     card("Consumers, worst first", link(href("consumers"), "All consumers"), consumerTable(consumers, { none: NO_CONSUMERS })),
     columns(

@@ -1,0 +1,69 @@
+// The page that lists all shards. A cluster without shards has no link to it.
+
+import { get, shard } from "./api.js";
+import { make } from "./dom.js";
+import { bytes, count, duration, number } from "./format.js";
+import { badge, card, dimZero, empty, link, muted, pageTitle, table, tile, tiles } from "./widgets.js";
+
+const STALE_COPY_MS = 30000;
+
+const addressOf = (row, page = "") => `#/${page}?shard=${encodeURIComponent(row.name)}`;
+
+// Returns [text, tone].
+function condition(row) {
+  if (row.state === "splitting") return ["Splitting", "warn"];
+  if (row.state === "leaving") return ["Leaving", "warn"];
+  if (row.state === "lost") return ["Lost", "bad"];
+  if (!row.status) return ["No response", "bad"];
+  if (!row.status.leader) return ["No leader", "bad"];
+  return row.status.copyAgeMs > STALE_COPY_MS ? ["Cut off from shard-0", "warn"] : ["Serving", "good"];
+}
+
+const isServing = (row) => row.state === "active" && row.status?.leader;
+export const areAllServing = ({ shards }) => Boolean(shards?.every(isServing));
+const reported = (title, cell) => ({ title, class: "n", cell: (row) => (row.status ? cell(row.status, row) : muted("–")) });
+
+const COLUMNS = [
+  { title: "Shard", class: "first", cell: (row) => link(addressOf(row), row.name, { class: "name", title: row.name }) },
+  { title: "Status", cell: (row) => badge(...condition(row)) },
+  { title: "New families", cell: (row) => (row.open ? "Open" : muted("Closed")) },
+  { title: "Nodes", class: "n", cell: (row) => link(addressOf(row, "cluster"), count(row.members.length, "node")) },
+  reported("Leader", (status) => status.leader ?? muted("None")),
+  reported("Topics", (status) => dimZero(status.topics)),
+  reported("Messages", (status) => dimZero(status.messages)),
+  reported("Stored", (status) => dimZero(status.bytes, bytes)),
+  reported("Directory age", (status) => (status.copyAgeMs ? duration(status.copyAgeMs, 1) : muted("–"))),
+];
+
+function notices({ shards, pending }) {
+  const splits = shards.filter((row) => row.split);
+  const command = (name) => (shards.some((row) => row.name === name) ? "accept" : "add");
+  const sentences = [
+    ...splits.map(({ name, split }) => [`These families are paused in ${split.from}: ${split.families.join(", ")}. Finish their split with `, `split ${name}`]),
+    ...pending.filter(({ name }) => !splits.some((row) => row.name === name)).map(({ name }) => [`${name} is running and waits for `, `${command(name)} ${name}`]),
+  ];
+  return sentences.map(([text, words]) => make("p", { class: "notice warn" }, text, make("code", {}, `falconq shard ${words}`), "."));
+}
+
+export const shardsPage = {
+  load: () => get("v1/shards"),
+  view(found) {
+    if (found.error) return [pageTitle("Shards"), empty(found.error)];
+    const { shards } = found;
+    const servingCount = shards.filter(isServing).length;
+    const respondingCount = shards.filter((row) => row.status).length;
+    const sum = (field) => shards.reduce((total, row) => total + (row.status?.[field] ?? 0), 0);
+    const scope = respondingCount < shards.length ? `in ${count(respondingCount, "shard")} of ${shards.length}` : "in all shards";
+    return [
+      pageTitle("Shards"),
+      notices(found),
+      tiles(
+        tile("Serving", `${servingCount} of ${shards.length}`, "shards", { tone: servingCount < shards.length ? "bad" : "" }),
+        tile("Topics", number(sum("topics")), scope),
+        tile("Messages", number(sum("messages")), scope),
+        tile("Stored", bytes(sum("bytes")), scope),
+      ),
+      card("All shards", muted(`The other pages show ${shard.chosen ?? found.shard}. Click a shard to switch.`), table(COLUMNS, shards, { key: (row) => row.name })),
+    ];
+  },
+};
