@@ -3,10 +3,10 @@
 from pathlib import Path
 
 from deploy.grafana.board import as_json, runbook_as_json
-from deploy.grafana.boards import node, overview, raft, requests, topics
+from deploy.grafana.boards import node, overview, raft, requests, shards, topics
 
 TARGET = Path(__file__).parent / "dashboards"
-BOARDS = (overview.BOARD, topics.BOARD, requests.BOARD, raft.BOARD, node.BOARD)
+BOARDS = (overview.BOARD, topics.BOARD, requests.BOARD, raft.BOARD, node.BOARD, shards.BOARD)
 
 
 def files() -> dict[str, str]:

@@ -157,3 +157,30 @@ groups:
           summary: "{{ $value | humanizePercentage }} of all requests fail."
           description: More than 1% of responses are server errors. After 503 nothing was done, after 504 the outcome is unknown, and 500 is a bug.
           runbook: The error code says which (docs/errors.md). With 503, see FalconQNoLeader and FalconQNodeNotReady; a 500 has a line in the node's log.
+      - alert: FalconQShardMissing
+        expr: max by (namespace, job) (falconq_directory_shards) - count by (namespace, job) (count by (namespace, job, shard) (falconq_raft_current_term)) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value }} shards have no node that can be scraped."
+          description: All members of a shard are down or out of reach of Prometheus, so no other alert describes that shard.
+          runbook: Run falconq shard list. Start the members of a shard that does not respond. If all respond, add the missing ones to the scrape job.
+      - alert: FalconQDirectoryCopyOld
+        expr: min by (namespace, job, shard) (falconq_directory_copy_age_seconds) > 60
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.shard }} has not heard from shard-0 for {{ $value | humanizeDuration }}."
+          description: The shard serves its families, but still accepts tokens that were revoked since then.
+          runbook: Check that shard-0 has a leader, and that this shard reaches the addresses in its directory setting. Its log has directory_unreachable with the reason.
+      - alert: FalconQFamiliesPaused
+        expr: max by (namespace, job, shard) (falconq_families_moving) > 0
+        for: 15m
+        labels:
+          severity: critical
+        annotations:
+          summary: A split has paused {{ $value }} families of {{ $labels.shard }} for 15 minutes.
+          description: Their requests get 503 until the split is finished or aborted.
+          runbook: Run falconq shard list. Continue with falconq shard split, or abort with falconq shard remove.

@@ -461,3 +461,42 @@ tests:
           - {labels: '{alertname="FalconQNoLeader", shard="shard-1"}', value: 1}
           - {labels: '{alertname="FalconQLeaderChanges", shard="shard-1"}', value: 1}
           - {labels: '{alertname="FalconQOverloaded", shard="shard-1"}', value: 1}
+
+  - name: All members of shard 0 vanish, and the copy of another shard grows old
+    interval: 15s
+    input_series:
+      - series: up{job="falconq", instance="b"}
+        values: 1x80
+      - series: falconq_raft_current_term{job="falconq", instance="a", shard="shard-0"}
+        values: 1x40 stale
+      - series: falconq_raft_current_term{job="falconq", instance="b", shard="shard-1"}
+        values: 1x80
+      - series: falconq_raft_current_term{job="falconq", instance="c", shard="shard-1"}
+        values: 1x80
+      - series: falconq_directory_shards{job="falconq", instance="b", shard="shard-1"}
+        values: 2x80
+      - series: falconq_directory_copy_age_seconds{job="falconq", instance="b", shard="shard-1"}
+        values: 2x40 15+15x39
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="FalconQShardMissing"}', value: 1}
+          - {labels: '{alertname="FalconQDirectoryCopyOld"}', value: 1}
+
+  - name: A split is forgotten
+    interval: 15s
+    input_series:
+      - series: up{job="falconq", instance="a"}
+        values: 1x80
+      - series: falconq_families_moving{job="falconq", instance="a", shard="shard-0"}
+        values: 2x80
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+      - expr: *firing
+        eval_time: 16m
+        exp_samples:
+          - {labels: '{alertname="FalconQFamiliesPaused"}', value: 1}

@@ -26,6 +26,7 @@ OVERLAYS = (
     "k8s/overlays/dev",
     "k8s/overlays/chaos",
     "k8s/overlays/eks",
+    "k8s/overlays/shards",
     "k8s/restore",
 )
 NODE = {"app.kubernetes.io/name": "falconq", "falconq.io/members": "3"}

@@ -54,6 +54,21 @@ def test_systemd_takes_the_unit_and_finds_it_well_confined(tmp_path: Path) -> No
     assert float(mark[1]) <= EXPOSURE_MAX, marked
 
 
+def test_the_template_for_shards_differs_from_the_unit_only_in_its_names(tmp_path: Path) -> None:
+    template = UNIT.with_name("falconq@.service").read_text()
+    ours, theirs = (set(re.findall(r"^\w+=.*$", text, re.MULTILINE)) for text in (template, UNIT.read_text()))
+    assert ours - theirs == {
+        "Description=FalconQ Cluster node of %i",
+        "StateDirectory=falconq-%i",
+        "Environment=FALCONQ_DATA_DIR=/var/lib/falconq-%i/data FALCONQ_SHARD=%i",
+        "EnvironmentFile=/etc/falconq/%i.env",
+    }
+    assert len(ours) == len(theirs)
+    instance = tmp_path / "falconq@shard-1.service"
+    instance.write_text(template.replace("/opt/falconq/bin/falconq", "/bin/true"))
+    assert run(tool("systemd-analyze"), "verify", instance) == ""
+
+
 def test_a_node_that_ended_for_its_disk_is_started_again_for_as_long_as_it_takes() -> None:
     unit = dict(re.findall(r"^(\w+)=(.*)$", UNIT.read_text(), re.MULTILINE))
     assert unit["Restart"] == "on-failure"

@@ -13,8 +13,8 @@ spec:
   egress:
     - to:
         - podSelector:
-            matchLabels:
-              app.kubernetes.io/name: falconq
+            matchExpressions:
+              - {key: app.kubernetes.io/name, operator: In, values: [falconq, falconq-shard]}
       ports:
         - port: http
           protocol: TCP

@@ -7,8 +7,8 @@ metadata:
     app.kubernetes.io/name: falconq
 spec:
   podSelector:
-    matchLabels:
-      app.kubernetes.io/name: falconq
+    matchExpressions:
+      - {key: app.kubernetes.io/name, operator: In, values: [falconq, falconq-shard]}
   policyTypes: [Ingress]
   ingress:
     - from:

@@ -1,0 +1,54 @@
+"""How the load is divided between the shards, and whether they hear from the first one."""
+
+from deploy.grafana.board import Board
+from deploy.grafana.panels import Panel, highest, of, rate
+
+LOAD = [
+    Panel(
+        "Published",
+        {"{{shard}}": rate("falconq_published_messages_total", "shard")},
+        "Split a shard that is far busier than the others.",
+        "ops",
+        alerts=("FalconQOverloaded",),
+    ),
+    Panel(
+        "CPU of the busiest member",
+        {
+            "{{shard}}": f"max by (shard) (rate({of('process_cpu_seconds_total')}[$__rate_interval])"
+            f" * on (namespace, instance) group_left (shard) {of('falconq_node_is_ready')})"
+        },
+        "A node uses about one core at most, so a shard near 100% is at its limit.",
+        "percentunit",
+        alerts=("FalconQOverloaded",),
+    ),
+    Panel(
+        "Store",
+        {"{{shard}}": highest("falconq_store_size_bytes", "shard")},
+        "A split copies the whole store, so it takes longer as this grows.",
+        "bytes",
+        alerts=("FalconQDiskLow",),
+    ),
+    Panel(
+        "Relayed requests",
+        {"{{home}} {{outcome}}": f"{rate('falconq_relayed_requests_total', 'home, outcome')} or on () vector(0)"},
+        "Clients that go to the home directly save this work. Outcomes other than responded mean trouble at that home.",
+        "reqps",
+        alerts=("FalconQShardMissing",),
+    ),
+]
+DIRECTORY = [
+    Panel(
+        "Age of the directory's copy",
+        {"{{shard}}": f"min by (shard) ({of('falconq_directory_copy_age_seconds')})"},
+        "It is normally below three seconds.",
+        "s",
+        alerts=("FalconQDirectoryCopyOld",),
+    ),
+    Panel(
+        "Families paused by a split",
+        {"{{shard}}": highest("falconq_families_moving", "shard")},
+        "There are none, except during a split.",
+        alerts=("FalconQFamiliesPaused",),
+    ),
+]
+BOARD = Board("shards", "FalconQ: shards", {"Load": LOAD, "Directory": DIRECTORY})

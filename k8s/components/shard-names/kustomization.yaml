@@ -1,0 +1,14 @@
+# Adds the members of overlays/shards to the certificate. Name it under components: after tls.
+apiVersion: kustomize.config.k8s.io/v1alpha1
+kind: Component
+patches:
+  - target:
+      kind: Certificate
+      name: falconq
+    patch: |-
+      - {op: add, path: /spec/dnsNames/-, value: falconq-shard-1-0.falconq-peers-shard-1}
+      - {op: add, path: /spec/dnsNames/-, value: falconq-shard-1-1.falconq-peers-shard-1}
+      - {op: add, path: /spec/dnsNames/-, value: falconq-shard-1-2.falconq-peers-shard-1}
+      - {op: add, path: /spec/dnsNames/-, value: falconq-shard-2-0.falconq-peers-shard-2}
+      - {op: add, path: /spec/dnsNames/-, value: falconq-shard-2-1.falconq-peers-shard-2}
+      - {op: add, path: /spec/dnsNames/-, value: falconq-shard-2-2.falconq-peers-shard-2}

@@ -1,0 +1,36 @@
+# The template of a further shard: its own StatefulSet, disruption budget, peers' Service and Raft policy. It shares the
+# settings, secrets and clients' Service of shard 0. See overlays/shards/shard-1 for its use.
+apiVersion: kustomize.config.k8s.io/v1beta1
+kind: Kustomization
+resources:
+  - ../overlays/prod
+patches:
+  - target:
+      kind: ConfigMap|ServiceAccount|Service
+      name: falconq
+    patch: |-
+      $patch: delete
+      apiVersion: v1
+      kind: Shared
+      metadata:
+        name: falconq
+  # Shard 0 selects its pods by the name "falconq", and a StatefulSet's selector can't change. So other shards use another.
+  - target:
+      kind: StatefulSet
+    path: statefulset.yaml
+  - target:
+      kind: PodDisruptionBudget
+    patch: |-
+      - {op: replace, path: /spec/selector/matchLabels/app.kubernetes.io~1name, value: falconq-shard}
+  - target:
+      kind: Service
+    patch: |-
+      - {op: replace, path: /spec/selector/app.kubernetes.io~1name, value: falconq-shard}
+  # The rule for clients is in components/shard-port.
+  - target:
+      kind: NetworkPolicy
+    patch: |-
+      - {op: replace, path: /spec/podSelector/matchLabels/app.kubernetes.io~1name, value: falconq-shard}
+      - {op: replace, path: /spec/ingress/0/from/0/podSelector/matchLabels/app.kubernetes.io~1name, value: falconq-shard}
+      - {op: replace, path: /spec/egress/0/to/0/podSelector/matchLabels/app.kubernetes.io~1name, value: falconq-shard}
+      - {op: remove, path: /spec/ingress/1}
