@@ -12,7 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from bench import compare, fairness, growth
+from bench import compare, fairness, growth, shards
 from bench.falconq import ROOT, FalconQ
 from bench.overload import run as overload
 from bench.peers.nats import Nats
@@ -42,6 +42,7 @@ BENCHMARKS: dict[str, Callable[[argparse.Namespace], str]] = {
     "speed": speed,
     "growth": lambda options: "\n".join(growth.measure(options.rounds, options.seconds)),
     "fairness": lambda options: "\n".join(fairness.measure(options.rounds, options.seconds, options.only)),
+    "shards": lambda options: "\n".join(shards.measure(options.rounds, 2 * options.seconds)),
     "overload": lambda options: "\n".join(overload.measure(4 * options.seconds)),
 }
 
