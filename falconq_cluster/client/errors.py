@@ -223,6 +223,26 @@ class IndexNotReached(ProblemError):
     kind = "index_not_reached"
 
 
+class ShardNotFound(ProblemError):
+    kind = "shard_not_found"
+
+
+class OtherShard(ProblemError):
+    kind = "other_shard"
+
+
+class WrongShard(ProblemError):
+    kind = "wrong_shard"
+
+
+class FamilyMoving(ProblemError):
+    kind = "family_moving"
+
+
+class ShardUnavailable(ProblemError):
+    kind = "shard_unavailable"
+
+
 class UnknownOutcome(ProblemError):
     """The request may have taken effect, or may still take effect."""
 
