@@ -121,6 +121,7 @@ CLOCK_READERS = (
     "tasks",
     "celery",
     "cli/publish",
+    "cli/shard_split",
     "bench/load",
     "dev",
     "raft/disk_worker",
