@@ -2,13 +2,12 @@
 
 Rules:
 - An entry is applied only once it is committed and synced here (P2).
-- What is left follows in the next loop iterations, even during a sync: a sync moves neither of the two indexes.
+- The driver applies the rest in the next loop iterations, even during a sync.
 - Nothing is applied while a snapshot replaces the store.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Protocol
 
 from falconq_cluster.raft.core import Core
@@ -23,26 +22,21 @@ class Flush(Protocol):
 class Applying:
     """Applies one node's log."""
 
-    def __init__(
-        self,
-        core: Core,
-        *,
-        flush: Flush,
-        guarded: Callable[[Callable[[], None]], None],
-    ) -> None:
-        """`guarded` runs a timer's callback: an exception in it stops the process."""
+    def __init__(self, core: Core, *, flush: Flush) -> None:
         self._core = core
         self._flush = flush
-        self._guarded = guarded
-        self._is_due = False
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether entries are ready to be applied."""
+        library = self._core.library
+        return library.last_applied < min(library.commit_index, self._core.journal.synced_index)
 
     def apply_committed(self) -> None:
-        """Apply the next entries, for `apply_ms_max`; the others follow soon."""
+        """Apply the next entries, for `apply_ms_max` at most."""
         core = self._core
         library, clock, times = core.library, core.clock, core.times
         first, last = library.last_applied + 1, min(library.commit_index, core.journal.synced_index)
-        if first > last:
-            return
         began_ms, tokens = clock.monotonic_ms(), core.replica.machine.state.tokens
         for wanted in range(first, min(last + 1, first + times.apply_entries_max)):
             # One by one: those of a member that is far behind come from the disk.
@@ -50,23 +44,12 @@ class Applying:
                 self._apply_one(entry, index, term)
             if clock.monotonic_ms() - began_ms >= times.apply_ms_max:
                 break
-        if library.last_applied < last and not self._is_due:
-            self._is_due = True
-            clock.call_later(0, self._continue)
         is_journal_large = core.journal.bytes_on_disk > times.journal_bytes_max
         if core.replica.machine.state.tokens is not tokens:
             # A node that starts without a leader has only what was flushed: a revoked token must not be in it.
             self._flush(is_urgent=True)
         elif is_journal_large or core.replica.unflushed_count >= times.flush_entries:
             self._flush()
-
-    def _continue(self) -> None:
-        """Apply more, in a step unless a sync keeps it from running."""
-        self._is_due = False
-        if self._core.journal.is_syncing:
-            self._guarded(self.apply_committed)
-        else:
-            self._core.request_step()
 
     def _apply_one(self, entry: bytes, index: int, term: int) -> None:
         core = self._core

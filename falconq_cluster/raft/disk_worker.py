@@ -96,6 +96,7 @@ class DiskHealth:
         self.is_suspect = False
         """A sync stalled, and since then none has been fast and fewer than STEADY_SYNCS have ended."""
         self._steady_count = 0
+        self.last_sync_ms = 0
 
     def sync_started(self, steps: Sequence[Callable[[], None]]) -> list[Callable[[], None]]:
         """Start timing a sync. Of the returned steps, the last one also notes, in its thread, when the disk finished.
@@ -113,7 +114,7 @@ class DiskHealth:
 
     def sync_finished(self) -> int:
         """End a successful sync and return its duration; it may raise or clear the suspicion of the disk."""
-        took_ms = self.waited_ms()
+        took_ms = self.last_sync_ms = self.waited_ms()
         self._started_ms = None
         self._steady_count += 1
         if took_ms >= self._stall_ms:

@@ -1,7 +1,8 @@
 """The driver's loop: read frames, run a step of the algorithm, sync, then send the frames that promise durability.
 
 Rules:
-- No step runs during a sync, so a commit counts only synced entries.
+- No step runs during a sync: what arrives meanwhile shares the next step and the next sync.
+- During a slow sync, entries of earlier syncs are still committed and applied, but no others (P2).
 - Promises leave after the sync that covers them.
 - Keepalives continue during a sync, but not when it stalls (P7).
 - An unexpected exception in a step or callback stops the process before it can diverge (L12).
@@ -29,6 +30,9 @@ from falconq_cluster.raft.replication import Replication
 from falconq_cluster.raft.snapshots.install import SnapshotInstall
 from falconq_cluster.storage.disk_errors import stop_for
 
+SLOW_SYNC_MS = 2
+"""A sync of this length takes longer than the CPU work of a commit round."""
+
 
 class RaftDriver:
     """Runs one member; `raft/view.py` shows it to the broker."""
@@ -48,6 +52,7 @@ class RaftDriver:
         self._report_fatal = fatal
         self._inbox: collections.deque[tuple[str, f.Frame]] = collections.deque()
         self._is_scheduled = False
+        self._is_step_wanted = False
         self._is_busy = False
         self._is_round_due = False
         self._exclusive_work: tuple[Callable[[], None], Callable[[], None]] | None = None
@@ -67,7 +72,7 @@ class RaftDriver:
             fatal=self.stop_with,
             needed_index=self.replication.needed_index,
         )
-        self.applying = Applying(core, flush=self.installing.flush, guarded=self.guarded)
+        self.applying = Applying(core, flush=self.installing.flush)
         core.library = RaftLibrary(
             node_id=core.node_id,
             others=[name for name in core.membership.voters if name != core.node_id],
@@ -77,7 +82,6 @@ class RaftDriver:
             fallback_ms=core.times.leader_fallback_ms,
             frame_bytes=core.times.send_frame_bytes,
             send=self._library_sends,
-            apply_committed=self.applying.apply_committed,
         )
         self.leading = LeaderDuties(core, self.replication)
         self.comparing = DivergenceReaction(core, self.leading)
@@ -190,7 +194,10 @@ class RaftDriver:
             return
         if type(frame) in f.LOG_FRAMES:
             self._inbox.append((peer, frame))
-            self.request_step()
+            # A learner's response may put its disk on record; other responses only commit.
+            self._is_step_wanted |= type(frame) is not f.AppendReply or not self.core.membership.counts(peer)
+            if not self._is_busy or self._commits_during_sync:
+                self._schedule()
         elif type(frame) in f.BROKER_FRAMES:
             self.guarded(lambda: self.core.upcalls.broker_frame(peer, frame))
         else:
@@ -221,42 +228,105 @@ class RaftDriver:
 
     def request_step(self) -> None:
         """Run a step in the next loop iteration, or after the running sync."""
-        if not self._is_scheduled and not self._is_busy and not self.is_stopped:
-            self._is_scheduled = True
-            self.core.clock.call_later(0, self._scheduled_step)
-
-    def _scheduled_step(self) -> None:
-        self._is_scheduled = False
+        self._is_step_wanted = True
         if not self._is_busy:
-            self.guarded(self._step)
+            self._schedule()
+
+    @property
+    def _commits_during_sync(self) -> bool:
+        """Whether a frame that arrives during a sync should be checked for a commit.
+
+        That spares clients the wait for this sync, but splits them into more rounds. On a fast disk these rounds cost
+        more CPU time than the wait.
+        """
+        core = self.core
+        return core.disk_health.last_sync_ms >= SLOW_SYNC_MS and core.library.commit_index < core.journal.synced_index
+
+    def _schedule(self) -> None:
+        if not self._is_scheduled and not self.is_stopped:
+            self._is_scheduled = True
+            self.core.clock.call_later(0, self._run_scheduled)
+
+    def _run_scheduled(self) -> None:
+        self._is_scheduled = False
+        self.guarded(self._advance)
+
+    def _advance(self) -> None:
+        """Run a whole step if one is needed and possible, and otherwise only commit."""
+        if self.core.journal.is_syncing:
+            self._commit()
+        elif self._is_busy:
+            return  # A snapshot is replacing the store.
+        elif self._is_step_wanted or self.core.journal.is_dirty or not self.leading.may_take_commands:
+            self._step()
+        else:
+            self._commit()
 
     def _step(self) -> None:
         core = self.core
+        self._is_step_wanted = False
         while self._inbox:
-            peer, frame = self._inbox.popleft()
-            self._handlers[type(frame)](peer, frame)
-            self._observe()
+            self._handle_next()
         self.replication.raise_commit()
         self.voting.consider(is_installing=self.installing.is_installing)
-        self.replication.before_tick()
-        core.library.tick()  # Commits, and calls `Applying.apply_committed`.
-        self.voting.after_tick()
-        self.leading.check_own_disk()
-        self._observe()
+        self._tick()
+        self._apply()
         if core.library.leads:
             self.leading.append_commands()
             self._follow_members()
-            sent = (core.journal.last_index, core.library.commit_index)
-            if sent != self._sent_until or self.replication.has_new_room:
-                self._sent_until, self.replication.has_new_room = sent, False
-                core.library.send_entries()
+        self._send_news()
         self._tell_leadership()
         self._sync()
 
+    def _commit(self) -> None:
+        """Commit and apply synced entries. This leaves the journal as it is, so it may run during a sync.
+
+        A leader counts responses only once its no-op is applied: before that, a commit index that is cut back to the
+        synced index could name an entry of an earlier term (figure 8 of the Raft paper).
+        """
+        if self.leading.may_take_commands:
+            while self._inbox and type(self._inbox[0][1]) is f.AppendReply:
+                self._handle_next()
+            if self.leading.is_log_full:
+                self.request_step()  # This commit may make room for commands.
+            self._tick()
+        elif self._inbox and isinstance(frame := self._inbox[-1][1], f.AppendEntries):
+            self.replication.preview_commit(self._inbox[-1][0], frame)
+        self._apply()
+        self._send_news()
+        self._tell_leadership()
+
+    def _handle_next(self) -> None:
+        peer, frame = self._inbox.popleft()
+        self._handlers[type(frame)](peer, frame)
+        self._observe()
+
+    def _tick(self) -> None:
+        self.replication.before_tick()
+        self.core.library.tick()
+        self.voting.after_tick()
+
+    def _apply(self) -> None:
+        if self.applying.is_behind:
+            self.applying.apply_committed()
+            if self.applying.is_behind:
+                self._schedule()
+        self.leading.check_own_disk()
+        self._observe()
+
+    def _send_news(self) -> None:
+        """As a leader, send new entries and a new commit index to the followers."""
+        core = self.core
+        sent = (core.journal.last_index, core.library.commit_index)
+        if core.library.leads and (sent != self._sent_until or self.replication.has_new_room):
+            self._sent_until, self.replication.has_new_room = sent, False
+            core.library.send_entries()
+
     def _sync(self) -> None:
         core = self.core
+        promises, core.promises = core.promises, []  # A later promise may rest on a change that this sync misses.
         if not core.journal.is_dirty:
-            self._release_promises()
+            self._release(promises)
             self._start_exclusive()
             return
         job = core.journal.begin_sync()
@@ -268,13 +338,13 @@ class RaftDriver:
                 return
             core.journal.end_sync(job)
             core.sync_ended()
-            self._release_promises()
+            self._release(promises)
             if job.cleanup:
                 self._background.submit(job.cleanup, self._cleaned_up)
             self._is_busy = False
             self._start_exclusive()
-            if not self._is_busy:
-                self._step()
+            if self._is_step_wanted or self._inbox or core.journal.is_dirty or self.replication.may_commit:
+                self._advance()
 
         steps = core.sync_began(job)
         self._disk.submit(steps, lambda error: self.guarded(lambda: synced(error)))
@@ -283,8 +353,7 @@ class RaftDriver:
         if error is not None:
             self.stop_with(stop_for("old segments of the journal could not be removed", error))
 
-    def _release_promises(self) -> None:
-        promises, self.core.promises = self.core.promises, []
+    def _release(self, promises: list[tuple[str, f.Frame]]) -> None:
         for peer, frame in promises:
             self.core.network.send(peer, frame)
 

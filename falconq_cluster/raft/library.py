@@ -102,7 +102,7 @@ class _Outlet(Transport):
 
 
 class RaftLibrary(SyncObj):
-    """The Raft algorithm over `Journal`; driven by calls, with all output through two callables."""
+    """The Raft algorithm over `Journal`; driven by calls, with all output through `send`."""
 
     _SyncObj__raftCommitIndex: int
     _SyncObj__raftCurrentTerm: int
@@ -122,11 +122,9 @@ class RaftLibrary(SyncObj):
         fallback_ms: int,
         frame_bytes: int,
         send: Callable[[str, Message], None],
-        apply_committed: Callable[[], None],
     ) -> None:
         self._journal = journal
         self._frame_bytes = frame_bytes
-        self._apply_committed = apply_committed
         self._members = {name: Member(name) for name in others}
         conf = SyncObjConf(
             autoTick=False,
@@ -149,9 +147,8 @@ class RaftLibrary(SyncObj):
 
     # Overrides that stop the library from acting by itself.
 
-    def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802  # replaces the library's loop (S14, S15)
+    def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802  # the driver applies (S14, S15)
         self._SyncObj__raftCommitIndex = min(self._SyncObj__raftCommitIndex, self._journal.synced_index)
-        self._apply_committed()
         return False
 
     def _SyncObj__tryLogCompaction(self) -> None:  # noqa: N802  # the journal is cut by the replica (S4 to S6)
@@ -189,7 +186,7 @@ class RaftLibrary(SyncObj):
     # Input.
 
     def tick(self) -> None:
-        """Let the library campaign if requested, advance the commit index, apply, and as leader check its quorum."""
+        """Let the library campaign if requested, advance the commit index, and as leader check its quorum."""
         self.doTick(0)
         if self.is_about_to_campaign:
             # A campaign was requested, but no peer is connected. The next connection must not start it: its pre-vote

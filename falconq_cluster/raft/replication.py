@@ -151,6 +151,30 @@ class Replication:
         index = min(self._pending_commit, core.journal.synced_index)
         core.library.commit_index = max(core.library.commit_index, index)
 
+    def preview_commit(self, peer: str, frame: AppendEntries) -> None:
+        """Take the commit index of a frame that waits for the next step.
+
+        It counts only for entries that are synced here (P2), and that were already verified against this leader (S1).
+        """
+        library = self._core.library
+        if self._confirmed is not None and self._confirmed[:2] == (peer, frame.term) and frame.term == library.term:
+            index = guards.clamp_commit(
+                leader_commit=frame.commit_index,
+                verified_index=self._confirmed[-1] - 1,
+                synced_index=self._core.journal.synced_index,
+            )
+            library.commit_index = max(library.commit_index, index)
+
+    @property
+    def may_commit(self) -> bool:
+        """Whether the end of a sync alone may raise the commit index, without another frame."""
+        core = self._core
+        library = core.library
+        if not library.leads:
+            return self._pending_commit > library.commit_index
+        is_acknowledged = any(library.match_index(peer) > library.commit_index for peer in core.others)
+        return is_acknowledged or len(core.membership.voters) == 1
+
     @property
     def knows_commit(self) -> bool:
         """Whether `known_commit_index` was a leader's; a leader itself knows its own once its no-op is applied."""

@@ -51,6 +51,7 @@ class Election:
         self._campaigns_count = 0
         """Campaigns since the last leader."""
         self.deadline_ms = 0
+        self._timeout_ms = 0
         self._was_late = False
         """Whether the current deadline was already postponed once because the timer fired late."""
         self.postpone()
@@ -60,7 +61,8 @@ class Election:
     def postpone(self) -> None:
         """Wait a full random timeout from now."""
         span = self._times.timeout_max_ms - self._times.timeout_min_ms
-        self._set_deadline(self._now_ms() + self._times.timeout_min_ms + int(self._rng.random() * span))
+        self._timeout_ms = self._times.timeout_min_ms + int(self._rng.random() * span)
+        self._set_deadline(self._now_ms() + self._timeout_ms)
 
     def leader_heard(self) -> None:
         """The leader of the current term sent a frame, which ends an open pre-vote round."""
@@ -68,7 +70,8 @@ class Election:
         self._leader_heard_ms = self._now_ms()
         self._campaigns_count = 0
         self._asks_term, self._has_given_way = 0, False
-        self.postpone()
+        # No new draw: it would be a system call for each frame.
+        self._set_deadline(self._leader_heard_ms + self._timeout_ms)
 
     def leader_lost(self, turn: int | None = None) -> None:
         """The connection to the leader dropped: campaign soon, in this turn (from 0) or at any time."""

@@ -57,6 +57,12 @@ class LeaderDuties:
             and not self.is_handing_over
         )
 
+    @property
+    def is_log_full(self) -> bool:
+        """Whether so many entries wait for their commit that no more commands are taken."""
+        core = self._core
+        return core.journal.last_index - core.library.commit_index >= core.times.uncommitted_entries_max
+
     def began(self) -> None:
         """Start leading: set log time, reset what is known of the followers, and send a keepalive."""
         core = self._core
@@ -118,8 +124,7 @@ class LeaderDuties:
         core = self._core
         for command in self._own_commands():
             self._append(command)
-        waiting = core.journal.last_index - core.library.commit_index
-        if not self.may_take_commands or waiting >= core.times.uncommitted_entries_max:
+        if not self.may_take_commands or self.is_log_full:
             return
         if core.replica.store.is_behind:
             # The next heartbeat asks again. Meanwhile the broker limits its queue and refuses further commands.

@@ -47,7 +47,7 @@ def test_without_the_synced_index_a_single_node_applies_before_its_sync(make_ben
     bench = make_bench(member_count=1)
     bench.advance(1000)
     monkeypatch.setattr(Journal, "synced_index", property(lambda journal: journal.last_index))
-    monkeypatch.setattr(RaftDriver, "_sync", RaftDriver._release_promises)
+    monkeypatch.setattr(RaftDriver, "_sync", lambda driver: None)
     publish(bench, "x")
     bench.advance(200)
     assert bench.applied_index == bench.last_index
@@ -141,7 +141,7 @@ def turns_of(bench: Bench) -> list[int]:
         real()
         turns.append(bench.applied_index - before)
 
-    bench.library._apply_committed = counted
+    bench.driver.applying.apply_committed = counted
     return turns
 
 

@@ -108,3 +108,25 @@ def test_the_first_voter_by_name_campaigns_in_the_first_turn_after_the_leader_is
     bench.disconnect("n2")
     bench.advance(LOST_LEADER_MS[0] + TURN_MS // 2, grain_ms=1)
     assert bench.take(f.PreVote)
+
+
+def test_a_follower_takes_one_step_for_an_entry_and_one_for_its_commit(bench: Bench, monkeypatch: pytest.MonkeyPatch):
+    follow(bench)
+    tick, ticks = bench.library.tick, []
+    monkeypatch.setattr(bench.library, "tick", lambda: ticks.append(tick()))
+    monkeypatch.setattr(bench.rng, "random", None)
+    bench.append(entries(FIRST + 1, FIRST + 1, TERM), term=TERM, previous=(FIRST, TERM))
+    bench.append([], term=TERM, previous=(FIRST + 1, TERM), commit=FIRST + 1)
+    assert (len(ticks), bench.applied_index) == (2, FIRST + 1)
+
+
+def test_a_leader_takes_one_step_for_an_entry_and_none_for_its_commit(bench: Bench, monkeypatch: pytest.MonkeyPatch):
+    bench.lead()
+    collect, steps = bench.broker.collect, []
+    monkeypatch.setattr(bench.broker, "collect", lambda bytes_max: steps.append(1) or collect(bytes_max))
+    bench.broker.publish("x")
+    bench.driver.request_step()
+    bench.settle()
+    bench.ack("n2", bench.last_index)
+    bench.ack("n3", bench.last_index)
+    assert (len(steps), bench.applied_index) == (1, bench.last_index)

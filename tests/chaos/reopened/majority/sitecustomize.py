@@ -5,16 +5,16 @@ So a leader that is cut off acknowledges what is thrown away when it returns.
 
 from __future__ import annotations
 
-from falconq_cluster.raft.applying import Applying
+from falconq_cluster.raft.driver import RaftDriver
 
-apply_committed = Applying.apply_committed
+apply = RaftDriver._apply
 
 
-def hasty(applying: Applying) -> None:
-    core = applying._core
+def hasty(driver: RaftDriver) -> None:
+    core = driver.core
     if core.library.leads:
         core.library.commit_index = max(core.library.commit_index, core.journal.synced_index)
-    apply_committed(applying)
+    apply(driver)
 
 
-Applying.apply_committed = hasty  # type: ignore[method-assign, assignment]
+RaftDriver._apply = hasty  # type: ignore[method-assign, assignment]
