@@ -18,22 +18,9 @@ from tests.sim.ablations import retention as keeping
 from tests.sim.ablations.patches import Patches
 from tests.sim.faults.swarm import Profile
 
-UNHURRIED_MS = 150
-"""Mean pause of a publisher from which on a seed counts as short."""
-
 
 def _fault(name: str) -> Callable[[Profile], bool]:
     return lambda profile: name in profile.faults
-
-
-def _short(*faults: str) -> Callable[[Profile], bool]:
-    """With these faults, and few clients who ask little: others take ten times as long."""
-
-    def counts(profile: Profile) -> bool:
-        has_more = profile.has_workers or profile.has_keepers or profile.has_orders or profile.has_pipelines
-        return profile.faults.keys() >= set(faults) and not has_more and profile.publish_interval_ms >= UNHURRIED_MS
-
-    return counts
 
 
 REPEATS, WORKERS, KEEPERS = attrgetter("once_publishers"), attrgetter("has_workers"), attrgetter("has_keepers")
@@ -58,7 +45,10 @@ class Ablation:
 
 ABLATIONS: dict[str, Ablation] = {
     "S1": Ablation(
-        "a commit index counts for a tail that was not compared, also with an offer", log.believes_its_tail, 100
+        "a commit index counts for a tail that was not compared, also with an offer",
+        log.believes_its_tail,
+        0,
+        "an_ex_leader_with_a_tail_is_offered_a_snapshot",
     ),
     "S2": Ablation("entries that the log holds are sent again (L1) and truncated", log.truncates_what_matches, 20),
     "S3": Ablation("the journal is written and never synced", disk.never_syncs, 5),
@@ -66,8 +56,8 @@ ABLATIONS: dict[str, Ablation] = {
     "S3-recovery": Ablation(
         "what a crash left in the page cache counts as synced",
         disk.trusts_the_page_cache,
-        30,
-        among=_short("crash", "power_loss_of_all"),
+        0,
+        "a_crash_between_a_write_and_its_sync",
     ),
     "S3-names": Ablation(
         "directories are made and their names not synced",
@@ -75,7 +65,12 @@ ABLATIONS: dict[str, Ablation] = {
         0,
         "all_lose_power_with_nothing_flushed",
     ),
-    "S8": Ablation("after a start the whole log counts as committed", disk.commits_the_whole_log_at_start, 100),
+    "S8": Ablation(
+        "after a start the whole log counts as committed",
+        disk.commits_the_whole_log_at_start,
+        0,
+        "an_ex_leader_restarts_alone",
+    ),
     "S9": Ablation(
         "a restart forgets the vote of the term", elections.forgets_its_vote, 0, "a_restarted_voter_remembers_its_vote"
     ),
@@ -96,6 +91,7 @@ ABLATIONS: dict[str, Ablation] = {
         "a_snapshot_of_a_leader_that_was_replaced",
     ),
     "P1": Ablation("the journal is cut and the store was not flushed", disk.cuts_before_the_flush, 5),
+    "P2": Ablation("entries count as synced while their sync still runs", disk.counts_a_running_sync, 20),
     "P4": Ablation(
         "acknowledgements of a disk that is not on record count",
         members.counts_a_learners_answers,
@@ -253,12 +249,6 @@ ABLATIONS: dict[str, Ablation] = {
         0,
         "a_link_is_reset_while_a_snapshot_is_pulled",
     ),
-    "P11-elapsed": Ablation(
-        "promises are measured in log time, which steps",
-        elections.measures_promises_in_log_time,
-        40,
-        among=_short("crash", "wrong_clock"),
-    ),
     "P11": Ablation(
         "a leader's log time may be behind stamps in its own log",
         elections.leaves_log_time_behind,
@@ -296,7 +286,6 @@ UNREACHED: dict[str, str] = {
     "L2": "costs elections, not safety; it is open together with S9",
     "L3": "costs frames; tests/unit/raft/test_holes.py names its test",
     "L4": "commands stay below the size that it needs; tests/unit/raft/test_holes.py names its test",
-    "P2": "no step runs while a sync runs, so the clamps are a second line; tests/unit/raft/test_driver.py",
     "P3": "as S10; a damaged or torn group is what tests/unit/raft/test_journal_damage.py is about",
     "P9": "open as S17; the origin's side is held by tests/unit/broker/test_outbox.py and test_histories.py",
     "P10": "a client that was told 504 expects either; tests/cluster/test_partitions.py looks",

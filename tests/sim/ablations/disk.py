@@ -27,6 +27,10 @@ def promises_at_once() -> Patches:
     return [(Core, "promise", lambda core, peer, frame: core.network.send(peer, frame))]
 
 
+def counts_a_running_sync() -> Patches:
+    return [(journal_module.Journal, "synced_index", property(lambda journal: journal.last_index))]
+
+
 def trusts_the_page_cache() -> Patches:
     def opened(files: SimFileSystem, *args: Any, **names: Any) -> Any:
         return recover(_Unsynced(files), *args, **names)
