@@ -41,13 +41,15 @@ def recorded() -> dict[str, Trial]:
 
 
 def catches(name: str) -> Iterator[tuple[Trial, str]]:
-    """Yield the trials that fail without the guard, with their violations: the recorded one, short ones, whole ones."""
+    """Yield the trials that fail without the guard, with their violations: the recorded one first, then others."""
     ablation, known = ABLATIONS[name], recorded().get(name)
     counted = (
         seed for seed in itertools.count(OF_ABLATIONS.start + 1) if ablation.among(profile_at_start(seed, NODE_COUNT))
     )
     seeds = list(itertools.islice(counted, PATIENCE * ablation.seeds_max))
     trials = [Trial(seed, SHORT_CHAOS_MS) for seed in seeds[: ablation.seeds_max]] + [Trial(seed, 0) for seed in seeds]
+    if known and not known.chaos_ms:  # Short runs failed to catch it last time.
+        trials.sort(key=lambda trial: trial.chaos_ms)
     for trial in dict.fromkeys([known, *trials] if known else trials):
         if violation := trial.violation(name):
             yield trial, violation
