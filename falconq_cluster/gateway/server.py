@@ -396,7 +396,8 @@ class Gateway:
         try:
             if self._endpoint is not None and head.route is self._endpoint.route:
                 exchange = self._endpoint.exchange(call, head.headers)
-                head.route, head.variables, answer = await self._exchange(exchange, head.headers, connection)
+                route, variables, answer = await self._exchange(exchange, head.headers, connection)
+                head = head.routed(route, variables)
                 del exchange  # It refers to the stored messages too.
             else:
                 self._check_room(connection, head.route, head.operation)

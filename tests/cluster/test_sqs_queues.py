@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from http.client import HTTPConnection
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 from xml.etree import ElementTree as ET
@@ -299,6 +301,15 @@ def test_the_query_protocol_works_by_get_on_a_queues_path(node):
     assert xml_texts(body, "Value") == ["2"]
     _, _, body = raw(f"{sqs_url(node)}/?Action=ListMessageMoveTasks&SourceArn={queue.arn}")
     assert xml_texts(body, "ListMessageMoveTasksResult") == [None]
+
+
+def test_requests_with_equal_heads_may_name_different_actions(node):
+    queue = Queue(sqs_client(sqs_url(node)))
+    with closing(HTTPConnection(node.settings["sqs_address"], timeout=60)) as connection:
+        for action in ("SendMessage", "SendMessage", "DeleteQueue"):
+            connection.request("POST", f"/{queue.name}", f"Action={action}&MessageBody=m".encode())
+            response = connection.getresponse()
+            assert (response.status, f"<{action}Response".encode() in response.read()) == (200, True)
 
 
 def test_malformed_requests_get_amazons_errors(node):
