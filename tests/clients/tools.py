@@ -32,6 +32,13 @@ def tool(name: str) -> str:
     return str(path)
 
 
+def modules_with(package: str) -> Path:
+    """Returns the folder of npm's packages, which must have this one."""
+    if not (MODULES / package).exists():
+        _leave_out(f"{package} is not installed: cp tests/clients/package.json {ROOM} && npm install --prefix {ROOM}")
+    return MODULES
+
+
 def compiler(name: str, *, package: str) -> str:
     """Its path; Debian has it in this package."""
     path = shutil.which(name)
