@@ -9,6 +9,7 @@ from typing import NamedTuple
 from tests.fuzz.bytes.files import backups, journals, snapshots
 from tests.fuzz.bytes.network import frames, handshakes, requests, tls, tokens
 from tests.fuzz.bytes.opened import Opened
+from tests.fuzz.bytes.sqs import json_requests, query_requests, signatures
 
 
 class Door(NamedTuple):
@@ -16,8 +17,12 @@ class Door(NamedTuple):
     promise: str
 
 
+SQS_PROMISE = "the response is well-formed and never 500, and a refused request changes nothing"
 DOORS = {
     "HTTP": Door(requests, "both ways that requests take answer the same, the broker is asked the same, and never 500"),
+    "SQS in JSON": Door(json_requests, SQS_PROMISE),
+    "SQS in Query": Door(query_requests, SQS_PROMISE),
+    "AWS signatures": Door(signatures, "only the request that was signed is accepted, and a refusal is Amazon's"),
     "tokens": Door(tokens, "only the very token is accepted, and a refusal is 401"),
     "TLS handshakes": Door(tls, "nobody connects without a certificate of the authority; nothing but a TLS error"),
     "handshakes between nodes": Door(handshakes, "one changed byte, and the peer stays out"),
