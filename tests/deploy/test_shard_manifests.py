@@ -15,7 +15,7 @@ from tests.deploy.podspec import VARIABLE
 from tests.deploy.tools import ROOT, only, render, rendered_with, run, settings_of, tool
 
 SETS = {"shard-0": "falconq", "shard-1": "falconq-shard-1", "shard-2": "falconq-shard-2"}
-COMPONENTS = ["monitoring", "backup", "access", "tls", "shard-names", "tracing", "operators"]
+COMPONENTS = ["monitoring", "backup", "access", "tls", "shard-names", "tracing", "sqs", "operators"]
 Resources = list[dict[str, Any]]
 
 
@@ -87,8 +87,8 @@ def test_raft_stays_within_a_shard_and_only_nodes_reach_the_shard_port(resources
         for direction in ("ingress", "egress"):
             assert [each for each in SETS if allows(resources, direction, own, labels[each], "raft")] == [shard]
             assert all(allows(resources, direction, own, other, "shard") for other in labels.values())
-        ports = ("http", "admin", "raft", "shard")
-        assert [port for port in ports if allows(resources, "ingress", own, client, port)] == ["http"]
+        ports = ("http", "sqs", "admin", "raft", "shard")
+        assert [port for port in ports if allows(resources, "ingress", own, client, port)] == ["http", "sqs"]
         assert not [port for port in ports if allows(resources, "ingress", own, {"app": "other"}, port)]
         assert allows(resources, "ingress", own, backup, "admin")
         assert allows(resources, "egress", backup, own, "admin")

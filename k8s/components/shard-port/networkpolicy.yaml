@@ -1,4 +1,4 @@
-# The nodes of all shards reach each other's shard port, and clients reach all nodes. Raft stays within each shard.
+# The nodes of all shards reach each other's shard port. Raft stays within each shard.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -17,16 +17,6 @@ spec:
               falconq.io/node: "true"
       ports:
         - port: shard
-          protocol: TCP
-    - from:
-        - namespaceSelector:
-            matchLabels:
-              falconq.io/clients: "true"
-        - podSelector:
-            matchLabels:
-              falconq.io/client: "true"
-      ports:
-        - port: http
           protocol: TCP
   egress:
     - to:
