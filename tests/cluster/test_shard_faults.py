@@ -203,3 +203,6 @@ async def test_a_split_under_load_loses_and_doubles_nothing_although_its_command
             for name, family in (("shard-0", "stays"), ("shard-1", "moves")):
                 assert [each.family for each in await client.families(name)] == [family]
                 await cluster[name].compare_stores()
+        follower, _ = await cluster["shard-1"].followers()
+        await cluster.run("cluster", "transfer", follower.name, "--shard", "shard-1")
+        assert await cluster["shard-1"].leader() is follower
