@@ -30,6 +30,7 @@ from tests.sim.clients.producers import Producers
 from tests.sim.clients.publishers import DONE, REFUSED, UNKNOWN, Asked, Clients
 from tests.sim.clients.reads import SHOWN, Read, Reads
 from tests.sim.clients.retention import KEPT_TOPICS, Keepers
+from tests.sim.clients.sqs import SqsClients
 from tests.sim.clients.tenants import TENANTS, Tenants
 from tests.sim.clients.timed import Timed
 from tests.sim.clients.workers import Workers
@@ -82,6 +83,8 @@ class Report:
     """Acknowledged messages of batches with a key."""
     turns: int = 0
     """Deliveries of the fair topic."""
+    received: int = 0
+    """Deliveries of SQS queues."""
     trimmed: int = 0
     expired: int = 0
     """Consumers."""
@@ -126,6 +129,7 @@ class Run:
         self.tenants = Tenants(self.cluster, self.clients, Random(f"{seed}/{node_count}/tenants"))
         self.pipelines = Pipelines(self.cluster, self.clients, Random(f"{seed}/{node_count}/pipelines"))
         self.keyed_batches = KeyedBatches(self.cluster, self.clients, Random(f"{seed}/{node_count}/keyed batches"))
+        self.sqs = SqsClients(self.cluster, self.clients, Random(f"{seed}/{node_count}/sqs"))
         self.nemesis = Nemesis(self.cluster, self.leader, _is_ready, Turnover(self.cluster, self._ask_for_members))
         self.report = Report(seed, node_count)
         self.snapshot_count = 0
@@ -177,6 +181,8 @@ class Run:
             self.pipelines.start()
         if self.profile.has_keyed_batches:
             self.keyed_batches.start()
+        if self.profile.has_sqs:
+            self.sqs.start()
         self.nemesis.start()
         self.world.run(self.profile.chaos_ms * US_PER_MS)
         self.finish()
@@ -208,6 +214,7 @@ class Run:
         self.windows.stop()
         self.pipelines.stop()
         self.keyed_batches.stop()
+        self.sqs.stop()
         for host in self.cluster.hosts.values():
             # A flipped bit that is found only now costs a wipe and the time until somebody starts the node again.
             within_us = LEADER_WITHIN_US + (RESTART_US_MAX if host.name in damaged else 0)
@@ -290,6 +297,8 @@ class Run:
         self.batches.check(reference.machine, reference.store)
         self.report.forwarded = self.pipelines.check(reference.machine, reference.store)
         self.report.keyed = self.keyed_batches.check(reference.machine, reference.store)
+        if self.profile.has_sqs:
+            self.report.received = self.sqs.check(self.invariants.committed)
         reference.check_topics(self.clients.ledger)
         check_kept(reference.kept, reference.machine, reference.store, self.clients.ledger.asked)
         self.report.trimmed = reference.kept.trimmed_count
@@ -442,7 +451,7 @@ def _is_trimmed(machine: Machine, is_leader: bool) -> bool:
     if state.deletions or has_left(state):
         return False
     # What is kept for as long as by default outlasts every run.
-    unlimited = Retention(), Retention(ms=RETENTION_DEFAULT_MS)
+    unlimited = Retention(), Retention(ms=RETENTION_DEFAULT_MS), Retention(ms=RETENTION_DEFAULT_MS, acked=True)
     return not any(
         _is_due(machine, topic.name, is_leader)
         or topic.redrive_left

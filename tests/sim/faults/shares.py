@@ -35,6 +35,8 @@ PRODUCER_SEEDS = range(9000, 9500)
 """These seeds have producers that go through the publisher, and so has every fifth seed from `POLLERS_FROM` on."""
 TENANT_SEEDS, TENANTS_FROM = range(8000, 9000), 10_000_000
 """These seeds have a fair topic, and so has every fifth seed from that number on."""
+SQS_SEEDS, SQS_FROM = range(9500, 10_000), 10_000_000
+"""These seeds have clients of SQS queues, and so has every seventh seed from that number on."""
 OF_ABLATIONS = range(5000, 6000)
 """These seeds catch removed guards, and stay as they are."""
 MISTAKES_BY = 23
@@ -113,6 +115,7 @@ def _with_clients(profile: Profile, seed: int) -> Profile:
     profile = replace(profile, has_pollers=seed in POLLER_SEEDS or (seed >= POLLERS_FROM and seed % 5 == 1))
     profile = replace(profile, has_producers=seed in PRODUCER_SEEDS or (seed >= POLLERS_FROM and seed % 5 == 2))
     profile = replace(profile, has_tenants=seed in TENANT_SEEDS or (seed >= TENANTS_FROM and seed % 5 == 4))
+    profile = replace(profile, has_sqs=seed in SQS_SEEDS or (seed >= SQS_FROM and seed % 7 == 2))
     has_keyed_batches = seed >= KEYED_BATCHES_FROM and seed % 31 in KEYED_BATCHES_IN and seed not in OF_ABLATIONS
     return replace(profile, has_keyed_batches=has_keyed_batches)
 

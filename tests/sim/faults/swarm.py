@@ -87,6 +87,8 @@ class Profile:
     """Whether topics have dedupe windows that end before a client has given up, and are changed."""
     has_pipelines: bool = False
     """Whether workers forward what comes of messages to another topic."""
+    has_sqs: bool = False
+    """Whether there are clients of SQS queues."""
     has_keyed_batches: bool = False
     """Whether there are publishers of batches with a key."""
     has_producers: bool = False

@@ -1,0 +1,121 @@
+"""Simulated SQS clients: they send, receive and settle, and meanwhile change, purge, empty and delete their queues."""
+
+from __future__ import annotations
+
+from collections import deque
+from itertools import count
+
+from falconq_cluster.machine.commands.append import Append
+from falconq_cluster.machine.commands.capacity import RETENTION_DEFAULT_MS
+from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, ZERO_LEASE, Leased, LeaseEach, LeasePullExisting
+from falconq_cluster.machine.commands.sqs import (
+    DELETE,
+    NO_QUEUE,
+    CancelMove,
+    DeleteQueue,
+    PurgeQueue,
+    QueueConfig,
+    Receipt,
+    SetQueue,
+    SettleReceipts,
+    StartMove,
+    UseGroups,
+)
+from falconq_cluster.machine.format.records import pack_record
+from falconq_cluster.machine.machine import Machine
+from falconq_cluster.machine.settings import LEASE_MS_MAX
+from falconq_cluster.machine.state.state import State
+from falconq_cluster.machine.transaction import index_of
+from tests.memory_store import MemoryStore
+from tests.sim.clients.crowd import Crowd
+from tests.sim.models.sqs import SqsModel
+from tests.sim.world.nodes import MACHINE_LIMITS, RunningNode
+
+TARGETS = {"sqs-a": "sqs-b", "sqs-b": "sqs-c", "sqs-c": "", "sqs-a.fifo": "sqs-b.fifo", "sqs-b.fifo": ""}
+"""Each queue, and the dead-letter queue that it may have."""
+CLIENTS = 4
+
+
+class Workload:
+    """Chooses random operations on the queues. The model test uses it too."""
+
+    def __init__(self, random):
+        self._random = random
+        self._numbers = count(1)
+        self._receipts = {name: deque(maxlen=12) for name in TARGETS}
+        self._topics = {name: [] for name in TARGETS}
+        """The numbers that each topic was seen with."""
+
+    def operation(self, state):
+        """Returns the next operation of a client that sees this state, which may be stale."""
+        random = self._random
+        name = random.choice(list(TARGETS))
+        topic, number, chance = state.topics.get(name), next(self._numbers), random.random()
+        if topic is None or chance < 0.05:
+            target = TARGETS[name] if random.random() < 0.85 else ""
+            visibility_ms, receives_max = random.choice((100, 900)), random.randint(1, 3)
+            config = QueueConfig(visibility_ms, 0, RETENTION_DEFAULT_MS, target, receives_max, {}, {})
+            return SetQueue(0, name, NO_QUEUE if topic is None or chance < 0.01 else topic.sqs.version, config)
+        if topic.number not in self._topics[name]:
+            self._topics[name].append(topic.number)
+        if chance < 0.25:
+            groups = ["g0", "g1", "g2", *([] if name.endswith(".fifo") else [None])]
+            records = [pack_record(b'"%d.%d"' % (number, each), random.choice(groups)) for each in range(3)]
+            return Append(0, name, 0, 0, len(records), b"".join(records), may_create=False)
+        nonces, lease_ms = [b"%14d %d" % (number, each) for each in range(3)], random.choice((0, ZERO_LEASE, 300))
+        if chance < 0.32:
+            return LeaseEach(0, name, SQS_CONSUMER, lease_ms, 0, False, nonces)
+        if chance < 0.68 or not self._receipts[name]:
+            attempt, most = random.choice(("", "a", "b")) * name.endswith(".fifo"), random.choice((1, 3, 10))
+            return LeasePullExisting(0, name, SQS_CONSUMER, most, 1 << 20, lease_ms, 0, nonces[0], 0, attempt=attempt)
+        if chance < 0.93:
+            timeouts = (DELETE,) * 8 + (0, 0, 0, 500, 500, LEASE_MS_MAX + (0 if chance < 0.7 else 1))
+            chosen = random.choices(self._receipts[name], k=random.randint(1, 3))
+            return SettleReceipts(0, name, [Receipt(*each, random.choice(timeouts)) for each in chosen])
+        if chance < 0.975:
+            destination = random.choice(("", "sqs-a.fifo" if name.endswith(".fifo") else "sqs-a"))
+            return StartMove(0, name, str(number % 2), destination, random.choice((0, 100)))
+        rare = (CancelMove(0, name, "0"), UseGroups(0, name), PurgeQueue(0, name), DeleteQueue(0, name))
+        return random.choice(rare)
+
+    def learn(self, result, index):
+        """Keeps the receipts in the result of an operation that was applied at this log index."""
+        for leased in getattr(result, "results", [result]):
+            if isinstance(leased, Leased):
+                number = max((each for each in self._topics[leased.topic] if index_of(each) <= index), default=0)
+                for found in (each.messages for each in leased.ranges):
+                    offsets = range(found.offset, found.offset + found.count)
+                    self._receipts[leased.topic] += [(number, 0, offset, leased.nonce) for offset in offsets]
+
+
+class SqsClients(Crowd):
+    """The SQS clients of one run."""
+
+    pace_ms_min = 30
+
+    def start(self):
+        self._workload = Workload(self._random)
+        for _ in range(CLIENTS):
+            self._soon(self._act, 10)
+
+    def _act(self):
+        def then(asked):
+            self._workload.learn(asked.result, asked.index)
+            self._soon(self._act, min(self._pace_ms, 60))
+
+        host = self._any_host()
+        state = host.node.node.machine.state if isinstance(host.node, RunningNode) else State()
+        operation = self._workload.operation(state)
+        if isinstance(operation, LeaseEach):
+            operation = operation.as_pull(1)  # Only a node's outbox makes one of those.
+        self._ask_at(host, operation, then)
+
+    @staticmethod
+    def check(committed):
+        """Replays the log before the model, and returns the number of receives. Raises: Violation."""
+        store, model = MemoryStore(), SqsModel()
+        machine = Machine.load(store, MACHINE_LIMITS)
+        with model.watching():
+            for index, (entry, term) in enumerate(zip(committed.entries, committed.terms, strict=True), 1):
+                store.write(machine.apply(index, term, entry).changes)
+        return model.counts["received"]

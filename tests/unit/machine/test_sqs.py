@@ -1,0 +1,174 @@
+"""SQS queues in the machine: random operations against the naive model, and the bounds that it can't reach."""
+
+from __future__ import annotations
+
+from collections import Counter
+from random import Random
+
+import pytest
+
+from falconq_cluster.machine.commands.append import Append
+from falconq_cluster.machine.commands.base import Done, Refused
+from falconq_cluster.machine.commands.consumers import DeleteConsumer, Expire
+from falconq_cluster.machine.commands.deliver import DEAD_PER_ENTRY_MAX, ZERO_LEASE, LeasePull
+from falconq_cluster.machine.commands.sqs import QueueConfig, Receipt, SetQueue, SettleReceipts, StartMove
+from falconq_cluster.machine.commands.topics import SetTopic
+from falconq_cluster.machine.format.records import pack_record
+from falconq_cluster.machine.format.rows import MoveStatus
+from falconq_cluster.machine.limits import MachineLimits
+from falconq_cluster.machine.machine import DEFAULT_LIMITS
+from falconq_cluster.machine.operations.leases import lease
+from falconq_cluster.machine.operations.sqs import receipts
+from falconq_cluster.machine.settings import LEASE_MS_MAX, TopicSettings
+from falconq_cluster.machine.views.retention_scan import trim_now
+from tests.sim.clients.sqs import TARGETS, Workload
+from tests.sim.models.sqs import SqsModel
+from tests.sim.world.time import Violation
+from tests.unit.machine.helpers import Node, node_of_version, problems_of
+
+KEYS_MAX = 1000
+
+
+def play(seed, steps=300):
+    """Returns what the model has counted. One replica restarts again and again, and must end like one that did not."""
+    random, node, model = Random(seed), node_of_version(), SqsModel()
+    workload = Workload(random)
+    with model.watching():
+        for _ in range(steps):
+            node.now_ms += random.choice((0, 10, 150))
+            state = node.machine.state
+            applied = node.command(*(workload.operation(state) for _ in range(random.randint(1, 3))))
+            for result in applied.results:
+                workload.learn(result, applied.index)
+            if random.random() < 0.2:
+                node.command(Expire([(name, "sqs") for name in TARGETS], list(TARGETS)))
+                node.command(trim_now(node.machine, [name for name in TARGETS if name in state.topics], node.now_ms))
+            if random.random() < 0.05:
+                node.reload()
+    other = Node()
+    for entry in node.entries:
+        other.apply(entry)
+    assert other.everything() == node.everything()
+    assert other.machine.state.sqs_queues == node.machine.state.sqs_queues
+    assert problems_of(node) == []
+    return model.counts
+
+
+def test_random_operations_match_the_model():
+    counts = sum((play(seed) for seed in range(4)), Counter())
+    kinds = ("received", "repeated", "settled", "dead", "moved", "foreign", "expired", "gone", "too_long", "stale")
+    assert min(counts[kind] for kind in kinds) >= 5, counts
+
+
+@pytest.mark.parametrize(
+    ("module", "name"), [(receipts, "is_fifo"), (lease, "dead_letter_exhausted"), (receipts, "add_in_flight")]
+)
+def test_the_model_notices_a_missing_rule(monkeypatch, module, name):
+    monkeypatch.setattr(module, name, lambda *_: False)
+    with pytest.raises(Violation):
+        play(0)
+
+
+def create(node, name, target=""):
+    assert node.result(SetQueue(0, name, 0, QueueConfig(30_000, 0, 60_000, target, 1, {}, {}))) == Done()
+
+
+def send(node, name, count, headers=None, size=1):
+    for _ in range(count):
+        node.result(Append(0, name, 0, 0, 1, pack_record(b"1" * size, "g", headers), may_create=False))
+
+
+def receive(name, count, lease_ms=ZERO_LEASE, attempt="", nonce=b"n" * 16):
+    return LeasePull(0, name, "sqs", count, 1 << 30, lease_ms, 0, nonce, 0, attempt=attempt)
+
+
+def visible(node, *names):
+    return [node.views.sqs.counts(name, node.elapsed_ms).visible for name in names]
+
+
+def with_dead_letter_queue(limits=DEFAULT_LIMITS):
+    node = node_of_version(limits=limits)
+    create(node, "dead")
+    create(node, "q", "dead")
+    return node
+
+
+@pytest.mark.parametrize(("count", "size"), [(400, 1), (6, 900_000)])
+def test_many_or_large_messages_move_in_bounded_entries(count, size):
+    node = with_dead_letter_queue()
+    send(node, "q", count, size=size)
+    node.result(receive("q", 400))
+    entries = [node.command(receive("q", 400))]
+    assert 0 < visible(node, "dead")[0] <= min(DEAD_PER_ENTRY_MAX, count - 1)
+    assert len(entries[0].changes) <= sum(receive("q", 400).keys_written(1)[:2]) + 1
+    while visible(node, "q") != [0]:
+        entries.append(node.command(Expire([("q", "sqs")], [])))
+    node.result(StartMove(0, "dead", "task", "", 0))
+    while node.machine.state.topics["dead"].redrive_left:
+        entries.append(node.command(Expire([], ["dead"])))
+    assert visible(node, "q", "dead") == [count, 0]
+    assert max(len(entry.changes) for entry in entries) <= KEYS_MAX
+    assert max(sum(len(value or b"") for _, value in entry.changes) for entry in entries) <= 4 << 20
+
+
+def test_a_task_keeps_to_its_rate():
+    node = with_dead_letter_queue()
+    send(node, "dead", 30)
+    node.result(StartMove(0, "dead", "task", "q", 10))
+    for _ in range(40):
+        node.now_ms += 50
+        node.command(Expire([], ["dead"]))
+    assert visible(node, "q", "dead") == [20, 10]
+
+
+def test_a_forged_header_moves_no_message_into_an_unrelated_queue():
+    node = with_dead_letter_queue()
+    create(node, "victim")
+    send(node, "dead", 1, b'{"falconq-dead-topic":"victim"}')
+    node.command(StartMove(0, "dead", "task", "", 0), Expire([], ["dead"]))
+    assert node.views.sqs.queue("dead").row.tasks[0].status is MoveStatus.NO_SOURCE
+    assert visible(node, "victim", "dead") == [0, 1]
+
+
+def test_a_message_stays_hidden_for_twelve_hours_after_its_receive_at_most():
+    node = with_dead_letter_queue()
+    send(node, "q", 1)
+    node.result(receive("q", 1, 30_000))
+    node.now_ms += 10_000
+    number = node.views.sqs.queue("q").number
+    asked = [Receipt(number, 0, 0, b"n" * 16, LEASE_MS_MAX - ms) for ms in (9_000, 10_000)]
+    assert [failed[:2] for failed in node.result(SettleReceipts(0, "q", asked)).failed] == [(0, "too_long")]
+
+
+def test_an_attempt_restarts_the_timeout_and_ends_after_five_minutes_or_without_room():
+    node = node_of_version(limits=MachineLimits(attempts_per_consumer_max=1))
+    create(node, "q")
+    send(node, "q", 2)
+    first = node.result(receive("q", 1, LEASE_MS_MAX, "a"))
+    node.now_ms += 299_000
+    again = node.result(receive("q", 1, LEASE_MS_MAX, "a", b"m" * 16))
+    assert (again.ranges, again.nonce, again.expires_ms) == (first.ranges, first.nonce, first.expires_ms + 299_000)
+    assert [len(node.result(receive("q", 1, LEASE_MS_MAX, "b")).ranges) for _ in range(2)] == [1, 0]
+    node.now_ms += 300_000
+    assert node.result(receive("q", 1, LEASE_MS_MAX, "a")).ranges == []
+
+
+def test_other_consumers_keep_the_native_rules():
+    node = with_dead_letter_queue()
+    node.publish("1", topic="plain")
+    for pull in (
+        receive("plain", 1),
+        receive("plain", 1, 1000, "a"),
+        LeasePull(0, "q", "c", 1, 9, -1, 0, bytes(16), 0),
+    ):
+        assert node.result(pull).code == "bad_request"
+    claim = SetTopic(0, "plain", 0, is_change=True, given=TopicSettings(dead_letter_topic="dead"))
+    assert isinstance(node.result(claim), Refused)
+
+
+def test_a_queue_ends_with_its_consumer():
+    node = with_dead_letter_queue()
+    node.result(DeleteConsumer(0, "q", "sqs"))
+    node.reload()
+    assert (list(node.views.sqs.names("")), list(node.views.sqs.sources("dead", ""))) == (["dead"], [])
+    assert node.views.topic("q") is not None
