@@ -15,12 +15,13 @@ from pathlib import Path
 from bench import compare, fairness, growth, shards
 from bench.falconq import ROOT, FalconQ
 from bench.overload import run as overload
+from bench.peers.moto import Moto
 from bench.peers.nats import Nats
 from bench.peers.rabbitmq import Rabbit
 from bench.servers import Servers
 from falconq_cluster.node.open_files import raise_limit
 
-PEERS = {"NATS": Nats, "RabbitMQ": Rabbit}
+PEERS = {"NATS": Nats, "RabbitMQ": Rabbit, "moto": Moto}
 
 
 def speed(options: argparse.Namespace) -> str:

@@ -46,14 +46,14 @@ def measure(kinds: Mapping[str, Callable[[Path], Servers]], rounds: int, seconds
             with running(make) as servers:
                 found = results[f"{name} {servers.release()}"]
                 works = servers.works()
-                works[PUBLISH](WARM_UP_S)
+                next(iter(works.values()))(WARM_UP_S)
                 for title, work in works.items():
                     if re.search(only, title):
                         found[title].append(servers.measure(work, seconds))
                         figures = " ".join(f"{key} {shown(value)}" for key, value in found[title][-1].items())
                         print(f"{number}/{rounds} {name}: {title}: {figures}", file=sys.stderr, flush=True)
-                if re.search(only, FAILOVER):
-                    found[FAILOVER].append({"pause": servers.fail_over()})
+                if re.search(only, FAILOVER) and (pause_ms := servers.fail_over()) is not None:
+                    found[FAILOVER].append({"pause": pause_ms})
     return results
 
 

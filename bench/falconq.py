@@ -23,10 +23,12 @@ from bench.servers import (
     PULL,
     SEQUENTIAL,
     TAKEN,
+    WORKERS,
     Load,
     Servers,
     texts,
 )
+from bench.sqs import SqsLoads
 from bench.wires import dial, fail_over
 from tests.cluster.processes import free_ports, node_environment
 
@@ -35,6 +37,7 @@ MESSAGES = "/v1/topics/bench/messages"
 DELIVERED = re.compile(r"^falconq_delivered_messages_total\S* (\S+)$", re.MULTILINE)
 TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00"
 PLAIN, PULL_ONE = "everyday publish: plain", "pull one and acknowledge, 32 workers"
+PULL_THEN_ACK = "pull one, then acknowledge in a second request, 32 workers"
 SHAPES = {
     PLAIN: ("plain", 1),
     "behind a proxy": ("proxied", 1),
@@ -59,7 +62,9 @@ class FalconQ(Servers):
         return re.findall(r'__version__ = "(.*)"', (self._tree / "falconq_cluster/__init__.py").read_text())[0]
 
     def start(self) -> None:
-        ports = free_ports(2 * len(MEMBERS))
+        ports = free_ports(3 * len(MEMBERS))
+        sqs_addresses = [f"127.0.0.1:{port}" for port in ports[2 * len(MEMBERS) :]]
+        has_sqs = (self._tree / "falconq_cluster/sqs").exists()
         self._ports = ports[: len(MEMBERS)]
         peers = ",".join(f"n{each}=127.0.0.1:{ports[len(MEMBERS) + each]}" for each in MEMBERS)
         for member in MEMBERS:
@@ -69,6 +74,8 @@ class FalconQ(Servers):
                 "http_address": f"127.0.0.1:{self._ports[member]}",
                 "peers": peers,
             }
+            if has_sqs:
+                settings["sqs_address"] = sqs_addresses[member]
             environment = node_environment(settings) | {"PYTHONPATH": str(self._tree)}
             self.spawn(str(member), sys.executable, "-m", "falconq_cluster", "serve", **environment)
         for port in self._ports:
@@ -76,6 +83,10 @@ class FalconQ(Servers):
         self.leader = self.until("the leader", lambda: int(request(self._ports[0], "/v1/cluster")["leader"][1:]))
         self._port = self._ports[self.leader]
         self._url = f"http://127.0.0.1:{self._port}"
+        self._sqs_works: Mapping[str, Callable[[float], Load]] = {}
+        if has_sqs:
+            loads = partial(SqsLoads, f"http://{sqs_addresses[self.leader]}", self.directory)
+            self._sqs_works = self.until("the SQS queue", loads).works()
 
     def works(self) -> Mapping[str, Callable[[float], Load]]:
         follower = self._ports[(self.leader + 1) % len(MEMBERS)]
@@ -86,6 +97,8 @@ class FalconQ(Servers):
             SEQUENTIAL: partial(self._publish, self._port, 1),
             **{title: partial(self.shaped, shape, topics, CONNECTIONS) for title, (shape, topics) in SHAPES.items()},
             PULL_ONE: partial(self.pull, 1, 32),
+            PULL_THEN_ACK: self.pull_then_ack,
+            **self._sqs_works,
             **celery_works(address, self._tree),
             BATCHES: self.batches,
             "the same with one `ttlMs`": partial(self.batches, first={"ttlMs": 3_600_000}),
@@ -128,6 +141,14 @@ class FalconQ(Servers):
         before = self._delivered()
         arguments = (consumer or uuid4().hex, str(self.backlog() // count), str(count))
         done = wrk(self._url, seconds, "pull.lua", *arguments, connections=connections)
+        return replace(done, count=self._delivered() - before)
+
+    def pull_then_ack(self, seconds: float) -> Load:
+        """Does natively what an SQS worker does."""
+        consumer = f"/v1/topics/bench/consumers/{uuid4().hex}"
+        arguments = (r'"leases": ?%["([^"]+)"', f"{consumer}/pull", "", "{}", f"{consumer}/ack", "", '{"ack":["%s"]}')
+        before = self._delivered()
+        done = wrk(self._url, seconds, "settle.lua", *arguments, connections=WORKERS)
         return replace(done, count=self._delivered() - before)
 
     def backlog(self) -> int:

@@ -21,7 +21,7 @@ PUBLISH, SEQUENTIAL = "single publishes, 64 connections", "one publish after the
 BATCHES, PULL = "batches of 500", "pull 100 and acknowledge"
 CELERY_SEND, CELERY_WORK = "Celery `delay()`", "Celery tasks at prefetch 1"
 FAILOVER = "from a killed leader to the next publish"
-CONNECTIONS, BATCH_CONNECTIONS = 64, 4
+CONNECTIONS, WORKERS, BATCH_CONNECTIONS = 64, 32, 4
 MESSAGE_BYTES, BATCH, TAKEN = 256, 500, 100
 """Size of a message, messages in a batch, and messages that are taken and acknowledged together."""
 MEMBERS = (0, 1, 2)
@@ -70,7 +70,7 @@ class Servers(ABC):
         """Name of a measurement -> what does it for so many seconds, in this order."""
 
     @abstractmethod
-    def fail_over(self) -> float:
+    def fail_over(self) -> float | None:
         """Kills the leader. Milliseconds until a publish that began after it is acknowledged."""
 
     def measure(self, work: Callable[[float], Load], seconds: float) -> Figures:
@@ -80,7 +80,7 @@ class Servers(ABC):
             before = busy
             time.sleep(LOOK_S)
         load = work(seconds)
-        cost_us = 1e6 * (self.busy_s() - busy) / load.count
+        cost_us = 1e6 * (self.busy_s() - busy) / max(load.count, 1)
         return {"rate": load.count / load.seconds, "p50": load.p50_ms, "p99": load.p99_ms, "cost": cost_us}
 
     # Processes.

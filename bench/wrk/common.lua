@@ -1,5 +1,15 @@
 -- What all scripts share: the run ends with one line of JSON.
 
+local serial = 0
+
+-- Replaces twelve at signs by a new number, for a header that real clients never repeat.
+function unique(request)
+  local start = request:find("@@@@@@@@@@@@", 1, true)
+  if not start then return request end
+  serial = serial + 1
+  return request:sub(1, start - 1) .. string.format("%012d", serial) .. request:sub(start + 12)
+end
+
 function done(summary, latency)
   local errors = summary.errors
   io.write(string.format(

@@ -144,7 +144,7 @@ def _stored_value(data_type: str, text: str) -> tuple[str, str | bytes]:
 
 def as_xml_text(text: str) -> str:
     """Replaces the characters that a native publisher may send, but SQS does not allow."""
-    return NOT_XML.sub("\ufffd", text)
+    return text if text.isprintable() else NOT_XML.sub("\ufffd", text)
 
 
 def as_result(attributes: Attributes) -> dict[str, object]:

@@ -88,6 +88,8 @@ class Sending:
         if not outcome.ranges:
             # SDKs retry a request that failed for lack of a leader or quota, but not the entries of a response.
             raise outcome.errors[min(outcome.errors.keys() - batch.errors.keys())]
+        if len(entries) == 1:
+            return [_sent(call, queue, outcome.ranges[0].first, draft.results[0])]
         return [
             each if isinstance(each, FalconQError) else _sent(call, queue, each, result)
             for each, result in zip(outcome.each(), draft.results, strict=True)
@@ -131,12 +133,12 @@ class _Draft:
         call, queue, text = self._call, self.queue, entry.message_body
         if not text:
             raise missing("MessageBody")
-        if NOT_XML.search(text):
+        if not text.isprintable() and NOT_XML.search(text):  # The first check is much faster, and usually enough.
             raise AwsError(INVALID_CONTENTS, "the body has a character that XML does not allow; encode it in base64")
-        size, most = _size_of(entry), int(queue.row.config.attributes["MaximumMessageSize"])
+        body, most = text.encode(), int(queue.row.config.attributes["MaximumMessageSize"])
+        size = _size_of(entry) if entry.message_attributes else len(body)
         if size > most:
             raise invalid(f"the message has {size} bytes, and the queue's MaximumMessageSize is {most}")
-        body = text.encode()
         result: Result = {"MD5OfMessageBody": attributes.digest(body)}
         headers: dict[str, str] = {}
         level = None

@@ -1,0 +1,30 @@
+"""moto's SQS server, the usual stand-in for tests. It is one process, and keeps its messages in memory."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from shutil import which
+
+from bench.servers import Load, Servers
+from bench.sqs import SqsLoads
+from tests.cluster.processes import free_ports
+
+
+class Moto(Servers):
+    program = "moto_server"
+
+    def release(self) -> str:
+        installed = Path(which(self.program) or "").parents[1].glob("lib/*/site-packages/moto-*.dist-info")
+        return next((path.stem.removeprefix("moto-") for path in installed), "?")
+
+    def start(self) -> None:
+        (port,) = free_ports(1)
+        self.spawn("moto", self.program, "--host", "127.0.0.1", "--port", str(port), AWS_EC2_METADATA_DISABLED="true")
+        self._loads = self.until("the server", lambda: SqsLoads(f"http://127.0.0.1:{port}", self.directory))
+
+    def works(self) -> Mapping[str, Callable[[float], Load]]:
+        return self._loads.works()
+
+    def fail_over(self) -> None:
+        """A single process has no other to fail over to."""
