@@ -10,7 +10,7 @@ QUICK := tests/unit/machine tests/unit/broker tests/unit/test_architecture.py te
 
 .DEFAULT_GOAL := help
 .PHONY: help run test quick prove fuzz chaos power-loss soak stress bench bench-compare lint format site audit clean
-.PHONY: interpreters celery-suites celery-kills shard-faults
+.PHONY: interpreters celery-suites celery-kills shard-faults sqs-tofu
 
 help: ## What can be made
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST)
@@ -62,6 +62,9 @@ celery-kills: $(VENV)/.installed ## 10,000 Celery tasks while a worker and two l
 shard-faults: $(VENV)/.installed ## ROUNDS (default 3) of kills, partitions and splits of real shards, under the chaos judge
 	ROUNDS=$(or $(ROUNDS),3) $(BIN)/python -m pytest -q -s tests/cluster/test_shard_faults.py
 
+sqs-tofu: $(VENV)/.installed ## OpenTofu applies examples/sqs, then plans no change; PLUGINS=DIR has its AWS provider
+	$(BIN)/python -m tests.clients.tofu $(PLUGINS)
+
 prove: $(VENV)/.installed ## The simulation for SECONDS (default an hour): the kept seeds, then those from FROM on
 	$(BIN)/python -m tests.sim --kept --seeds $(or $(FROM),5000000)-$$(( $(or $(FROM),5000000) + 1000000 )) --jobs 2 --seconds $(or $(SECONDS),3600)
 
@@ -83,7 +86,7 @@ soak: $(VENV)/.installed ## A mixed load of all features for SECONDS (default 60
 stress: $(VENV)/.installed ## 1.5 million messages a minute for SECONDS (default 600) while leaders are killed, into build/stress
 	$(BIN)/python -m tests.stress --seconds $(or $(SECONDS),600) $(ARGS)
 
-bench: $(VENV)/.installed ## Speed beside NATS and RabbitMQ, if installed; ARGS=growth, overload or shards for the others; needs wrk
+bench: $(VENV)/.installed ## Speed beside NATS, RabbitMQ and moto, if installed; ARGS=growth, overload or shards for the others; needs wrk
 	$(BIN)/python -m bench $(ARGS)
 
 bench-compare: $(VENV)/.installed ## Speed of this tree and of the revision REV, in turns; needs wrk

@@ -90,6 +90,13 @@ def test_a_second_local_cluster_on_the_same_ports_starts_nothing_and_says_whose_
         assert call("GET", node.http_port, "/topics").body == {"topics": []}
 
 
+def test_the_sqs_port_is_opened_and_shown_with_an_example(tmp_path: Path) -> None:
+    node, (port,) = LocalNode(tmp_path), free_ports(1)
+    with node.up("--sqs-port", str(port)):
+        assert f"aws --endpoint-url http://127.0.0.1:{port} sqs create-queue" in node.text
+        assert call("GET", port, "/readyz").status == OK
+
+
 def test_a_killed_node_comes_back_by_itself_when_asked_to(tmp_path: Path) -> None:
     node = LocalNode(tmp_path)
     with node.up("--restart"):

@@ -24,6 +24,7 @@ from tests.cluster.harness import Cluster
 from tests.cluster.ledger import Ledger
 from tests.cluster.processes import Node
 from tests.cluster.releases import Release, earlier_release
+from tests.cluster.sqs import Queue, open_endpoints, refused, sqs_client, sqs_url
 from tests.cluster.waiting import until
 from tests.history import RELEASE_0_1_0
 from tests.stored.legacy import KEYED, send
@@ -150,6 +151,8 @@ async def test_a_rolling_upgrade_and_a_roll_back_lose_nothing_and_what_is_new_wo
     old = earlier_release(RELEASE_0_1_0, tmp_path)
     cluster = make_cluster()
     nodes = first, second, third = [cluster[name] for name in cluster.members]
+    open_endpoints(cluster)
+    sqs = sqs_client(sqs_url(first), tries=5)
     for node in nodes:
         node.start(**old.environment)
     async with Http(is_checked=False) as cluster.http:
@@ -157,6 +160,7 @@ async def test_a_rolling_upgrade_and_a_roll_back_lose_nothing_and_what_is_new_wo
         async with Load(nodes, ledger) as load:
             await expect(cluster, version=OLD_VERSION, awaited=[], releases=[OLD] * 3)
             await publish_keyed(first, 1)
+            await send(first, "POST", "/v1/topics/older/messages", {"message": "from 0.1.0"})
 
             await change(cluster, first)
             await expect(cluster, version=OLD_VERSION, awaited=["n2", "n3"], releases=[__version__, OLD, OLD])
@@ -167,6 +171,8 @@ async def test_a_rolling_upgrade_and_a_roll_back_lose_nothing_and_what_is_new_wo
             await load.goes_on()
             with pytest.raises(OperationUnknown, match="n2, n3"):
                 await purge_delayed(first)
+            with refused("AWS.SimpleQueueService.UnsupportedOperation"):
+                await asyncio.to_thread(Queue, sqs, "older")
 
             await change(cluster, first, old)  # It is not too late to go back.
             for stage, node in enumerate(nodes, start=4):
@@ -176,6 +182,7 @@ async def test_a_rolling_upgrade_and_a_roll_back_lose_nothing_and_what_is_new_wo
             await expect(cluster, version=LATEST_VERSION, awaited=[], releases=[__version__] * 3)
             await publish_keyed(second, 6)
             assert await purge_delayed(second) == KEYED_COUNT + 6
+            assert await asyncio.to_thread(lambda: Queue(sqs, "older").bodies()) == ["from 0.1.0"]
 
             assert await asyncio.to_thread(third.terminate) == 0
             third.start(**old.environment)  # Now it is too late.
