@@ -43,7 +43,7 @@ from falconq_cluster.machine.settings import DEAD_SUFFIX, Retry, TopicConfig, To
 from falconq_cluster.machine.state.dedupe_table import weight_of
 from falconq_cluster.machine.state.state import State, TopicState, new_topic
 from falconq_cluster.machine.transaction import Transaction, index_of, last_numbers
-from falconq_cluster.machine.versions import LEGACY_DATA_VERSION
+from falconq_cluster.machine.versions import KEY_QUEUES_VERSION, LEGACY_DATA_VERSION
 from falconq_cluster.storage.store import Change, Reader
 
 DEFAULTS = TopicConfig(deliveries_max=0, retry=Retry(0, 60_000))
@@ -153,6 +153,8 @@ def apply_legacy_entry(machine: Machine, reader: Reader, index: int, term: int, 
     if entry == NO_OP:
         return machine.apply(index, term, entry).changes
     state, stamp_ms = machine.state, int.from_bytes(entry[_STAMP], "little")
+    # The old builds had no key queues, so their ordered pulls must choose messages as they did before those.
+    state.cluster = replace(state.cluster, version=KEY_QUEUES_VERSION - 1)
     command, numbers = _command(entry[_COMMAND]), last_numbers(index)
     # This transaction corrects what the machine writes for the entry.
     tx = Transaction(state, reader, machine.limits, index, stamp_ms, stamp_ms)

@@ -152,6 +152,7 @@ async def test_a_deposed_leader_with_a_divergent_tail_that_returns_by_snapshot_g
     proxies.heal()
     outcomes = await waiting
     await cluster.wait_ready()
+    await cluster.converge()  # A member that is a few entries behind is ready before its snapshot arrives.
     assert await cluster.metric(old, "falconq_raft_installed_snapshots_total") > 0
     print(f"\nwhat the old leader's clients were told: {sorted({outcome.kind for outcome in outcomes})}")
     await cluster.verify(ledger, "t")

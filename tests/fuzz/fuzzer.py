@@ -30,7 +30,7 @@ from schemathesis.core.failures import FailureGroup
 from schemathesis.core.result import Ok as Made
 from schemathesis.specs.openapi.checks import negative_data_rejection
 
-from tests.fuzz.pools import CONSUMERS, MADE_TOPICS, Pools
+from tests.fuzz.pools import CONSUMERS, MADE_TOPICS, REJECTING, Pools
 from tests.unit.gateway.described import Described
 
 REQUEST_SECONDS = 15.0
@@ -160,13 +160,13 @@ class Fuzzer:
                 self._pools.held.extend((topic, consumer, lease) for lease in leases)
 
     def _dead_letters(self) -> list[tuple[str, str]]:
-        """Rejects messages of a topic that no other request touches, and returns the topic and id of each."""
-        topic = "/v1/topics/rejected"
+        """Rejects a few messages, and returns the topic and id of each dead letter."""
+        topic = f"/v1/topics/{REJECTING}"
         self._do(f"{topic}/messages:batch", MESSAGES)
         pulled = self._do(f"{topic}/consumers/c/pull", {"max": 5}).get("deliveries", [])
         self._do(f"{topic}/consumers/c/ack", {"reject": [{"id": each["lease"]["id"]} for each in pulled]})
         page = self._do(f"{topic}/dead-letters?consistency=linearizable", None, "GET")
-        return [("rejected", each["id"]) for each in page.get("deadLetters", [])]
+        return [(REJECTING, each["id"]) for each in page.get("deadLetters", [])]
 
     def _do(self, path: str, body: object, method: str = "POST") -> Any:
         """The answer of the first node that has one."""

@@ -300,6 +300,13 @@ def test_key_order_is_delivery_order_within_a_level():
 
 
 ROWS = [
+    (rows.KeyRow([rows.KeyQueue(1, 2, b"h", b"t", 3, 4, b"n")]), "019191970102c40168c401740304c4016e"),
+    (
+        rows.CursorRow(
+            [rows.CursorPosition(1, 2, 3, 4)], (rows.KeyPosition(5, True, rows.CursorPosition(6, 7, 8, 9)),)
+        ),
+        "0192919401020304919305c39406070809",
+    ),
     (rows.MetaRow(7, 2, 1000, bytes(16), 900), "01950702cd03e8c41000000000000000000000000000000000cd0384"),
     (rows.ClusterRow("cid", {"n2": "", "n1": "d1"}, 9, version=2), "0196a363696482a26e31a26431a26e32a00990a002"),
     (rows.TokenRow(b"\xaa", ("publish:t",), 1000, 2000), "0194c401aa91a97075626c6973683a74cd03e8cd07d0"),
