@@ -237,7 +237,7 @@ def test_the_overlay_of_the_guide_has_its_image_its_settings_and_five_members(tm
     plain = rendered_with(tmp_path, **{**written, "components": []})
     five = rendered_with(tmp_path, **{**written, "components": ["five"]})
     (container,) = only(plain, "StatefulSet")["spec"]["template"]["spec"]["containers"]
-    assert container["image"] == "registry.example/team/falconq-cluster:0.2.0.dev0"
+    assert container["image"] == "registry.example/team/falconq-cluster:0.2.0"
     assert settings_of(plain)["data"]["FALCONQ_LOG_LEVEL"] == "warning"
     assert only(five, "StatefulSet")["spec"]["replicas"] == len(parse_peers(peers_of(five))) == 5
 
