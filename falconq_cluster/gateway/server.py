@@ -176,8 +176,11 @@ class Gateway:
 
     async def start_for_shards(self, address: Address) -> Address:
         """Serves the nodes of all shards at this address. Raises: OSError."""
-        make = partial(ShardConnection, lane=self._lane, port=self._shards.port)
-        return await self._listen(address, partial(self._shared_server().connection_of, make), self._shards.server_tls)
+        return await self._listen(address, self.shard_connection, self._shards.server_tls)
+
+    def shard_connection(self) -> asyncio.Protocol:
+        """Creates the handler of a new connection to the shard address."""
+        return self._shared_server().connection_of(partial(ShardConnection, lane=self._lane, port=self._shards.port))
 
     async def _listen(
         self, address: Address, make_protocol: Callable[[], asyncio.Protocol], tls: Callable[[], SSLContext] | None
@@ -496,7 +499,7 @@ class Gateway:
         for name, value in answer.headers.items():
             head += f"{name}: {value}\r\n"
         if connection.waits is not None:
-            return shards.hop_line(is_misplaced=connection.waits.hop.is_misplaced) + head
+            return shards.hop_line(connection.waits.hop.placement) + head
         return head if asked is None else head + self._origins.head(asked)
 
     def _update_gauges(self) -> None:

@@ -4,11 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextvars import ContextVar
+from enum import IntEnum
 
 import msgspec
 from msgspec.structs import replace
 
 from falconq_cluster.broker.api.messages import PullRequest
+
+
+class Placement(IntEnum):
+    """What a response says about the request's topic."""
+
+    HERE = 0
+    ELSEWHERE = 1
+    """Nothing was done, because the request belongs to another shard."""
+    FENCED = 2
+    """Nothing was done, and no other member would do it either."""
 
 
 class Hop(msgspec.Struct, array_like=True):
@@ -22,8 +33,8 @@ class Hop(msgspec.Struct, array_like=True):
     """The position of the directory by which the request was routed."""
     waited_ms: int = 0
     """How long the request has already waited for messages in another shard."""
-    is_misplaced: bool = False
-    """Whether the response means that the request belongs to another shard."""
+    placement: Placement = Placement.HERE
+    """The home sets this for its response."""
     is_hurried: bool = False
     """Whether the relaying node is stopping, so that a long poll must end."""
 

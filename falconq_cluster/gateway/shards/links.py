@@ -132,7 +132,7 @@ class Link(asyncio.Protocol):
         if head is None or self._done is None:
             self.close()
             return
-        status, content_type, length, chunked, position, moved, misplaced, lines, streams, closes = head.groups("")
+        status, content_type, length, chunked, position, moved, placement, lines, streams, closes = head.groups("")
         self._missing = end + int(length or 0) - len(data)
         if self._missing > 0:
             self._parts = [data]
@@ -145,7 +145,7 @@ class Link(asyncio.Protocol):
             lines=lines + self.extra_lines,
             position=int(position),
             moved_position=int(moved),
-            is_misplaced=misplaced == "1",
+            placement=int(placement),
         )
         if closes and not streams:
             self.close()

@@ -17,7 +17,7 @@ from typing import Any, TypeVar, cast
 
 import msgspec
 
-from falconq_cluster.broker.shards.hop import Hop
+from falconq_cluster.broker.shards.hop import Hop, Placement
 from falconq_cluster.clock import Clock, Timer
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.rendering.answers import PROBLEM_JSON
@@ -56,7 +56,7 @@ class Pool:
         self._home_line = ""
         self._idle: list[Link] = []
         """These links all lead to the member in use."""
-        self._busy: set[Link] = set()
+        self._busy: dict[Link, None] = {}
         self._opening_count = 0
         self._is_hurried = False
         self._sweep: Timer | None = None
@@ -171,11 +171,13 @@ class Pool:
                 raise self._unknown()
             if response is None:
                 reason = f"{address} did not respond"
-            elif _did_nothing(response):
-                refusal = response
-                self.avoid(address)
-            else:
+                continue
+            if response.status != HTTPStatus.SERVICE_UNAVAILABLE or response.placement != Placement.HERE:
                 return response
+            self.avoid(address)
+            if response.content_type not in (PROBLEM_JSON, CALL_TYPE):
+                return response  # The SQS endpoint also uses 503 for unknown outcomes.
+            refusal = response
         if refusal is not None:
             return refusal
         text = f"{self.shard} is not reachable ({reason}); nothing was done"
@@ -224,7 +226,7 @@ class Pool:
 
     def _send(self, link: Link, data: bytes, until_ms: int, done: Callable[[Relayed | None], None]) -> None:
         link.until_ms = until_ms
-        self._busy.add(link)
+        self._busy[link] = None
         if self._sweep is None:
             self._sweep = self._clock.call_later(SWEEP_MS, self._close_overdue)
         link.send(data, partial(self._ended, link, done))
@@ -233,7 +235,7 @@ class Pool:
         if link.is_streaming:
             link.until_ms = FOREVER_MS
         else:
-            self._busy.discard(link)
+            self._busy.pop(link, None)
             if link.is_open and self._addresses[:1] == [link.address] and link.extra_lines == self._home_line:
                 link.until_ms = self._clock.monotonic_ms() + IDLE_MS
                 self._idle.append(link)
@@ -244,7 +246,7 @@ class Pool:
     def _close_overdue(self) -> None:
         now_ms = self._clock.monotonic_ms()
         for link in [link for link in self._busy if link.until_ms <= now_ms or not link.is_open]:
-            self._busy.discard(link)
+            self._busy.pop(link, None)
             if link.is_open:
                 # The member may hang. Its idle links would take further requests, where a new handshake fails safely.
                 self.close_idle()
@@ -253,9 +255,3 @@ class Pool:
         while self._idle and self._idle[0].until_ms <= now_ms:
             self._idle.pop(0).close()
         self._sweep = self._clock.call_later(SWEEP_MS, self._close_overdue) if self._busy or self._idle else None
-
-
-def _did_nothing(response: Relayed) -> bool:
-    """Whether another member of the shard may do better."""
-    is_ours = response.content_type in (PROBLEM_JSON, CALL_TYPE)  # The SQS endpoint also uses 503 for unknown outcomes.
-    return response.status == HTTPStatus.SERVICE_UNAVAILABLE and is_ours and not response.is_misplaced

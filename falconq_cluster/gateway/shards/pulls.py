@@ -145,7 +145,8 @@ class ShardedPull:
             if shard.number not in self._failed:
                 groups.setdefault(shard.number, []).append(consumer)
         found: set[Consumer] = set()
-        pending = {asyncio.create_task(self._watch_shard(group, wait_ms, found)) for group in groups.values()}
+        tasks = [asyncio.create_task(self._watch_shard(group, wait_ms, found)) for group in groups.values()]
+        pending = set(tasks)
         try:
             while pending:
                 timeout_s = ORDER_MS / 1000 if found else None
@@ -154,7 +155,7 @@ class ShardedPull:
                 if not done or (wait_ms and (has_result or not self._may_wait())):
                     break
         finally:
-            for task in pending:
+            for task in tasks:
                 task.cancel()
         return found
 

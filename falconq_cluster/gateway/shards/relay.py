@@ -18,7 +18,7 @@ from http import HTTPStatus
 from msgspec.structs import replace
 
 from falconq_cluster.auth.roles import Role
-from falconq_cluster.broker.shards.hop import WAITS, Hop, Waits
+from falconq_cluster.broker.shards.hop import WAITS, Hop, Placement, Waits
 from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.gateway.declarations import SHARD, Scope
@@ -38,7 +38,7 @@ from falconq_cluster.gateway.shards.sending import POSITION, Relayable, Sending
 from falconq_cluster.gateway.shards.wire import Relayed
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.directory import FIRST, NOWHERE, PlaceFamily, Shard
-from falconq_cluster.machine.operations.homes import OTHER_SHARD, WRONG_SHARD, chosen_home, misplaced
+from falconq_cluster.machine.operations.homes import FAMILY_MOVING, OTHER_SHARD, WRONG_SHARD, chosen_home, misplaced
 
 TRIES_MAX = 5
 COPY_WAIT_MS = 2000
@@ -120,7 +120,10 @@ class Relay:
         try:
             return await self._serve_here(call, headers, connection)
         except FalconQError as error:
-            hop.is_misplaced = error.code.code == WRONG_SHARD and local.position >= hop.position
+            if error.code.code == WRONG_SHARD and local.position >= hop.position:
+                hop.placement = Placement.ELSEWHERE
+            elif error.code.code == FAMILY_MOVING:
+                hop.placement = Placement.FENCED
             raise
         finally:
             WAITS.reset(token)

@@ -18,6 +18,8 @@ from falconq_cluster.machine.operations.homes import is_foreign
 
 FOLLOW_WAIT_MS = 2000
 """Shard 0 responds to a follower after this time, even if nothing has changed."""
+LEADER_CHECK_MS = 250
+"""A member that is cut off must soon send its followers on, since new families wait for their copies."""
 POSITION_WAIT_MS = 1500
 CANDIDATE_MS = 5000
 """A group that has not called for this long is no longer a candidate."""
@@ -98,9 +100,21 @@ class Responder:
         if is_on_record:
             await local.try_change(with_member(shard, call.member, call.present), until_ms)
         after = resumed_position(call.copy, local.state.cluster.cluster_id)
-        if not await local.until(lambda: local.position > after, until_ms) and not await local.fresh():
-            raise FalconQError("not_ready", f"this member of {local.name} has no contact with a leader")
+        await self._await_change(after, until_ms)
         return calls.Followed(shard.number if is_on_record else call.copy.number, page_after(local.state, after))
+
+    async def _await_change(self, after: int, until_ms: int) -> None:
+        """Returns when the directory has more, or is known to have no more. Raises: not_ready."""
+        local = self._local
+        while local.raft.leader is not None:
+            now_ms = local.clock.monotonic_ms()
+            if await local.until(lambda: local.position > after, min(until_ms, now_ms + LEADER_CHECK_MS)):
+                return
+            if now_ms + LEADER_CHECK_MS >= until_ms:
+                if await local.fresh():
+                    return
+                break
+        raise FalconQError("not_ready", f"this member of {local.name} has no contact with a leader")
 
     def _status(self) -> calls.Status:
         local = self._local

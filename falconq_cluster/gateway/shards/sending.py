@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Protocol, cast
 
 from falconq_cluster.auth.roles import Role
-from falconq_cluster.broker.shards.hop import Hop
+from falconq_cluster.broker.shards.hop import Hop, Placement
 from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.routing import Request, Response
@@ -69,7 +69,7 @@ class Sending:
         response = await self._peers.pool(shard).relay(
             hop, _encoded(call, body), changes=operation.changes, wait_ms=self._long_poll_ms_max if may_wait else 0
         )
-        if response.is_misplaced:
+        if response.placement == Placement.ELSEWHERE:
             text = f"the request no longer belongs to {shard.name}; nothing was done, so retry"
             raise FalconQError(WRONG_SHARD, text, details={POSITION: response.position})
         return response

@@ -10,6 +10,7 @@ from ssl import SSLContext
 import msgspec
 import structlog
 
+from falconq_cluster.broker.shards.hop import Placement
 from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.errors import FalconQError, StopProcess
 from falconq_cluster.gateway.http.routing import Response
@@ -24,11 +25,13 @@ from falconq_cluster.gateway.shards.port import Port
 from falconq_cluster.gateway.shards.responder import Responder
 from falconq_cluster.gateway.shards.upkeep import Upkeep
 from falconq_cluster.gateway.shards.wire import CALL_TYPE, hop_line
-from falconq_cluster.machine.operations.homes import WRONG_SHARD
+from falconq_cluster.machine.operations.homes import FAMILY_MOVING, WRONG_SHARD
 from falconq_cluster.telemetry import Metrics
 from falconq_cluster.tls import BUFFER_BYTES, Tls
 
 log = structlog.get_logger(__name__)
+
+PLACEMENTS = {WRONG_SHARD: Placement.ELSEWHERE, FAMILY_MOVING: Placement.FENCED}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -92,21 +95,21 @@ class Shards:
             self._naming_lines = f"FalconQ-Shard: {self.local.name}\r\nFalconQ-Cluster: {cluster_id}\r\n"
         return self._naming_lines
 
-    def hop_line(self, *, is_misplaced: bool) -> str:
-        return hop_line(self.local.position, self.local.moved_position, is_misplaced=is_misplaced)
+    def hop_line(self, placement: Placement) -> str:
+        return hop_line(self.local.position, self.local.moved_position, placement)
 
     async def _respond(self, call: Call) -> bytes:
-        status, is_misplaced = 200, False
+        status, placement = 200, Placement.HERE
         try:
             result = await self.responder.serve(call)
         except FalconQError as error:
             result, status = Failure(error.code.code, error.message), error.code.status
-            is_misplaced = error.code.code == WRONG_SHARD
+            placement = PLACEMENTS.get(error.code.code, placement)
         except Exception as error:  # Any defect becomes a 500.
             log.error("request_failed", method="CALL", route=type(call).__name__, exc_info=error)
             result, status = Failure("internal", "internal error; the log of the other shard has the details"), 500
         response = Response(msgspec.msgpack.encode(result), status, CALL_TYPE)
-        return b"".join(encode_answer(response, self.hop_line(is_misplaced=is_misplaced)))
+        return b"".join(encode_answer(response, self.hop_line(placement)))
 
     def _update_metrics(self) -> None:
         metrics, directory = self._metrics, self.local.directory

@@ -30,7 +30,7 @@ CALL_TYPE = "application/vnd.msgpack"
 
 RESPONSE_HEAD = re.compile(
     r"HTTP/1\.1 (\d{3})[^\r]*\r\n(?:Content-Type: ([^\r]*)\r\n)?(?:Content-Length: (\d+)\r\n)?"
-    r"(Transfer-Encoding: chunked\r\n)?FalconQ-Hop: (\d+) (\d+) ([01])\r\n((?:[^\r]+\r\n)*?)"
+    r"(Transfer-Encoding: chunked\r\n)?FalconQ-Hop: (\d+) (\d+) ([012])\r\n((?:[^\r]+\r\n)*?)"
     r"(X-Accel-Buffering: no\r\n)?(Connection: close\r\n)?Date: [^\r]*\r\n\r\n"
 )
 """Every response of `http/wire.py` has this form. Only a stream has `X-Accel-Buffering`."""
@@ -66,8 +66,8 @@ class Relayed(Response, frozen=True, gc=False, kw_only=True):
     """The position of that node's directory."""
     moved_position: int
     """The position at which that node last saw a shard change or a family move."""
-    is_misplaced: bool
-    """Whether that node did nothing, because the request belongs to another shard."""
+    placement: int
+    """A value of `Placement`."""
 
 
 def frame(kind: Kind, described: object = None, data: bytes = b"") -> bytes:
@@ -75,9 +75,9 @@ def frame(kind: Kind, described: object = None, data: bytes = b"") -> bytes:
     return b"".join((FRAME.pack(kind, len(meta), len(data)), meta, data))
 
 
-def hop_line(position: int, moved_position: int, *, is_misplaced: bool) -> str:
+def hop_line(position: int, moved_position: int, placement: int) -> str:
     """Returns the first header line of a response to another node."""
-    return f"FalconQ-Hop: {position} {moved_position} {is_misplaced:d}\r\n"
+    return f"FalconQ-Hop: {position} {moved_position} {placement:d}\r\n"
 
 
 def mac(secret: bytes, role: bytes, nonce: bytes, hello: Hello) -> bytes:

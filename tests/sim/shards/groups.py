@@ -1,0 +1,278 @@
+"""Several Raft groups in one simulated world. Each node has the product's gateway, relay and upkeep."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import dataclass, replace
+from functools import cache
+from itertools import count
+from typing import Any
+
+from prometheus_client import CollectorRegistry
+
+from falconq_cluster.assembly import page_rules
+from falconq_cluster.broker.access import AccessTokens
+from falconq_cluster.broker.broker import Broker
+from falconq_cluster.broker.shards.local import LocalShard
+from falconq_cluster.config.settings import Settings
+from falconq_cluster.config.shards import FIRST_SHARD
+from falconq_cluster.gateway.limits import GatewayLimits
+from falconq_cluster.gateway.server import Gateway
+from falconq_cluster.gateway.shards.shards import Shards, ShardSettings
+from falconq_cluster.machine.commands.directory import Member
+from falconq_cluster.machine.events import DirectoryChanged
+from falconq_cluster.machine.state.state import State
+from falconq_cluster.machine.versions import SHARDS_VERSION
+from falconq_cluster.telemetry import Metrics
+from tests.sim.faults.backups import Backups
+from tests.sim.faults.swarm import Profile
+from tests.sim.models.invariants import Committed, Invariants
+from tests.sim.shards.loop import AsyncWorld
+from tests.sim.stories.player import QUIET
+from tests.sim.world.cluster import Host, SimCluster
+from tests.sim.world.nodes import RunningNode, build_node, controlled_library
+from tests.sim.world.time import US_PER_S, Process, ProcessClock, Violation
+from tests.unit.gateway.node_status import SetStatus
+
+ADMIN = "admin-token"
+NO_RESPONSE = 0
+"""The status of a request whose connection ended after it was written."""
+NO_CONNECTION = 1
+RUN_S_MAX = 600
+
+
+@dataclass(frozen=True, slots=True)
+class Reply:
+    status: int
+    body: Any = None
+    shard: str = ""
+
+    @property
+    def is_done(self) -> bool:
+        return 200 <= self.status < 300
+
+    @property
+    def is_unknown(self) -> bool:
+        return self.status in (NO_RESPONSE, 504)
+
+
+class Group(SimCluster):
+    """The hosts of one shard, watched by the invariants of a single cluster."""
+
+    def __init__(self, groups: Groups, name: str, profile: Profile) -> None:
+        super().__init__(groups.world, profile, groups.build)
+        self.name = name
+        self.invariants = Invariants(self.world, Committed(), lambda: [set(self.hosts)])
+        self.on_start = self.invariants.started
+        self.on_end = lambda _host: self.world.at(0, groups.world.bury)
+
+    def leader(self) -> Host | None:
+        leading = [host for host in self.live_hosts() if node_of(host).leads]
+        return max(leading, key=lambda host: node_of(host).term, default=None)
+
+    def follower(self) -> Host:
+        return next(host for host in reversed(self.live_hosts()) if host is not self.leader())
+
+    def state(self) -> State:
+        """Returns the state of the member that has applied most."""
+        return state_of(max(self.live_hosts(), key=lambda host: node_of(host).applied_index))
+
+    def isolate(self, host: Host, *, only_incoming: bool = False) -> None:
+        """Blocks the host's Raft traffic. Its clients and other shards still reach it."""
+        for other in self.hosts.keys() - {host.name}:
+            self.network.block(other, host.name)
+            if not only_incoming:
+                self.network.block(host.name, other)
+
+    def rejoin(self, host: Host) -> None:
+        for other in sorted(self.hosts.keys() - {host.name}):
+            self.network.unblock(other, host.name)
+            self.network.unblock(host.name, other)
+
+
+def node_of(host: Host) -> RunningNode:
+    assert isinstance(host.node, RunningNode)
+    return host.node
+
+
+def state_of(host: Host) -> State:
+    return node_of(host).node.machine.state
+
+
+@cache
+def _defaults() -> Settings:
+    return Settings()
+
+
+class Groups:
+    """The shards of one run, and the process in which its clients and operator live."""
+
+    def __init__(self, seed: int, profile: Profile = QUIET, **limits: int) -> None:
+        self.world = AsyncWorld(f"shards/{seed}")
+        self.groups: dict[str, Group] = {}
+        self._profile = profile
+        self._limits = {name: getattr(_defaults(), name) for name in GatewayLimits.__dataclass_fields__} | limits
+        self._group_of: dict[str, Group] = {}
+        self._ports: dict[str, int] = {}
+        """The HTTP port of each host. Its shard address has the next one."""
+        self._numbers = count(1)
+        self._people = Process(self.world, "people", ProcessClock(self.world, rate=1.0, wall_offset_us=0))
+
+    def __getitem__(self, name: str) -> Group:
+        return self.groups[name]
+
+    def run(self, story: Coroutine[Any, Any, None]) -> None:
+        """Plays a story to its end. Raises: Violation."""
+        world = self.world
+        task = world.loop_of(self._people).create_task(story)
+        try:
+            with controlled_library(world):
+                world.run(RUN_S_MAX * US_PER_S, stop=lambda: task.done() or bool(world.errors))
+                if world.errors or not task.done():
+                    raise Violation("; ".join(world.errors) or "the story does not end")
+                task.result()
+        finally:
+            for process in world.loops:
+                process.is_alive = False
+            world.bury()
+
+    def start(self, name: str, members: int, *, backup_of: Host | None = None) -> Group:
+        """Starts a group, with an empty disk or the present state of a host. An earlier one of this name is stopped."""
+        self.stop(name)
+        prefix = f"g{next(self._numbers)}n"
+        profile = replace(self._profile, nodes=tuple(f"{prefix}{number}" for number in range(members)))
+        group = self.groups[name] = Group(self, name, profile)
+        for host in group.hosts:
+            self._group_of[host], self._ports[host] = group, 2 * len(self._ports) + 2
+        self.world.on_crash = lambda process: self._group_of[process.name]._process_crashed(process)
+        self.world.on_error = self._failed
+        self.world.after_event = self._after_event
+        if backup_of is not None:
+            backups = Backups(group)
+            backups.take(backup_of)
+            backups.restore_all()
+            group.invariants.committed = Committed(backups.index, backups.term)
+        group.start_all()
+        return group
+
+    def stop(self, name: str) -> None:
+        group = self.groups.pop(name, None)
+        for host in () if group is None else group.hosts.values():
+            host.is_held_down = True
+            self._group_of[host.name].crash(host, restart=False)
+
+    def _failed(self, process: Process, error: BaseException) -> None:
+        if process is self._people:
+            raise error
+        self._group_of[process.name]._process_failed(process, error)
+
+    def _after_event(self, process: Process) -> None:
+        group = self._group_of.get(process.name)
+        if group is not None and (host := group.host_of(process)).process is process and host.node is not None:
+            group.invariants.check(host, node_of(host))
+
+    def build(self, group: SimCluster, host: Host, process: Process) -> RunningNode:
+        assert isinstance(group, Group)
+        running, loop, port = build_node(group, host, process), self.world.loop_of(process), self._ports[host.name]
+        proposals, metrics = running.node.proposals, Metrics(CollectorRegistry())
+        service = Broker(proposals, loop)
+        local = LocalShard(proposals, loop, name=group.name, member=Member(host.name, f"h:{port + 1}", f"h:{port}"))
+        directory = [f"h:{self._ports[name] + 1}" for name in self[FIRST_SHARD].hosts]
+        settings = ShardSettings(directory=directory, relay_requests_max=self._limits["requests_max"] // 2)
+        shards = Shards(local, service, settings, metrics)
+        gateway = Gateway(
+            service=service,
+            node=SetStatus(host.name),
+            clock=process.clock,
+            metrics=metrics,
+            limits=GatewayLimits(**self._limits),
+            pages=page_rules(_defaults()),
+            tokens=AccessTokens(proposals, loop),
+            shards=shards,
+            admin_tokens=[ADMIN],
+        )
+        self.world.listeners[port] = loop, gateway._shared_server()
+        self.world.listeners[port + 1] = loop, gateway.shard_connection
+        proposals.listen(_CopyWatch(self.world, host).changed, frozenset((DirectoryChanged,)))
+        loop.call_soon(shards.start)
+        return running
+
+    # What people do.
+
+    async def request(self, host: Host, method: str, path: str, body: object = None) -> Reply:
+        """Sends one request over a new connection."""
+        loop, reader = asyncio.get_running_loop(), asyncio.StreamReader()
+        try:
+            socket, _ = await loop.create_connection(lambda: _Reading(reader), "h", self._ports[host.name])
+        except OSError:
+            return Reply(NO_CONNECTION)
+        data = b"" if body is None else json.dumps(body).encode()
+        head = f"{method} {path} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {ADMIN}\r\n"
+        socket.write(f"{head}Content-Type: application/json\r\nContent-Length: {len(data)}\r\n\r\n".encode() + data)
+        try:
+            first, *lines = (await reader.readuntil(b"\r\n\r\n")).decode().strip().split("\r\n")
+            headers = dict(line.split(": ", 1) for line in lines)
+            data = await reader.readexactly(int(headers.get("Content-Length", 0)))
+        except asyncio.IncompleteReadError:
+            return Reply(NO_RESPONSE)
+        finally:
+            socket.close()
+        reply = Reply(int(first.split()[1]), json.loads(data or b"null"), headers.get("FalconQ-Shard", ""))
+        if reply.status == 500:
+            raise Violation(f"{host.name} had an internal error in {method} {path}")
+        return reply
+
+    async def insist(self, method: str, path: str, body: object = None, *, shard: str = FIRST_SHARD) -> Reply:
+        """Retries a request through the shard's members until it succeeds."""
+        hosts = list(self[shard].hosts.values())
+        for attempt in range(60):
+            reply = await self.request(hosts[attempt % len(hosts)], method, path, body)
+            if reply.is_done:
+                return reply
+            await asyncio.sleep(0.25)
+        raise Violation(f"not converged: {method} {path} gets {reply}")
+
+    async def form(self, *members: int, is_open: bool = False) -> None:
+        """Starts shards with these numbers of members, and adds them."""
+        for number, size in enumerate(members):
+            self.start(f"shard-{number}", size)
+        await until(lambda: all(group.state().cluster.version >= SHARDS_VERSION for group in self.groups.values()))
+        for name in list(self.groups)[1:]:
+            await self.insist("POST", "/v1/shards", {"name": name, "open": is_open})
+        await asyncio.sleep(1.5)  # Every member reports its address.
+
+
+class _Reading(asyncio.Protocol):
+    def __init__(self, reader: asyncio.StreamReader) -> None:
+        self.data_received = reader.feed_data
+        self.connection_lost = lambda _error: reader.feed_eof()
+
+
+class _CopyWatch:
+    """Checks that no revoked token returns to a process. No story uses a token's name twice."""
+
+    def __init__(self, world: AsyncWorld, host: Host) -> None:
+        self._world, self._host = world, host
+        self._valid: set[str] = set()
+        self._revoked: set[str] = set()
+
+    def changed(self, _events: object) -> None:
+        valid = set(state_of(self._host).tokens)
+        if returned := valid & self._revoked:
+            self._world.errors.append(f"the revoked tokens {sorted(returned)} have returned to {self._host.name}")
+        self._revoked |= self._valid - valid
+        self._valid = valid
+
+
+async def until(condition: Callable[[], object], within_s: float = 30) -> None:
+    for _ in range(int(within_s * 100)):
+        if condition():
+            return
+        await asyncio.sleep(0.01)
+    raise Violation(f"not converged: the condition in line {condition.__code__.co_firstlineno} never holds")
+
+
+def begin(work: Awaitable[Any]) -> asyncio.Task[Any]:
+    return asyncio.ensure_future(work)

@@ -1,0 +1,188 @@
+"""One story for each invariant of shards. Each brings about the moment in which only one guard keeps it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+
+from tests.sim.shards.groups import Groups, begin, node_of, state_of, until
+from tests.sim.shards.ledger import Ledger
+from tests.sim.shards.loop import Socket
+from tests.sim.world.time import US_PER_S, Violation
+
+SPLIT = {"from": "shard-0", "families": ["shop"]}
+HANDSHAKE_BYTES = 200
+CUT_STEP = int(os.environ.get("SHARD_CUT_STEP", "11"))
+"""With 1, the hop is cut at each byte."""
+
+
+async def a_first_publish_races_the_first_added_shard(groups: Groups) -> None:
+    """A follower does not know of shards yet, and proposes a topic that has just got another home."""
+    ledger = Ledger(groups)
+    await groups.form(3)
+    first, other = groups["shard-0"], groups.start("shard-1", 1)
+    await asyncio.sleep(2)
+    leader, behind = first.leader(), first.follower()
+    await ledger.publish(behind, "warm")
+    first.isolate(behind, only_incoming=True)
+    await groups.request(leader, "POST", "/v1/shards", {"name": "shard-1"})
+    await groups.request(leader, "PUT", "/v1/families/shop", {"shard": "shard-1"})
+    await ledger.publish(other.live_hosts()[0], "shop")
+    late = begin(ledger.publish(behind, "shop"))
+    await asyncio.sleep(0.02)
+    first.rejoin(behind)
+    await late
+    await ledger.check()
+
+
+async def a_write_races_the_fence_of_a_split(groups: Groups) -> None:
+    """A follower has not seen the fence, and proposes a message after the backup was taken."""
+    ledger = Ledger(groups)
+    await groups.form(3)
+    first = groups["shard-0"]
+    leader, behind = first.leader(), first.follower()
+    await ledger.publish(behind, "shop")
+    first.isolate(behind, only_incoming=True)
+    await groups.request(leader, "POST", "/v1/shards/shard-1/split", SPLIT)
+    groups.start("shard-1", 1, backup_of=leader)
+    late = begin(ledger.publish(behind, "shop"))
+    await asyncio.sleep(0.02)
+    first.rejoin(behind)
+    await late
+    await groups.insist("POST", "/v1/shards/shard-1/accept")
+    await ledger.check()
+
+
+async def a_split_is_offered_an_early_backup(groups: Groups) -> None:
+    ledger = Ledger(groups)
+    await groups.form(1, 1)
+    host = groups["shard-0"].leader()
+    await ledger.publish(host, "shop")
+    groups.start("shard-2", 1, backup_of=host)
+    await ledger.publish(host, "shop")
+    await groups.insist("POST", "/v1/shards/shard-2/split", SPLIT)
+    if not (await groups.request(host, "POST", "/v1/shards/shard-2/accept")).is_done:
+        await groups.insist("DELETE", "/v1/shards/shard-2")
+    await ledger.check()
+
+
+async def a_deposed_leader_has_an_old_copy(groups: Groups) -> None:
+    """Its operation with a new token reaches the log after the token's revocation."""
+    await groups.form(1, 3)
+    other = groups["shard-1"]
+    deposed = other.leader()
+    other.isolate(deposed)
+    creating = begin(groups.insist("POST", "/v1/tokens", {"name": "brief", "roles": ["admin"]}))
+    await until(lambda: "brief" in other.state().tokens)
+    revoking = begin(groups.insist("DELETE", "/v1/tokens/brief"))
+    await until(lambda: "brief" not in other.state().tokens)
+    other.rejoin(deposed)
+    await asyncio.gather(creating, revoking, asyncio.sleep(3))
+    assert all(
+        state_of(host).directory.entries == groups["shard-0"].state().directory.entries for host in other.live_hosts()
+    )
+
+
+async def a_follower_of_shard_0_has_not_seen_a_placement(groups: Groups) -> None:
+    ledger = Ledger(groups)
+    await groups.form(3, 1, is_open=True)
+    await groups.insist("PATCH", "/v1/shards/shard-0", {"open": False})
+    await asyncio.sleep(0.1)
+    first = groups["shard-0"]
+    leader, behind = first.leader(), first.follower()
+    first.isolate(behind, only_incoming=True)
+    reply = await ledger.publish(leader, "shop")
+    assert (reply.status, reply.shard) == (201, "shard-1")
+    reading = asyncio.gather(ledger.read(behind, "shop"), ledger.list_topics(behind))
+    await asyncio.sleep(0.02)
+    first.rejoin(behind)
+    await reading
+
+
+async def the_hop_is_cut_anywhere(groups: Groups) -> None:
+    """This covers the handshake, the request and the response, on new connections and on pooled ones."""
+    ledger = Ledger(groups)
+    await groups.form(1, 1)
+    await groups.insist("PUT", "/v1/families/shop", {"shard": "shard-1"})
+    asked, home = groups["shard-0"].leader(), groups["shard-1"].leader()
+    left: int | None = None
+
+    def passes(socket: Socket, data: bytes) -> int | None:
+        nonlocal left
+        dialler, acceptor = (socket, socket.peer) if socket.is_dialler else (socket.peer, socket)
+        if left is None or (dialler.loop.process, acceptor.loop.process) != (asked.process, home.process):
+            return None
+        passed, left = left, left - len(data) if left > len(data) else None
+        return passed if left is None else None
+
+    groups.world.passes = passes
+    for position in range(0, 2000, CUT_STEP):
+        is_pooled = position // CUT_STEP % 4 == 0
+        left = None
+        if is_pooled:
+            await ledger.publish(asked, "shop")  # This leaves a connection in the pool.
+        left = position
+        if (await ledger.publish(asked, "shop")).is_done and not is_pooled and position > HANDSHAKE_BYTES:
+            break
+    left = None
+    assert {reply.status for reply in ledger.replies.values()} >= {201, 503}
+    await ledger.check()
+
+
+async def a_pull_takes_from_three_shards(groups: Groups, *, loses_response: bool = False) -> None:
+    ledger = Ledger(groups)
+    await groups.form(1, 1, 1)
+    asked = groups["shard-0"].leader()
+    for topic, shard in (("a", "shard-1"), ("b", "shard-2"), ("c", "shard-0")):
+        await groups.insist("PUT", f"/v1/families/{topic}", {"shard": shard})
+        for _ in range(2):
+            await ledger.publish(asked, topic)
+    if loses_response:
+        home = groups["shard-1"].leader().process
+        groups.world.passes = lambda socket, data: 0 if socket.loop.process is home and b"lease" in data else None
+    reply = await groups.request(asked, "POST", "/v1/pull", {"topics": ["a", "b", "c"], "consumer": "w", "max": 3})
+    ledger.check_leases("w", 3)
+    assert reply.status == (504 if loses_response else 200)
+
+
+async def a_pull_loses_the_response_of_a_shard(groups: Groups) -> None:
+    await a_pull_takes_from_three_shards(groups, loses_response=True)
+
+
+async def a_shard_hangs_under_many_requests(groups: Groups) -> None:
+    """The run has a `requests_max` of 40."""
+    ledger = Ledger(groups)
+    await groups.form(1, 1, 1)
+    asked = groups["shard-0"].leader()
+    for topic, shard in (("hung", "shard-1"), ("well", "shard-2")):
+        await groups.insist("PUT", f"/v1/families/{topic}", {"shard": shard})
+        await ledger.publish(asked, topic)
+    groups["shard-1"].pause(groups["shard-1"].leader(), 20 * US_PER_S)
+    flood = asyncio.gather(*(ledger.publish(asked, "hung") for _ in range(60)))
+    await asyncio.sleep(0.1)
+    replies = [await ledger.publish(asked, topic) for topic in ("own", "well")]
+    pull = {"topics": ["hung", "well"], "consumer": "w", "waitMs": 1000}
+    replies.append(await groups.request(asked, "POST", "/v1/pull", pull))
+    if not all(reply.is_done for reply in replies):
+        raise Violation(f"a hung shard stops the others: {[reply.status for reply in replies]}")
+    await flood
+    await ledger.check()
+
+
+async def a_shard_restarts_while_shard_0_is_dead(groups: Groups) -> None:
+    """Its steady traffic adds no entry to shard 0 either."""
+    ledger = Ledger(groups)
+    await groups.form(1, 1)
+    await groups.insist("PUT", "/v1/families/shop", {"shard": "shard-1"})
+    first, host = groups["shard-0"].leader(), groups["shard-1"].leader()
+    before = node_of(first).applied_index
+    for number in range(50):  # The store is flushed meanwhile, so the restart replays no copy.
+        assert (await ledger.publish((first, host)[number % 2], "shop")).is_done
+        await asyncio.sleep(0.1)
+    assert node_of(first).applied_index == before
+    groups["shard-0"].crash(first, restart=False)
+    groups["shard-1"].crash(host, is_power_loss=True)
+    await asyncio.sleep(6)
+    if not (await ledger.publish(host, "shop.new")).is_done:
+        raise Violation("a dead shard 0 stops another shard")
+    assert (await ledger.publish(host, "unplaced")).status == 503

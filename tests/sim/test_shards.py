@@ -1,0 +1,73 @@
+"""The invariants of shards hold in a simulation of several groups, and each fails without its guard."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from falconq_cluster.broker.shards import changes
+from falconq_cluster.broker.shards.local import LocalShard
+from falconq_cluster.errors import FalconQError
+from falconq_cluster.gateway.shards.pool import Pool
+from falconq_cluster.gateway.shards.pulls import ShardedPull
+from falconq_cluster.machine import machine
+from falconq_cluster.machine.operations import directory
+from falconq_cluster.machine.state import state
+from tests.sim.shards import stories
+from tests.sim.shards.groups import Groups
+from tests.sim.shards.seeds import run_seed
+from tests.sim.world.time import Violation
+
+Story = Callable[[Groups], Coroutine[Any, Any, None]]
+SEEDS = range(int(os.environ.get("SHARD_SEEDS", "2")))
+_take_from = ShardedPull._take_from
+
+
+def _unknown_as_refused(_pool: Pool) -> FalconQError:
+    return FalconQError("shard_unavailable", "nothing was done")
+
+
+def _take_all(pull: ShardedPull, shard: Any, consumers: Any, part: Any) -> Any:
+    return _take_from(pull, shard, consumers, replace(part, count=3))
+
+
+GUARDS: list[tuple[Story, object, str, object, str]] = [
+    # The story; the owner, name and stand-in of the guard; and the violation that follows without it.
+    (stories.a_first_publish_races_the_first_added_shard, machine, "fence", lambda *_: None, "is lost"),
+    (stories.a_write_races_the_fence_of_a_split, machine, "fence", lambda *_: None, "is lost"),
+    (stories.a_split_is_offered_an_early_backup, changes, "has_fence", lambda *_: True, "is lost"),
+    (stories.a_deposed_leader_has_an_old_copy, directory, "follows", lambda *_: True, "have returned"),
+    (stories.a_follower_of_shard_0_has_not_seen_a_placement, LocalShard, "check_home", lambda *_: None, "misses"),
+    (stories.the_hop_is_cut_anywhere, Pool, "_unknown", _unknown_as_refused, "although it was refused"),
+    (stories.a_pull_takes_from_three_shards, ShardedPull, "_take_from", _take_all, "has leased"),
+    (stories.a_pull_loses_the_response_of_a_shard, Pool, "_unknown", _unknown_as_refused, "has leased"),
+    (stories.a_shard_hangs_under_many_requests, Pool, "_is_full", lambda _: False, "stops the others"),
+    (stories.a_shard_restarts_while_shard_0_is_dead, state, "_read_directory", lambda *_: None, "stops another"),
+]
+
+
+def play(story: Story) -> None:
+    groups = Groups(1, requests_max=40)
+    groups.run(story(groups))
+
+
+@pytest.mark.parametrize(
+    ("story", "owner", "guard", "stand_in", "violation"), GUARDS, ids=[g[0].__name__ for g in GUARDS]
+)
+def test_an_invariant_holds_with_its_guard_and_fails_without(
+    monkeypatch: pytest.MonkeyPatch, story: Story, owner: object, guard: str, stand_in: object, violation: str
+) -> None:
+    play(story)
+    monkeypatch.setattr(owner, guard, stand_in)
+    with pytest.raises(Violation, match=violation):
+        play(story)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_random_run_keeps_every_invariant(seed: int) -> None:
+    replies = run_seed(seed).ledger.replies.values()
+    assert len({reply.shard for reply in replies if reply.is_done} - {""}) > 1
