@@ -46,6 +46,7 @@ from falconq_cluster.errors import EXIT_CONFIGURATION, EXIT_DISK, ConfigurationE
 from falconq_cluster.gateway.http.endpoints import Endpoint
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.server import Gateway
+from falconq_cluster.gateway.shards.lists import queue_names
 from falconq_cluster.node.activity import SAMPLED_EVENTS, Sampler
 from falconq_cluster.node.damage import DamageGuard
 from falconq_cluster.node.disk_space import space_of
@@ -172,14 +173,15 @@ class _Process:
         self._node.start()
         self._shards.start()
         others = {}
+        if settings.sqs_address is not None or settings.shard_address is not None:
+            self._gateway.use_endpoint(self._new_sqs_endpoint())
         if settings.shard_address is not None:
             await listening("shard_address", settings.shard_address, self._gateway.start_for_shards)
         if settings.admin_address is not None:
             address = await listening("admin_address", settings.admin_address, self._gateway.start_for_operators)
             others["admin"] = str(address)
         if settings.sqs_address is not None:
-            start = partial(self._gateway.start_endpoint, self._new_sqs_endpoint())
-            others["sqs"] = str(await listening("sqs_address", settings.sqs_address, start))
+            others["sqs"] = str(await listening("sqs_address", settings.sqs_address, self._gateway.start_endpoint))
         address = await listening("http_address", settings.http_address, self._gateway.start)
         access = "tokens" if self._gateway.access.is_on else "anyone"
         url = f"{'http' if settings.http_tls is None else 'https'}://{address}"
@@ -226,6 +228,7 @@ class _Process:
             queues=QueueService(proposals, loop),
             access=self._gateway.access,
             tokens=AccessTokens(proposals, loop),
+            all_shards=partial(queue_names, self._shards.local, self._shards.peers),
             clock=self._clock,
         )
 

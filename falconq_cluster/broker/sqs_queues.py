@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from falconq_cluster.broker.proposals.futures import AwaitedProposals
 from falconq_cluster.broker.proposals.waiters import accepted
+from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done, Refused
 from falconq_cluster.machine.commands.deliver import LeaseSettled
 from falconq_cluster.machine.commands.sqs import (
@@ -19,6 +20,7 @@ from falconq_cluster.machine.commands.sqs import (
     StartMove,
     UseGroups,
 )
+from falconq_cluster.machine.operations.homes import misplaced, not_beside
 from falconq_cluster.machine.views.sqs_queues import QueueCounts, QueueViews
 
 
@@ -29,6 +31,12 @@ class QueueService(AwaitedProposals):
     def views(self) -> QueueViews:
         """This node's queues. The result is valid until the next `await`."""
         return self._proposals.views().sqs
+
+    def check_beside(self, topic: str, other: str) -> None:
+        """Raises: other_shard unless this shard serves the other topic too. The relay then brings the two together."""
+        state = self._proposals.views().state
+        if (refused := misplaced(state, topic) or not_beside(state, topic, other)) is not None:
+            raise FalconQError(refused.code, refused.detail, details=dict(refused.details))
 
     def now_ms(self) -> int:
         """Returns the cluster's time, or this node's if that is unknown."""

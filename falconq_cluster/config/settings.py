@@ -444,7 +444,12 @@ class Settings(FromAllSources):
             raise ValueError(f"shard is '{self.shard}', which needs shard_address and directory")
         if address is None:
             return
-        if address.port and address in (self.http_address, self.admin_address, self.is_cluster and self.raft_bind):
+        if address.port and address in (
+            self.http_address,
+            self.admin_address,
+            self.sqs_address,
+            self.is_cluster and self.raft_bind,
+        ):
             raise ValueError(f"shard_address is {address}, which the node already uses: choose another port")
         advertised = self.advertised_shard
         if advertised is None or advertised.is_wildcard or not advertised.port:

@@ -131,7 +131,7 @@ class Gateway:
         self._has_lane = has_lane
         self._lane = self._new_lane(self.router)
         self._endpoint: Endpoint | None = None
-        self._endpoint_router = self.router
+        self._endpoint_router, self._endpoint_lane = self.router, self._lane
         metrics.before_scrape(self._update_gauges)
 
     def _new_lane(self, router: Router) -> Lane:
@@ -162,10 +162,14 @@ class Gateway:
         """Starts to listen; the returned address has the port that the system chose. Raises: OSError."""
         return await self._listen(address, self._shared_server(), self._tls)
 
-    async def start_endpoint(self, endpoint: Endpoint, address: Address) -> Address:
-        """Serves another protocol at this address, within the same limits. Raises: OSError."""
+    def use_endpoint(self, endpoint: Endpoint) -> None:
+        """Serves another protocol, within the same limits: at its own address, and for other shards that relay it."""
         self._endpoint, self._endpoint_router = endpoint, EndpointRouter(endpoint.route, self.router)
-        server, lane = self._shared_server(), self._new_lane(self._endpoint_router)
+        self._endpoint_lane = self._new_lane(self._endpoint_router)
+
+    async def start_endpoint(self, address: Address) -> Address:
+        """Listens for clients of the endpoint. Raises: OSError."""
+        server, lane = self._shared_server(), self._endpoint_lane
 
         def connect() -> LaneConnection:
             connection = cast(LaneConnection, server())
@@ -180,7 +184,8 @@ class Gateway:
 
     def shard_connection(self) -> asyncio.Protocol:
         """Creates the handler of a new connection to the shard address."""
-        return self._shared_server().connection_of(partial(ShardConnection, lane=self._lane, port=self._shards.port))
+        lanes = self._lane, self._endpoint_lane
+        return self._shared_server().connection_of(partial(ShardConnection, lanes=lanes, port=self._shards.port))
 
     async def _listen(
         self, address: Address, make_protocol: Callable[[], asyncio.Protocol], tls: Callable[[], SSLContext] | None
@@ -310,11 +315,13 @@ class Gateway:
         """Serves a request to the endpoint, and returns what `_answer` does."""
         try:
             self._check_room(connection, exchange.route, exchange.operation)  # This comes before the body is read.
-            await exchange.identify(connection.address)
+            await exchange.identify(
+                connection.address, None if connection.waits is None else connection.waits.hop.signer
+            )
             self._check_room(connection, exchange.route, exchange.operation)
-            self._origins.judge(exchange.method, exchange.operation, headers)
-            self._usages.begin(connection, exchange.caller.usage)
-            answer = await self.access.handle(exchange, connection)
+            if connection.waits is None:
+                self._origins.judge(exchange.method, exchange.operation, headers)
+            answer = await self._relay.serve(exchange, headers, connection)
         except FalconQError as error:
             answer = exchange.failure(error, self._refusal(error).headers)
         except Exception as error:  # noqa: BLE001  # Any defect becomes a 500.

@@ -36,7 +36,7 @@ from falconq_cluster.sqs.call import Call, Result
 from falconq_cluster.sqs.errors import NAMESPACE, type_of
 from falconq_cluster.sqs.move_actions import MoveActions
 from falconq_cluster.sqs.names import ACCOUNT, DEFAULT_REGION
-from falconq_cluster.sqs.queue_actions import QueueActions
+from falconq_cluster.sqs.queue_actions import AllShards, QueueActions
 from falconq_cluster.sqs.receiving import Receiving
 from falconq_cluster.sqs.sending import Sending
 
@@ -84,17 +84,18 @@ class SqsEndpoint:
         access: Access,
         tokens: TokenService,
         clock: Clock,
+        all_shards: AllShards,
     ) -> None:
         self.settings, self.access, self.clock = settings, access, clock
         self._tokens = tokens
         self.gate = LoadGate(clock, units=settings.heavy_requests_max)
         self.route = Route(METHODS, "sqs", _run, _operation("", Role.ANY), settings.body_bytes_max)
         self.actions: dict[str, Action] = {}
-        self._add_actions(service, queues)
+        self._add_actions(service, queues, all_shards)
         self._id_prefix, self._id_numbers = str(uuid4())[:24], count()
 
-    def _add_actions(self, service: Service, queues: QueueService) -> None:
-        managing, moving = QueueActions(queues, lambda: frozenset(self.actions)), MoveActions(queues)
+    def _add_actions(self, service: Service, queues: QueueService, all_shards: AllShards) -> None:
+        managing, moving = QueueActions(queues, lambda: frozenset(self.actions), all_shards), MoveActions(queues)
         sending = Sending(service, queues)
         receiving = Receiving(service, queues, wait_ms_max=self.settings.long_poll_ms_max)
         table: tuple[tuple[str, type[requests.Parameters], Handler, Role], ...] = (
@@ -151,6 +152,19 @@ class SqsEndpoint:
         if not is_sure and signature.access_key_id not in self._tokens.tokens():
             raise FalconQError("not_ready", "this node does not know the key, but may be behind; try another node")
         raise caller
+
+    def digest_of(self, caller: Caller) -> bytes:
+        """Returns the digest of the token whose key has just made a signature."""
+        return self._tokens.tokens()[caller.name].digest
+
+    async def holder(self, digest: bytes) -> Caller:
+        """Returns the caller whose signature another node has verified. Raises: AwsError, not_ready."""
+        if self.access.caller_of(digest) is None and not await self._tokens.fresh():
+            raise FalconQError("not_ready", "this node does not know the key, but may be behind; try another node")
+        caller = self.access.caller_of(digest)
+        if caller is None:
+            raise AwsError(errors.UNKNOWN_KEY, "the queue's shard does not know the token of the access key id")
+        return caller
 
     def _signer(self, signature: Signature) -> Caller | AwsError:
         token = self._tokens.tokens().get(signature.access_key_id)
@@ -213,18 +227,21 @@ class SqsExchange(Exchange):
         base = settings.url.rstrip("/") or f"{scheme}://{host if _HOST.fullmatch(host) else 'localhost'}"
         return f"{base}/{ACCOUNT}/{queue}"
 
-    async def identify(self, address: str) -> None:
+    async def identify(self, address: str, signer: bytes | None) -> None:
         endpoint, path, body = self._endpoint, self.variable(PATH), await self.body()
         if len(body) > BODY_UNIT:
             # The work on the body follows in this loop iteration, for the whole of which the gate's units stay taken.
             async with endpoint.gate.passed(units_of_body(len(body)), deadline_ms=self.deadline_ms):
                 pass
         try:
-            if endpoint.access.is_on:
+            if endpoint.access.is_on and signer is not None:
+                self.caller = await endpoint.holder(signer)
+            elif endpoint.access.is_on:
                 now_ms = endpoint.clock.wall_ms()
                 self.caller = await endpoint.signer(
                     read_signature(self.method, path, self.query, self._headers, body, service="sqs", now_ms=now_ms)
                 )
+                self.signer = endpoint.digest_of(self.caller)
             self._decode(path, body)
             if not self.caller.may(self._action.role, self.topic):
                 raise forbidden(self.caller, self._action.role, self.topic)

@@ -40,6 +40,7 @@ class MoveActions:
             raise invalid("the source must be the dead-letter queue of another queue")
         if destination:
             check_may_fill(call, topic_of(destination))
+            self._queues.check_beside(call.topic, topic_of(destination))
             await latest_queue(self._queues, destination, NO_SUCH_RESOURCE)
             if destination == call.queue_name or is_fifo(destination) != is_fifo(call.queue_name):
                 raise invalid("the destination must be another queue, and a FIFO queue exactly if the source is one")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from itertools import islice, takewhile
 
 from falconq_cluster.auth.roles import Role
@@ -21,6 +21,8 @@ from falconq_cluster.sqs.errors import NO_SUCH_QUEUE, QUEUE_EXISTS, no_such_queu
 from falconq_cluster.sqs.names import arn_of, page_token, read_page_token
 
 PAGE_MAX = 1000
+AllShards = Callable[[str, str], Awaitable[list[str] | None]]
+"""Lists the queues of all shards with a prefix and after a name. It returns None if there is only one shard."""
 
 
 async def latest_queue(queues: QueueService, name: str, kind: ErrorType = NO_SUCH_QUEUE) -> QueueView:
@@ -48,7 +50,8 @@ def check_may_fill(call: Call, topic: str) -> None:
 class QueueActions:
     """Handles the actions on queues."""
 
-    def __init__(self, queues: QueueService, action_names: Callable[[], frozenset[str]]) -> None:
+    def __init__(self, queues: QueueService, action_names: Callable[[], frozenset[str]], all_shards: AllShards) -> None:
+        self._all_shards = all_shards
         self._queues = queues
         self._action_names = action_names
 
@@ -91,6 +94,7 @@ class QueueActions:
         if not config.dead_letter_topic:
             return
         check_may_fill(call, config.dead_letter_topic)
+        self._queues.check_beside(call.topic, config.dead_letter_topic)
         name, target = queue_name(config.dead_letter_topic), self._queues.views.queue(config.dead_letter_topic)
         if name == call.queue_name:
             problem = "is the queue itself"
@@ -122,7 +126,9 @@ class QueueActions:
         prefix, after = request.queue_name_prefix or "", read_page_token(request.next_token or "")
         if not await self._queues.fresh():
             raise FalconQError("not_ready", "this node can't confirm that it knows all queues; retry")
-        names = takewhile(lambda name: name.startswith(prefix), self._queues.views.names(after, least=prefix))
+        merged = await self._all_shards(prefix, after)
+        found = self._queues.views.names(after, least=prefix) if merged is None else merged
+        names = takewhile(lambda name: name.startswith(prefix), found)
         page = _page(call, names, request.max_results, "QueueUrls")
         return page if page["QueueUrls"] else {}
 

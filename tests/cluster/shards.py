@@ -29,6 +29,7 @@ class Shards:
         self.directory = directory
         self.clusters: dict[str, Cluster] = {}
         self._made: list[Cluster] = []
+        self._has_sqs = settings.pop("has_sqs", False)
         self._settings = settings
         self._http = http
         self._first_ports = free_ports(3)
@@ -63,6 +64,8 @@ class Shards:
         directory = ",".join(f"127.0.0.1:{port}" for port in self._first_ports[:first_count])
         for node, port in zip(cluster.nodes.values(), ports, strict=False):
             node.settings |= {"shard": name, "shard_address": f"127.0.0.1:{port}", "directory": directory}
+            if self._has_sqs:
+                node.settings["sqs_address"] = f"127.0.0.1:{free_ports(1)[0]}"
             if backup is not None:
                 (folder / "backup").write_bytes(backup)
                 with (folder / "backup").open("rb") as file:
@@ -89,6 +92,7 @@ class Shards:
         async def probe() -> bool:
             views = [await self.call(node, "GET", "/v1/shards") for cluster in self for node in cluster.running]
             counts = [{each["name"]: len(each["members"]) for each in view.body["shards"]} for view in views]
+            counts = [each for view, each in zip(views, counts, strict=True) if view.body["position"]]  # Added ones.
             return all(count == len(self[name].members) for each in counts for name, count in each.items())
 
         await until("every node knows the members of every shard", probe)

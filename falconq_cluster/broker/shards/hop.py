@@ -33,6 +33,8 @@ class Hop(msgspec.Struct, array_like=True):
     """The position of the directory by which the request was routed."""
     waited_ms: int = 0
     """How long the request has already waited for messages in another shard."""
+    signer: bytes | None = None
+    """It is set for a request to the SQS endpoint, to the digest of the token that signed it, or to nothing."""
     placement: Placement = Placement.HERE
     """The home sets this for its response."""
     is_hurried: bool = False

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 
 import msgspec
 
 from falconq_cluster.machine.commands.directory import NOWHERE, TopicSeed
-from falconq_cluster.machine.format.rows import encode_row
+from falconq_cluster.machine.format.rows import MoveStatus, encode_row
 from falconq_cluster.machine.operations.homes import is_foreign, topics_of
 from falconq_cluster.machine.state.directory import family_of
 from falconq_cluster.machine.state.state import State, TopicState
@@ -61,10 +61,18 @@ def foreign_topics(state: State) -> list[str]:
 def crossing_link(state: State, families: Collection[str], family_dots: int) -> tuple[str, str] | None:
     """Returns a topic and its dead-letter topic that would be parted if these families left."""
     for name in state.topics.sorted_names:
-        target = state.topics[name].config.dead_letter_topic
-        if target and (family_of(name, family_dots) in families) != (family_of(target, family_dots) in families):
-            return name, target
+        for target in filter(None, _targets(state.topics[name])):
+            if (family_of(name, family_dots) in families) != (family_of(target, family_dots) in families):
+                return name, target
     return None
+
+
+def _targets(topic: TopicState) -> Iterator[str]:
+    """Yields the topics to which the machine moves this one's messages, and "" for each setting that names none."""
+    yield topic.config.dead_letter_topic
+    if topic.sqs is not None:
+        yield topic.sqs.config.dead_letter_topic
+        yield from (task.destination for task in topic.sqs.tasks if task.status is MoveStatus.RUNNING)
 
 
 def examine(state: State, families: Collection[str], family_dots: int, *, is_split: bool) -> Examination:

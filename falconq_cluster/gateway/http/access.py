@@ -46,6 +46,8 @@ def digest_of(secret: str) -> bytes:
 class Connection(Counted, Protocol):
     """The connection that a request arrived on."""
 
+    is_for_endpoint: bool
+
     @property
     def waits(self) -> object:
         """It is None unless another node has relayed the request. That node counts the request and the connection."""
@@ -179,13 +181,14 @@ class Access:
 
     async def admit(self, call: Request, headers: Mapping[str, str], connection: Connection) -> Caller:
         """Checks the caller's role, and counts the request once. Raises: as `admit_and_handle`."""
-        caller = self.caller(headers)
-        if caller is None or not caller.may(call.operation.role, call.topic):
-            caller = await self._admit(call, caller, headers, connection.address)
+        if not connection.is_for_endpoint:  # An endpoint has identified the caller in its own way.
+            caller = self.caller(headers)
+            if caller is None or not caller.may(call.operation.role, call.topic):
+                caller = await self._admit(call, caller, headers, connection.address)
+            call.caller = caller
         if connection.waits is None:
-            self.usages.begin(connection, caller.usage)
-        call.caller = caller
-        return caller
+            self.usages.begin(connection, call.caller.usage)
+        return call.caller
 
     async def admit_and_handle(
         self, call: Request, headers: Mapping[str, str], connection: Connection, handler: Handler | None = None

@@ -23,7 +23,7 @@ PATH = "path"
 class Exchange(ABC):
     """One request to an endpoint. It implements `Request`."""
 
-    __slots__ = ("_call", "caller", "deadline_ms", "method", "operation", "query", "route", "topic")
+    __slots__ = ("_call", "caller", "deadline_ms", "method", "operation", "query", "route", "signer", "topic")
 
     def __init__(self, call: Request) -> None:
         self._call = call
@@ -31,10 +31,15 @@ class Exchange(ABC):
         self.route, self.operation = call.route, call.operation
         self.caller: Caller = ANYONE
         self.topic = ""
+        self.signer = b""
+        """The digest of the caller's token. A relay passes it on, since it may change what a signature covers."""
 
     @abstractmethod
-    async def identify(self, address: str) -> None:
-        """Sets the caller, route, operation and topic, and checks the caller's role. Raises: FalconQError."""
+    async def identify(self, address: str, signer: bytes | None) -> None:
+        """Sets the caller, route, operation and topic, and checks the caller's role. Raises: FalconQError.
+
+        `signer` is None unless another node has relayed the request.
+        """
 
     @abstractmethod
     def failure(self, error: FalconQError, headers: Mapping[str, str]) -> Response:
@@ -43,6 +48,14 @@ class Exchange(ABC):
     @property
     def variables(self) -> Mapping[str, str]:
         return {"topic": self.topic} if self.topic else NO_VARIABLES
+
+    @property
+    def raw_path(self) -> str:
+        return self._call.raw_path
+
+    @property
+    def raw_headers(self) -> list[tuple[bytes, bytes]]:
+        return self._call.raw_headers
 
     def variable(self, name: str) -> str:
         return self._call.variable(name)

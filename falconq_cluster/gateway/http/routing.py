@@ -81,6 +81,13 @@ class Request(Protocol):
         """The path's value for `{name}`, decoded but not validated; empty if the route has none."""
 
     @property
+    def raw_path(self) -> str: ...
+
+    @property
+    def raw_headers(self) -> list[tuple[bytes, bytes]]:
+        """All headers as they arrived, for the relay."""
+
+    @property
     def query(self) -> str:
         """The raw query string."""
 

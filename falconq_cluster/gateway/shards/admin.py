@@ -187,6 +187,9 @@ class Admin:
         await self.catch_up()
         local = self._local
         deadline_ms = local.clock.monotonic_ms() + 2 * CALL_MS
+        family = local.directory.family_of(topic)
+        if (await self._examine(local.directory.shard_of(topic), family)).seeds == ():
+            topic, other = other, topic  # A family without topics moves rather than one that has some.
         for staying, going in ((topic, other), (other, topic)):
             await local.until(lambda: not any(map(local.directory.moves_briefly, (topic, other))), deadline_ms)
             directory = local.directory

@@ -94,6 +94,19 @@ class Match(_Call, frozen=True, kw_only=True):
     prefixes: tuple[str, ...]
 
 
+class GetQueues(_Call, frozen=True, kw_only=True):
+    """The result is `Queues`: the receiver's SQS queues that have the prefix and come after a name."""
+
+    prefix: str
+    after: str
+
+
+class Queues(msgspec.Struct, frozen=True):
+    names: list[str]
+    position: int
+    moved_position: int
+
+
 class Watch(_Call, frozen=True, kw_only=True):
     """The receiver waits until a consumer may have messages, and takes none. The result is a list of `Seen`."""
 
@@ -115,4 +128,4 @@ class Failure(msgspec.Struct, frozen=True):
     message: str
 
 
-Call = Follow | GetStatus | Reach | GetPage | GetFamilies | Examine | Join | Match | Watch
+Call = Follow | GetStatus | Reach | GetPage | GetFamilies | Examine | Join | Match | GetQueues | Watch

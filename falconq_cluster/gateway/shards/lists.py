@@ -16,10 +16,13 @@ from falconq_cluster.gateway.rendering.answers import encode, encode_topics
 from falconq_cluster.gateway.rendering.shapes import TopicNamesAnswer
 from falconq_cluster.gateway.routes.consistency import next_page
 from falconq_cluster.gateway.routes.topics import AFTER, LIST, MAX
+from falconq_cluster.gateway.shards.calls import GetQueues, Queues
 from falconq_cluster.gateway.shards.peers import Peers
 from falconq_cluster.gateway.shards.sending import POSITION, Relayable, Sending, moved_position_of, variant
 from falconq_cluster.gateway.shards.wire import Relayed
 from falconq_cluster.machine.operations.homes import WRONG_SHARD
+
+QUEUES_MS = 4000
 
 
 class _Page(msgspec.Struct):
@@ -55,9 +58,30 @@ class Lists:
             responses.append(result)
         if any(moved_position_of(response, self._local) > position for response in responses):
             latest = max((each.position for each in responses if isinstance(each, Relayed)), default=0)
-            raise FalconQError(WRONG_SHARD, "the shards changed during the request; retry", details={POSITION: latest})
+            raise _changed(latest)
         bodies = [response.body for response in responses]
         return _merged_page(call, bodies) if call.operation is LIST else _merged_names(bodies)
+
+
+async def queue_names(local: LocalShard, peers: Peers, prefix: str, after: str) -> list[str] | None:
+    """Returns the sorted names of the SQS queues of all shards, or None without shards. Raises: as `Lists.merged`."""
+    if not local.has_shards:
+        return None
+    local.check_available()
+    call = GetQueues(prefix=prefix, after=after, position=local.position)
+    calls = (peers.call(shard, call, Queues, QUEUES_MS) for shard in peers.serving())
+    names: set[str] = set()
+    for result in await asyncio.gather(*calls, return_exceptions=True):
+        if isinstance(result, BaseException):
+            raise result
+        if result.moved_position > call.position:
+            raise _changed(result.position)
+        names.update(result.names)
+    return sorted(names)
+
+
+def _changed(position: int) -> FalconQError:
+    return FalconQError(WRONG_SHARD, "the shards changed during the request; retry", details={POSITION: position})
 
 
 def _merged_names(bodies: list[bytes]) -> Response:

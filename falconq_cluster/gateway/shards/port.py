@@ -46,10 +46,12 @@ class Port:
 class ShardConnection(LaneConnection):
     """A connection from a node of any shard."""
 
-    __slots__ = ("_buffer", "_call", "_handshake", "_nonce", "_port")
+    __slots__ = ("_buffer", "_call", "_handshake", "_lanes", "_nonce", "_port")
 
-    def __init__(self, server: BoundedServer, lane: Lane, port: Port, **kwargs: Any) -> None:
-        super().__init__(server, lane, **kwargs)
+    def __init__(self, server: BoundedServer, lanes: tuple[Lane, Lane], port: Port, **kwargs: Any) -> None:
+        """The second lane is that of the SQS endpoint."""
+        super().__init__(server, lanes[0], **kwargs)
+        self._lanes = lanes
         self.waits = Waits(Hop())
         self._port = port
         self._nonce = secrets.token_bytes(NONCE_BYTES)
@@ -92,6 +94,8 @@ class ShardConnection(LaneConnection):
             self._greet(msgspec.msgpack.decode(meta, type=Hello), data)
         elif kind == Kind.REQUEST:
             self.waits = Waits(_hops.decode(meta))
+            self.is_for_endpoint = self.waits.hop.signer is not None
+            self._lane = self._lanes[self.is_for_endpoint]
             super().data_received(data)
         elif kind == Kind.CALL and self._call is None:
             self.waits = Waits(Hop())

@@ -205,7 +205,8 @@ class Relay:
     async def _prepare(self, call: Relayable, headers: Mapping[str, str], connection: ClientConnection) -> None:
         """Makes sure that this shard is the topic's home. Raises: FalconQError."""
         local, topic = self._local, call.topic
-        if call.operation.role == Role.PUBLISH and call.method == "POST" and self._needs_home(topic):
+        may_create = call.operation.role == Role.PUBLISH and call.method == "POST" and not connection.is_for_endpoint
+        if may_create and self._needs_home(topic):
             # The machine would place the family as well, but a batch would then get one refusal for each message.
             await self._access.admit(call, headers, connection)
             await local.propose(PlaceFamily(NO_DEADLINE, topic), call.deadline_ms)

@@ -15,6 +15,7 @@ from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.shards import calls
 from falconq_cluster.machine.commands.directory import Member, Shard
 from falconq_cluster.machine.operations.homes import is_foreign
+from falconq_cluster.machine.state.sqs_queues import topic_of
 
 FOLLOW_WAIT_MS = 2000
 """Shard 0 responds to a follower after this time, even if nothing has changed."""
@@ -61,6 +62,9 @@ class Responder:
                 return await self.join(call.topic, call.other)
             case calls.Match():
                 return self._match(call)
+            case calls.GetQueues():
+                await self._catch_up()
+                return self._queues(call)
             case calls.Watch():
                 return await self._watch(call)
             case _:
@@ -137,6 +141,12 @@ class Responder:
         state = self._local.state
         names = state.topics.matching([prefix + "*" for prefix in call.prefixes])
         return [name for name in names if not state.topics[name].is_dead_letters and not is_foreign(state, name)]
+
+    def _queues(self, call: calls.GetQueues) -> calls.Queues:
+        local, state = self._local, self._local.state
+        names = (name for name in state.sqs_queues.names.matching([call.prefix + "*"]) if name > call.after)
+        own = [name for name in names if not is_foreign(state, topic_of(name))]
+        return calls.Queues(own, local.position, local.moved_position)
 
     async def _watch(self, call: calls.Watch) -> list[calls.Seen]:
         deadline_ms = self._local.clock.monotonic_ms() + call.wait_ms + POSITION_WAIT_MS

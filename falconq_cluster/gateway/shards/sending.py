@@ -8,6 +8,7 @@ from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.shards.hop import Hop, Placement
 from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.errors import FalconQError
+from falconq_cluster.gateway.http.endpoints import Exchange
 from falconq_cluster.gateway.http.routing import Request, Response
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.shards.peers import Peers
@@ -23,15 +24,9 @@ _OF_ONE_HOP = frozenset(
 
 
 class Relayable(Request, Protocol):
-    """A request that can be sent on."""
+    """A request whose deadline is renewed when it is routed again."""
 
     deadline_ms: int
-
-    @property
-    def raw_path(self) -> str: ...
-
-    @property
-    def raw_headers(self) -> list[tuple[bytes, bytes]]: ...
 
 
 class _Variant:
@@ -65,7 +60,11 @@ class Sending:
             return await call.route.handler(call)
         operation, body = call.operation, await call.body()
         hop = Hop(client, call.deadline_ms - self._local.clock.monotonic_ms(), self._local.position, waited_ms)
-        may_wait = operation.role == Role.CONSUME and operation.changes and _may_name_wait(call.query, body)
+        may_wait = operation.role == Role.CONSUME and operation.changes and operation.has_large_answers
+        if isinstance(call, Exchange):
+            hop.signer = call.signer
+        else:
+            may_wait = may_wait and _may_name_wait(call.query, body)
         response = await self._peers.pool(shard).relay(
             hop, _encoded(call, body), changes=operation.changes, wait_ms=self._long_poll_ms_max if may_wait else 0
         )

@@ -17,6 +17,7 @@ from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.codec import AnyOperation
 from falconq_cluster.machine.commands.deliver import AckAndAppend
 from falconq_cluster.machine.commands.directory import FIRST, NOWHERE, Entry, Home, Shard, ShardState
+from falconq_cluster.machine.commands.sqs import NO_QUEUE, DeleteQueue, SetQueue, StartMove
 from falconq_cluster.machine.commands.topics import DeleteTopic, SetTopic
 from falconq_cluster.machine.events import DirectoryChanged
 from falconq_cluster.machine.format import keys
@@ -40,18 +41,22 @@ def fence(tx: Transaction, operation: AnyOperation) -> Refused | None:
     if state.shard_number == FIRST and not tx.is_expired(operation.not_after_ms):
         if topic not in state.topics and _may_create(operation):
             place(tx, topic, beside=linked)
-        elif topic in state.topics and isinstance(operation, DeleteTopic):
+        elif topic in state.topics and isinstance(operation, DeleteTopic | DeleteQueue):
             place(tx, topic)  # If it is created again, it must still be beside the topics that it worked with.
-    refusal = misplaced(state, topic)
-    if refusal is not None or not linked:
-        return refusal
-    refusal = misplaced(state, linked)
-    return apart(topic, linked) if refusal is not None and refusal.code == WRONG_SHARD else refusal
+    return misplaced(state, topic) or (not_beside(state, topic, linked) if linked else None)
+
+
+def not_beside(state: State, topic: str, other: str) -> Refused | None:
+    """Returns why a request for a topic of this shard can't also use the other topic."""
+    refusal = misplaced(state, other)
+    return apart(topic, other) if refusal is not None and refusal.code == WRONG_SHARD else refusal
 
 
 def _may_create(operation: AnyOperation) -> bool:
     if isinstance(operation, Append | AppendMany):
         return operation.may_create
+    if isinstance(operation, SetQueue):
+        return operation.if_version == NO_QUEUE
     return isinstance(operation, SetTopic) and not operation.is_change
 
 
@@ -62,6 +67,10 @@ def _linked_topic(operation: AnyOperation) -> str:
         name = operation.append.topic
     elif isinstance(operation, SetTopic):
         name = operation.given.dead_letter_topic or ""
+    elif isinstance(operation, SetQueue):
+        name = operation.config.dead_letter_topic
+    elif isinstance(operation, StartMove):
+        name = operation.destination
     return name if is_name(name) else ""
 
 
@@ -113,7 +122,7 @@ def chosen_home(state: State, topic: str, beside: str = "") -> int:
     neighbour = directory.home(directory.family_of(beside)) if beside else None
     if neighbour is None and (not others or len(directory.homes) >= HOMES_MAX):
         return NOWHERE
-    if any(topics_of(state, family)):
+    if any(topics_of(state, family)) or topic in state.sqs_queues.sources:
         return FIRST
     if neighbour is not None:
         return neighbour.shard
