@@ -79,7 +79,7 @@ IN_TESTS = [
         node_count=5,
     ),
 ]
-"""Defects of the product; `make test` runs these seeds."""
+"""Defects of the product; `make test` has a short run of each."""
 
 IN_PROOFS = [
     Kept(10800, "healing left links on which a frame takes seconds: no leader could be kept"),

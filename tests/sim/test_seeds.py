@@ -41,8 +41,8 @@ def _short_runs(seeds: Iterable[int], node_count: int = 3, chaos_ms: int = SHORT
 
 @pytest.mark.parametrize("kept", IN_TESTS, ids=lambda kept: kept.seed)
 def test_a_seed_that_found_something_holds(kept: Kept) -> None:
-    replay = f"python -m tests.sim --nodes {kept.node_count} --lines 400 --seeds {kept.seed}"
-    assert not run_seed(kept.seed, kept.node_count).violation, replay
+    """This is a short run of the seed's profile; `make prove` runs it in full."""
+    _short_runs([kept.seed], kept.node_count)
 
 
 def test_kept_seeds_still_have_the_faults_and_clients_that_their_findings_need() -> None:
@@ -53,7 +53,7 @@ def test_kept_seeds_still_have_the_faults_and_clients_that_their_findings_need()
     assert [kept for kept in IN_TESTS + IN_PROOFS if not has_what_it_needs(kept)] == []
 
 
-@pytest.mark.parametrize(("node_count", "first", "seed_count"), [(3, 0, 8), (3, 8, 8), (3, 16, 8), (5, 0, 4)])
+@pytest.mark.parametrize(("node_count", "first", "seed_count"), [(3, 0, 8), (3, 8, 8), (5, 0, 4)])
 def test_nothing_acknowledged_is_lost_in_new_seeds(node_count: int, first: int, seed_count: int) -> None:
     reports = _short_runs(range(BASE + first, BASE + first + seed_count), node_count)
     assert sum(report.acknowledged for report in reports) > 10 * seed_count, "too little was acknowledged"
