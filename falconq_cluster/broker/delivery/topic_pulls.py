@@ -81,7 +81,7 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
         self._taken_bytes = 0
         """The size of `_taken`, which counts as an unread response while other topics are pulled from."""
         self._existing: set[ConsumerName] = set()
-        """The consumers that existed while this pull waited. It must not create them again."""
+        """The consumers that this pull has waited for or pulled from. It must not create them again."""
         self._look(is_fresh=False)
 
     def finish(self, answer: Sequence[Deliveries] | FalconQError) -> None:
@@ -191,6 +191,8 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
 
     def _pulled(self, consumer: ConsumerName, result: Deliveries | FalconQError) -> None:
         self._results[consumer] = result
+        if isinstance(result, Deliveries) and self._proposals.topic_config(consumer[0]) is not None:
+            self._existing.add(consumer)
         if isinstance(result, FalconQError):
             self._error = result
         elif result.slices:

@@ -8,7 +8,7 @@ from falconq_cluster.machine.commands.consumers import DeleteConsumer
 from falconq_cluster.machine.versions import EXISTING_CONSUMER_VERSION
 from tests.unit.broker.loopback import append
 from tests.unit.broker.test_pulls import Consumer
-from tests.unit.broker.test_topic_pulls import Rig
+from tests.unit.broker.test_topic_pulls import Rig, Worker
 
 POLLS = {
     "pull": lambda rig: rig.pull("n2", wait_ms=5_000),
@@ -55,3 +55,24 @@ def test_a_woken_poll_gets_nothing_if_its_consumer_is_deleted_first(kind):
 def test_until_all_members_are_upgraded_the_poll_proposes_the_pull_that_they_know(kind):
     _, poll = race(kind, EXISTING_CONSUMER_VERSION - 1)
     assert len(poll.got) == 1
+
+
+def test_a_pull_from_several_topics_does_not_bring_back_a_consumer_that_it_has_pulled_from():
+    rig = Rig("t", "u")
+    rig.cluster.raise_to_latest()
+    leader, follower = rig.cluster["n1"], rig.cluster["n2"]
+    for topic in ("t", "u"):
+        rig.put(topic, '"new"')
+    metrics = follower.proposals.metrics
+    empty_count = metrics.pull_empty_count
+    Worker(rig, "n1", ("t",), 1, 0, is_fair=False)
+    leader.step()
+    late = Worker(rig, "n2", ("t", "u"), 1, 5_000, is_fair=False)
+    while metrics.pull_empty_count == empty_count:  # Until its pull from t has come too late.
+        assert rig.cluster.turn()
+    Worker(rig, "n1", ("u",), 1, 0, is_fair=False)
+    leader.submit(DeleteConsumer(0, "t", "c"))
+    leader.step()
+    rig.cluster.advance(5_100)
+    assert late.got == []
+    assert not leader.proposals.views().consumer_exists("t", "c")
