@@ -106,6 +106,18 @@ async def test_a_relayed_response_is_that_of_the_home_and_names_it(shards: Shard
         assert direct.headers["FalconQ-Shard"] == "shard-2"
 
 
+async def test_the_relay_follows_the_leader(shards: Shards) -> None:
+    await shards.place(led="shard-1")
+    for member in ("n2", "n3"):
+        await shards.insist("POST", "/v1/cluster/leader?shard=shard-1", {"to": member}, shard="shard-1")
+
+        async def reaches_leader() -> bool:
+            headers = (await shards.insist("POST", "/v1/topics/led/messages", {"message": 1})).headers
+            return headers["FalconQ-Node"] == headers.get("FalconQ-Leader")
+
+        await until("a relayed publish reaches the leader", reaches_leader)
+
+
 async def test_a_relayed_request_is_counted_once(shards: Shards) -> None:
     await shards.place(counted="shard-2")
     await publish(shards, "counted")

@@ -63,13 +63,12 @@ class Head:
     body_bytes: int
     is_plain: bool
     """Whether it has no query and no header that asks for a check or an option. Unknown headers do not count."""
+    raw: bytes = b""
+    """The head as it arrived."""
 
     def routed(self, route: Route, variables: Mapping[str, str]) -> Head:
         """Returns a copy for another route. The head itself is cached for equal requests, so it must not change."""
         return Head(self.method, route, self.operation, variables, self.query, self.headers, self.body_bytes, False)
-
-    raw: bytes = b""
-    """The head as it arrived."""
 
 
 _Target = tuple[str, Route, HttpOperation, Mapping[str, str], str]

@@ -38,7 +38,7 @@ class Peers:
         rank = sum(node < self._local.member.node for node in self._local.state.cluster.members)
         clock, most = self._local.clock, self._requests_max
         pool = Pool(shard, cluster_id, dialler=self._dialler, clock=clock, requests_max=most, first_member=rank)
-        pool.set_members(addresses)
+        pool.set_addresses(addresses)
         return pool
 
     @contextmanager
@@ -56,8 +56,7 @@ class Peers:
             pool = self._pools[shard.name, shard.cluster_id] = self.new_pool(shard.name, shard.cluster_id, ())
             if self.is_stopping:
                 pool.hurry()
-        members = shard.members
-        pool.set_members([each.shard_address for each in members], [each.http_address for each in members])
+        pool.set_members(shard.members)
         return pool
 
     def first(self) -> Shard:

@@ -3,13 +3,15 @@
 Rules:
 - A request that may change something is written at most once, unless a member replied that it did nothing. If no
   response comes, the outcome is unknown (504). Every other failure means that nothing was done (503).
-- A node keeps to one member while that works, so that its clients read their own writes as they would without shards.
+- Requests go to the shard's leader while it can be reached. Writes of all relaying nodes then share log entries, and
+  clients read their own writes as they would on one node without shards.
 - The requests in progress are limited, so a hung shard can't use up the node.
 """
 
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Callable, Sequence
 from functools import partial
 from http import HTTPStatus
@@ -24,6 +26,7 @@ from falconq_cluster.gateway.rendering.answers import PROBLEM_JSON
 from falconq_cluster.gateway.shards.calls import Call, Failure
 from falconq_cluster.gateway.shards.links import Dialler, Link
 from falconq_cluster.gateway.shards.wire import CALL_TYPE, Kind, Relayed, frame
+from falconq_cluster.machine.commands.directory import Member
 
 T = TypeVar("T")
 
@@ -32,7 +35,10 @@ GRACE_MS = 1000
 IDLE_MS = 30_000
 SWEEP_MS = 100
 """Deadlines are checked at this interval, which costs less than a timer for each request."""
+AVOID_MS = 10_000
+"""After a member has failed, the pool stays this long with the next one, even if the failed one leads."""
 FOREVER_MS = 1 << 62
+_LEADER = re.compile(r"FalconQ-Leader: ([^\r]+)")
 RESPONDED, UNAVAILABLE, UNKNOWN, REFUSED = "responded", "unavailable", "unknown", "refused"
 
 
@@ -54,6 +60,10 @@ class Pool:
         """The first one is in use."""
         self._all_addresses: Sequence[str] = ()
         self._home_line = ""
+        self._members: Sequence[Member] = ()
+        self._last_lines = ""
+        """The header lines of the latest response, which name the leader."""
+        self._stay_until_ms = 0
         self._idle: list[Link] = []
         """These links all lead to the member in use."""
         self._busy: dict[Link, None] = {}
@@ -61,18 +71,33 @@ class Pool:
         self._is_hurried = False
         self._sweep: Timer | None = None
 
-    def set_members(self, addresses: Sequence[str], http_addresses: Sequence[str] = ()) -> None:
-        home_line = f"FalconQ-Home: {','.join(http_addresses)}\r\n" if http_addresses else ""
-        if (addresses, home_line) != (self._all_addresses, self._home_line):
-            self._all_addresses, self._home_line = addresses, home_line
+    def set_members(self, members: Sequence[Member]) -> None:
+        if members != self._members:
+            self._members = members
+            self._home_line = f"FalconQ-Home: {','.join(member.http_address for member in members)}\r\n"
+            self.close_idle()
+            self.set_addresses([member.shard_address for member in members])
+
+    def set_addresses(self, addresses: Sequence[str]) -> None:
+        if addresses != self._all_addresses:
+            self._all_addresses = addresses
             first = self._first_member % max(len(addresses), 1)
             self._addresses = [*addresses[first:], *addresses[:first]]
+            self.close_idle()
+
+    def _turn_to_leader(self) -> None:
+        named, self._last_lines = _LEADER.search(self._last_lines), ""
+        address = next((each.shard_address for each in self._members if named and each.node == named[1]), None)
+        if address is not None and address != self._addresses[0] and self._clock.monotonic_ms() >= self._stay_until_ms:
+            self._addresses.remove(address)
+            self._addresses.insert(0, address)
             self.close_idle()
 
     def avoid(self, address: str) -> None:
         """Goes on to the next member, if this one is in use."""
         if self._addresses[:1] == [address] and len(self._addresses) > 1:
             self._addresses.append(self._addresses.pop(0))
+            self._stay_until_ms = self._clock.monotonic_ms() + AVOID_MS
             self.close_idle()
 
     def avoid_current(self) -> None:
@@ -228,7 +253,7 @@ class Pool:
         link.until_ms = until_ms
         self._busy[link] = None
         if self._sweep is None:
-            self._sweep = self._clock.call_later(SWEEP_MS, self._close_overdue)
+            self._sweep = self._clock.call_later(SWEEP_MS, self._tend)
         link.send(data, partial(self._ended, link, done))
 
     def _ended(self, link: Link, done: Callable[[Relayed | None], None], response: Relayed | None) -> None:
@@ -241,9 +266,12 @@ class Pool:
                 self._idle.append(link)
             else:
                 link.close()
+        if response is not None:
+            self._last_lines = response.lines
         done(response)
 
-    def _close_overdue(self) -> None:
+    def _tend(self) -> None:
+        self._turn_to_leader()
         now_ms = self._clock.monotonic_ms()
         for link in [link for link in self._busy if link.until_ms <= now_ms or not link.is_open]:
             self._busy.pop(link, None)
@@ -254,4 +282,4 @@ class Pool:
                 link.close()
         while self._idle and self._idle[0].until_ms <= now_ms:
             self._idle.pop(0).close()
-        self._sweep = self._clock.call_later(SWEEP_MS, self._close_overdue) if self._busy or self._idle else None
+        self._sweep = self._clock.call_later(SWEEP_MS, self._tend) if self._busy or self._idle else None

@@ -64,7 +64,7 @@ class Upkeep:
             while True:
                 first = local.directory.shards.get(FIRST)
                 recorded = [] if first is None else [member.shard_address for member in first.members]
-                pool.set_members(list(dict.fromkeys(self._addresses + recorded)))
+                pool.set_addresses(list(dict.fromkeys(self._addresses + recorded)))
                 try:
                     if not local.state.cluster.cluster_id or not await self._copy(pool):
                         await local.rest(RETRY_MS)
