@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from falconq_cluster.errors import FalconQError
 
 SERVER_ERROR = 500
+SHOWN_CHARS_MAX = 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,5 +74,16 @@ def invalid(message: str) -> AwsError:
     return AwsError(INVALID_PARAMETER_VALUE, message)
 
 
+def invalid_value(parameter: str, value: object, reason: str) -> AwsError:
+    return invalid(f"Value {shown(value)} for parameter {parameter} is invalid. Reason: {reason}")
+
+
 def missing(parameter: str) -> AwsError:
-    return AwsError(MISSING_PARAMETER, f"the parameter {parameter} is required")
+    return AwsError(MISSING_PARAMETER, f"The request must contain the parameter {parameter}.")
+
+
+def shown(value: object) -> str:
+    """Returns the value without quotes, as AWS repeats it in an error, but printable and of limited length."""
+    text = str(value)
+    start = "".join(char if char.isprintable() else "\ufffd" for char in text[:SHOWN_CHARS_MAX])
+    return start if len(text) <= SHOWN_CHARS_MAX else start + "…"

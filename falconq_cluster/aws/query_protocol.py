@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec import inspect
 
-from falconq_cluster.aws.errors import MALFORMED_QUERY, AwsError, ErrorType, invalid
+from falconq_cluster.aws.errors import MALFORMED_QUERY, MISSING_ACTION, AwsError, ErrorType, invalid
 from falconq_cluster.errors import quoted
 
 CONTENT_TYPE = "text/xml"
@@ -155,6 +155,9 @@ def _write(parts: list[str], element: str, value: object, action: str, vocabular
     if not isinstance(value, dict):
         parts.append(f"<{element}>{_text(value)}</{element}>")
         return
+    if not value:
+        parts.append(f"<{element}/>")
+        return
     parts.append(f"<{element}>")
     for member, own in value.items():
         items = own if isinstance(own, list) else (own,)
@@ -174,6 +177,8 @@ def _text(value: object) -> str:
 
 def write_error(kind: ErrorType, message: str, request_id: str, vocabulary: Vocabulary) -> bytes:
     text = _text(NOT_XML.sub("\ufffd", message))
+    if kind is MISSING_ACTION:
+        return f"<{kind.code}><Message>{text}</Message></{kind.code}>".encode()
     return (
         f'<?xml version="1.0"?><ErrorResponse xmlns="{vocabulary.namespace}"><Error><Type>{kind.fault}</Type>'
         f"<Code>{kind.code}</Code><Message>{text}</Message><Detail/></Error>"

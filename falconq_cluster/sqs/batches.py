@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import TypeVar
 
 from falconq_cluster.aws.errors import THROTTLED, AwsError
-from falconq_cluster.errors import FalconQError, quoted
+from falconq_cluster.errors import FalconQError
 from falconq_cluster.sqs.call import Result
 from falconq_cluster.sqs.errors import EMPTY_BATCH, ENTRY_IDS_NOT_DISTINCT, INVALID_ENTRY_ID, TOO_MANY_ENTRIES, type_of
 from falconq_cluster.sqs.names import NAME
@@ -21,16 +21,16 @@ Outcome = Result | FalconQError
 def checked_entries(entries: list[E] | None) -> list[E]:
     """Raises: AwsError."""
     if not entries:
-        raise AwsError(EMPTY_BATCH, "a batch needs at least one entry")
+        raise AwsError(EMPTY_BATCH, "There should be at least one entry in the request.")
     if len(entries) > ENTRIES_MAX:
-        raise AwsError(TOO_MANY_ENTRIES, f"a batch has at most {ENTRIES_MAX} entries, not {len(entries)}")
+        text = f"Maximum number of entries per request are {ENTRIES_MAX}. You have sent {len(entries)}."
+        raise AwsError(TOO_MANY_ENTRIES, text)
     ids = [entry.id or "" for entry in entries]
-    for each in ids:
-        if not NAME.fullmatch(each):
-            text = f"the id {quoted(each)} does not have 1 to 80 letters, digits, hyphens and underscores"
-            raise AwsError(INVALID_ENTRY_ID, text)
+    if not all(map(NAME.fullmatch, ids)):
+        text = "A batch entry id can only contain alphanumeric characters, hyphens and underscores."
+        raise AwsError(INVALID_ENTRY_ID, f"{text} It can be at most 80 letters long.")
     if len(set(ids)) < len(ids):
-        raise AwsError(ENTRY_IDS_NOT_DISTINCT, f"several entries have the id {quoted(max(ids, key=ids.count))}")
+        raise AwsError(ENTRY_IDS_NOT_DISTINCT, f"Id {max(ids, key=ids.count)} repeated.")
     return entries
 
 
@@ -43,4 +43,4 @@ def batch_result(entries: Sequence[Entry], outcomes: Sequence[Outcome]) -> Resul
             failed.append({"Id": entry.id, "SenderFault": is_senders, "Code": kind.code, "Message": outcome.message})
         else:
             successful.append({"Id": entry.id, **outcome})
-    return {"Successful": successful, "Failed": failed}
+    return {name: results for name, results in (("Successful", successful), ("Failed", failed)) if results}

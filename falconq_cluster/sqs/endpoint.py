@@ -19,11 +19,11 @@ from falconq_cluster.auth.caller import ANYONE, Caller
 from falconq_cluster.auth.key_pairs import secret_access_key
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.aws import errors, json_protocol, query_protocol
-from falconq_cluster.aws.errors import AwsError
+from falconq_cluster.aws.errors import AwsError, shown
 from falconq_cluster.aws.signatures import Signature, read_signature, region_of
 from falconq_cluster.broker.sqs_queues import QueueService
 from falconq_cluster.clock import Clock
-from falconq_cluster.errors import FalconQError, quoted
+from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import PROBLEMS_OF_WRITES, HttpOperation
 from falconq_cluster.gateway.http.access import REFUSALS, Access, forbidden
 from falconq_cluster.gateway.http.endpoints import PATH, Exchange
@@ -33,7 +33,7 @@ from falconq_cluster.gateway.ports import Service, TokenService
 from falconq_cluster.machine.state.sqs_queues import topic_of
 from falconq_cluster.sqs import requests
 from falconq_cluster.sqs.call import Call, Result
-from falconq_cluster.sqs.errors import NAMESPACE, type_of
+from falconq_cluster.sqs.errors import NAMESPACE, text_of, type_of
 from falconq_cluster.sqs.move_actions import MoveActions
 from falconq_cluster.sqs.names import ACCOUNT, DEFAULT_REGION
 from falconq_cluster.sqs.queue_actions import AllShards, QueueActions
@@ -191,6 +191,10 @@ def _operation(action: str, role: Role) -> HttpOperation:
     )
 
 
+def _unknown_action(name: str, kind: errors.ErrorType) -> AwsError:
+    return AwsError(kind, f"The action {shown(name)} is not valid for this endpoint.")
+
+
 def _run(call: Request) -> Awaitable[Response]:
     assert isinstance(call, SqsExchange)
     return call.run()
@@ -261,7 +265,7 @@ class SqsExchange(Exchange):
                 raise AwsError(errors.MISSING_ACTION, "this is an SQS endpoint, and the request names no action")
             action = self._choose(form["Action"], errors.INVALID_ACTION)
             if action.name in ("CreateQueue", "ListQueues") and _QUEUE_PATH.fullmatch(path):
-                raise AwsError(errors.INVALID_ACTION, f"{action.name} is not an action of a queue; send it to /")
+                raise _unknown_action(action.name, errors.INVALID_ACTION)
             self._parameters = query_protocol.read_parameters(form, action.parameters, action.name, requests.VOCABULARY)
         self.queue_name = requests.queue_name_of(self._parameters, path)
         self.topic = topic_of(self.queue_name)
@@ -269,7 +273,7 @@ class SqsExchange(Exchange):
     def _choose(self, name: str, unknown: errors.ErrorType) -> Action:
         action = self._endpoint.actions.get(name)
         if action is None:
-            raise AwsError(unknown, f"{quoted(self._target or name)} is not an action of SQS")
+            raise _unknown_action(self._target or name, unknown)
         self._action, self.route, self.operation = action, action.route, action.route.operation(self.method)
         return action
 
@@ -285,12 +289,13 @@ class SqsExchange(Exchange):
 
     def failure(self, error: FalconQError, headers: Mapping[str, str]) -> Response:
         kind, request_id = type_of(error), self._endpoint.next_request_id()
+        text = text_of(error, is_query=self._target is None)
         own = {name: headers[name] for name in _KEPT_HEADERS if name in headers}
         own["x-amzn-RequestId"] = request_id
         if self._target is None:
-            body = query_protocol.write_error(kind, error.message, request_id, requests.VOCABULARY)
+            body = query_protocol.write_error(kind, text, request_id, requests.VOCABULARY)
         else:
-            body = json_protocol.write_error(NAMESPACE, kind, error.message)
+            body = json_protocol.write_error(NAMESPACE, kind, text)
             own["x-amzn-query-error"] = f"{kind.code};{kind.fault}"
         self.about = None
         return self._response(body, kind.status, own)

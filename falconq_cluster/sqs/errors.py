@@ -1,10 +1,13 @@
-"""The errors of Amazon SQS, and which of them stands for each error of the broker."""
+"""The errors of Amazon SQS, and which of them stands for each error of the broker.
+
+This package uses Amazon's texts wherever they are published, because programs such as Terraform match them.
+"""
 
 from __future__ import annotations
 
 from falconq_cluster.aws.errors import AwsError, ErrorType, type_of_status
 from falconq_cluster.aws.json_protocol import LoneSurrogateError
-from falconq_cluster.errors import FalconQError, quoted
+from falconq_cluster.errors import FalconQError
 
 NAMESPACE = "com.amazonaws.sqs"
 
@@ -41,5 +44,15 @@ def type_of(error: FalconQError) -> ErrorType:
     return _BY_NATIVE_CODE.get(error.code.code) or type_of_status(error.code.status)
 
 
-def no_such_queue(name: str, kind: ErrorType = NO_SUCH_QUEUE) -> AwsError:
-    return AwsError(kind, f"the queue {quoted(name)} does not exist")
+def text_of(error: FalconQError, *, is_query: bool) -> str:
+    if type_of(error) is NO_SUCH_QUEUE:
+        return f"The specified queue does not exist{' for this wsdl version' if is_query else ''}."
+    return error.message
+
+
+def no_such_queue(arn_parameter: str = "") -> AwsError:
+    """Amazon has another error for a queue that a parameter names by its ARN."""
+    if not arn_parameter:
+        return AwsError(NO_SUCH_QUEUE, "The specified queue does not exist.")
+    text = f"The resource that you specified for the {arn_parameter} parameter doesn't exist."
+    return AwsError(NO_SUCH_RESOURCE, text)

@@ -24,7 +24,7 @@ CHARS_MAX = 256
 DIGITS_MAX = 38
 STRING = "String"
 
-_NAME = re.compile(r"(?!(?i:aws|amazon)\.)[\w-]+(?:\.[\w-]+)*+", re.ASCII)
+_NAME = re.compile(r"(?!(?i:aws|amazon)\.)[\w-]+(?:\.[\w-]+)*+")
 _TYPE = re.compile(r"(String|Number|Binary)(?:\..+)?")
 _NUMBER = re.compile(r"[+-]?(?:[0-9]{1,300}(?:\.[0-9]{0,300})?|\.[0-9]{1,300})(?:[eE][+-]?[0-9]{1,4})?")
 _SMALLEST, _LARGEST = Decimal("1e-128"), Decimal("1e126")
@@ -63,7 +63,7 @@ def size_of(given: Mapping[str, AttributeValue]) -> int:
 def read_attributes(given: Mapping[str, AttributeValue]) -> Attributes:
     """Raises: AwsError."""
     if len(given) > COUNT_MAX:
-        raise invalid(f"a message has at most {COUNT_MAX} attributes, not {len(given)}")
+        raise invalid(f"Number of message attributes [{len(given)}] exceeds the allowed maximum [{COUNT_MAX}].")
     return {name: _checked(name, value) for name, value in given.items()}
 
 
@@ -90,15 +90,17 @@ def _checked(name: str, given: AttributeValue) -> tuple[str, str | bytes]:
     value = given.binary_value if kind == "Binary" else given.string_value
     if kind is None:
         problem = "must have the DataType String, Number or Binary, with an optional suffix after a dot"
-    elif not value or (given.binary_value and given.string_value):
-        problem = f"must have one non-empty value of the type {kind}"
+    elif not value:
+        problem = f"must contain a non-empty value of type '{kind}'"
+    elif given.binary_value and given.string_value:
+        problem = "must have a single value"
     elif isinstance(value, str) and NOT_XML.search(value):
         problem = "has a character that XML does not allow"
     elif isinstance(value, str) and kind == "Number" and not _is_number(value):
         problem = f"must be a number of up to {DIGITS_MAX} digits, from 1e-128 to 1e126"
     else:
         return data_type, value
-    raise invalid(f"the message attribute {quoted(name)} {problem}")
+    raise invalid(f"Message (user) attribute '{name}' {problem}.")
 
 
 def _is_number(text: str) -> bool:

@@ -11,7 +11,7 @@ from falconq_cluster.machine.operations.sqs.moves import RATE_MAX, TASKS_MAX
 from falconq_cluster.machine.state.sqs_queues import is_fifo, queue_name, topic_of
 from falconq_cluster.sqs import requests
 from falconq_cluster.sqs.call import Call, Result
-from falconq_cluster.sqs.errors import NO_SUCH_QUEUE, NO_SUCH_RESOURCE, UNSUPPORTED
+from falconq_cluster.sqs.errors import NO_SUCH_QUEUE, NO_SUCH_RESOURCE
 from falconq_cluster.sqs.names import TaskHandle, arn_of, queue_of_arn, read_task_handle
 from falconq_cluster.sqs.queue_actions import check_may_fill, latest_queue
 
@@ -29,7 +29,7 @@ class MoveActions:
         self._queues = queues
 
     async def _tasks(self, call: Call) -> tuple[MoveTask, ...]:
-        return (await latest_queue(self._queues, call.queue_name, NO_SUCH_RESOURCE)).row.tasks
+        return (await latest_queue(self._queues, call.queue_name, "SourceArn")).row.tasks
 
     async def start(self, call: Call, request: requests.StartMessageMoveTask) -> Result:
         given_rate = request.max_number_of_messages_per_second
@@ -37,13 +37,15 @@ class MoveActions:
         destination = queue_of_arn(request.destination_arn, "DestinationArn") if request.destination_arn else ""
         await self._tasks(call)
         if next(self._queues.views.sources(call.topic, ""), None) is None:
-            raise invalid("the source must be the dead-letter queue of another queue")
+            raise invalid("Source queue must be configured as a Dead Letter Queue.")
         if destination:
             check_may_fill(call, topic_of(destination))
             self._queues.check_beside(call.topic, topic_of(destination))
-            await latest_queue(self._queues, destination, NO_SUCH_RESOURCE)
-            if destination == call.queue_name or is_fifo(destination) != is_fifo(call.queue_name):
-                raise invalid("the destination must be another queue, and a FIFO queue exactly if the source is one")
+            await latest_queue(self._queues, destination, "DestinationArn")
+            if destination == call.queue_name:
+                raise invalid("Source queue arn and destination queue arn cannot be the same.")
+            if is_fifo(destination) != is_fifo(call.queue_name):
+                raise invalid("The source queue and destination queue must be of the same queue type.")
         task_id = str(uuid4())
         call.index = await self._queues.start_move(
             call.topic, task_id, topic_of(destination), rate, deadline_ms=call.deadline_ms
@@ -53,7 +55,7 @@ class MoveActions:
     async def cancel(self, call: Call, request: requests.CancelMessageMoveTask) -> Result:
         task_id = read_task_handle(request.task_handle or "").task_id
         if _find(await self._tasks(call), task_id).status is not MoveStatus.RUNNING:
-            raise AwsError(UNSUPPORTED, "the task has ended, so it can't be cancelled")
+            raise invalid("Only active tasks can be cancelled.")
         call.index = await self._queues.cancel_move(call.topic, task_id, deadline_ms=call.deadline_ms)
         return {"ApproximateNumberOfMessagesMoved": _find(await self._tasks(call), task_id).moved_count}
 
@@ -66,7 +68,7 @@ def _find(tasks: tuple[MoveTask, ...], task_id: str) -> MoveTask:
     for task in tasks:
         if task.id == task_id:
             return task
-    raise AwsError(NO_SUCH_RESOURCE, "the task does not exist")
+    raise AwsError(NO_SUCH_RESOURCE, "Task does not exist.")
 
 
 def _described(call: Call, task: MoveTask) -> Result:

@@ -9,7 +9,7 @@ from zlib import crc32
 
 import msgspec
 
-from falconq_cluster.aws.errors import AwsError, invalid, missing
+from falconq_cluster.aws.errors import AwsError, invalid, missing, shown
 from falconq_cluster.errors import quoted
 from falconq_cluster.machine.commands.sqs import Receipt
 from falconq_cluster.sqs.errors import INVALID_HANDLE
@@ -34,10 +34,16 @@ def queue_of_arn(arn: object, parameter: str) -> str:
     """Returns the name in a queue's ARN, whatever its region and account. Raises: AwsError."""
     if arn is None:
         raise missing(parameter)
-    found = _ARN.fullmatch(arn) if isinstance(arn, str) else None
-    if found is None:
+    name = name_in_arn(arn)
+    if name is None:
         raise invalid(f"{parameter} is {quoted(str(arn))}, not an ARN like {arn_of('orders', DEFAULT_REGION)}")
-    return found[1]
+    return name
+
+
+def name_in_arn(arn: object) -> str | None:
+    """Returns None unless the value is a queue's ARN."""
+    found = _ARN.fullmatch(arn) if isinstance(arn, str) else None
+    return None if found is None else found[1]
 
 
 def receipt_handle(topic_number: int, partition: int, offset: int, nonce: bytes) -> str:
@@ -52,7 +58,7 @@ def read_receipt(handle: str, visibility_ms: int) -> Receipt:
     data = _decoded(handle, _URL_SAFE)
     fields = data[: _RECEIPT.size]
     if len(fields) < _RECEIPT.size or data[_RECEIPT.size :] != crc32(fields).to_bytes(4):
-        raise AwsError(INVALID_HANDLE, f"{quoted(handle)} is not a receipt handle")
+        raise AwsError(INVALID_HANDLE, f'The input receipt handle "{shown(handle)}" is not a valid receipt handle.')
     _, topic_number, partition, offset, nonce = _RECEIPT.unpack(fields)
     return Receipt(topic_number, partition, offset, nonce, visibility_ms)
 
@@ -74,7 +80,7 @@ def read_task_handle(text: str) -> TaskHandle:
     try:
         return msgspec.json.decode(_decoded(text), type=TaskHandle)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise invalid(f"{quoted(text)} is not a task handle") from error
+        raise invalid("Value for parameter TaskHandle is invalid.") from error
 
 
 def page_token(last_queue: str) -> str:

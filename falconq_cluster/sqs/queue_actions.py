@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from itertools import islice, takewhile
 
 from falconq_cluster.auth.roles import Role
-from falconq_cluster.aws.errors import AwsError, ErrorType, invalid, missing
+from falconq_cluster.aws.errors import AwsError, invalid, invalid_value, missing
 from falconq_cluster.broker.reads.freshness import unconfirmed
 from falconq_cluster.broker.sqs_queues import QueueService
 from falconq_cluster.errors import FalconQError, quoted
@@ -17,7 +17,7 @@ from falconq_cluster.machine.views.sqs_queues import QueueView
 from falconq_cluster.sqs import queue_settings as settings
 from falconq_cluster.sqs import requests
 from falconq_cluster.sqs.call import Call, Result
-from falconq_cluster.sqs.errors import NO_SUCH_QUEUE, QUEUE_EXISTS, no_such_queue
+from falconq_cluster.sqs.errors import QUEUE_EXISTS, no_such_queue
 from falconq_cluster.sqs.names import arn_of, page_token, read_page_token
 
 PAGE_MAX = 1000
@@ -25,15 +25,15 @@ AllShards = Callable[[str, str], Awaitable[list[str] | None]]
 """Lists the queues of all shards with a prefix and after a name. It returns None if there is only one shard."""
 
 
-async def latest_queue(queues: QueueService, name: str, kind: ErrorType = NO_SUCH_QUEUE) -> QueueView:
+async def latest_queue(queues: QueueService, name: str, arn_parameter: str = "") -> QueueView:
     """Returns the queue after catching up with the leader, since another node may just have changed it.
 
-    Raises: an error of this kind if the queue does not exist, or not_ready if this node can't tell.
+    Raises: `no_such_queue` if the queue does not exist, or not_ready if this node can't tell.
     """
     is_sure = await queues.fresh()
     queue = queues.views.queue(topic_of(name))
     if queue is None:
-        raise no_such_queue(name, kind) if is_sure else _unconfirmed(name)
+        raise no_such_queue(arn_parameter) if is_sure else _unconfirmed(name)
     return queue
 
 
@@ -97,18 +97,18 @@ class QueueActions:
         self._queues.check_beside(call.topic, config.dead_letter_topic)
         name, target = queue_name(config.dead_letter_topic), self._queues.views.queue(config.dead_letter_topic)
         if name == call.queue_name:
-            problem = "is the queue itself"
+            problem = "Dead letter target is the queue itself."
         elif target is None:
             if not is_sure:
                 raise _unconfirmed(name)
-            problem = "does not exist"
+            problem = "Dead letter target does not exist."
         elif is_fifo(name) != is_fifo(call.queue_name):
-            problem = "must be a FIFO queue exactly if this queue is one"
+            problem = "Dead-letter queue must be same type of queue as the source."
         elif not settings.allows_source(target.row.config.attributes, call.queue_name):
-            problem = "does not allow this queue in its RedriveAllowPolicy"
+            problem = "The RedriveAllowPolicy of the dead-letter queue does not allow this queue."
         else:
             return
-        raise invalid(f"the dead-letter queue {quoted(name)} of RedrivePolicy {problem}")
+        raise invalid_value(settings.REDRIVE, config.attributes[settings.REDRIVE], problem)
 
     async def delete(self, call: Call, _request: requests.OfQueue) -> None:
         await latest_queue(self._queues, call.queue_name)
@@ -207,8 +207,11 @@ def _check_is_same(queue: QueueView, attributes: settings.Attributes, tags: dict
     """Raises: AwsError unless the existing queue has the attributes and tags that CreateQueue names."""
     config = queue.row.config
     different = settings.first_difference(config.attributes, settings.with_attributes(config.attributes, attributes))
-    if different is not None or (tags and tags != config.tags):
-        raise AwsError(QUEUE_EXISTS, f"the queue already exists, with a different value of {different or 'its tags'}")
+    text = "A queue already exists with the same name and"
+    if different is not None:
+        raise AwsError(QUEUE_EXISTS, f"{text} a different value for attribute {different}")
+    if tags and tags != config.tags:
+        raise AwsError(QUEUE_EXISTS, f"{text} different tags")
 
 
 def _page(call: Call, names: Iterator[str], max_results: int | None, member: str) -> Result:

@@ -8,13 +8,13 @@ from typing import Any
 
 import msgspec
 
-from falconq_cluster.aws.errors import AwsError, invalid
+from falconq_cluster.aws.errors import AwsError, invalid, invalid_value, shown
 from falconq_cluster.aws.query_protocol import NOT_XML
 from falconq_cluster.errors import quoted
 from falconq_cluster.machine.commands.sqs import QueueConfig
 from falconq_cluster.machine.state.sqs_queues import topic_of
 from falconq_cluster.sqs.errors import INVALID_ATTRIBUTE_NAME, INVALID_ATTRIBUTE_VALUE, OVER_LIMIT
-from falconq_cluster.sqs.names import NAME, queue_of_arn
+from falconq_cluster.sqs.names import NAME, name_in_arn, queue_of_arn
 
 MESSAGE_BYTES_MAX = 1_048_576
 DELAY_S_MAX, VISIBILITY_S_MAX, WAIT_S_MAX = 900, 43_200, 20
@@ -69,10 +69,11 @@ def default_attributes(*, is_fifo: bool) -> Attributes:
 
 def check_name(name: str, current: Attributes) -> None:
     """Raises: AwsError unless a queue of this type can have the attribute."""
-    if not (name in _RANGES or name in _CHOICES or name in _REMOVABLE):
-        raise AwsError(INVALID_ATTRIBUTE_NAME, f"the attribute {quoted(name)} is unknown, or can't be set")
-    if name in _FIFO_DEFAULTS and FIFO not in current:
-        raise AwsError(INVALID_ATTRIBUTE_NAME, f"only FIFO queues have the attribute {name}")
+    is_foreign = name in _FIFO_DEFAULTS and FIFO not in current
+    if is_foreign and name in ("DeduplicationScope", "FifoThroughputLimit"):
+        raise AwsError(INVALID_ATTRIBUTE_NAME, f"You can specify the {name} only when FifoQueue is set to true.")
+    if is_foreign or not (name in _RANGES or name in _CHOICES or name in _REMOVABLE):
+        raise AwsError(INVALID_ATTRIBUTE_NAME, f"Unknown Attribute {shown(name)}.")
 
 
 def with_attributes(current: Attributes, given: Attributes) -> Attributes:
@@ -81,16 +82,16 @@ def with_attributes(current: Attributes, given: Attributes) -> Attributes:
         check_name(name, current)
     changes = {name: _checked(name, value) for name, value in given.items()}
     if changes.get(_KMS_KEY) and changes.get(_MANAGED) == "true":
-        raise AwsError(INVALID_ATTRIBUTE_NAME, f"a queue has either {_KMS_KEY} or {_MANAGED}, not both")
-    implied: dict[str, str] = {}
+        rule = "You can use one type of server-side encryption (SSE) at one time."
+        raise AwsError(INVALID_ATTRIBUTE_NAME, f"{rule} You can either enable KMS SSE or SQS SSE.")
     if changes.get(_KMS_KEY):
-        implied = {_MANAGED: "false", _KMS_PERIOD: current.get(_KMS_PERIOD, "300")}
+        changes = {_MANAGED: "false", _KMS_PERIOD: current.get(_KMS_PERIOD, "300"), **changes}
     elif _KMS_KEY in current and (_KMS_KEY in changes or changes.get(_MANAGED) == "true"):
-        implied = {_KMS_KEY: "", _KMS_PERIOD: ""}
-    merged = {name: value for name, value in {**current, **implied, **changes}.items() if value}
+        changes |= {_KMS_KEY: "", _KMS_PERIOD: ""}
+    merged = {name: value for name, value in {**current, **changes}.items() if value}
     if merged.get("FifoThroughputLimit") == "perMessageGroupId" and merged["DeduplicationScope"] != "messageGroup":
-        text = "FifoThroughputLimit can be perMessageGroupId only if DeduplicationScope is messageGroup"
-        raise AwsError(INVALID_ATTRIBUTE_VALUE, text)
+        reason = "To set FifoThroughputLimit to perMessageGroupId, the DeduplicationScope must be messageGroup."
+        raise _invalid_attribute("FifoThroughputLimit", reason)
     return merged
 
 
@@ -129,26 +130,29 @@ def _checked(name: str, value: str) -> str:
         least, most = _RANGES[name]
         if _INTEGER.fullmatch(value) and least <= int(value) <= most:
             return str(int(value))
-        expected = f"from {least} to {most}"
     elif name in _CHOICES:
         choice = value.lower() if "true" in _CHOICES[name] else value
         if choice in _CHOICES[name]:
             return choice
-        expected = " or ".join(_CHOICES[name])
+        if name == FIFO:
+            raise _invalid_attribute(name, "Modifying queue type is not supported.")
     elif len(value) > VALUE_CHARS_MAX or NOT_XML.search(value):
-        expected = f"text of at most {VALUE_CHARS_MAX} characters"
+        raise _invalid_attribute(name, f"Must be text of at most {VALUE_CHARS_MAX} characters.")
     elif value and name == REDRIVE:
         policy = _object(value) or {}
         # Amazon returns the count as a number, even if it was set as a string.
         normal = policy | {"maxReceiveCount": _redrive(value)[1]}
         return value if normal == policy else msgspec.json.encode(normal).decode()
-    elif value and name == POLICY and _object(value) is None:
-        expected = "a JSON object"
-    else:
+    elif not value or name != POLICY or _object(value) is not None:
         if value and name == ALLOW:
             _allowed_sources(value)
         return value
-    raise AwsError(INVALID_ATTRIBUTE_VALUE, f"{name} is {quoted(value)}; it must be {expected}")
+    raise _invalid_attribute(name)
+
+
+def _invalid_attribute(name: str, reason: str = "") -> AwsError:
+    text = f"Invalid value for the parameter {name}."
+    return AwsError(INVALID_ATTRIBUTE_VALUE, f"{text} Reason: {reason}" if reason else text)
 
 
 def _object(text: str) -> dict[str, Any] | None:
@@ -162,11 +166,15 @@ def _redrive(text: str) -> tuple[str, int]:
     """Returns the dead-letter queue's name and the most receives. Raises: AwsError."""
     policy = _object(text)
     if policy is None or policy.keys() != {"deadLetterTargetArn", "maxReceiveCount"}:
-        raise invalid(f"{REDRIVE} must be a JSON object with deadLetterTargetArn and maxReceiveCount")
+        raise invalid_value(REDRIVE, text, "Must be a JSON object with deadLetterTargetArn and maxReceiveCount.")
     count = policy["maxReceiveCount"]
     if not isinstance(count, str | int) or not _INTEGER.fullmatch(str(count)) or not 1 <= int(count) <= RECEIVES_MAX:
-        raise invalid(f"maxReceiveCount in {REDRIVE} must be from 1 to {RECEIVES_MAX}")
-    return queue_of_arn(policy["deadLetterTargetArn"] or "", "deadLetterTargetArn"), int(count)
+        reason = f"Invalid value for maxReceiveCount: {shown(count)}, valid values are from 1 to {RECEIVES_MAX}"
+        raise invalid_value(REDRIVE, text, f"{reason} both inclusive.")
+    target = name_in_arn(policy["deadLetterTargetArn"])
+    if target is None:
+        raise invalid_value(REDRIVE, text, "Invalid value for deadLetterTargetArn.")
+    return target, int(count)
 
 
 def _allowed_sources(text: str) -> list[str] | None:
@@ -207,7 +215,7 @@ def with_permission(
     policy = _object(current.get(POLICY, "")) or {"Version": "2008-10-17", "Id": f"{arn}/SQSDefaultPolicy"}
     statements = _statements(policy)
     if any(_is_labelled(statement, label) for statement in statements):
-        raise invalid(f"the queue already has a permission with the label {quoted(label)}")
+        raise invalid_value("Label", label, "Already exists.")
     added = {
         "Sid": label,
         "Effect": "Allow",
@@ -223,7 +231,7 @@ def without_permission(current: Attributes, label: str) -> Attributes:
     policy = _object(current.get(POLICY, "")) or {}
     kept = [statement for statement in _statements(policy) if not _is_labelled(statement, label)]
     if len(kept) == len(_statements(policy)):
-        raise invalid(f"the queue has no permission with the label {quoted(label)}")
+        raise invalid_value("Label", label, "can't find label.")
     return _with_statements(current, policy, kept)
 
 

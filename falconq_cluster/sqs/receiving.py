@@ -6,15 +6,16 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from falconq_cluster.aws.errors import INVALID_PARAMETER_VALUE, AwsError, missing
+from falconq_cluster.aws.errors import AwsError, invalid_value, missing
 from falconq_cluster.broker.api.messages import DeliveredSlice, PullRequest
 from falconq_cluster.broker.sqs_queues import QueueService
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.ports import Service
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, ZERO_LEASE
-from falconq_cluster.machine.commands.sqs import DELETE, FOREIGN_RECEIPT, Receipt
+from falconq_cluster.machine.commands.sqs import DELETE, FOREIGN_RECEIPT, HIDDEN_TOO_LONG, MESSAGE_GONE, Receipt
 from falconq_cluster.machine.format import sqs_messages as stored
 from falconq_cluster.machine.operations.dead_letters import dead_letters
+from falconq_cluster.machine.operations.dedupe import KEY_REUSED
 from falconq_cluster.machine.state.sqs_queues import queue_name
 from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.machine.views.sqs_queues import QueueView
@@ -50,25 +51,29 @@ class Receiving:
         if visibility_s < 0 and not queue.row.config.visibility_ms:
             visibility_s = 0  # Any other default is that of the queue's consumer.
         wait_ms = min(wait_s * 1000, self._wait_ms_max)
-        deliveries = await self._service.pull(
-            PullRequest(
-                topic=call.topic,
-                consumer=SQS_CONSUMER,
-                count=count,
-                wait_ms=wait_ms,
-                lease_ms=None if visibility_s < 0 else visibility_s * 1000 or ZERO_LEASE,
-                attempt=(request.receive_request_attempt_id or "") if queue.is_fifo else "",
-                may_create=False,
-                share=call.caller.share,
-                is_revoked=call.caller.is_revoked,
-                deadline_ms=call.deadline_ms + wait_ms,
-            )
+        pull = PullRequest(
+            topic=call.topic,
+            consumer=SQS_CONSUMER,
+            count=count,
+            wait_ms=wait_ms,
+            lease_ms=None if visibility_s < 0 else visibility_s * 1000 or ZERO_LEASE,
+            attempt=(request.receive_request_attempt_id or "") if queue.is_fifo else "",
+            may_create=False,
+            share=call.caller.share,
+            is_revoked=call.caller.is_revoked,
+            deadline_ms=call.deadline_ms + wait_ms,
         )
+        try:
+            deliveries = await self._service.pull(pull)
+        except FalconQError as error:
+            if error.code.code == KEY_REUSED:
+                raise invalid_value("ReceiveRequestAttemptId", pull.attempt, error.message) from error
+            raise
         call.index, call.about = deliveries.index, deliveries
         # The handles need the number of the topic that the pull found, and the queue may have been replaced meanwhile.
         latest = self._queues.views.queue(call.topic)
         if latest is None:
-            raise no_such_queue(call.queue_name)
+            raise no_such_queue()
         messages = [
             _received(call, request, latest, delivered, message)
             for delivered in deliveries.slices
@@ -108,9 +113,20 @@ class Receiving:
         if receipts:
             failed, call.index = await self._queues.settle(call.topic, [*receipts.values()], call.deadline_ms)
             for number, reason, text in failed:
-                kind = INVALID_HANDLE if reason == FOREIGN_RECEIPT else INVALID_PARAMETER_VALUE
-                outcomes[list(receipts)[number]] = AwsError(kind, text)
+                index = list(receipts)[number]
+                outcomes[index] = _failure(entries[index], reason, text)
         return outcomes
+
+
+def _failure(entry: SettleMessage, reason: str, text: str) -> AwsError:
+    if reason == FOREIGN_RECEIPT:
+        return AwsError(INVALID_HANDLE, text)
+    if reason == MESSAGE_GONE and entry.id is not None:
+        # Amazon's library for .NET ignores a batch entry's failure only if it has this code and text.
+        return AwsError(INVALID_HANDLE, text.removesuffix("."))
+    if reason == HIDDEN_TOO_LONG:
+        return invalid_value("VisibilityTimeout", entry.visibility_timeout, text)
+    return invalid_value("ReceiptHandle", entry.receipt_handle, text)
 
 
 def _deletion(entry: SettleMessage) -> Receipt:

@@ -9,9 +9,8 @@ from urllib.parse import unquote
 
 import msgspec
 
-from falconq_cluster.aws.errors import invalid, missing
+from falconq_cluster.aws.errors import invalid, invalid_value, missing
 from falconq_cluster.aws.query_protocol import Vocabulary
-from falconq_cluster.errors import quoted
 from falconq_cluster.sqs.errors import no_such_queue
 from falconq_cluster.sqs.names import QUEUE_NAME, queue_of_arn, read_task_handle
 
@@ -185,9 +184,8 @@ def queue_name_of(request: Parameters, path: str) -> str:
     if QUEUE_NAME.fullmatch(name):
         return name
     if isinstance(request, CreateQueue) and request.queue_name is not None:
-        text = "a queue's name has 1 to 80 letters, digits, hyphens and underscores, and a FIFO queue's ends in .fifo"
-        raise invalid(f"QueueName is {quoted(name)}; {text}")
-    raise no_such_queue(name) if name else missing(parameter)
+        raise invalid("Can only include alphanumeric characters, hyphens, or underscores. 1 to 80 in length")
+    raise no_such_queue() if name else missing(parameter)
 
 
 def in_range(parameter: str, value: int | None, least: int, most: int, default: int) -> int:
@@ -195,5 +193,6 @@ def in_range(parameter: str, value: int | None, least: int, most: int, default: 
     if value is None:
         return default
     if not least <= value <= most:
-        raise invalid(f"{parameter} is {value}; it must be from {least} to {most}")
+        bounds = f">= {least} and <= {most}" if parameter == "WaitTimeSeconds" else f"between {least} and {most}"
+        raise invalid_value(parameter, value, f"Must be {bounds}, if provided.")
     return value

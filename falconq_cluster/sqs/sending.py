@@ -9,11 +9,11 @@ from hashlib import sha256
 import msgspec
 
 from falconq_cluster.auth.caller import ANYONE
-from falconq_cluster.aws.errors import AwsError, invalid, missing
+from falconq_cluster.aws.errors import AwsError, invalid, invalid_value, missing
 from falconq_cluster.aws.query_protocol import NOT_XML
 from falconq_cluster.broker.api.publish import Options, PublishBatch, Published
 from falconq_cluster.broker.sqs_queues import QueueService
-from falconq_cluster.errors import FalconQError, quoted
+from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.routing import PublishedBatch
 from falconq_cluster.gateway.ports import Service
 from falconq_cluster.machine.format import sqs_messages as stored
@@ -32,6 +32,11 @@ TRACE_CHARS_MAX = 4096
 RELEASE_MS = 1000
 """Delayed messages may enter their queue this long after they were due."""
 
+_CHARACTERS = "#x9 | #xA | #xD | #x20 to #xD7FF | #xE000 to #xFFFD | #x10000 to #x10FFFF"
+_WRONG_QUEUE_TYPE = "The request include parameter that is not valid for this queue type."
+_NO_DEDUPLICATION_ID = (
+    "The queue should either have ContentBasedDeduplication enabled or MessageDeduplicationId provided explicitly"
+)
 _IDENTIFIER = re.compile(r"[!-~]{1,128}")
 _POSITION = re.compile(r"[0-9]{1,2}")
 _encode = msgspec.json.Encoder().encode
@@ -40,7 +45,8 @@ _encode = msgspec.json.Encoder().encode
 def check_identifier(parameter: str, value: str | None) -> None:
     """Raises: AwsError unless an optional group, deduplication or attempt id is valid."""
     if value is not None and not _IDENTIFIER.fullmatch(value):
-        raise invalid(f"{parameter} is {quoted(value)}; it must have 1 to 128 visible ASCII characters")
+        reason = f"{parameter} can only include alphanumeric and punctuation characters. 1 to 128 in length."
+        raise invalid_value(parameter, value, reason)
 
 
 def sequence_number(native_id: str) -> str:
@@ -66,7 +72,8 @@ class Sending:
         entries = checked_entries(request.entries)
         size = sum(map(_size_of, entries))
         if size > MESSAGE_BYTES_MAX:
-            raise AwsError(BATCH_TOO_LONG, f"a batch has at most {MESSAGE_BYTES_MAX} bytes of messages, not {size}")
+            text = f"Batch requests cannot be longer than {MESSAGE_BYTES_MAX} bytes. You have sent {size} bytes."
+            raise AwsError(BATCH_TOO_LONG, text)
         outcomes = await self._send(call, entries, is_batch=True)
         call.about = PublishedBatch(len(entries))
         return batch_result(entries, outcomes)
@@ -134,11 +141,12 @@ class _Draft:
         if not text:
             raise missing("MessageBody")
         if not text.isprintable() and NOT_XML.search(text):  # The first check is much faster, and usually enough.
-            raise AwsError(INVALID_CONTENTS, "the body has a character that XML does not allow; encode it in base64")
+            raise AwsError(INVALID_CONTENTS, f"Invalid characters found. Valid unicode characters are {_CHARACTERS}")
         body, most = text.encode(), int(queue.row.config.attributes["MaximumMessageSize"])
         size = _size_of(entry) if entry.message_attributes else len(body)
         if size > most:
-            raise invalid(f"the message has {size} bytes, and the queue's MaximumMessageSize is {most}")
+            verdict = "are invalid" if entry.id is None else "cannot be validated"
+            raise invalid(f"One or more parameters {verdict}. Reason: Message must be shorter than {most} bytes.")
         result: Result = {"MD5OfMessageBody": attributes.digest(body)}
         headers: dict[str, str] = {}
         level = None
@@ -176,7 +184,7 @@ class _Draft:
 
     def _standard_options(self, entry: SendMessage) -> Options | None:
         if entry.message_deduplication_id is not None:
-            raise invalid("only FIFO queues take a MessageDeduplicationId")
+            raise invalid_value("MessageDeduplicationId", entry.message_deduplication_id, _WRONG_QUEUE_TYPE)
         delay_s = in_range("DelaySeconds", entry.delay_seconds, 0, DELAY_S_MAX, self.queue.row.config.delay_ms // 1000)
         return Options(delay_ms=delay_s * 1000) if delay_s else None
 
@@ -184,12 +192,11 @@ class _Draft:
         row, group, identifier = self.queue.row, entry.message_group_id, entry.message_deduplication_id
         check_identifier("MessageDeduplicationId", identifier)
         if entry.delay_seconds:
-            raise invalid("a message of a FIFO queue can't have its own DelaySeconds; set that of the queue")
+            raise invalid_value("DelaySeconds", entry.delay_seconds, _WRONG_QUEUE_TYPE)
         if identifier is None and row.config.attributes["ContentBasedDeduplication"] == "true":
             identifier = sha256(body).hexdigest()
         if group is None or identifier is None:
-            text = "a MessageDeduplicationId is required, unless the queue has ContentBasedDeduplication"
-            self.incomplete = missing("MessageGroupId") if group is None else invalid(text)
+            self.incomplete = missing("MessageGroupId") if group is None else invalid(_NO_DEDUPLICATION_ID)
             raise self.incomplete
         headers[stored.DEDUPLICATION_ID] = identifier
         if row.config.attributes["DeduplicationScope"] == "messageGroup":

@@ -102,7 +102,7 @@ def test_attributes_keep_their_types_and_names(sqs):
 
 def test_an_invalid_message_is_not_stored(sqs):
     queue = Queue(sqs, MaximumMessageSize=1024)
-    names = ("AWS.x", "Amazon.x", ".a", "a.", "a..b", "a b", "ä", "n" * 257)
+    names = ("AWS.x", "Amazon.x", ".a", "a.", "a..b", "a b", "€", "n" * 257)
     values = (text(""), text("\x01"), text("x", "Text"), text("x", "Number"), text("1" * 39, "Number"))
     for parameters in (
         *({"MessageAttributes": {name: text("v")}} for name in names),
@@ -160,7 +160,7 @@ def test_batches_fail_as_a_whole_or_entry_by_entry(sqs):
         "x": "ReceiptHandleIsInvalid"
     }
     changed = queue.change_message_visibility_batch(Entries=[each | {"VisibilityTimeout": 0} for each in handles[4:]])
-    assert (codes(changed), len(changed["Successful"])) == ({"5": INVALID}, 4)
+    assert (codes(changed), len(changed["Successful"])) == ({"5": "ReceiptHandleIsInvalid"}, 4)
     assert queue.counts() == (4, 0, 0)
 
 
@@ -313,7 +313,9 @@ def test_a_repeated_attempt_gets_the_same_handles_until_a_message_changes(sqs):
     assert queue.receive(ReceiveRequestAttemptId="try") == first
     assert queue.receive(ReceiveRequestAttemptId="other") == []
     queue.hide(first[0], 0)
-    (again,) = queue.receive(ReceiveRequestAttemptId="try")
+    with refused(INVALID):
+        queue.receive(ReceiveRequestAttemptId="try")
+    (again,) = queue.receive()
     assert (again["Body"], again["Attributes"]["ApproximateReceiveCount"]) == ("a", "2")
 
 

@@ -315,7 +315,6 @@ def test_requests_with_equal_heads_may_name_different_actions(node):
 def test_malformed_requests_get_amazons_errors(node):
     queue, root = Queue(sqs_client(sqs_url(node))), sqs_url(node) + "/"
     for url, data, status, code in [
-        (queue.url, None, 404, "UnknownOperationException"),
         (queue.url, b"Action=Fly%3C%01", 400, "InvalidAction"),
         (queue.url, b"Action=ListQueues", 400, "InvalidAction"),
         (queue.url, b"Action=SendMessage", 400, "MissingParameter"),

@@ -72,6 +72,10 @@ class KeyTurns:
                 room.is_full = True
         return count
 
+    def take_turn(self, level: int, count_max: int) -> int:
+        """Gives one turn to the next key of a level that has one; returns how many messages it delivered."""
+        return self._turn(level, count_max, is_alone=False)
+
     def take_after(self, key: bytes, count_max: int, level: int) -> int:
         """Takes new messages of an ordered key, all of whose messages in flight this pull redelivers."""
         entry = self._queues.entry(key)

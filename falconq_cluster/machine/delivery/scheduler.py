@@ -5,6 +5,7 @@ Rules:
   delivers messages that waited longer than their level's limit, then continues as `strict`.
 - A redelivery counts for the level that its priority names. Released messages go before new ones; failed ones take
   turns with new ones.
+- In an SQS FIFO queue, a group that becomes visible again lets one waiting group go first, as on Amazon.
 - For new messages, the partition after the last one served goes first, and delivers all it may before the next.
   If the consumer has key queues, its keys take turns instead (machine/delivery/key_turns.py).
 - Bytes are counted as the batch's average, so `bytes_max` may be exceeded by less than one batch.
@@ -20,7 +21,7 @@ from math import gcd
 import msgspec
 
 from falconq_cluster.machine.commands.consumers import Ordering
-from falconq_cluster.machine.commands.deliver import Range
+from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, Range
 from falconq_cluster.machine.delivery.consumers import drop_if_expired, drop_if_trimmed, leave_run
 from falconq_cluster.machine.delivery.key_index import is_keyed, update_index
 from falconq_cluster.machine.delivery.key_turns import KeyTurns
@@ -196,11 +197,32 @@ class _Choice:
         """
         count = 0
         while level.returned_count and count < count_max and not self.room.is_full:
-            if level.has_fresh and self._is_turn_of_fresh(level.number):
+            if self.turns is not None and self._is_fifo_queue:
+                count += self._take_group(self.turns, level, count_max - count)
+            elif level.has_fresh and self._is_turn_of_fresh(level.number):
                 count += self._take_fresh(level, 1)
             else:
                 count += self.take_returned(level, count_max - count)
         return count + self._take_fresh(level, count_max - count)
+
+    @property
+    def _is_fifo_queue(self) -> bool:
+        is_queue = self.topic.sqs is not None and self.consumer.name == SQS_CONSUMER
+        return is_queue and self.consumer.config.ordering is not Ordering.NONE
+
+    def _take_group(self, turns: KeyTurns, level: _Level, count_max: int) -> int:
+        """Takes a group that was waiting when the next redelivery became ready, or that redelivery, in turns."""
+        consumer, bit = self.consumer, 1 << level.number
+        held = consumer.in_flight.first_ready(level.number)
+        if held is not None and level.has_fresh and not consumer.returned_levels & bit:
+            waiting_ms = turns.oldest_ms(level.number)
+            if waiting_ms is not None and waiting_ms <= held.ready_ms + self.tx.ahead_ms:
+                consumer.returned_levels |= bit
+                return turns.take_turn(level.number, count_max)
+        count = self.take_returned(level, count_max)
+        if count:
+            consumer.returned_levels &= ~bit
+        return count
 
     def _is_turn_of_fresh(self, number: int) -> bool:
         if self.consumer.config.ordering is not Ordering.NONE or not self.consumer.returned_levels >> number & 1:

@@ -309,7 +309,8 @@ class ConsumerRow(Row, frozen=True):
     stream: bytes = b""
     """Nonce of the last exclusive event stream."""
     returned_levels: int = 0
-    """Bit n is set if a failed message was redelivered since the last new one of level n: a new one goes next."""
+    """Bit n is set if a failed message was redelivered since the last new one of level n: a new one goes next.
+    For the consumer of an SQS FIFO queue, it is set if a new group went before a redelivery, which goes next."""
     messages_per_key: int = 1
     """The most messages of one ordering key that a pull takes."""
     key_index: KeyIndex | None = None

@@ -66,7 +66,9 @@ class Workload:
         if chance < 0.32:
             return LeaseEach(0, name, SQS_CONSUMER, lease_ms, 0, False, nonces)
         if chance < 0.68 or not self._receipts[name]:
-            attempt, most = random.choice(("", "a", "b")) * name.endswith(".fifo"), random.choice((1, 3, 10))
+            # An attempt is refused once its messages have changed, so new ids keep replacing the old ones.
+            attempt = random.choice(("", f"a{number // 40}", f"b{number // 40}")) * name.endswith(".fifo")
+            most = random.choice((1, 3, 10))
             return LeasePullExisting(0, name, SQS_CONSUMER, most, 1 << 20, lease_ms, 0, nonces[0], 0, attempt=attempt)
         if chance < 0.93:
             timeouts = (DELETE,) * 8 + (0, 0, 0, 500, 500, LEASE_MS_MAX + (0 if chance < 0.7 else 1))

@@ -78,6 +78,12 @@ class Queue:
         return [own for own, each in self.messages.items() if self.is_fifo and own < offset and each.group == group]
 
 
+def _is_unchanged(queue, attempt):
+    """Whether the messages that the attempt has received are still as it left them."""
+    messages = [queue.messages.get(offset) for offset in queue.attempts.get(attempt, ())]
+    return all(message is not None and message.attempt == attempt for message in messages)
+
+
 class SqsModel:
     """The queues, by the names of their topics. Each message must have its own body."""
 
@@ -109,6 +115,9 @@ class SqsModel:
             for each in self.queues.values():
                 self._note_exhausted(tx, each)  # A move task takes messages as a receive does.
             self._moved(tx, arrivals)
+        elif queue is not None and isinstance(result, Refused) and result.code == "key_reused":
+            expect(not _is_unchanged(queue, operation.attempt), f"{operation} could have been repeated")
+            self.counts["changed"] += 1
         elif queue is None or isinstance(result, Refused):
             return
         elif isinstance(operation, Append):
@@ -165,9 +174,7 @@ class SqsModel:
         ]
         offsets, attempt = [offset for offset, _, _ in delivered], getattr(operation, "attempt", "")
         if attempt and delivered and results[0].nonce != operation.nonce:
-            is_same = offsets == queue.attempts.get(attempt) and all(
-                offset in queue.messages and queue.messages[offset].attempt == attempt for offset in offsets
-            )
+            is_same = offsets == queue.attempts.get(attempt) and _is_unchanged(queue, attempt)
             expect(is_same, f"attempt {attempt} got {offsets}, which it had not received unchanged")
             for offset in offsets:
                 queue.messages[offset].until_ms = tx.elapsed_ms + lease_ms

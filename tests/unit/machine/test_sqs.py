@@ -57,7 +57,7 @@ def play(seed, steps=300):
 def test_random_operations_match_the_model():
     counts = sum((play(seed) for seed in range(4)), Counter())
     kinds = ("received", "repeated", "settled", "dead", "moved", "foreign", "expired", "gone", "too_long", "stale")
-    assert min(counts[kind] for kind in kinds) >= 5, counts
+    assert min(counts[kind] for kind in (*kinds, "changed")) >= 5, counts
 
 
 @pytest.mark.parametrize(

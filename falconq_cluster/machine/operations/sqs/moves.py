@@ -53,7 +53,8 @@ def visible_count(topic: TopicState, elapsed_ms: int) -> int:
 def start_move(tx: Transaction, topic: TopicState, queue: QueueRow, operation: StartMove) -> Done | Refused:
     """Starts a task for as many messages as are visible now."""
     if topic.redrive_left:
-        return Refused("already_exists", "a task is already running for this queue; wait for it, or cancel it")
+        rule = "Only one active task is allowed for a source queue arn at a given time."
+        return Refused("already_exists", f"There is already a task running. {rule}")
     if not 0 <= operation.rate <= RATE_MAX or operation.destination == topic.name:
         return Refused("bad_request", f"a task moves 1 to {RATE_MAX} messages a second, to another queue")
     count = visible_count(topic, tx.elapsed_ms)

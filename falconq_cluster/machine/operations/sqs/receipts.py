@@ -30,7 +30,8 @@ from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
 
 _SECOND_MS = 1000
-_GONE = MESSAGE_GONE, "the message was deleted, or has moved to the dead-letter queue"
+_GONE = MESSAGE_GONE, "Message does not exist or is not available for visibility timeout change."
+_TOO_LONG = f"Total VisibilityTimeout for the message is beyond the limit [{LEASE_MS_MAX // _SECOND_MS} seconds]"
 
 
 def settle_receipts(tx: Transaction, topic: TopicState, receipts: Sequence[Receipt]) -> LeaseSettled | Refused:
@@ -50,13 +51,13 @@ def settle_receipts(tx: Transaction, topic: TopicState, receipts: Sequence[Recei
 def _settle(tx: Transaction, topic: TopicState, consumer: ConsumerState, receipt: Receipt) -> tuple[str, str] | None:
     """Returns the reason and the explanation if the receipt fails."""
     if receipt.topic_number != topic.number:
-        return FOREIGN_RECEIPT, "the receipt handle is from another queue, or from an earlier one of this name"
+        return FOREIGN_RECEIPT, "The receipt handle is not valid for this queue."
     held = consumer.in_flight.get(receipt.partition, receipt.offset)
     if held is None or not held.row.acquired_count or drop_if_trimmed(tx, topic, consumer, held):
         return None if receipt.visibility_ms == DELETE else _GONE
     row = held.row
     if is_fifo(topic.name) and (held.phase is not Phase.LEASED or row.nonce != receipt.nonce):
-        return EXPIRED_RECEIPT, "the receipt handle has expired"
+        return EXPIRED_RECEIPT, "The receipt handle has expired."
     if receipt.visibility_ms == DELETE:
         drop_in_flight(tx, topic, consumer, held)
         return None
@@ -64,7 +65,7 @@ def _settle(tx: Transaction, topic: TopicState, consumer: ConsumerState, receipt
         return _GONE
     hidden_ms = 0 if row.received is None else (tx.elapsed_ms - row.received[1]) // _SECOND_MS * _SECOND_MS
     if receipt.visibility_ms < 0 or (receipt.visibility_ms and hidden_ms + receipt.visibility_ms > LEASE_MS_MAX):
-        return HIDDEN_TOO_LONG, f"a message stays hidden for at most {LEASE_MS_MAX // _SECOND_MS} s after its receive"
+        return HIDDEN_TOO_LONG, _TOO_LONG
     changed = replace(row, until_ms=tx.elapsed_ms + receipt.visibility_ms)
     if not row.nonce:
         # The end of a lease counts as a failed delivery, and this receive was counted when it was released.

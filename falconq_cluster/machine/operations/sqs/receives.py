@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.deliver import DEAD_PER_ENTRY_MAX, Leased, LeasedRange
 from falconq_cluster.machine.delivery.consumers import add_in_flight
 from falconq_cluster.machine.delivery.queue import Taken
@@ -15,9 +16,12 @@ from falconq_cluster.machine.delivery.repeated_pulls import remember
 from falconq_cluster.machine.events import InFlightChanged, LeftUndone
 from falconq_cluster.machine.format.rows import AttemptRow
 from falconq_cluster.machine.operations.dead_letters.dead_letters import TOO_OFTEN, DeadLettering, dead_letter_queue
+from falconq_cluster.machine.operations.dedupe import KEY_REUSED
 from falconq_cluster.machine.state.in_flight import InFlightMessage
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
+
+_CHANGED = "The receiveRequestAttemptId is not valid anymore since the receive call is not retryable."
 
 
 def dead_letter_exhausted(tx: Transaction, topic: TopicState, consumer: ConsumerState, taken: Taken) -> bool:
@@ -47,18 +51,18 @@ def dead_letter_exhausted(tx: Transaction, topic: TopicState, consumer: Consumer
 
 def receive_again(
     tx: Transaction, topic: TopicState, consumer: ConsumerState, attempt: AttemptRow, lease_ms: int
-) -> Leased | None:
-    """Repeats the attempt's result with a new timeout. Returns None if any of its messages has changed since."""
+) -> Leased | Refused | None:
+    """Repeats the attempt's result with a new timeout, unless a message has changed. Returns None if it had none."""
     messages: list[InFlightMessage] = []
     ranges = []
     for found, counts in zip(attempt.ranges, attempt.counts, strict=False):
         for offset in range(found.offset, found.offset + found.count):
             held = consumer.in_flight.get(found.partition, offset)
             if held is None or not held.row.nonce or held.row.received is None:
-                return None
+                return Refused(KEY_REUSED, _CHANGED)
             is_trimmed = topic.partitions[found.partition].levels[found.level].is_trimmed(offset)
             if is_trimmed or (held.row.until_ms, held.row.acquired_count) != (attempt.leased_until_ms, counts[1]):
-                return None
+                return Refused(KEY_REUSED, _CHANGED)
             messages.append(held)
         ranges.append(LeasedRange(found, *counts, messages[-1].row.first_ms))
     if not messages:
