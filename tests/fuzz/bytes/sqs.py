@@ -86,6 +86,10 @@ def as_json(action, parameters):
     return f"{action}\n{json.dumps(parameters)}".encode()
 
 
+async def _one_shard(_prefix, _after):
+    return None
+
+
 class _Node:
     """The endpoint of a one-node cluster, without HTTP."""
 
@@ -103,6 +107,7 @@ class _Node:
             queues=QueueService(self._proposals, asyncio.get_running_loop()),
             access=SimpleNamespace(is_on=False),
             tokens=None,
+            all_shards=_one_shard,
             clock=cluster.clock,
         )
 
@@ -125,7 +130,7 @@ class _Node:
         call.operation, call.variable = route.operation("POST"), lambda _name: "/"
         exchange = self._endpoint.exchange(call, headers)
         try:
-            await exchange.identify("")
+            await exchange.identify("", None)
             task = asyncio.ensure_future(exchange.run())
             for _ in range(100):
                 await asyncio.sleep(0)
