@@ -20,7 +20,7 @@ from falconq_cluster.machine.commands.topics import SetFairTopic
 from falconq_cluster.machine.delivery.key_index import has_index_work
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.machine import Machine
-from falconq_cluster.machine.settings import TopicSettings
+from falconq_cluster.machine.stored_settings import TopicSettings
 from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.storage.leveldb import LevelStore

@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.shares import Share
-from falconq_cluster.broker.quotas.usage import Usage
-from falconq_cluster.machine.settings import NO_QUOTAS, Quotas
+from falconq_cluster.broker.quotas.token_quotas import Usage
+from falconq_cluster.machine.stored_settings import NO_QUOTAS, Quotas
 
 _Topics = tuple[frozenset[str], tuple[str, ...]]
 """The exact topic names and the prefixes that a role covers."""

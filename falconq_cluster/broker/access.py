@@ -10,7 +10,7 @@ from falconq_cluster.broker.proposals.waiters import accepted
 from falconq_cluster.machine.commands.access import CreateLimitedToken, CreateToken, RevokeToken
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
 from falconq_cluster.machine.format.rows import TokenRow
-from falconq_cluster.machine.settings import NO_QUOTAS
+from falconq_cluster.machine.stored_settings import NO_QUOTAS
 
 READING_MS = 100
 """A reading of the cluster's clock is reused for this long, because it costs more than the rest of a token check."""

@@ -56,8 +56,8 @@ from falconq_cluster.broker.proposals.pipeline import Proposals
 from falconq_cluster.broker.proposals.waiters import Cancellable, Outcome, accepted
 from falconq_cluster.broker.publish.publisher import Publisher
 from falconq_cluster.broker.publish.submission import Wrap
-from falconq_cluster.broker.quotas.token_quotas import share_within
-from falconq_cluster.broker.quotas.usage import Account
+from falconq_cluster.broker.quotas.token_holdings import share_within
+from falconq_cluster.broker.quotas.token_quotas import Account
 from falconq_cluster.broker.reads.freshness import unconfirmed
 from falconq_cluster.broker.shards.hop import WAITS
 from falconq_cluster.errors import FalconQError
@@ -81,7 +81,7 @@ from falconq_cluster.machine.commands.topics import (
     TopicSet,
 )
 from falconq_cluster.machine.operations.quotas import IN_FLIGHT
-from falconq_cluster.machine.settings import BY_KEY
+from falconq_cluster.machine.stored_settings import BY_KEY
 from falconq_cluster.machine.views.keys import KeysView
 from falconq_cluster.machine.views.leases import LeasesView
 

@@ -16,7 +16,7 @@ from falconq_cluster.broker.delivery.results import known_topic
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.consumers import NOTHING, Redrive, Redriven
 from falconq_cluster.machine.operations.dead_letters import dead_letters as marks
-from falconq_cluster.machine.settings import dead_letter_topic
+from falconq_cluster.machine.stored_settings import dead_letter_topic
 from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.machine.views.topics import Views
 

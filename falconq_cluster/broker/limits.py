@@ -16,7 +16,7 @@ from falconq_cluster.machine.commands.append import Appended, AppendedKeyed, App
 from falconq_cluster.machine.commands.capacity import RETENTION_DEFAULT_MS, Capacity
 from falconq_cluster.machine.commands.codec import Result
 from falconq_cluster.machine.commands.deliver import Leased, Range, SettleItem, SettleKind
-from falconq_cluster.machine.settings import TopicConfig
+from falconq_cluster.machine.stored_settings import TopicConfig
 
 MIB = 1 << 20
 DISK_RETRY_MS = 5000

@@ -36,7 +36,7 @@ from falconq_cluster.machine.commands.edit import (
     MessageChanged,
     RedriveMessage,
 )
-from falconq_cluster.machine.settings import dead_letter_topic
+from falconq_cluster.machine.stored_settings import dead_letter_topic
 from falconq_cluster.machine.views.delivery_state import ConsumersPart, MessagePosition
 from falconq_cluster.machine.views.messages import MessageView
 

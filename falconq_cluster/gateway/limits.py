@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from falconq_cluster.machine.settings import Quotas
+from falconq_cluster.machine.stored_settings import Quotas
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

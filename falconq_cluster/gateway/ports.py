@@ -34,7 +34,7 @@ from falconq_cluster.broker.api.reading import PeekRequest, ReplayRequest
 from falconq_cluster.broker.api.response_budget import ResponseBudget
 from falconq_cluster.broker.api.shares import Share, ShareLimits
 from falconq_cluster.broker.api.streams import StreamPart, StreamRequest
-from falconq_cluster.broker.quotas.usage import Account
+from falconq_cluster.broker.quotas.token_quotas import Account
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.views.keys import KeysView
 from falconq_cluster.machine.views.leases import LeasesView

@@ -22,8 +22,8 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from falconq_cluster.broker.api.publish import Published, PublishResult
-from falconq_cluster.broker.quotas.admission import AdmissionControl
-from falconq_cluster.broker.quotas.usage import Usage, Usages
+from falconq_cluster.broker.quotas.publishes_in_progress import AdmissionControl
+from falconq_cluster.broker.quotas.token_quotas import Usage, Usages
 from falconq_cluster.clock import Clock
 from falconq_cluster.config.addresses import Address
 from falconq_cluster.errors import FalconQError

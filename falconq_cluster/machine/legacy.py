@@ -39,9 +39,9 @@ from falconq_cluster.machine.format.rows import decode_row, encode_row
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.machine import NO_OP, Machine
 from falconq_cluster.machine.operations.dead_letters.redrive import LEGACY_CONSUMER
-from falconq_cluster.machine.settings import DEAD_SUFFIX, Retry, TopicConfig, TopicSettings, dead_letter_topic
 from falconq_cluster.machine.state.dedupe_table import weight_of
 from falconq_cluster.machine.state.state import State, TopicState, new_topic
+from falconq_cluster.machine.stored_settings import DEAD_SUFFIX, Retry, TopicConfig, TopicSettings, dead_letter_topic
 from falconq_cluster.machine.transaction import Transaction, index_of, last_numbers
 from falconq_cluster.machine.versions import KEY_QUEUES_VERSION, LEGACY_DATA_VERSION
 from falconq_cluster.storage.store import Change, Reader

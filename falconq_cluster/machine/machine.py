@@ -61,7 +61,7 @@ from falconq_cluster.machine.operations.erasure import erase_deleted
 from falconq_cluster.machine.operations.homes import fence
 from falconq_cluster.machine.operations.leases.ack_and_append import ack_and_append
 from falconq_cluster.machine.operations.leases.ack_ranges import ack_ranges
-from falconq_cluster.machine.operations.leases.lease import lease_each, lease_pull, settle
+from falconq_cluster.machine.operations.leases.pull_and_settle import lease_each, lease_pull, settle
 from falconq_cluster.machine.operations.members import change_record
 from falconq_cluster.machine.operations.pull import pull
 from falconq_cluster.machine.operations.retention import apply_retention, purge

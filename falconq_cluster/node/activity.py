@@ -35,8 +35,8 @@ from falconq_cluster.machine.commands.consumers import StartKind
 from falconq_cluster.machine.events import DeadLettered, Event, MessagesExpired
 from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.operations.topics import dead_letter_count
-from falconq_cluster.machine.settings import dead_letter_topic
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
+from falconq_cluster.machine.stored_settings import dead_letter_topic
 from falconq_cluster.machine.transaction import index_of
 from falconq_cluster.node.workers import Workers
 from falconq_cluster.raft.ports import RaftView

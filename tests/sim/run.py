@@ -18,7 +18,7 @@ from falconq_cluster.machine.commands.codec import ClientOperation
 from falconq_cluster.machine.commands.deliver import Leased
 from falconq_cluster.machine.commands.topics import ApplyRetentionWithGaps
 from falconq_cluster.machine.machine import Machine
-from falconq_cluster.machine.settings import Retention
+from falconq_cluster.machine.stored_settings import Retention
 from falconq_cluster.machine.views.retention_scan import trim_now
 from tests.sim.clients.batches import Batches
 from tests.sim.clients.dedupe_windows import Windows

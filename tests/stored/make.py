@@ -89,7 +89,7 @@ from falconq_cluster.machine.format.rows import ConsumerRow, TopicRow, encode_ro
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.machine import NO_OP, Machine
 from falconq_cluster.machine.operations.dedupe import digest_of
-from falconq_cluster.machine.settings import (
+from falconq_cluster.machine.stored_settings import (
     AGED,
     WEIGHTED,
     Quotas,

@@ -14,7 +14,7 @@ from falconq_cluster.machine.commands.consumers import ConsumerSettings, Seek, S
 from falconq_cluster.machine.commands.deliver import SettleKind
 from falconq_cluster.machine.commands.topics import DeleteTopic, Purge
 from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.settings import TopicConfig
+from falconq_cluster.machine.stored_settings import TopicConfig
 from falconq_cluster.node.activity import SERIES_WORK, STEP_WORK, Sampler
 from falconq_cluster.node.workers import Workers
 from tests.unit.broker.manual_clock import ManualClock

@@ -22,7 +22,7 @@ from falconq_cluster.gateway.rendering.answers import encode_topic
 from falconq_cluster.machine.commands.capacity import CEILINGS
 from falconq_cluster.machine.commands.topics import SetTopic, TopicSet
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.settings import TopicSettings
+from falconq_cluster.machine.stored_settings import TopicSettings
 from falconq_cluster.telemetry import Metrics
 from tests.unit.gateway.rig import running_gateway
 from tests.unit.machine.helpers import Node

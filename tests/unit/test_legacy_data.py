@@ -12,7 +12,7 @@ import pytest
 from falconq_cluster.errors import ConfigurationError
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import DedupeRow, decode_row
-from falconq_cluster.machine.settings import Retention, Retry
+from falconq_cluster.machine.stored_settings import Retention, Retry
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.node.offline import check_backup, restore_backup, stopped_node
 from falconq_cluster.node.verification import verify

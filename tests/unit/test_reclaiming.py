@@ -14,7 +14,7 @@ from falconq_cluster.machine.commands.codec import AnyOperation, Command, encode
 from falconq_cluster.machine.commands.topics import Purge, SetTopic
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.machine import Machine
-from falconq_cluster.machine.settings import Retention, TopicSettings
+from falconq_cluster.machine.stored_settings import Retention, TopicSettings
 from falconq_cluster.machine.views.retention_scan import is_due, trim_now
 from falconq_cluster.node.compaction import COMPACTED_BYTES_MIN, Compaction
 from falconq_cluster.storage.leveldb import LevelStore

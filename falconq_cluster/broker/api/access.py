@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from falconq_cluster.machine.settings import NO_QUOTAS, Quotas
+from falconq_cluster.machine.stored_settings import NO_QUOTAS, Quotas
 
 
 class Token(msgspec.Struct, frozen=True, kw_only=True, gc=False):

@@ -14,7 +14,7 @@ from enum import IntEnum
 import msgspec
 
 from falconq_cluster.broker.api.shares import Share
-from falconq_cluster.machine.settings import NO_QUOTAS, UNFAIR, Quotas, TopicConfig, TopicSettings
+from falconq_cluster.machine.stored_settings import NO_QUOTAS, UNFAIR, Quotas, TopicConfig, TopicSettings
 from falconq_cluster.machine.views.reading import RecordSlice
 
 AS_RETRIED = -1

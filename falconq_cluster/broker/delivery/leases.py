@@ -36,7 +36,7 @@ from falconq_cluster.machine.commands.deliver import (
     SettleKind,
 )
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.operations.leases.lease import NONCE_BYTES
+from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES
 
 _OFFSET = "(0|[1-9][0-9]{0,18})"
 _LEASE_ID = re.compile(rf"(0|[1-9][0-9]{{0,9}})\.{_OFFSET}(?:-{_OFFSET})?\.([0-9a-f]{{{2 * NONCE_BYTES}}})", re.ASCII)

@@ -32,7 +32,7 @@ from falconq_cluster.machine.commands.deliver import (
 )
 from falconq_cluster.machine.delivery.scheduler import ALL_PARTITIONS
 from falconq_cluster.machine.format.records import RecordError
-from falconq_cluster.machine.operations.leases.lease import NONCE_BYTES
+from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES
 from falconq_cluster.machine.versions import EXISTING_CONSUMER_VERSION
 from falconq_cluster.machine.views.topics import Views
 

@@ -25,7 +25,7 @@ from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.machine.commands.deliver import Leased, Pulled
 from falconq_cluster.machine.commands.topics import TopicSet
 from falconq_cluster.machine.delivery.scheduler import ALL_PARTITIONS
-from falconq_cluster.machine.settings import TopicConfig
+from falconq_cluster.machine.stored_settings import TopicConfig
 from falconq_cluster.machine.views.reading import Order
 from falconq_cluster.machine.views.topics import TopicView, Views
 

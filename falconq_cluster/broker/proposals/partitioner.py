@@ -16,7 +16,7 @@ from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import Append, AppendMany
 from falconq_cluster.machine.commands.codec import ClientOperation
 from falconq_cluster.machine.format.records import iter_records
-from falconq_cluster.machine.settings import TopicConfig
+from falconq_cluster.machine.stored_settings import TopicConfig
 
 _DEFAULTS = TopicConfig()
 _LCG = 2862933555777941757

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from falconq_cluster.broker.limits import BrokerLimits, BrokerMetrics, disk_low
 from falconq_cluster.broker.proposals.batching import cursors_max
 from falconq_cluster.broker.proposals.leaderless import Leaderless
-from falconq_cluster.broker.proposals.outbox import Outbox
+from falconq_cluster.broker.proposals.pending import Outbox
 from falconq_cluster.broker.proposals.queue import ProposalQueue, has_header
 from falconq_cluster.broker.proposals.sessions import SessionOpening, is_opening_of
 from falconq_cluster.broker.proposals.waiters import Outcome, Waiter
@@ -28,7 +28,7 @@ from falconq_cluster.machine.commands.append import Append
 from falconq_cluster.machine.commands.codec import ClientOperation, Header
 from falconq_cluster.machine.events import Event, OriginOpened, TopicChanged
 from falconq_cluster.machine.machine import Applied, Machine
-from falconq_cluster.machine.settings import TopicConfig
+from falconq_cluster.machine.stored_settings import TopicConfig
 from falconq_cluster.machine.versions import require_version
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.raft.frames import (

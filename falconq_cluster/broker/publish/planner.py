@@ -33,7 +33,7 @@ from falconq_cluster.machine.commands.append import (
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.operations.dedupe import digest_of
-from falconq_cluster.machine.settings import TopicConfig
+from falconq_cluster.machine.stored_settings import TopicConfig
 from falconq_cluster.machine.views.topics import Views
 
 Timing = tuple[int, int, int, int]

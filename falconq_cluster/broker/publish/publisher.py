@@ -14,7 +14,7 @@ from falconq_cluster.broker.api.publish import PublishBatch
 from falconq_cluster.broker.proposals.pipeline import Proposals
 from falconq_cluster.broker.publish.coalescer import Coalescer, PendingPublish
 from falconq_cluster.broker.publish.submission import Done, Wrap
-from falconq_cluster.broker.quotas.usage import Account
+from falconq_cluster.broker.quotas.token_quotas import Account
 from falconq_cluster.errors import FalconQError
 
 

@@ -1,218 +1,221 @@
-"""Quotas of a token on what its topics hold together: remembered keys and messages in flight.
+"""Usage of the node by access token: what its quotas allow, and who gives way while the node is full.
 
 Rules:
-- The node that is asked decides, before it proposes. It counts its own state, and what it has admitted and not applied.
-- A remembered key needs no room, so a repeat gets its first result.
-- A message that is in flight needs no room, so it is redelivered.
+- Requests and rates are counted at this node alone; stored bytes are those of the cluster.
+- A token may have `SHARE` times as many requests in progress as there is room for others (dynamic thresholds: Choudhury
+  and Hahne, IEEE/ACM Transactions on Networking 6(2), 1998). A full node refuses the token with most requests first.
 """
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
-from collections import Counter
-from collections.abc import Callable, Collection, Hashable, Sequence
-from functools import partial
-from typing import TypeVar
+from collections.abc import Callable, Sequence
+from typing import Protocol
+from weakref import WeakValueDictionary
 
-from falconq_cluster.broker.api.shares import KeyName, Release, Share, ShareLimits
-from falconq_cluster.broker.proposals.futures import AwaitedProposals
-from falconq_cluster.broker.proposals.pipeline import Proposals
-from falconq_cluster.broker.quotas.rate_limits import refusal
+import msgspec
+
+from falconq_cluster.broker.api.shares import Share, ShareLimits
+from falconq_cluster.broker.quotas.publishes_in_progress import AdmissionControl
+from falconq_cluster.broker.quotas.rate_limits import Rates, refusal
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.commands.base import NO_DEADLINE
-from falconq_cluster.machine.commands.deliver import Settle
-from falconq_cluster.machine.operations.quotas import IN_FLIGHT, REMEMBERED_KEYS
-from falconq_cluster.machine.views.quota_usage import QuotaUsage
+from falconq_cluster.machine.operations.quotas import STORED_BYTES, no_room
+from falconq_cluster.machine.stored_settings import NO_QUOTAS, Quotas
 
-SUM_MS = 1000
-"""How old the count of a topic may be that the token does not use at this node: a sum visits all its topics."""
-USE_DEADLINE_MS = 5000
-LOOKUPS_PER_ITERATION = 100
-"""Keys that are looked up in the store in one loop iteration."""
-
-T = TypeVar("T", bound=Hashable)
-
-
-def share_within(limits: ShareLimits, proposals: Proposals, waits: AwaitedProposals) -> Share:
-    """A token's share at this node."""
-    share = Share(limits)
-    if limits.keys_max:
-        share.keys = _KeyQuota(limits.whose, limits.keys_max, limits.publish_patterns, proposals, waits)
-    if limits.in_flight_max:
-        share.in_flight = _InFlightQuota(limits.whose, limits.in_flight_max, limits.consume_patterns, proposals, waits)
-    return share
+REQUESTS, CONNECTIONS = "requests", "connections"
+"""Names of quotas, as in HTTP."""
+SHARE = 8
+"""Alone, a token gets 8/9 of `requests_max`; of two that want all, each gets 8/17."""
+STORED_MS = 1000
+"""How old the sum of stored bytes may be: it visits each topic of the token."""
+TOKENS_MAX = 4096
+"""Tokens whose usage is remembered; issuers of web tokens may name any number."""
 
 
-class _SummedQuota(ABC):
-    """A limit on the sum of one count over a token's topics."""
+class Usage:
+    """What one token uses."""
 
-    def __init__(
-        self, whose: str, most: int, patterns: Sequence[str], proposals: Proposals, waits: AwaitedProposals
-    ) -> None:
-        self._whose = whose
-        self._most = most
-        self._patterns = patterns
-        self._proposals = proposals
-        self._waits = waits
-        self._counts: dict[str, int] = {}
-        """By topic; those that hold nothing are absent."""
-        self._total = 0
-        self._summed_ms: int | None = None
+    __slots__ = (
+        "_now_ms",
+        "_rates",
+        "_stored_bytes",
+        "_stored_ms",
+        "_stored_now",
+        "_topics",
+        "connections",
+        "connections_max",
+        "requests",
+        "share",
+        "whose",
+    )
 
-    @abstractmethod
-    def _count(self, views: QuotaUsage, topic: str) -> int:
-        """What the topic holds."""
-
-    def _recount(self, *topics: str) -> QuotaUsage:
-        """Updates the sum for these topics, and for all if it is old; returns the state that it read."""
-        views = self._proposals.views().holdings(self._proposals.raft.elapsed_ms())
-        now_ms = self._proposals.clock.monotonic_ms()
-        if self._summed_ms is None or now_ms - self._summed_ms >= SUM_MS:
-            self._counts, self._total, self._summed_ms = {}, 0, now_ms
-            topics = tuple(views.matching(self._patterns))
-        for topic in topics:
-            count = self._count(views, topic)
-            self._total += count - self._counts.pop(topic, 0)
-            if count:
-                self._counts[topic] = count
-        return views
-
-
-class _KeyQuota(_SummedQuota):
-    """Implements `KeyQuota`."""
-
-    def __init__(
-        self, whose: str, most: int, patterns: Sequence[str], proposals: Proposals, waits: AwaitedProposals
-    ) -> None:
-        super().__init__(whose, most, patterns, proposals, waits)
-        self._reserved: Counter[tuple[str, KeyName]] = Counter()
-        """(topic, key) -> publishes in progress that may add it."""
-        self._expiry_ms = 0
-        """Elapsed time at which the next keys are forgotten; unknown if it is past."""
-
-    def try_reserve(self, topic: str, names: Collection[KeyName]) -> Release | None:
-        wanted = [(topic, name) for name in names]
-        new_count = sum(each not in self._reserved for each in wanted)
-        if new_count:
-            self._recount(topic)
-            if self._total + len(self._reserved) + new_count > self._most:
-                return None
-        self._reserved.update(wanted)
-        return partial(self._release, topic, wanted)
-
-    def _release(self, topic: str, reserved: list[tuple[str, KeyName]]) -> None:
-        for each in reserved:
-            _subtract(self._reserved, each, 1)
-        self._recount(topic)
-
-    def reserve_new(
-        self, topic: str, names: Collection[KeyName], done: Callable[[Release | FalconQError], None]
-    ) -> None:
-        def decide(new: Collection[KeyName]) -> None:
-            done(self.try_reserve(topic, new) or self._refusal(len(new)))
-
-        def try_locally(new: Collection[KeyName]) -> None:
-            if (release := self.try_reserve(topic, new)) is not None:
-                done(release)
-            else:
-                # The first attempt of a retried publish may have gone through another node a moment ago.
-                self._proposals.freshness.when_fresh(lambda _: self._find_new(topic, list(new), set(), decide))
-
-        self._proposals.clock.call_later(0, partial(self._find_new, topic, list(names), set(), try_locally))
-
-    def _find_new(
-        self, topic: str, left: list[KeyName], new: set[KeyName], done: Callable[[Collection[KeyName]], None]
-    ) -> None:
-        """Moves the keys that the topic does not remember from `left` to `new`, a few in each loop iteration."""
-        views = self._recount()
-        for _ in range(min(len(left), LOOKUPS_PER_ITERATION)):
-            name, is_producer = left.pop()
-            if not views.remembers(topic, name, is_producer=is_producer):
-                new.add((name, is_producer))
-        if left:
-            self._proposals.clock.call_later(0, partial(self._find_new, topic, left, new, done))
-        else:
-            done(new)
-
-    def _count(self, views: QuotaUsage, topic: str) -> int:
-        count = 0
-        for generation in views.generations(topic):
-            count += generation.weight
-            if not views.elapsed_ms < self._expiry_ms <= generation.until_ms:
-                self._expiry_ms = generation.until_ms
-        return count
-
-    def _refusal(self, count: int) -> FalconQError:
-        wait_ms = max(0, self._expiry_ms - self._recount().elapsed_ms)
-        # Publishes in progress may turn out to be repeats, and then there is room at once.
-        retry_ms = wait_ms if count <= self._most < self._total + count else None
-        advice = (
-            f"its topics remember {self._total + len(self._reserved)} keys, and {count} more don't fit; "
-            "use producers with sequences or a shorter dedupeWindowMs"
-        )
-        return refusal(self._whose, REMEMBERED_KEYS, self._most, advice, retry_ms=retry_ms)
-
-
-class _InFlightQuota(_SummedQuota):
-    """Implements `InFlightQuota`."""
-
-    def __init__(
-        self, whose: str, most: int, patterns: Sequence[str], proposals: Proposals, waits: AwaitedProposals
-    ) -> None:
-        super().__init__(whose, most, patterns, proposals, waits)
-        self._reserved: Counter[tuple[str, str]] = Counter()
-        """(topic, consumer) -> messages that its outstanding pulls may lease."""
-        self._reserved_count = 0
+    def __init__(self, whose: str, now_ms: Callable[[], int], stored_bytes: Callable[[Sequence[str]], int]) -> None:
+        """`whose` is such as "token 'billing'"; `stored_bytes` is of topics by their patterns, as in roles."""
+        self.whose = whose
+        self.requests = 0
+        """In progress."""
+        self.connections = 0
+        """Open ones whose last request had this token; counted only while there is a limit."""
+        self.connections_max = 0
+        self.share: Share | None = None
+        """None without quotas on keys, messages in flight and polls."""
+        self._now_ms = now_ms
+        self._stored_now = stored_bytes
+        self._stored_bytes = 0
+        self._stored_ms: int | None = None
+        """When they were summed up."""
+        self._topics: Sequence[str] = ()
+        self._rates = Rates(whose, NO_QUOTAS, now_ms())
 
     @property
-    def _room(self) -> int:
-        """Below 0 beyond the quota."""
-        return self._most - self._total - self._reserved_count
+    def quotas(self) -> Quotas:
+        return self._rates.quotas
 
-    async def refresh(self, count: int) -> None:
-        self._recount()
-        if self._room < min(count, self._most):
-            await self._waits.fresh()
+    def limit(self, quotas: Quotas, topics: Sequence[str]) -> None:
+        """Sets the quotas, and the patterns of the topics to which the token may publish."""
+        if quotas != self.quotas:
+            self._rates = Rates(self.whose, quotas, self._now_ms())
+        self._topics, self._stored_ms = topics, None
 
-    def reserve(self, topic: str, consumer: str, *, count: int, level_min: int) -> int:
-        views = self._recount(topic)
-        ready_count = views.ready_count(topic, consumer, level_min)
-        new_count = sum(self._proposals.views().pending(topic, consumer)[level_min:])
-        # Room for messages that are not there would be missing for the token's other pulls.
-        count = min(count, max(1, ready_count + new_count))
-        if self._room < count:
-            self._recount(*self._counts)  # Messages of its other topics may be settled by now.
-            # No operation asks for redeliveries alone, so the scheduler may choose new messages in their place.
-            # Without a limit on this excess, a worker that never acknowledges would fill the table of all.
-            excess_max = views.held_per_consumer_max(self._proposals.limits.capacity)
-            again_count = ready_count - self._reserved[topic, consumer]
-            if new_count:
-                again_count = min(again_count, self._room + excess_max)
-            count = min(count, max(self._room, again_count))
-        if count < 1:
-            self._show_use(topic, consumer, views.elapsed_ms)
-            advice = f"{self._most - self._room} messages of its topics are in flight; settle some"
-            raise refusal(self._whose, IN_FLIGHT, self._most, advice)
-        self._reserved[topic, consumer] += count
-        self._reserved_count += count
-        return count
+    def check(self, size: int) -> None:
+        """Raises: quota_exceeded if no messages of `size` bytes may be published now."""
+        now_ms, most = self._now_ms(), self.quotas.stored_bytes
+        self._rates.check(now_ms)
+        if most:
+            if self._stored_ms is None or now_ms - self._stored_ms >= STORED_MS:
+                self._stored_bytes, self._stored_ms = self._stored_now(self._topics), now_ms
+            if self._stored_bytes + size > most:
+                raise refusal(self.whose, STORED_BYTES, most, no_room(self._stored_bytes, size))
 
-    def _show_use(self, topic: str, consumer: str, elapsed_ms: int) -> None:
-        """A refused pull never reaches the log, so an empty settlement keeps its consumer from expiring as idle."""
-        proposals = self._proposals
-        if proposals.views().consumers.is_to_be_used(topic, consumer, elapsed_ms):
-            deadline_ms = proposals.clock.monotonic_ms() + USE_DEADLINE_MS
-            proposals.submit(Settle(NO_DEADLINE, topic, consumer, []), deadline_ms=deadline_ms, done=lambda _: None)
-
-    def release(self, topic: str, consumer: str, count: int) -> None:
-        _subtract(self._reserved, (topic, consumer), count)
-        self._reserved_count -= count
-        self._recount(topic)
-
-    def _count(self, views: QuotaUsage, topic: str) -> int:
-        return views.in_flight_count(topic)
+    def take(self, count: int, size: int) -> None:
+        """Counts `count` published messages of `size` bytes in total."""
+        self._stored_bytes += size
+        self._rates.take(count, size)
 
 
-def _subtract(counts: Counter[T], name: T, count: int) -> None:
-    if left := counts.pop(name) - count:
-        counts[name] = left
+class Account(Protocol):
+    """The quotas that a request is charged to. `auth.caller.Caller` implements this."""
+
+    usage: Usage | None
+    share: Share | None
+
+
+class Counted(Protocol):
+    """A connection, with the token whose request is in progress on it."""
+
+    usage: Usage | None
+    owner: Usage | None
+    """The token among whose connections it counts."""
+
+    def dismiss(self) -> None:
+        """Closes it, once its client has had time to read an answer."""
+
+
+class Usages:
+    """The usage of all tokens that this node has seen."""
+
+    def __init__(
+        self,
+        defaults: Quotas,
+        requests_max: int,
+        now_ms: Callable[[], int],
+        stored_bytes: Callable[[Sequence[str]], int],
+        *,
+        intake: AdmissionControl | None = None,
+        connections_max: int = 0,
+        polls_max: int = 0,
+        new_share: Callable[[ShareLimits], Share] = Share,
+    ) -> None:
+        """`defaults` hold for tokens that have no others; `connections_max` and `polls_max` are of each, 0 for none."""
+        self._polls_max = polls_max
+        self._new_share = new_share
+        self._connections_max = connections_max
+        self.intake = intake
+        self._defaults = defaults
+        self._requests_max = requests_max
+        self._now_ms = now_ms
+        self._stored_bytes = stored_bytes
+        self._usages: dict[str, Usage] = {}
+        self._shares: WeakValueDictionary[ShareLimits, Share] = WeakValueDictionary()
+        """Web tokens of one name may differ in their roles; going back to earlier ones begins no new count."""
+        self._requests = 0
+        """In progress, of all tokens."""
+
+    def of(self, whose: str, quotas: Quotas | None, topics: Sequence[str], *, consumed: Sequence[str] = ()) -> Usage:
+        """The token's usage, with these quotas from now on; None: no limits, not even the defaults.
+
+        `topics` and `consumed` are the patterns of the topics to which it may publish, and from which it may consume.
+        """
+        usage = self._usages.get(whose)
+        if usage is None:
+            if len(self._usages) >= TOKENS_MAX:
+                self._usages = {
+                    name: known for name, known in self._usages.items() if known.requests or known.connections
+                }
+            usage = self._usages[whose] = Usage(whose, self._now_ms, self._stored_bytes)
+        usage.limit(NO_QUOTAS if quotas is None else _with_defaults(quotas, self._defaults), topics)
+        usage.connections_max = 0 if quotas is None else self._connections_max
+        limits = ShareLimits(
+            whose=whose,
+            keys_max=usage.quotas.remembered_keys,
+            in_flight_max=usage.quotas.in_flight,
+            polls_max=0 if quotas is None else self._polls_max,
+            publish_patterns=tuple(topics),
+            consume_patterns=tuple(consumed),
+        )
+        if not (limits.keys_max or limits.in_flight_max or limits.polls_max):
+            usage.share = None
+        else:
+            usage.share = self._shares[limits] = self._shares.get(limits) or self._new_share(limits)
+        return usage
+
+    def begin(self, connection: Counted, usage: Usage | None) -> None:
+        """Counts a request, once. Raises: quota_exceeded, overloaded."""
+        if usage is None or connection.usage is not None:
+            return
+        if usage.connections_max and connection.owner is not usage:
+            _adopt(connection, usage)
+        most = usage.quotas.requests
+        if most and usage.requests >= most:
+            raise refusal(usage.whose, REQUESTS, most, "wait until one of its requests has ended")
+        if usage.requests >= SHARE * (self._requests_max - self._requests):
+            text = f"{self._requests} requests are in progress, {usage.requests} of them with {usage.whose}"
+            raise FalconQError("overloaded", f"{text}, which leaves little room for others; try again shortly")
+        self.resume(connection, usage)
+
+    def resume(self, connection: Counted, usage: Usage) -> None:
+        """Counts a request that goes on."""
+        connection.usage = usage
+        usage.requests += 1
+        self._requests += 1
+
+    def end(self, connection: Counted) -> None:
+        """The connection's request is over, if it had one."""
+        if self.intake is not None:
+            self.intake.leave(connection)
+        if connection.usage is not None:
+            connection.usage.requests -= 1
+            self._requests -= 1
+            connection.usage = None
+
+
+def disown(connection: Counted) -> None:
+    """The connection counts for no token any more."""
+    if connection.owner is not None:
+        connection.owner.connections -= 1
+        connection.owner = None
+
+
+def _adopt(connection: Counted, usage: Usage) -> None:
+    """Counts the connection for this token. Raises: quota_exceeded."""
+    if usage.connections >= usage.connections_max:
+        connection.dismiss()
+        raise refusal(usage.whose, CONNECTIONS, usage.connections_max, "use one that is open, close some")
+    disown(connection)
+    connection.owner = usage
+    usage.connections += 1
+
+
+def _with_defaults(own: Quotas, defaults: Quotas) -> Quotas:
+    """The quotas, with the default in place of each that is not set."""
+    pairs = zip(msgspec.structs.astuple(own), msgspec.structs.astuple(defaults), strict=True)
+    return own if defaults == NO_QUOTAS else Quotas(*(most or default for most, default in pairs))

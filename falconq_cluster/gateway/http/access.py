@@ -5,7 +5,7 @@ Rules:
   everybody may do everything.
 - Secrets are compared by their SHA-256, so neither the stored state nor the response time reveals them.
 - A web token is verified once and then cached for a few minutes.
-- Each request counts toward the usage of its token (`broker/quotas/usage.py`).
+- Each request counts toward the usage of its token (`broker/quotas/token_quotas.py`).
 - Refusals and administrative requests are logged (`audit.py`).
 """
 
@@ -22,8 +22,8 @@ from msgspec.structs import replace
 from falconq_cluster.auth.caller import ANYONE, Caller
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.access import Token
-from falconq_cluster.broker.quotas.admission import AdmissionControl
-from falconq_cluster.broker.quotas.usage import Counted, Usages
+from falconq_cluster.broker.quotas.publishes_in_progress import AdmissionControl
+from falconq_cluster.broker.quotas.token_quotas import Counted, Usages
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.audit import RefusalLog, handle_audited
 from falconq_cluster.gateway.http.heads import Head

@@ -17,7 +17,7 @@ from aiohttp import web
 from aiohttp.http_exceptions import LineTooLong
 from aiohttp.web_protocol import RequestHandler
 
-from falconq_cluster.broker.quotas.usage import Usage, disown
+from falconq_cluster.broker.quotas.token_quotas import Usage, disown
 from falconq_cluster.broker.shards.hop import Waits
 
 log = structlog.get_logger(__name__)

@@ -7,7 +7,7 @@ from typing import Annotated, TypeVar
 import msgspec
 
 from falconq_cluster.gateway.declarations import describe
-from falconq_cluster.machine.settings import Quotas
+from falconq_cluster.machine.stored_settings import Quotas
 
 QUOTA_MAX = 2**53 - 1
 """The largest number that every JSON parser keeps exact (RFC 8259 section 6)."""

@@ -1,7 +1,7 @@
 """The settings of a topic, as the HTTP API has them.
 
 `SETTINGS` is their only declaration. The validation of PUT and PATCH bodies, the JSON Schema of requests and responses,
-and the values that a response shows are all derived from it. machine/settings.py says how to store a new setting.
+and the values that a response shows are all derived from it. machine/stored_settings.py says how to store one.
 
 A refused body gets one sentence for each mistake. An unknown setting is a mistake and is never ignored.
 """
@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-import falconq_cluster.machine.settings as stored
+import falconq_cluster.machine.stored_settings as stored
 from falconq_cluster.broker.api.messages import TopicInfo
 from falconq_cluster.errors import FalconQError, bad_field, quoted
 from falconq_cluster.gateway.declarations import NAME_SCHEMA, Schema
@@ -27,7 +27,15 @@ from falconq_cluster.gateway.parsing.setting_values import Member, Pairs, ValueT
 from falconq_cluster.machine.machine import DEFAULT_LIMITS
 from falconq_cluster.machine.operations import topics as bounds
 from falconq_cluster.machine.operations.topics import Mistake, config_mistakes
-from falconq_cluster.machine.settings import FACTOR_ONE, Quotas, Retention, Retry, Scheduler, TopicConfig, TopicSettings
+from falconq_cluster.machine.stored_settings import (
+    FACTOR_ONE,
+    Quotas,
+    Retention,
+    Retry,
+    Scheduler,
+    TopicConfig,
+    TopicSettings,
+)
 
 _MISTAKES_MAX = 20
 _POLICIES = (stored.STRICT, stored.WEIGHTED, stored.AGED)

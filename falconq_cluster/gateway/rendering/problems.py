@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import structlog
 
-from falconq_cluster.broker.quotas.usage import CONNECTIONS
+from falconq_cluster.broker.quotas.token_quotas import CONNECTIONS
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import RETRY_STATUSES
 from falconq_cluster.gateway.http.routing import Response, Route

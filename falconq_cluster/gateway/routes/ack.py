@@ -37,7 +37,7 @@ from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.routes.consistency import wait_min_index
 from falconq_cluster.machine.machine import DEFAULT_LIMITS
 from falconq_cluster.machine.operations.dead_letters.dead_letters import REASON_CHARS_MAX
-from falconq_cluster.machine.settings import LEASE_MS_MAX, LEASE_MS_MIN, RETURN_MS_MAX
+from falconq_cluster.machine.stored_settings import LEASE_MS_MAX, LEASE_MS_MIN, RETURN_MS_MAX
 
 LEASES_MAX = DEFAULT_LIMITS.lease_count_max
 LEASE_ID_CHARS_MAX = 84

@@ -40,7 +40,7 @@ from falconq_cluster.gateway.rendering import answers
 from falconq_cluster.gateway.rendering.shapes import TopicAnswer, TopicDeletedAnswer, TopicPageAnswer, TopicPurgedAnswer
 from falconq_cluster.gateway.routes.consistency import CONSISTENCY, large_read, next_page, wait_min_index, wait_to_read
 from falconq_cluster.machine.commands.topics import ANY_VERSION, EXISTING_VERSION, MISSING_VERSION
-from falconq_cluster.machine.settings import DEAD_SUFFIX, NO_QUOTAS, Quotas
+from falconq_cluster.machine.stored_settings import DEAD_SUFFIX, NO_QUOTAS, Quotas
 
 READ = ("GET", "HEAD")
 COUNT_DEFAULT = 100

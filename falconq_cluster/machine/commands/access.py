@@ -7,7 +7,7 @@ from typing import ClassVar
 import msgspec
 
 from falconq_cluster.machine.commands.base import KeysWritten, Operation
-from falconq_cluster.machine.settings import Quotas
+from falconq_cluster.machine.stored_settings import Quotas
 
 ROLE_BYTES = 64
 

@@ -13,7 +13,7 @@ from typing import ClassVar
 import msgspec
 
 from falconq_cluster.machine.commands.base import KeysWritten, Operation
-from falconq_cluster.machine.settings import Quotas
+from falconq_cluster.machine.stored_settings import Quotas
 from falconq_cluster.machine.versions import SHARDS_VERSION
 
 FIRST = 0

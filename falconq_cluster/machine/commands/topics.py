@@ -7,7 +7,7 @@ from typing import ClassVar
 import msgspec
 
 from falconq_cluster.machine.commands.base import KeysWritten, Operation
-from falconq_cluster.machine.settings import NO_FAIRNESS, NO_QUOTAS, Fairness, Quotas, TopicConfig, TopicSettings
+from falconq_cluster.machine.stored_settings import NO_FAIRNESS, NO_QUOTAS, Fairness, Quotas, TopicConfig, TopicSettings
 from falconq_cluster.machine.versions import ERASURE_GAPS_VERSION, KEY_QUEUES_VERSION, PURGE_DELAYED_VERSION
 
 ANY_VERSION, EXISTING_VERSION, MISSING_VERSION = 0, -1, -2

@@ -24,9 +24,9 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import RecordBatch
 from falconq_cluster.machine.format.records import record_keys
 from falconq_cluster.machine.format.rows import RUN, KeyIndex
-from falconq_cluster.machine.settings import NO_FAIRNESS
 from falconq_cluster.machine.state.levels import Cursor, LevelState, PartitionState
 from falconq_cluster.machine.state.state import ConsumerState, Deletion, State, TopicState
+from falconq_cluster.machine.stored_settings import NO_FAIRNESS
 from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import KEY_QUEUES_VERSION
 

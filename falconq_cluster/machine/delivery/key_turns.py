@@ -20,10 +20,10 @@ from falconq_cluster.machine.delivery.taken import PAGE_STEPS, TakenBits, pass_t
 from falconq_cluster.machine.events import LeftUndone, MessagesExpired
 from falconq_cluster.machine.format.keys import RecordBatch
 from falconq_cluster.machine.format.rows import RUN, KeyIndex, KeyQueue
-from falconq_cluster.machine.settings import BY_KEY
 from falconq_cluster.machine.state.key_holders import UNRANKED
 from falconq_cluster.machine.state.key_store import KeyEntry
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
+from falconq_cluster.machine.stored_settings import BY_KEY
 from falconq_cluster.machine.transaction import Transaction
 
 AGES_MAX = 32

@@ -21,7 +21,7 @@ from falconq_cluster.machine.commands.consumers import ConsumerConfig, Ordering
 from falconq_cluster.machine.commands.deliver import Range
 from falconq_cluster.machine.commands.directory import CopyState, Entry
 from falconq_cluster.machine.commands.sqs import QueueConfig
-from falconq_cluster.machine.settings import NO_FAIRNESS, NO_QUOTAS, Fairness, Quotas, TopicConfig
+from falconq_cluster.machine.stored_settings import NO_FAIRNESS, NO_QUOTAS, Fairness, Quotas, TopicConfig
 from falconq_cluster.machine.versions import FIRST_VERSION
 
 ROW_VERSION = 1

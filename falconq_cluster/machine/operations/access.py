@@ -13,7 +13,7 @@ from falconq_cluster.machine.commands.directory import FIRST, TokensChanged
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import TokenRow
 from falconq_cluster.machine.operations.homes import write_next
-from falconq_cluster.machine.settings import NO_QUOTAS
+from falconq_cluster.machine.stored_settings import NO_QUOTAS
 from falconq_cluster.machine.transaction import Transaction
 
 TOKENS_MAX = 10_000

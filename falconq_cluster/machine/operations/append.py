@@ -52,9 +52,9 @@ from falconq_cluster.machine.operations.dedupe import (
 from falconq_cluster.machine.operations.delayed.scheduled import delay, due_ms_of, refusal_of_delays
 from falconq_cluster.machine.operations.retention import is_over_size, refusal_of_full
 from falconq_cluster.machine.operations.topics import create_topic, new_config, no_room, refusal_of_reserved
-from falconq_cluster.machine.settings import TopicConfig
 from falconq_cluster.machine.state.names import is_name
 from falconq_cluster.machine.state.state import TopicState
+from falconq_cluster.machine.stored_settings import TopicConfig
 from falconq_cluster.machine.transaction import Transaction
 
 _DEFAULTS = TopicConfig()

@@ -39,9 +39,9 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import RecordBatch
 from falconq_cluster.machine.format.records import read_batch_header
 from falconq_cluster.machine.operations.topics import IN_FLIGHT_MAX, Mistake
-from falconq_cluster.machine.settings import LEASE_MS_MAX, LEASE_MS_MIN
 from falconq_cluster.machine.state.levels import Cursor, LevelState, PartitionState
 from falconq_cluster.machine.state.state import ConsumerState, Deletion, TopicState
+from falconq_cluster.machine.stored_settings import LEASE_MS_MAX, LEASE_MS_MIN
 from falconq_cluster.machine.transaction import Transaction
 
 EXPIRE_AFTER_MS_MIN = 600_000

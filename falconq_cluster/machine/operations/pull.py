@@ -14,7 +14,7 @@ from falconq_cluster.machine.commands.deliver import Pull, Pulled, PullExisting
 from falconq_cluster.machine.delivery.consumers import create_pulled, refusal_of_pulled, used
 from falconq_cluster.machine.delivery.repeated_pulls import forget_over, recalled, refusal_of_attempt, remember
 from falconq_cluster.machine.delivery.scheduler import ALL_PARTITIONS, Demand, take_next
-from falconq_cluster.machine.operations.leases.lease import advance
+from falconq_cluster.machine.operations.leases.pull_and_settle import advance
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
 

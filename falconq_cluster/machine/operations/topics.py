@@ -26,7 +26,9 @@ from falconq_cluster.machine.commands.topics import (
 from falconq_cluster.machine.events import TopicChanged, TopicDeleted
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import AdditionRow
-from falconq_cluster.machine.settings import (
+from falconq_cluster.machine.state.names import is_name
+from falconq_cluster.machine.state.state import Deletion, State, TopicState, new_topic
+from falconq_cluster.machine.stored_settings import (
     AGED,
     CONSUMER_STARTS,
     DEAD_SUFFIX,
@@ -51,8 +53,6 @@ from falconq_cluster.machine.settings import (
     with_default_names,
     with_settings,
 )
-from falconq_cluster.machine.state.names import is_name
-from falconq_cluster.machine.state.state import Deletion, State, TopicState, new_topic
 from falconq_cluster.machine.transaction import Transaction
 
 LEVELS_MAX = 16

@@ -15,8 +15,8 @@ from falconq_cluster.machine.commands.directory import (
     Shard,
     ShardState,
 )
-from falconq_cluster.machine.settings import DEAD_SUFFIX
 from falconq_cluster.machine.state.names import Named
+from falconq_cluster.machine.stored_settings import DEAD_SUFFIX
 
 FAMILY_CHARS_MAX = 195
 """The name of a dead-letter topic keeps this many characters of its topic's name."""

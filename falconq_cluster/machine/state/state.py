@@ -35,7 +35,6 @@ from falconq_cluster.machine.format.rows import (
     TopicRow,
     decode_row,
 )
-from falconq_cluster.machine.settings import NO_FAIRNESS, NO_QUOTAS, Fairness, Quotas, Retention, TopicConfig
 from falconq_cluster.machine.state.attempts import Attempt, AttemptCount, Attempts
 from falconq_cluster.machine.state.dedupe_table import DedupeTable
 from falconq_cluster.machine.state.directory import Directory
@@ -44,6 +43,7 @@ from falconq_cluster.machine.state.lease_runs import LeaseRun
 from falconq_cluster.machine.state.levels import Cursor, PartitionState, read_cursors
 from falconq_cluster.machine.state.names import Named
 from falconq_cluster.machine.state.sqs_queues import SqsQueues
+from falconq_cluster.machine.stored_settings import NO_FAIRNESS, NO_QUOTAS, Fairness, Quotas, Retention, TopicConfig
 from falconq_cluster.storage.store import Reader
 
 

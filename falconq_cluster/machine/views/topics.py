@@ -17,9 +17,9 @@ from falconq_cluster.machine.delivery.key_index import current_index
 from falconq_cluster.machine.format.rows import TokenRow
 from falconq_cluster.machine.operations.homes import is_foreign
 from falconq_cluster.machine.operations.topics import dead_letter_count
-from falconq_cluster.machine.settings import Fairness, Quotas, TopicConfig, dead_letter_topic
 from falconq_cluster.machine.state.levels import PartitionState, first_undelivered
 from falconq_cluster.machine.state.state import State, TopicState
+from falconq_cluster.machine.stored_settings import Fairness, Quotas, TopicConfig, dead_letter_topic
 from falconq_cluster.machine.views.consumers import ConsumerViews
 from falconq_cluster.machine.views.keys import deliverable_count
 from falconq_cluster.machine.views.messages import MessageViews

@@ -21,7 +21,7 @@ from falconq_cluster.machine.operations import cleanup as reaping
 from falconq_cluster.machine.operations import consumers as managing
 from falconq_cluster.machine.operations.append import append
 from falconq_cluster.machine.operations.consumers import manage_consumer
-from falconq_cluster.machine.operations.leases.lease import lease_pull
+from falconq_cluster.machine.operations.leases.pull_and_settle import lease_pull
 from falconq_cluster.machine.operations.stream import open_stream
 from falconq_cluster.machine.state.ordering_keys import OrderingKeys
 from falconq_cluster.machine.state.state import ConsumerState

@@ -23,7 +23,7 @@ from falconq_cluster.machine.format.rows import DelayedRow, decode_row
 from falconq_cluster.machine.operations import append as appending
 from falconq_cluster.machine.operations import edit as amending
 from falconq_cluster.machine.operations import retention
-from falconq_cluster.machine.operations.leases import lease as leasing
+from falconq_cluster.machine.operations.leases import pull_and_settle as leasing
 from falconq_cluster.machine.state.levels import LevelState, PartitionState
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction

@@ -11,7 +11,7 @@ from falconq_cluster.machine.commands.append import Append
 from falconq_cluster.machine.commands.codec import ClientOperation
 from falconq_cluster.machine.commands.topics import ANY_VERSION, DeleteTopic, Purge, SetTopic, TopicSet
 from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.settings import OVERFLOWS, Retention, TopicSettings
+from falconq_cluster.machine.stored_settings import OVERFLOWS, Retention, TopicSettings
 from tests.sim.clients.crowd import Answered, Asks
 from tests.sim.world.cluster import SimCluster
 from tests.sim.world.time import US_PER_MS

@@ -9,7 +9,7 @@ from __future__ import annotations
 from random import Random
 
 from falconq_cluster.machine.commands.topics import ANY_VERSION, SetTopic
-from falconq_cluster.machine.settings import TopicSettings
+from falconq_cluster.machine.stored_settings import TopicSettings
 from tests.sim.clients.crowd import Asks
 from tests.sim.clients.publishers import TOPICS
 from tests.sim.world.cluster import SimCluster

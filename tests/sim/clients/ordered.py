@@ -34,8 +34,17 @@ from falconq_cluster.machine.commands.topics import ANY_VERSION, SetTopic, Topic
 from falconq_cluster.machine.delivery import consumers
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.operations import consumers as managing
-from falconq_cluster.machine.settings import AGED, EARLIEST, LATEST, STRICT, WEIGHTED, Retry, Scheduler, TopicSettings
 from falconq_cluster.machine.state.state import State
+from falconq_cluster.machine.stored_settings import (
+    AGED,
+    EARLIEST,
+    LATEST,
+    STRICT,
+    WEIGHTED,
+    Retry,
+    Scheduler,
+    TopicSettings,
+)
 from tests.sim.clients.crowd import Answered, Asks, Crowd, ignore
 from tests.sim.clients.streams import CROWD, FEED, Streams
 from tests.sim.clients.workers import AT_ONCE, NONCE_BYTES, SETTLED_AS, settlements

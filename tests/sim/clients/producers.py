@@ -23,7 +23,7 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import iter_records
 from falconq_cluster.machine.format.rows import DelayedRow, decode_row
 from falconq_cluster.machine.machine import Machine
-from falconq_cluster.machine.settings import TopicSettings
+from falconq_cluster.machine.stored_settings import TopicSettings
 from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.storage.store import Reader

@@ -16,7 +16,15 @@ from falconq_cluster.machine.commands.deliver import Leased, LeasePull, Pull, Se
 from falconq_cluster.machine.commands.topics import ANY_VERSION, Purge, SetTopic, TopicSet
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.operations.dedupe import digest_of
-from falconq_cluster.machine.settings import AGED, OVERFLOWS, STRICT, WEIGHTED, Retention, Scheduler, TopicSettings
+from falconq_cluster.machine.stored_settings import (
+    AGED,
+    OVERFLOWS,
+    STRICT,
+    WEIGHTED,
+    Retention,
+    Scheduler,
+    TopicSettings,
+)
 from tests.sim.clients.crowd import Answered, Asks, Crowd, ignore
 from tests.sim.clients.editors import Amenders
 from tests.sim.clients.workers import AT_ONCE

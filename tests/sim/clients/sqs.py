@@ -23,8 +23,8 @@ from falconq_cluster.machine.commands.sqs import (
 )
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.machine import Machine
-from falconq_cluster.machine.settings import LEASE_MS_MAX
 from falconq_cluster.machine.state.state import State
+from falconq_cluster.machine.stored_settings import LEASE_MS_MAX
 from falconq_cluster.machine.transaction import index_of
 from tests.memory_store import MemoryStore
 from tests.sim.clients.crowd import Crowd

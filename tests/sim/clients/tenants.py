@@ -24,8 +24,8 @@ from falconq_cluster.machine.commands.deliver import Leased, LeasePull, Pull
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage
 from falconq_cluster.machine.commands.topics import ANY_VERSION, Purge, SetFairTopic, TopicSet
 from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.operations.leases.lease import NONCE_BYTES
-from falconq_cluster.machine.settings import Retention, Retry, TopicSettings
+from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES
+from falconq_cluster.machine.stored_settings import Retention, Retry, TopicSettings
 from tests.sim.clients.crowd import Answered, Crowd, ignore
 from tests.sim.clients.ordered import RETURNED_AS
 from tests.sim.clients.workers import settlements

@@ -17,7 +17,7 @@ from falconq_cluster.machine.commands.append import Append, AppendDeduped, Appen
 from falconq_cluster.machine.commands.deliver import Leased, LeasePull, Settle, SettleItem, SettleKind
 from falconq_cluster.machine.commands.topics import ANY_VERSION, SetTopic, TopicSet
 from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.settings import TopicSettings
+from falconq_cluster.machine.stored_settings import TopicSettings
 from tests.sim.clients.crowd import Answered, Asks, Crowd, ignore
 from tests.sim.world.cluster import SimCluster
 from tests.sim.world.time import US_PER_MS, US_PER_S, Violation

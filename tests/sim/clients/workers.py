@@ -15,7 +15,7 @@ from falconq_cluster.machine.commands.consumers import Redrive
 from falconq_cluster.machine.commands.deliver import Leased, LeasePull, Pull, Settle, SettleItem, SettleKind
 from falconq_cluster.machine.commands.topics import ANY_VERSION, SetTopic, TopicSet
 from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.settings import AGED, STRICT, WEIGHTED, Retry, Scheduler, TopicSettings
+from falconq_cluster.machine.stored_settings import AGED, STRICT, WEIGHTED, Retry, Scheduler, TopicSettings
 from tests.sim.clients.crowd import DEADLINES_MS, Answered, Crowd, ignore
 from tests.sim.world.time import US_PER_MS
 

@@ -16,7 +16,7 @@ from falconq_cluster.machine.commands.base import Done, Refused
 from falconq_cluster.machine.commands.codec import AnyOperation, Result
 from falconq_cluster.machine.commands.topics import DeleteTopic, TopicSet
 from falconq_cluster.machine.machine import Applied
-from falconq_cluster.machine.settings import DEDUPE_WINDOW_MS
+from falconq_cluster.machine.stored_settings import DEDUPE_WINDOW_MS
 from tests.keyed_messages import appends_of, results_of
 from tests.sim.clients.producers import PRODUCED
 from tests.sim.world.disk import tokens_in

@@ -32,8 +32,8 @@ from falconq_cluster.machine.commands.deliver import (
 from falconq_cluster.machine.commands.topics import TopicSet
 from falconq_cluster.machine.machine import DEFAULT_LIMITS, Applied
 from falconq_cluster.machine.operations.dead_letters import dead_letters as burying
-from falconq_cluster.machine.settings import AGED, WEIGHTED, TopicConfig
 from falconq_cluster.machine.state.state import ConsumerState, State
+from falconq_cluster.machine.stored_settings import AGED, WEIGHTED, TopicConfig
 from falconq_cluster.machine.views.topics import Views
 from tests.sim.models.dead_letters import RedrivePace, buried_of
 from tests.sim.models.retries import drawing_place, drawn_wait_ms

@@ -50,8 +50,8 @@ from falconq_cluster.machine.events import ConsumerUnlinked
 from falconq_cluster.machine.format.records import iter_records
 from falconq_cluster.machine.machine import DEFAULT_LIMITS, Applied
 from falconq_cluster.machine.operations.stream import LINE_BYTES
-from falconq_cluster.machine.settings import CONSUMER_STARTS
 from falconq_cluster.machine.state.state import State
+from falconq_cluster.machine.stored_settings import CONSUMER_STARTS
 from falconq_cluster.machine.views.topics import Views
 from tests.sim.clients.ordered import USED_GRAIN_MS
 from tests.sim.models.dead_letters import buried_of

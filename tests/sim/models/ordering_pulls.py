@@ -14,7 +14,7 @@ from math import gcd
 
 from falconq_cluster.machine.commands.consumers import Ordering
 from falconq_cluster.machine.machine import DEFAULT_LIMITS
-from falconq_cluster.machine.settings import AGED, WEIGHTED
+from falconq_cluster.machine.stored_settings import AGED, WEIGHTED
 from tests.sim.models.ordering_state import Consumer, Held, Lane, Message, Place, Topic
 from tests.sim.world.moment import Moment
 from tests.sim.world.time import Violation

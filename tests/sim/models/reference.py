@@ -22,9 +22,9 @@ from falconq_cluster.machine.format.keys import OF_TOPICS, prefix_end, read_topi
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.machine import Applied, Machine
 from falconq_cluster.machine.operations.dead_letters import dead_letters as burying
-from falconq_cluster.machine.settings import REJECT
 from falconq_cluster.machine.state.invariants import broken
 from falconq_cluster.machine.state.state import State, TopicState
+from falconq_cluster.machine.stored_settings import REJECT
 from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.machine.views.topics import Views
 from tests.memory_store import MemoryStore

@@ -21,7 +21,7 @@ from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage
 from falconq_cluster.machine.commands.topics import ApplyRetention, Purge, Purged, TopicSet
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.machine import Applied
-from falconq_cluster.machine.settings import DROP_LOWEST, DROP_OLDEST, REJECT
+from falconq_cluster.machine.stored_settings import DROP_LOWEST, DROP_OLDEST, REJECT
 from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.machine.views.topics import Views
 from tests.sim.clients.retention import KEPT_TOPICS, PARTITIONS

@@ -15,9 +15,9 @@ from falconq_cluster.machine.commands.append import AppendMany, Duplicate
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import LeaseRunRow, decode_row
 from falconq_cluster.machine.machine import Machine
-from falconq_cluster.machine.settings import REJECT
 from falconq_cluster.machine.state.lease_runs import LeaseRun
 from falconq_cluster.machine.state.state import TopicState
+from falconq_cluster.machine.stored_settings import REJECT
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.storage.store import Reader
 from tests.sim.clients.publishers import DONE, Asked

@@ -9,7 +9,7 @@ from __future__ import annotations
 from fractions import Fraction
 
 from falconq_cluster.machine.commands.deliver import Range
-from falconq_cluster.machine.settings import FACTOR_ONE, Retry
+from falconq_cluster.machine.stored_settings import FACTOR_ONE, Retry
 from falconq_cluster.machine.versions import LEASE_RUNS_VERSION
 from tests.sim.world.moment import Moment
 from tests.sim.world.time import Violation

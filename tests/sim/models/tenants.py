@@ -21,8 +21,8 @@ from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, 
 from falconq_cluster.machine.commands.topics import Purged, TopicSet
 from falconq_cluster.machine.format.records import iter_records
 from falconq_cluster.machine.machine import Applied
-from falconq_cluster.machine.settings import BY_KEY, NO_FAIRNESS, Fairness
 from falconq_cluster.machine.state.state import State, TopicState
+from falconq_cluster.machine.stored_settings import BY_KEY, NO_FAIRNESS, Fairness
 from tests.sim.clients.tenants import FIFO, MESSAGES_PER_KEY, TENANTS
 from tests.sim.world.time import Violation
 

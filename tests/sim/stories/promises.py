@@ -13,7 +13,7 @@ from falconq_cluster.machine.commands.codec import ClientOperation
 from falconq_cluster.machine.commands.deliver import Leased, LeasePull
 from falconq_cluster.machine.commands.topics import ANY_VERSION, SetTopic
 from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.settings import TopicSettings
+from falconq_cluster.machine.stored_settings import TopicSettings
 from tests.sim.clients.publishers import Asked
 from tests.sim.clients.timed import CONSUMER, TOPIC
 from tests.sim.run import Run

@@ -12,8 +12,8 @@ from falconq_cluster.broker.api.publish import Published
 from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.settings import TopicConfig
 from falconq_cluster.machine.state.state import new_topic
+from falconq_cluster.machine.stored_settings import TopicConfig
 from tests.publishing import SentMessage, batch_of
 from tests.unit.broker.loopback import Loopback
 from tests.unit.broker.manual_clock import START_MS

@@ -13,7 +13,7 @@ from falconq_cluster.machine.commands.capacity import Capacity, WithinCapacity
 from falconq_cluster.machine.commands.codec import decode_command, decode_entry
 from falconq_cluster.machine.commands.deliver import Pull
 from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.settings import Retention
+from falconq_cluster.machine.stored_settings import Retention
 from tests.unit.broker.loopback import Loopback, Member, append, commands_of, pull, settled, stored
 
 

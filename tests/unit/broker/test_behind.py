@@ -9,7 +9,7 @@ import pytest
 from falconq_cluster.broker.delivery.dispatcher import Dispatcher
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.settings import TopicConfig
+from falconq_cluster.machine.stored_settings import TopicConfig
 from tests.unit.broker.loopback import settled
 from tests.unit.broker.service_rig import Rig
 from tests.unit.broker.test_leases import Worker

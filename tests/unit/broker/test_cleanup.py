@@ -23,7 +23,7 @@ from falconq_cluster.machine.commands.consumers import (
 from falconq_cluster.machine.commands.deliver import LeasePull, LeaseSettled, Settle, SettleItem, SettleKind
 from falconq_cluster.machine.commands.topics import SetTopic
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.settings import TopicSettings
+from falconq_cluster.machine.stored_settings import TopicSettings
 from tests.unit.broker.loopback import Loopback, Member, append, settled
 
 NONCE = bytes(16)

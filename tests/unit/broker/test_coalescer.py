@@ -12,7 +12,7 @@ from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.broker.proposals.partitioner import partition_of_key
 from falconq_cluster.machine.commands.capacity import Capacity
 from falconq_cluster.machine.commands.topics import SetLimitedTopic, SetTopic
-from falconq_cluster.machine.settings import Quotas, TopicSettings
+from falconq_cluster.machine.stored_settings import Quotas, TopicSettings
 from tests.publishing import batch_of
 from tests.unit.broker.service_rig import Rig
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from falconq_cluster.broker.limits import BrokerMetrics
 from falconq_cluster.broker.topic_counts import OTHER_PRIORITIES, PRIORITIES_MAX
 from falconq_cluster.machine.commands.append import BatchPosition
-from falconq_cluster.machine.settings import TopicConfig
+from falconq_cluster.machine.stored_settings import TopicConfig
 
 
 def test_messages_are_counted_by_the_names_of_their_priorities_and_those_of_too_many_names_together() -> None:

@@ -12,7 +12,7 @@ from falconq_cluster.machine.commands.consumers import NOTHING, Redrive
 from falconq_cluster.machine.commands.deliver import SettleKind
 from falconq_cluster.machine.commands.topics import SetTopic
 from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.settings import TopicSettings
+from falconq_cluster.machine.stored_settings import TopicSettings
 from tests.unit.machine.dead_topics import dead_lettered, lease, node_with, put, settle
 from tests.unit.machine.helpers import Node
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from falconq_cluster.machine.commands.topics import SetTopic
-from falconq_cluster.machine.settings import TopicSettings
+from falconq_cluster.machine.stored_settings import TopicSettings
 from tests.unit.broker.test_pulls import Rig
 
 

@@ -16,7 +16,7 @@ from falconq_cluster.broker.delivery.leases import Settlement, as_ranges, joint_
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.deliver import LeasePull, LeaseSettled, Range, Settle, SettleItem, SettleKind
 from falconq_cluster.machine.commands.topics import SetTopic
-from falconq_cluster.machine.settings import Retry, TopicSettings
+from falconq_cluster.machine.stored_settings import Retry, TopicSettings
 from tests.unit.broker.loopback import Loopback, append, commands_of
 
 COMES_AGAIN_AT_ONCE = SetTopic(0, "t", 0, is_change=False, given=TopicSettings(retry=Retry(0, 0)))

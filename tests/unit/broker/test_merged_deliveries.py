@@ -9,7 +9,7 @@ from falconq_cluster.broker.delivery.settling import Settling
 from falconq_cluster.machine.commands.consumers import ConsumerSettings, Ordering, SetConsumer
 from falconq_cluster.machine.commands.deliver import LeaseEach
 from falconq_cluster.machine.commands.topics import SetLimitedTopic
-from falconq_cluster.machine.settings import Quotas, TopicSettings
+from falconq_cluster.machine.stored_settings import Quotas, TopicSettings
 from tests.unit.broker.loopback import commands_of
 from tests.unit.broker.test_leases import Rig, Worker
 

@@ -14,7 +14,7 @@ from falconq_cluster.broker.api.messages import PullRequest, TopicRequest
 from falconq_cluster.broker.api.publish import Published
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.settings import TopicConfig, TopicSettings
+from falconq_cluster.machine.stored_settings import TopicConfig, TopicSettings
 from tests.unit.broker.service_rig import Rig
 
 T = TypeVar("T")

@@ -13,10 +13,10 @@ from falconq_cluster.auth.caller import Caller
 from falconq_cluster.broker.api.publish import Producer, PublishBatch
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.broker.publish import submission
-from falconq_cluster.broker.quotas.usage import Usages
+from falconq_cluster.broker.quotas.token_quotas import Usages
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.topics import SetTopic
-from falconq_cluster.machine.settings import NO_QUOTAS, Quotas, TopicConfig, TopicSettings
+from falconq_cluster.machine.stored_settings import NO_QUOTAS, Quotas, TopicConfig, TopicSettings
 from falconq_cluster.machine.versions import LATEST_VERSION
 from tests.publishing import batch_of
 from tests.unit.broker.loopback import commands_of, stored

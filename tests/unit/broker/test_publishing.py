@@ -14,7 +14,7 @@ from falconq_cluster.broker.api.publish import Producer
 from falconq_cluster.broker.api.reading import PeekRequest
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.settings import TopicConfig
+from falconq_cluster.machine.stored_settings import TopicConfig
 from tests.publishing import SentMessage
 from tests.unit.broker.service_rig import Rig
 

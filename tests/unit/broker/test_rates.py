@@ -7,7 +7,7 @@ import pytest
 from falconq_cluster.broker.quotas.rate_limits import Bucket, Rates
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.topics import SetLimitedTopic
-from falconq_cluster.machine.settings import Quotas, TopicSettings
+from falconq_cluster.machine.stored_settings import Quotas, TopicSettings
 from tests.unit.broker.loopback import append, settled
 
 

@@ -6,7 +6,7 @@ from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.machine.commands.codec import decode_command, decode_entry
 from falconq_cluster.machine.commands.topics import ApplyRetention, Purge, Purged, SetTopic
 from falconq_cluster.machine.format.keys import BATCH, prefix_end
-from falconq_cluster.machine.settings import Retention, TopicSettings
+from falconq_cluster.machine.stored_settings import Retention, TopicSettings
 from falconq_cluster.machine.versions import ERASURE_GAPS_VERSION
 from tests.unit.broker.loopback import Loopback, Member, append, pull, settled
 

@@ -17,7 +17,7 @@ from falconq_cluster.machine.commands.codec import ClientOperation
 from falconq_cluster.machine.commands.topics import ANY_VERSION, SetTopic
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.operations.dedupe import digest_of
-from falconq_cluster.machine.settings import TopicSettings
+from falconq_cluster.machine.stored_settings import TopicSettings
 from tests.unit.broker.loopback import Ask, Loopback, Member, settled
 from tests.unit.broker.service_rig import Rig
 

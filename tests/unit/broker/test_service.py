@@ -13,7 +13,7 @@ from falconq_cluster.broker.api.reading import PeekRequest
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.broker.proposals.partitioner import partition_of_key
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.settings import TopicConfig, TopicSettings
+from falconq_cluster.machine.stored_settings import TopicConfig, TopicSettings
 from tests.unit.broker.loopback import append, stored
 from tests.unit.broker.service_rig import Rig
 

@@ -14,7 +14,7 @@ from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.consumers import ConsumerSettings, SetConsumer
 from falconq_cluster.machine.commands.deliver import Settle, SettleItem, SettleKind
 from falconq_cluster.machine.commands.topics import DeleteTopic
-from falconq_cluster.machine.settings import Retry
+from falconq_cluster.machine.stored_settings import Retry
 from tests.unit.broker.service_rig import Rig
 
 LEASE_MS = 3_000

@@ -11,7 +11,7 @@ from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.consumers import DeleteConsumer, PauseConsumer
 from falconq_cluster.machine.commands.topics import DeleteTopic, SetTopic
-from falconq_cluster.machine.settings import TopicSettings
+from falconq_cluster.machine.stored_settings import TopicSettings
 from tests.unit.broker.loopback import Loopback, append
 from tests.unit.broker.test_leases import Rig as LeaseRig
 

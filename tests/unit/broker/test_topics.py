@@ -13,7 +13,7 @@ from falconq_cluster.machine.commands.base import Done
 from falconq_cluster.machine.commands.codec import decode_command, decode_entry
 from falconq_cluster.machine.commands.topics import DeleteTopic, EraseDeleted, SetTopic, TopicSet
 from falconq_cluster.machine.format.keys import OF_TOPICS
-from falconq_cluster.machine.settings import TopicSettings
+from falconq_cluster.machine.stored_settings import TopicSettings
 from tests.unit.broker.loopback import Loopback, Member, append, commands_of, error_of, pull, settled
 
 INTERVAL_MS = BrokerLimits().trim_interval_ms

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from falconq_cluster.broker.proposals import outbox
+from falconq_cluster.broker.proposals import pending as outbox
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import Append
 from falconq_cluster.machine.commands.base import Refused, Unsupported

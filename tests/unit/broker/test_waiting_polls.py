@@ -10,7 +10,7 @@ from falconq_cluster.broker.api.messages import (
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.consumers import DeleteConsumer, Seek, Start, StartKind
 from falconq_cluster.machine.commands.topics import DeleteTopic, SetTopic
-from falconq_cluster.machine.settings import TopicSettings
+from falconq_cluster.machine.stored_settings import TopicSettings
 from tests.unit.broker.loopback import append
 from tests.unit.broker.test_leases import Rig
 

@@ -30,11 +30,11 @@ from falconq_cluster.broker.api.response_budget import ResponseBudget
 from falconq_cluster.broker.api.shares import Share, ShareLimits
 from falconq_cluster.broker.api.streams import StreamEnd, StreamPart, StreamRequest
 from falconq_cluster.broker.broker import Broker
-from falconq_cluster.broker.quotas.usage import Account
+from falconq_cluster.broker.quotas.token_quotas import Account
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.topics import SetTopic
 from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.settings import TopicConfig, TopicSettings, with_settings
+from falconq_cluster.machine.stored_settings import TopicConfig, TopicSettings, with_settings
 from falconq_cluster.machine.views.reading import RecordSlice
 from tests.publishing import SentMessage, messages_of
 from tests.unit.broker.loopback import Loopback, settled

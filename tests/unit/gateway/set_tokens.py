@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from falconq_cluster.broker.api.access import Token, TokenRequest
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.access import digest_of
-from falconq_cluster.machine.settings import NO_QUOTAS, Quotas
+from falconq_cluster.machine.stored_settings import NO_QUOTAS, Quotas
 
 NOW_MS = 1_767_225_600_000
 

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from falconq_cluster.broker.quotas.admission import (
+from falconq_cluster.broker.quotas.publishes_in_progress import (
     OVERBOOKING,
     PLACE_BYTES,
     REFUSALS_COUNT,

@@ -26,7 +26,7 @@ from falconq_cluster.machine.commands.consumers import (
     with_consumer_settings,
 )
 from falconq_cluster.machine.commands.topics import SetTopic, TopicSet
-from falconq_cluster.machine.settings import (
+from falconq_cluster.machine.stored_settings import (
     AGED,
     LATEST,
     NO_QUOTAS,

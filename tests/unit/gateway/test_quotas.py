@@ -8,9 +8,9 @@ from collections.abc import AsyncIterator
 import pytest
 from aiohttp import ClientSession
 
-from falconq_cluster.broker.quotas.usage import SHARE, STORED_MS, Usage, Usages
+from falconq_cluster.broker.quotas.token_quotas import SHARE, STORED_MS, Usage, Usages
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.settings import NO_QUOTAS, Quotas
+from falconq_cluster.machine.stored_settings import NO_QUOTAS, Quotas
 from tests.unit.gateway.rig import Rig, running_gateway, until
 
 ADMIN = {"Authorization": "Bearer root-1"}

@@ -25,7 +25,7 @@ from falconq_cluster.machine.commands.topics import SetTopic
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.format.rows import DedupeRow, DelayedRow, decode_row
-from falconq_cluster.machine.settings import TopicSettings
+from falconq_cluster.machine.stored_settings import TopicSettings
 from tests.unit.broker.loopback import settled
 from tests.unit.gateway.node_status import SetStatus
 from tests.unit.gateway.rig import make_gateway

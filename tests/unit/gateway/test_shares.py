@@ -12,10 +12,10 @@ from aiohttp import ClientSession
 
 from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.limits import BrokerLimits
-from falconq_cluster.broker.quotas.token_quotas import SUM_MS
+from falconq_cluster.broker.quotas.token_holdings import SUM_MS
 from falconq_cluster.config.addresses import Address
 from falconq_cluster.machine.commands.capacity import Capacity
-from falconq_cluster.machine.settings import Quotas
+from falconq_cluster.machine.stored_settings import Quotas
 from falconq_cluster.machine.versions import LEASE_RUNS_VERSION
 from tests.unit.broker.loopback import Loopback
 from tests.unit.gateway.node_status import SetStatus

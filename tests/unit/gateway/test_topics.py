@@ -9,7 +9,7 @@ import pytest
 
 from falconq_cluster.broker.api.messages import TopicRequest
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.settings import Retention, Retry, Scheduler
+from falconq_cluster.machine.stored_settings import Retention, Retry, Scheduler
 from tests.unit.gateway.recording_service import TOPIC
 from tests.unit.gateway.rig import Rig
 

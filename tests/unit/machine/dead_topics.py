@@ -11,7 +11,7 @@ from falconq_cluster.machine.commands.deliver import Leased, LeasePull, LeaseSet
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.settings import TopicConfig
+from falconq_cluster.machine.stored_settings import TopicConfig
 from falconq_cluster.machine.views.reading import DeliveredMessage
 from tests.unit.machine.helpers import Node
 

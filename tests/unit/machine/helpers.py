@@ -13,9 +13,9 @@ from falconq_cluster.machine.format.pairs import read_pair
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.machine import DEFAULT_LIMITS, Applied, Machine
-from falconq_cluster.machine.settings import Retry, TopicConfig, TopicSettings
 from falconq_cluster.machine.state.invariants import broken
 from falconq_cluster.machine.state.references import References
+from falconq_cluster.machine.stored_settings import Retry, TopicConfig, TopicSettings
 from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.machine.views.topics import Views

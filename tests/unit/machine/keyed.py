@@ -10,7 +10,7 @@ from falconq_cluster.machine.delivery.key_index import has_index_work
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.machine import DEFAULT_LIMITS
-from falconq_cluster.machine.settings import TopicSettings
+from falconq_cluster.machine.stored_settings import TopicSettings
 from tests.unit.machine.helpers import AT_ONCE, node_of_version
 
 NONCE = bytes(16)

@@ -15,7 +15,7 @@ from falconq_cluster.machine.commands.consumers import ConsumerSettings, Orderin
 from falconq_cluster.machine.commands.deliver import Leased, LeasePull, Settle, SettleItem, SettleKind
 from falconq_cluster.machine.commands.topics import Purge, SetTopic
 from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.settings import AGED, Scheduler, TopicConfig, TopicSettings
+from falconq_cluster.machine.stored_settings import AGED, Scheduler, TopicConfig, TopicSettings
 from tests.unit.machine.helpers import AT_ONCE, Node
 
 LEVELS = ("low", "normal", "high")

@@ -20,7 +20,7 @@ from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.operations.dedupe import DIGEST_BYTES
-from falconq_cluster.machine.settings import TopicConfig
+from falconq_cluster.machine.stored_settings import TopicConfig
 from tests.unit.machine.helpers import Node, append
 
 DIGEST = bytes(DIGEST_BYTES)

@@ -23,7 +23,7 @@ from falconq_cluster.machine.commands.topics import ANY_VERSION, SetTopic, Topic
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.operations.topics import RETENTION_MS_MAX
-from falconq_cluster.machine.settings import Retention, TopicConfig, TopicSettings
+from falconq_cluster.machine.stored_settings import Retention, TopicConfig, TopicSettings
 from tests.unit.machine.helpers import Node, append, pull
 
 OWN = MachineLimits()

@@ -20,7 +20,7 @@ from falconq_cluster.machine.commands.consumers import (
 )
 from falconq_cluster.machine.commands.deliver import LeasePull, OpenStream, StreamKind
 from falconq_cluster.machine.events import ConsumerExpired
-from falconq_cluster.machine.settings import LATEST, TopicConfig
+from falconq_cluster.machine.stored_settings import LATEST, TopicConfig
 from tests.unit.machine.helpers import Node, pull
 
 PULLS: list[AnyOperation] = [

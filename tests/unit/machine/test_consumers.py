@@ -25,7 +25,7 @@ from falconq_cluster.machine.commands.deliver import Leased, LeasePull, LeaseSet
 from falconq_cluster.machine.commands.topics import DeleteTopic, EraseDeleted
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.settings import TopicConfig
+from falconq_cluster.machine.stored_settings import TopicConfig
 from falconq_cluster.machine.views.consumers import ConsumerView
 from tests.unit.machine.helpers import Node, has_deliverable, pull
 

@@ -10,7 +10,7 @@ from falconq_cluster.machine.commands.codec import Result
 from falconq_cluster.machine.commands.deliver import SettleKind
 from falconq_cluster.machine.commands.topics import DeleteTopic, SetTopic, TopicSet
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.settings import Retention, TopicSettings
+from falconq_cluster.machine.stored_settings import Retention, TopicSettings
 from falconq_cluster.machine.views.retention_scan import trim_now
 from tests.unit.machine.dead_topics import LEVELS, dead_lettered, lease, node_with, put, settle, stored
 from tests.unit.machine.helpers import Node, append

@@ -9,7 +9,7 @@ from falconq_cluster.machine.commands.deliver import LeasePull, LeaseSettled, Se
 from falconq_cluster.machine.commands.topics import SetTopic
 from falconq_cluster.machine.events import DeadLettered, LeftUndone
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.settings import TopicConfig, TopicSettings
+from falconq_cluster.machine.stored_settings import TopicConfig, TopicSettings
 from tests.unit.machine.dead_topics import LEVELS, NONCE, in_hand, lease, marks, node_with, put, settle, stored
 from tests.unit.machine.helpers import AT_ONCE, append
 

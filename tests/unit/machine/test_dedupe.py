@@ -12,7 +12,7 @@ from falconq_cluster.machine.commands.topics import ANY_VERSION, DeleteTopic, Er
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.operations.dedupe import DROPPED_PER_COMMAND_MAX
-from falconq_cluster.machine.settings import DEDUPE_WINDOW_MS, TopicConfig, TopicSettings
+from falconq_cluster.machine.stored_settings import DEDUPE_WINDOW_MS, TopicConfig, TopicSettings
 from tests.unit.machine.helpers import Node, append
 
 WINDOW_MS = DEDUPE_WINDOW_MS

@@ -25,8 +25,8 @@ from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.operations.dedupe import DIGEST_BYTES
 from falconq_cluster.machine.operations.delayed.scheduled import DELAY_MS_MAX
-from falconq_cluster.machine.settings import TopicConfig
 from falconq_cluster.machine.state.state import Delays
+from falconq_cluster.machine.stored_settings import TopicConfig
 from tests.unit.machine.helpers import Node, append
 
 

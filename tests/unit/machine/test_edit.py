@@ -14,7 +14,7 @@ from falconq_cluster.machine.events import MessagesExpired
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.settings import AGED, Retention, Retry, Scheduler, TopicConfig, TopicSettings
+from falconq_cluster.machine.stored_settings import AGED, Retention, Retry, Scheduler, TopicConfig, TopicSettings
 from falconq_cluster.machine.views.retention_scan import is_due, trim_now
 from tests.unit.machine.edits import cancel, cancelling, change, changing, locate
 from tests.unit.machine.helpers import Node, append, pull

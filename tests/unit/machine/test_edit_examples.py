@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from falconq_cluster.machine.commands.deliver import SettleKind
-from falconq_cluster.machine.settings import Scheduler
+from falconq_cluster.machine.stored_settings import Scheduler
 from tests.unit.machine.test_edit_model import AmendingAndModel
 
 

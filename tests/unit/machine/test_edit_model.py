@@ -32,7 +32,15 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.machine import Applied
-from falconq_cluster.machine.settings import AGED, WEIGHTED, Retention, Retry, Scheduler, TopicConfig, TopicSettings
+from falconq_cluster.machine.stored_settings import (
+    AGED,
+    WEIGHTED,
+    Retention,
+    Retry,
+    Scheduler,
+    TopicConfig,
+    TopicSettings,
+)
 from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.machine.views.retention_scan import is_due, trim_now
 from tests.unit.machine.edits import cancelling, changing, explain, locate

@@ -10,7 +10,7 @@ from falconq_cluster.machine.commands.topics import DeleteTopic, EraseDeleted, P
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.settings import Retention, TopicConfig, TopicSettings
+from falconq_cluster.machine.stored_settings import Retention, TopicConfig, TopicSettings
 from falconq_cluster.machine.views.retention_scan import is_due, trim_now
 from tests.unit.machine.helpers import Node, node_of_version, problems_of
 

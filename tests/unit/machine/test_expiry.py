@@ -17,7 +17,7 @@ from falconq_cluster.machine.events import MessagesExpired
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import RecordBatch
 from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.settings import AGED, STRICT, WEIGHTED, Scheduler, TopicConfig, TopicSettings
+from falconq_cluster.machine.stored_settings import AGED, STRICT, WEIGHTED, Scheduler, TopicConfig, TopicSettings
 from tests.unit.machine.helpers import Node, has_deliverable, node_at_once, pull
 
 NONCE = bytes(16)

@@ -60,7 +60,7 @@ from falconq_cluster.machine.commands.topics import (
 )
 from falconq_cluster.machine.format import keys, rows
 from falconq_cluster.machine.format.records import BatchHeader, pack_batch, pack_record
-from falconq_cluster.machine.settings import Retry, TopicConfig, TopicSettings
+from falconq_cluster.machine.stored_settings import Retry, TopicConfig, TopicSettings
 
 EVERYTHING = Command(
     "n1",

@@ -16,7 +16,7 @@ from falconq_cluster.machine.commands.topics import DeleteTopic, EraseDeleted, S
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.settings import Quotas, TopicSettings
+from falconq_cluster.machine.stored_settings import Quotas, TopicSettings
 from falconq_cluster.machine.views.topics import Views
 from tests.unit.machine.dead_topics import lease, node_with, put, settle, stored
 from tests.unit.machine.helpers import Node

@@ -23,7 +23,7 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.operations.dedupe import digest_of
-from falconq_cluster.machine.settings import DEDUPE_WINDOW_MS, Retention, TopicConfig
+from falconq_cluster.machine.stored_settings import DEDUPE_WINDOW_MS, Retention, TopicConfig
 from tests.keyed_messages import appends_of, keyed, results_of
 from tests.unit.machine.helpers import Node
 

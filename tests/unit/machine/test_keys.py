@@ -13,7 +13,7 @@ from falconq_cluster.machine.commands.deliver import LeaseEach, SettleKind
 from falconq_cluster.machine.commands.topics import Purge
 from falconq_cluster.machine.events import LeftUndone
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.settings import AGED, WEIGHTED, Scheduler, TopicConfig
+from falconq_cluster.machine.stored_settings import AGED, WEIGHTED, Scheduler, TopicConfig
 from tests.unit.machine.helpers import AT_ONCE, node_of_version, problems_of
 from tests.unit.machine.keyed import LEASE_MS, Worker, catch_up, key_rows, keyed_node, put, set_consumer, set_topic
 from tests.unit.machine.work import calls_of

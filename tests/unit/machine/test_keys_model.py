@@ -23,7 +23,7 @@ from falconq_cluster.machine.delivery import key_index, key_queues, taken
 from falconq_cluster.machine.format.rows import RUN
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.operations import append
-from falconq_cluster.machine.settings import AGED, WEIGHTED, Retention, Scheduler
+from falconq_cluster.machine.stored_settings import AGED, WEIGHTED, Retention, Scheduler
 from falconq_cluster.machine.views.retention_scan import trim_now
 from tests.unit.machine.helpers import Node, problems_of, pull
 from tests.unit.machine.keyed import (

@@ -21,7 +21,7 @@ from falconq_cluster.machine.commands.deliver import (
 )
 from falconq_cluster.machine.commands.topics import ApplyRetention, EraseDeleted, Purge
 from falconq_cluster.machine.format import keys, rows
-from falconq_cluster.machine.settings import Retention, Retry, TopicConfig
+from falconq_cluster.machine.stored_settings import Retention, Retry, TopicConfig
 from tests.unit.machine.helpers import Node, append
 from tests.unit.machine.test_leases import lease_pull, places
 

@@ -13,7 +13,7 @@ from falconq_cluster.machine.commands.deliver import Leased, LeasePull, LeaseSet
 from falconq_cluster.machine.commands.deliver import SettleKind as Kind
 from falconq_cluster.machine.commands.topics import DeleteTopic
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.settings import Retry, TopicConfig
+from falconq_cluster.machine.stored_settings import Retry, TopicConfig
 from tests.unit.machine.helpers import AT_ONCE, Node, append, node_at_once
 
 Item = tuple[int, int]

@@ -6,7 +6,7 @@ import pytest
 
 from falconq_cluster.machine.commands.consumers import ConsumerSettings, SetConsumer
 from falconq_cluster.machine.commands.deliver import LeasePull, Settle, SettleItem, SettleKind
-from falconq_cluster.machine.settings import WEIGHTED, Scheduler, TopicConfig
+from falconq_cluster.machine.stored_settings import WEIGHTED, Scheduler, TopicConfig
 from falconq_cluster.machine.views.delivery_state import COUNTED_MAX, ConsumersPart
 from tests.unit.machine.edits import explain
 from tests.unit.machine.helpers import Node

@@ -7,7 +7,7 @@ import pytest
 from falconq_cluster.machine.commands.consumers import Expire
 from falconq_cluster.machine.commands.deliver import LeasePull, Settle, SettleItem, SettleKind
 from falconq_cluster.machine.commands.topics import Purge
-from falconq_cluster.machine.settings import WEIGHTED, Retry, Scheduler, TopicConfig
+from falconq_cluster.machine.stored_settings import WEIGHTED, Retry, Scheduler, TopicConfig
 from falconq_cluster.machine.views.delivery_state import ConsumersPart, MessagePosition
 from tests.unit.machine.edits import cancel, change, explain, locate, split_id
 from tests.unit.machine.helpers import Node, node_at_once

@@ -14,7 +14,7 @@ from falconq_cluster.machine.commands.codec import AnyOperation, Result
 from falconq_cluster.machine.commands.deliver import Pulled
 from falconq_cluster.machine.commands.topics import ANY_VERSION, SetTopic, TopicSet
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.settings import TopicConfig, TopicSettings
+from falconq_cluster.machine.stored_settings import TopicConfig, TopicSettings
 from tests.unit.machine.helpers import Node, append, has_deliverable, pull
 
 LIMITS = MachineLimits(attempts_per_consumer_max=3, attempt_ms=1000, pull_count_max=6, dedupe_per_topic_max=4)

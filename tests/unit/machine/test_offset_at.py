@@ -8,7 +8,7 @@ from falconq_cluster.machine.commands.append import AppendMany, Part, ReleaseSch
 from falconq_cluster.machine.commands.consumers import Redrive
 from falconq_cluster.machine.commands.deliver import Settle, SettleItem, SettleKind
 from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.settings import Retention
+from falconq_cluster.machine.stored_settings import Retention
 from tests.unit.machine.dead_topics import NONCE, lease
 from tests.unit.machine.helpers import START_MS, Node
 from tests.unit.machine.test_retention import kept, topic, trim

@@ -29,8 +29,8 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.format.rows import InFlightRow
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.settings import AGED, WEIGHTED, Retention, Scheduler, TopicConfig, TopicSettings
 from falconq_cluster.machine.state.ordering_keys import OrderingKeys
+from falconq_cluster.machine.stored_settings import AGED, WEIGHTED, Retention, Scheduler, TopicConfig, TopicSettings
 from falconq_cluster.machine.views.retention_scan import trim_now
 from tests.unit.machine.helpers import AT_ONCE, Node
 

@@ -9,7 +9,7 @@ from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.codec import Result
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.settings import DROP_LOWEST, REJECT, Retention
+from falconq_cluster.machine.stored_settings import DROP_LOWEST, REJECT, Retention
 from tests.unit.machine.helpers import Node, append
 from tests.unit.machine.test_retention import kept, refused, topic, trim
 

@@ -6,7 +6,7 @@ import pytest
 
 from falconq_cluster.machine.commands.consumers import Expire
 from falconq_cluster.machine.commands.deliver import Settle, SettleItem, SettleKind
-from falconq_cluster.machine.settings import AGED, STRICT, WEIGHTED, Retry, Scheduler
+from falconq_cluster.machine.stored_settings import AGED, STRICT, WEIGHTED, Retry, Scheduler
 from tests.unit.machine.dead_topics import LEVELS, NONCE, lease, marks, node_with, put, settle, stored
 from tests.unit.machine.helpers import Node
 

@@ -7,8 +7,8 @@ import pytest
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.deliver import Pull, Pulled, Range
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.settings import TopicConfig
 from falconq_cluster.machine.state.levels import TAIL_KEPT_COUNT
+from falconq_cluster.machine.stored_settings import TopicConfig
 from tests.unit.machine.helpers import START_MS, Node, append, pull
 
 

@@ -10,7 +10,7 @@ from falconq_cluster.machine.commands.codec import Command, Result, decode_comma
 from falconq_cluster.machine.commands.deliver import Leased, LeasePull, Settle, SettleItem, SettleKind
 from falconq_cluster.machine.commands.topics import Purge, SetLimitedTopic, SetTopic, TopicSet
 from falconq_cluster.machine.format.rows import TokenRow, TopicRow, decode_row, encode_row
-from falconq_cluster.machine.settings import NO_QUOTAS, Quotas, TopicConfig, TopicSettings
+from falconq_cluster.machine.stored_settings import NO_QUOTAS, Quotas, TopicConfig, TopicSettings
 from tests.unit.machine.helpers import Node, append
 
 NONCE = bytes(16)

@@ -21,7 +21,7 @@ from falconq_cluster.machine.commands.topics import DeleteTopic
 from falconq_cluster.machine.events import LeftUndone
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.settings import TopicConfig
+from falconq_cluster.machine.stored_settings import TopicConfig
 from falconq_cluster.machine.views.retention_scan import is_due, trim_now
 from tests.unit.machine.dead_topics import (
     LEVELS,

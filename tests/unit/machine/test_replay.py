@@ -33,7 +33,7 @@ from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.machine import NO_OP, Machine
 from falconq_cluster.machine.operations.dedupe import DIGEST_BYTES
-from falconq_cluster.machine.settings import OVERFLOWS, Retention, TopicSettings
+from falconq_cluster.machine.stored_settings import OVERFLOWS, Retention, TopicSettings
 from falconq_cluster.machine.views.retention_scan import trim_now
 from tests.unit.machine.edits import cancelling, changing
 from tests.unit.machine.helpers import Node, append, pull

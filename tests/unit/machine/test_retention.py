@@ -14,7 +14,7 @@ from falconq_cluster.machine.events import Erased, TopicPurged
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.machine import DEFAULT_LIMITS
-from falconq_cluster.machine.settings import DROP_OLDEST, Retention, TopicSettings
+from falconq_cluster.machine.stored_settings import DROP_OLDEST, Retention, TopicSettings
 from falconq_cluster.machine.views.retention_scan import is_due, trim_now
 from tests.unit.machine.helpers import Node, append
 

@@ -13,7 +13,7 @@ from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.topics import Purge, Purged, SetTopic
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.settings import DROP_LOWEST, REJECT, Retention, TopicSettings
+from falconq_cluster.machine.stored_settings import DROP_LOWEST, REJECT, Retention, TopicSettings
 from falconq_cluster.machine.views.retention_scan import is_due, trim_now
 from tests.unit.machine.helpers import Node, append
 from tests.unit.machine.test_model import LEVELS, LIMITS, PARTITIONS, MachineAndModel, Message, Model

@@ -6,7 +6,7 @@ import pytest
 
 from falconq_cluster.machine.commands.consumers import ConsumerSettings, Expire, Seek, SetConsumer, Start, StartKind
 from falconq_cluster.machine.commands.topics import Purge, SetTopic
-from falconq_cluster.machine.settings import Retention, TopicSettings
+from falconq_cluster.machine.stored_settings import Retention, TopicSettings
 from falconq_cluster.machine.views.retention_scan import trim_now
 from tests.unit.machine.helpers import START_MS, Node
 from tests.unit.machine.test_retention import kept, lease, stored, topic, trim

@@ -18,8 +18,8 @@ from falconq_cluster.machine.commands.consumers import (
 from falconq_cluster.machine.commands.deliver import LeasePull, Pulled, Settle, SettleItem, SettleKind
 from falconq_cluster.machine.commands.topics import ApplyRetention, Purge, SetTopic
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.settings import Retention, TopicSettings
 from falconq_cluster.machine.state.levels import Cursor
+from falconq_cluster.machine.stored_settings import Retention, TopicSettings
 from falconq_cluster.machine.views.retention_scan import RetentionScanner, is_due, trim_now
 from tests.unit.machine.helpers import Node, append, pull
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from falconq_cluster.machine.delivery.consumers import create_consumer
 from falconq_cluster.machine.delivery.scheduler import ALL_PARTITIONS, Demand, take_next
 from falconq_cluster.machine.machine import DEFAULT_LIMITS
-from falconq_cluster.machine.settings import TopicConfig
+from falconq_cluster.machine.stored_settings import TopicConfig
 from falconq_cluster.machine.transaction import Transaction
 from tests.unit.machine.helpers import START_MS, Node
 

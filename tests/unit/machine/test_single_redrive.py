@@ -9,7 +9,7 @@ from falconq_cluster.machine.commands.cluster import RaiseVersion
 from falconq_cluster.machine.commands.consumers import Redrive, Redriven
 from falconq_cluster.machine.commands.edit import RedriveMessage
 from falconq_cluster.machine.commands.topics import ApplyRetention, Purge, SetLimitedTopic, SetTopic
-from falconq_cluster.machine.settings import Quotas, Retention, TopicSettings
+from falconq_cluster.machine.stored_settings import Quotas, Retention, TopicSettings
 from falconq_cluster.machine.versions import SINGLE_REDRIVE_VERSION
 from tests.unit.machine.dead_topics import dead_lettered, lease, marks, stored
 from tests.unit.machine.edits import cancel, split_id

@@ -17,9 +17,9 @@ from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.format.rows import MoveStatus
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.machine import DEFAULT_LIMITS
-from falconq_cluster.machine.operations.leases import lease
+from falconq_cluster.machine.operations.leases import pull_and_settle as lease
 from falconq_cluster.machine.operations.sqs import receipts
-from falconq_cluster.machine.settings import LEASE_MS_MAX, TopicSettings
+from falconq_cluster.machine.stored_settings import LEASE_MS_MAX, TopicSettings
 from falconq_cluster.machine.views.retention_scan import trim_now
 from tests.sim.clients.sqs import TARGETS, Workload
 from tests.sim.models.sqs import SqsModel

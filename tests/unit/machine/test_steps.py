@@ -12,7 +12,7 @@ from falconq_cluster.machine.commands.deliver import Leased, Pulled
 from falconq_cluster.machine.commands.deliver import SettleKind as Kind
 from falconq_cluster.machine.commands.topics import ANY_VERSION, SetTopic, TopicSet
 from falconq_cluster.machine.operations.cleanup import is_due
-from falconq_cluster.machine.settings import Retry, TopicConfig, TopicSettings
+from falconq_cluster.machine.stored_settings import Retry, TopicConfig, TopicSettings
 from tests.unit.machine.edits import explain
 from tests.unit.machine.helpers import Node, append, node_at_once, pull
 from tests.unit.machine.test_delays import delayed, part

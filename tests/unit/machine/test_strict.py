@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from falconq_cluster.machine.commands.topics import SetTopic
-from falconq_cluster.machine.settings import TopicSettings
+from falconq_cluster.machine.stored_settings import TopicSettings
 from tests.unit.machine.helpers import Node
 
 LEVELS = tuple(f"l{n}" for n in range(16))

@@ -14,10 +14,10 @@ from falconq_cluster.machine.events import InFlightChanged
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.operations.leases.lease import settle
-from falconq_cluster.machine.settings import Retry, TopicConfig
+from falconq_cluster.machine.operations.leases.pull_and_settle import settle
 from falconq_cluster.machine.state.in_flight import Phase
 from falconq_cluster.machine.state.timeline import Timeline
+from falconq_cluster.machine.stored_settings import Retry, TopicConfig
 from falconq_cluster.machine.transaction import Transaction
 from tests.unit.machine.helpers import AT_ONCE, Node
 from tests.unit.machine.work import calls_of

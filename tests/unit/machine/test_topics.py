@@ -19,7 +19,7 @@ from falconq_cluster.machine.commands.topics import (
 from falconq_cluster.machine.events import Erased, TopicDeleted
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.settings import Retention, TopicConfig, TopicSettings
+from falconq_cluster.machine.stored_settings import Retention, TopicConfig, TopicSettings
 from tests.unit.machine.helpers import Node, append, pull
 
 

@@ -10,8 +10,8 @@ from falconq_cluster.machine.commands.append import Append
 from falconq_cluster.machine.commands.deliver import Range
 from falconq_cluster.machine.commands.topics import ApplyRetention, SetTopic
 from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.settings import DROP_LOWEST, Retention, TopicConfig, TopicSettings
 from falconq_cluster.machine.state.names import Named
+from falconq_cluster.machine.stored_settings import DROP_LOWEST, Retention, TopicConfig, TopicSettings
 from falconq_cluster.machine.views.reading import Order
 from falconq_cluster.machine.views.topics import Views
 from tests.memory_store import MemoryStore

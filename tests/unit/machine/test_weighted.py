@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.deliver import Leased, LeasePull, Settle, SettleItem, SettleKind
 from falconq_cluster.machine.commands.topics import SetTopic
-from falconq_cluster.machine.settings import Scheduler, TopicSettings
+from falconq_cluster.machine.stored_settings import Scheduler, TopicSettings
 from tests.unit.machine.helpers import Node
 
 LEVELS = tuple(f"l{n}" for n in range(16))

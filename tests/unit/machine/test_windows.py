@@ -11,8 +11,8 @@ from falconq_cluster.machine.commands.topics import ANY_VERSION, DeleteTopic, Er
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import DedupeRow, decode_row
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.settings import DEDUPE_WINDOW_MS, TopicSettings
 from falconq_cluster.machine.state.dedupe_table import GENERATIONS_MAX
+from falconq_cluster.machine.stored_settings import DEDUPE_WINDOW_MS, TopicSettings
 from tests.unit.machine.helpers import Node, append
 from tests.unit.machine.test_dedupe import code_of
 

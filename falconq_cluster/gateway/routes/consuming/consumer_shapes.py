@@ -19,7 +19,7 @@ from falconq_cluster.machine.operations.consumers import (
     START_MAX,
 )
 from falconq_cluster.machine.operations.topics import IN_FLIGHT_MAX
-from falconq_cluster.machine.settings import LEASE_MS_MAX, LEASE_MS_MIN
+from falconq_cluster.machine.stored_settings import LEASE_MS_MAX, LEASE_MS_MIN
 
 DELETED = "consumer deleted"
 

@@ -32,7 +32,7 @@ from falconq_cluster.gateway.parsing.raw import level_of_text
 from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.rendering.deliveries import json_messages
 from falconq_cluster.gateway.routes.consistency import wait_min_index
-from falconq_cluster.machine.settings import LEASE_MS_MAX, LEASE_MS_MIN
+from falconq_cluster.machine.stored_settings import LEASE_MS_MAX, LEASE_MS_MIN
 
 EVENT_STREAM = "text/event-stream"
 RETRY = b"retry: 1000\n"

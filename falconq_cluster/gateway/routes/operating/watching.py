@@ -14,7 +14,7 @@ from functools import partial
 from itertools import dropwhile
 
 from falconq_cluster.auth.roles import Role
-from falconq_cluster.broker.quotas.usage import Usage
+from falconq_cluster.broker.quotas.token_quotas import Usage
 from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import HttpOperation, HttpReply, Name, Number, Scope, Text

@@ -35,9 +35,9 @@ from falconq_cluster.machine.operations.dead_letters.dead_letters import (
 from falconq_cluster.machine.operations.edit import find_stored, not_found, refusal_of_edit, take_stored
 from falconq_cluster.machine.operations.quotas import refusal_of_moved
 from falconq_cluster.machine.operations.retention import Trimming
-from falconq_cluster.machine.settings import dead_letter_topic
 from falconq_cluster.machine.state.levels import Cursor, LevelState
 from falconq_cluster.machine.state.state import TopicState
+from falconq_cluster.machine.stored_settings import dead_letter_topic
 from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import CHECKED_REDRIVE_VERSION, LEGACY_DATA_VERSION
 

@@ -25,7 +25,7 @@ from falconq_cluster.machine.operations.dead_letters.dead_letters import (
     write_headers,
 )
 from falconq_cluster.machine.operations.dead_letters.redrive import redrive_on
-from falconq_cluster.machine.operations.leases.lease import NONCE_BYTES, lease_pull
+from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES, lease_pull
 from falconq_cluster.machine.operations.quotas import refusal_of_moved
 from falconq_cluster.machine.state.in_flight import InFlightMessage
 from falconq_cluster.machine.state.state import TopicState

@@ -39,7 +39,7 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import QueueRow
 from falconq_cluster.machine.operations.consumers import manage_consumer, refusal_of_deletion, set_consumer
 from falconq_cluster.machine.operations.dedupe import forget_keys
-from falconq_cluster.machine.operations.leases.lease import refused_early
+from falconq_cluster.machine.operations.leases.pull_and_settle import refused_early
 from falconq_cluster.machine.operations.retention import purge
 from falconq_cluster.machine.operations.sqs.moves import cancel_move, start_move
 from falconq_cluster.machine.operations.sqs.receipts import settle_receipts
@@ -50,9 +50,16 @@ from falconq_cluster.machine.operations.topics import (
     delete_topic,
     set_topic,
 )
-from falconq_cluster.machine.settings import BY_KEY, LEASE_MS_MAX, LEASE_MS_MIN, RETURN_MS_MAX, Retention, TopicSettings
 from falconq_cluster.machine.state.sqs_queues import is_fifo
 from falconq_cluster.machine.state.state import TopicState
+from falconq_cluster.machine.stored_settings import (
+    BY_KEY,
+    LEASE_MS_MAX,
+    LEASE_MS_MIN,
+    RETURN_MS_MAX,
+    Retention,
+    TopicSettings,
+)
 from falconq_cluster.machine.transaction import Transaction
 
 RECEIVE_COUNT_MAX = 10

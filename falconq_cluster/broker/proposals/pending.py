@@ -29,7 +29,7 @@ from falconq_cluster.machine.commands.codec import ClientOperation, Command, Res
 from falconq_cluster.machine.commands.sqs import DeleteQueue, PurgeQueue, SetQueue
 from falconq_cluster.machine.commands.topics import TopicOperation
 from falconq_cluster.machine.operations.append import PARTITIONS_CHANGED
-from falconq_cluster.machine.settings import TopicConfig
+from falconq_cluster.machine.stored_settings import TopicConfig
 from falconq_cluster.raft.ports import RaftView
 
 _ALONE = TopicOperation | SetQueue | DeleteQueue | PurgeQueue

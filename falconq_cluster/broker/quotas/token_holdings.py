@@ -1,0 +1,218 @@
+"""Quotas of a token on what its topics hold together: remembered keys and messages in flight.
+
+Rules:
+- The node that is asked decides, before it proposes. It counts its own state, and what it has admitted and not applied.
+- A remembered key needs no room, so a repeat gets its first result.
+- A message that is in flight needs no room, so it is redelivered.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import Callable, Collection, Hashable, Sequence
+from functools import partial
+from typing import TypeVar
+
+from falconq_cluster.broker.api.shares import KeyName, Release, Share, ShareLimits
+from falconq_cluster.broker.proposals.futures import AwaitedProposals
+from falconq_cluster.broker.proposals.pipeline import Proposals
+from falconq_cluster.broker.quotas.rate_limits import refusal
+from falconq_cluster.errors import FalconQError
+from falconq_cluster.machine.commands.base import NO_DEADLINE
+from falconq_cluster.machine.commands.deliver import Settle
+from falconq_cluster.machine.operations.quotas import IN_FLIGHT, REMEMBERED_KEYS
+from falconq_cluster.machine.views.quota_usage import QuotaUsage
+
+SUM_MS = 1000
+"""How old the count of a topic may be that the token does not use at this node: a sum visits all its topics."""
+USE_DEADLINE_MS = 5000
+LOOKUPS_PER_ITERATION = 100
+"""Keys that are looked up in the store in one loop iteration."""
+
+T = TypeVar("T", bound=Hashable)
+
+
+def share_within(limits: ShareLimits, proposals: Proposals, waits: AwaitedProposals) -> Share:
+    """A token's share at this node."""
+    share = Share(limits)
+    if limits.keys_max:
+        share.keys = _KeyQuota(limits.whose, limits.keys_max, limits.publish_patterns, proposals, waits)
+    if limits.in_flight_max:
+        share.in_flight = _InFlightQuota(limits.whose, limits.in_flight_max, limits.consume_patterns, proposals, waits)
+    return share
+
+
+class _SummedQuota(ABC):
+    """A limit on the sum of one count over a token's topics."""
+
+    def __init__(
+        self, whose: str, most: int, patterns: Sequence[str], proposals: Proposals, waits: AwaitedProposals
+    ) -> None:
+        self._whose = whose
+        self._most = most
+        self._patterns = patterns
+        self._proposals = proposals
+        self._waits = waits
+        self._counts: dict[str, int] = {}
+        """By topic; those that hold nothing are absent."""
+        self._total = 0
+        self._summed_ms: int | None = None
+
+    @abstractmethod
+    def _count(self, views: QuotaUsage, topic: str) -> int:
+        """What the topic holds."""
+
+    def _recount(self, *topics: str) -> QuotaUsage:
+        """Updates the sum for these topics, and for all if it is old; returns the state that it read."""
+        views = self._proposals.views().holdings(self._proposals.raft.elapsed_ms())
+        now_ms = self._proposals.clock.monotonic_ms()
+        if self._summed_ms is None or now_ms - self._summed_ms >= SUM_MS:
+            self._counts, self._total, self._summed_ms = {}, 0, now_ms
+            topics = tuple(views.matching(self._patterns))
+        for topic in topics:
+            count = self._count(views, topic)
+            self._total += count - self._counts.pop(topic, 0)
+            if count:
+                self._counts[topic] = count
+        return views
+
+
+class _KeyQuota(_SummedQuota):
+    """Implements `KeyQuota`."""
+
+    def __init__(
+        self, whose: str, most: int, patterns: Sequence[str], proposals: Proposals, waits: AwaitedProposals
+    ) -> None:
+        super().__init__(whose, most, patterns, proposals, waits)
+        self._reserved: Counter[tuple[str, KeyName]] = Counter()
+        """(topic, key) -> publishes in progress that may add it."""
+        self._expiry_ms = 0
+        """Elapsed time at which the next keys are forgotten; unknown if it is past."""
+
+    def try_reserve(self, topic: str, names: Collection[KeyName]) -> Release | None:
+        wanted = [(topic, name) for name in names]
+        new_count = sum(each not in self._reserved for each in wanted)
+        if new_count:
+            self._recount(topic)
+            if self._total + len(self._reserved) + new_count > self._most:
+                return None
+        self._reserved.update(wanted)
+        return partial(self._release, topic, wanted)
+
+    def _release(self, topic: str, reserved: list[tuple[str, KeyName]]) -> None:
+        for each in reserved:
+            _subtract(self._reserved, each, 1)
+        self._recount(topic)
+
+    def reserve_new(
+        self, topic: str, names: Collection[KeyName], done: Callable[[Release | FalconQError], None]
+    ) -> None:
+        def decide(new: Collection[KeyName]) -> None:
+            done(self.try_reserve(topic, new) or self._refusal(len(new)))
+
+        def try_locally(new: Collection[KeyName]) -> None:
+            if (release := self.try_reserve(topic, new)) is not None:
+                done(release)
+            else:
+                # The first attempt of a retried publish may have gone through another node a moment ago.
+                self._proposals.freshness.when_fresh(lambda _: self._find_new(topic, list(new), set(), decide))
+
+        self._proposals.clock.call_later(0, partial(self._find_new, topic, list(names), set(), try_locally))
+
+    def _find_new(
+        self, topic: str, left: list[KeyName], new: set[KeyName], done: Callable[[Collection[KeyName]], None]
+    ) -> None:
+        """Moves the keys that the topic does not remember from `left` to `new`, a few in each loop iteration."""
+        views = self._recount()
+        for _ in range(min(len(left), LOOKUPS_PER_ITERATION)):
+            name, is_producer = left.pop()
+            if not views.remembers(topic, name, is_producer=is_producer):
+                new.add((name, is_producer))
+        if left:
+            self._proposals.clock.call_later(0, partial(self._find_new, topic, left, new, done))
+        else:
+            done(new)
+
+    def _count(self, views: QuotaUsage, topic: str) -> int:
+        count = 0
+        for generation in views.generations(topic):
+            count += generation.weight
+            if not views.elapsed_ms < self._expiry_ms <= generation.until_ms:
+                self._expiry_ms = generation.until_ms
+        return count
+
+    def _refusal(self, count: int) -> FalconQError:
+        wait_ms = max(0, self._expiry_ms - self._recount().elapsed_ms)
+        # Publishes in progress may turn out to be repeats, and then there is room at once.
+        retry_ms = wait_ms if count <= self._most < self._total + count else None
+        advice = (
+            f"its topics remember {self._total + len(self._reserved)} keys, and {count} more don't fit; "
+            "use producers with sequences or a shorter dedupeWindowMs"
+        )
+        return refusal(self._whose, REMEMBERED_KEYS, self._most, advice, retry_ms=retry_ms)
+
+
+class _InFlightQuota(_SummedQuota):
+    """Implements `InFlightQuota`."""
+
+    def __init__(
+        self, whose: str, most: int, patterns: Sequence[str], proposals: Proposals, waits: AwaitedProposals
+    ) -> None:
+        super().__init__(whose, most, patterns, proposals, waits)
+        self._reserved: Counter[tuple[str, str]] = Counter()
+        """(topic, consumer) -> messages that its outstanding pulls may lease."""
+        self._reserved_count = 0
+
+    @property
+    def _room(self) -> int:
+        """Below 0 beyond the quota."""
+        return self._most - self._total - self._reserved_count
+
+    async def refresh(self, count: int) -> None:
+        self._recount()
+        if self._room < min(count, self._most):
+            await self._waits.fresh()
+
+    def reserve(self, topic: str, consumer: str, *, count: int, level_min: int) -> int:
+        views = self._recount(topic)
+        ready_count = views.ready_count(topic, consumer, level_min)
+        new_count = sum(self._proposals.views().pending(topic, consumer)[level_min:])
+        # Room for messages that are not there would be missing for the token's other pulls.
+        count = min(count, max(1, ready_count + new_count))
+        if self._room < count:
+            self._recount(*self._counts)  # Messages of its other topics may be settled by now.
+            # No operation asks for redeliveries alone, so the scheduler may choose new messages in their place.
+            # Without a limit on this excess, a worker that never acknowledges would fill the table of all.
+            excess_max = views.held_per_consumer_max(self._proposals.limits.capacity)
+            again_count = ready_count - self._reserved[topic, consumer]
+            if new_count:
+                again_count = min(again_count, self._room + excess_max)
+            count = min(count, max(self._room, again_count))
+        if count < 1:
+            self._show_use(topic, consumer, views.elapsed_ms)
+            advice = f"{self._most - self._room} messages of its topics are in flight; settle some"
+            raise refusal(self._whose, IN_FLIGHT, self._most, advice)
+        self._reserved[topic, consumer] += count
+        self._reserved_count += count
+        return count
+
+    def _show_use(self, topic: str, consumer: str, elapsed_ms: int) -> None:
+        """A refused pull never reaches the log, so an empty settlement keeps its consumer from expiring as idle."""
+        proposals = self._proposals
+        if proposals.views().consumers.is_to_be_used(topic, consumer, elapsed_ms):
+            deadline_ms = proposals.clock.monotonic_ms() + USE_DEADLINE_MS
+            proposals.submit(Settle(NO_DEADLINE, topic, consumer, []), deadline_ms=deadline_ms, done=lambda _: None)
+
+    def release(self, topic: str, consumer: str, count: int) -> None:
+        _subtract(self._reserved, (topic, consumer), count)
+        self._reserved_count -= count
+        self._recount(topic)
+
+    def _count(self, views: QuotaUsage, topic: str) -> int:
+        return views.in_flight_count(topic)
+
+
+def _subtract(counts: Counter[T], name: T, count: int) -> None:
+    if left := counts.pop(name) - count:
+        counts[name] = left
