@@ -60,7 +60,7 @@ class _Producers(Generic[P]):
         self._spread = spread
         self._producers = {topic: producer_of(topic) for topic in spread.topics}
         # Short-lived producers would otherwise all send their messages without a key to the first topic.
-        self._turns = itertools.cycle(random.sample(spread.topics, len(spread.topics)))
+        self._turns = itertools.cycle(random.sample(spread.topics, len(spread.topics)))  # nosec B311
 
     def _choose(self, new: NewMessage) -> P:
         key = new.partition_key
