@@ -1,4 +1,4 @@
-"""Measures the CPU time of the dashboard's overview with 5,000 topics: `python -m bench.dashboard`.
+"""Measures the CPU time of the dashboard's overview with 5,000 topics: `python -m bench dashboard`.
 
 Every topic has a consumer with a backlog, and every topic changes between two samples. The sampler and the routes run
 in this process, on a real state machine.
@@ -40,7 +40,7 @@ async def refresh(node: Watched) -> list[float]:
     return marks
 
 
-async def main() -> None:
+async def measure() -> str:
     async with running_gateway(admin_tokens=["of-admins"]) as rig:
         node, names = Watched(rig), [f"t{number}" for number in range(TOPICS)]
         for name in names:
@@ -55,11 +55,9 @@ async def main() -> None:
             gc.collect()
             spare_collections()
             rounds.append((sample(node), await refresh(node)))
+    lines = []
     for title, runs in zip(("one sample", "one refresh"), zip(*rounds, strict=True), strict=True):
         total = median(marks[-1] - marks[0] for marks in runs)
         longest = median(max(end - start for start, end in pairwise(marks)) for marks in runs)
-        print(f"{title}: {1000 * total:.0f} ms, at most {1000 * longest:.1f} ms in one loop iteration")
-
-
-if __name__ == "__main__":
-    asyncio.run(main())
+        lines.append(f"{title}: {1000 * total:.0f} ms, at most {1000 * longest:.1f} ms in one loop iteration")
+    return "\n".join(lines)

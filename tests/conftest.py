@@ -20,9 +20,11 @@ sys.dont_write_bytecode = False
 
 ROOT = Path(__file__).parent
 WHOLE_FOLDERS = ("deploy", "e2e", "chaos")
-"""The tests of each of these share an image, a browser or network namespaces, so one worker runs them all."""
+"""The tests of each of these share a browser or network namespaces, so one worker runs them all."""
+WITH_IMAGE = ("deploy/test_containers.py", "deploy/test_compose.py", "deploy/test_judge.py")
+"""Another worker builds the image and runs these."""
 COMPUTING = ("sim", "unit")
-FIRST = ("deploy", "e2e", "chaos", "clients", "fuzz", "cluster", "sim", "unit")
+FIRST = (*WITH_IMAGE, "deploy", "e2e", "chaos", "clients", "fuzz", "cluster", "sim", "unit")
 """The beginnings of paths, in the order in which workers take them."""
 NICE = 10
 
@@ -41,7 +43,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items.sort(key=lambda item: (rank[item.path], -count[item.path]))
     for item in items:
         folder = _path(item).partition("/")[0]
-        if folder != "sim":
+        if _path(item) in WITH_IMAGE:
+            item.add_marker(pytest.mark.xdist_group("image"))
+        elif folder != "sim":
             item.add_marker(pytest.mark.xdist_group(folder if folder in WHOLE_FOLDERS else _path(item)))
 
 

@@ -24,8 +24,8 @@ from falconq_cluster.client import AsyncClient, Client, Message, RejectMessage, 
 from tests.clients.scenario import CONSUMER, REASON, Job, verdict
 from tests.cluster.processes import node_environment
 
-LEASE_MS = 3_000
-"""What a lost answer leased comes again so soon."""
+LEASE_MS = 10_000
+"""A lease must outlast two starts of the command on a busy machine. Messages of a lost response return after it."""
 WAIT_MS = 1_000
 AGAIN = {0, 429, 503, 504}
 """Statuses after which another node is asked; 0: none answered."""

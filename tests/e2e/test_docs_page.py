@@ -145,6 +145,6 @@ async def test_every_command_on_the_page_works_as_it_stands(browser: Browser) ->
                 *words, "-s", "-o", "/dev/null", "-w", "%{http_code}", stdout=asyncio.subprocess.PIPE
             )
             status, _error = await process.communicate()
-            # Without access control there are no tokens: none is made, and none revoked.
-            is_refused = " -X " in command and "/v1/tokens" in command
+            # Without access control there are no tokens: none is created, revoked or found.
+            is_refused = "/v1/tokens/" in command or (" -X " in command and "/v1/tokens" in command)
             assert status[:1] == (b"4" if is_refused else b"2"), (command, status)
