@@ -26,6 +26,8 @@ SENDERS = 8
 """Concurrent publishes share their syncs, which keeps the test short on a slow disk."""
 OUTAGE_S = 40
 """This is longer than the deadline of a request, so sending a task or a retry fails."""
+PHASE_S = 600
+"""Running a thousand tasks takes minutes on a busy machine. This only bounds a test that fails."""
 PROXY = "location / { proxy_pass http://falconq; proxy_set_header Host $http_host; }"
 WORKERS = {
     "celery": "celery -A tests.cluster.task_apps.celery_app worker -c 2",
@@ -84,11 +86,11 @@ async def test_every_task_that_was_sent_succeeds_or_is_a_dead_letter(cluster, tm
                 for _ in range(SENDERS):
                     sending.create_task(send_all(library, send))
             phases[0].set()
-            await until(f"all workers run tasks; see {tmp_path}", all_ran(COUNT // 10))
+            await until(f"all workers run tasks; see {tmp_path}", all_ran(COUNT // 10), timeout=PHASE_S)
             phases[1].set()
             leader = await cluster.leader()
             leader.kill()
-            await until(f"tasks run without the leader; see {tmp_path}", all_ran(COUNT // 2))
+            await until(f"tasks run without the leader; see {tmp_path}", all_ran(COUNT // 2), timeout=PHASE_S)
             phases[2].set()
             cluster.kill_all()
             (tmp_path / "outage").touch()
@@ -106,6 +108,8 @@ async def test_every_task_that_was_sent_succeeds_or_is_a_dead_letter(cluster, tm
                     missing -= {f"{library} {number_of(letter.message)}" for letter in letters}
                 return not missing
 
-            await until(f"every task has succeeded or is a dead letter; see {tmp_path}", is_accounted_for)
+            await until(
+                f"every task has succeeded or is a dead letter; see {tmp_path}", is_accounted_for, timeout=PHASE_S
+            )
     lines = recorded(tmp_path)
     print(f"{len(wanted - set(lines))} tasks are dead letters, and {len(lines) - len(set(lines))} succeeded twice.")

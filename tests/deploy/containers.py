@@ -28,6 +28,8 @@ BASE = "docker.io/library/python:3.11-slim-bookworm"
 IMAGE = "localhost/falconq-cluster:test"
 JUDGE = "localhost/falconq-judge:test"
 PACKAGES = "python3,python3-venv,python3-pip,python-is-python3,ca-certificates"
+BUILD_SECONDS = 1200
+"""A build shares the processors with the other tests."""
 QUICK = "--dpkgopt=force-unsafe-io"
 """Nothing of it need survive a power loss."""
 CERTIFICATES = "/etc/ssl/certs/ca-certificates.crt"
@@ -105,10 +107,11 @@ class Podman:
     def make_base(self) -> None:
         """What the Dockerfile's FROM names, since no registry need be reachable: Debian with its Python."""
         root = self.directory / "root.tar"
-        run(tool("mmdebstrap"), "--quiet", "--variant=minbase", QUICK, f"--include={PACKAGES}", "bookworm", root)
+        words = ("--quiet", "--variant=minbase", QUICK, f"--include={PACKAGES}", "bookworm", root)
+        run(tool("mmdebstrap"), *words, timeout=BUILD_SECONDS)
         # Debian's mark that pip must leave its packages alone; the official image has none.
         run("tar", "--delete", "-f", root, "./usr/lib/python3.11/EXTERNALLY-MANAGED")
-        self("import", str(root), BASE)
+        self("import", str(root), BASE, timeout=BUILD_SECONDS)
         root.unlink()
 
     def build(self) -> None:
@@ -116,13 +119,13 @@ class Podman:
             *("build", "--format", "docker", "--pull-never", "--network=host"),
             *(("-v", f"{CERTIFICATES}:{CERTIFICATES}:ro") if Path(CERTIFICATES).exists() else ()),
             *("-f", "deploy/docker/Dockerfile", "-t", IMAGE, "."),
-            timeout=300,
+            timeout=BUILD_SECONDS,
         )
 
     def build_judge(self) -> None:
         """Load and judge, on the image of the nodes."""
         words = ("build", "--format", "docker", "--pull-never", "--build-arg", f"NODE={IMAGE}")
-        self(*words, "-f", "deploy/docker/judge.Dockerfile", "-t", JUDGE, ".", timeout=300)
+        self(*words, "-f", "deploy/docker/judge.Dockerfile", "-t", JUDGE, ".", timeout=BUILD_SECONDS)
 
     def close(self) -> None:
         """Remove containers, networks and storage."""

@@ -19,7 +19,7 @@ import pytest
 import yaml
 
 ROOT = Path(__file__).parents[2]
-RUN_SECONDS = 300.0
+RUN_SECONDS = 900.0
 STOP_SECONDS = 60.0
 
 
