@@ -76,8 +76,9 @@ async def test_every_example_runs_in_python_and_in_javascript_with_the_token_of_
         ):
             await page.select_option("#language", language)
             examples = await page.locator("#operations .example pre").all_inner_texts()
-            # This cluster has one shard, so it refuses what names another or adopts others.
-            examples = [each for each in examples if "shard-1" not in each and "shards:adopt" not in each]
+            # This cluster has one shard, and no secret from which to derive key pairs.
+            refused = ("shard-1", "shards:adopt", "tokens/billing/keys")
+            examples = [each for each in examples if not any(part in each for part in refused)]
             program = "\n".join(frame % each for each in examples)
             assert len(examples) > 40
             assert "never-shown" not in program
