@@ -39,13 +39,27 @@ STREAM_SECONDS = 0.5
 TROUBLE = (503, 504)
 SHOWN_CHARS_MAX = 500
 NODES_OWN = frozenset(
-    ("getCluster", "listClusterEvents", "getLiveness", "getReadiness", "getQuorumCritical", "getMetrics")
+    ("getCluster", "listClusterEvents", "getLiveness", "getReadiness", "getQuorumCritical", "getMetrics", "listShards")
 )
 """What a node says about itself: another node says another thing, and a 503 is not about the request."""
 OF_THE_MOMENT = frozenset(
     ("getOverview", "listLeases", "listKeys", "getActivity", "listTopicActivity", "listConsumerActivity")
 )
 """They change with the time of asking, at the same index."""
+ALWAYS_REFUSED = frozenset(
+    (
+        "acceptShard",
+        "addShard",
+        "adoptShards",
+        "listFamilies",
+        "patchShard",
+        "placeFamily",
+        "removeShard",
+        "splitShard",
+        "getTokenKeys",
+    )
+)
+"""They need a second shard or a token, which this cluster lacks, so only their refusals are checked."""
 LOCK_OUT = frozenset(("createToken", "revokeToken", "addMember", "removeMember"))
 """Sent only as the document forbids: with a token in the cluster, every other request would be refused; and without its
 nodes there would be nobody to answer."""
@@ -90,7 +104,7 @@ class Findings:
     def never_succeeded(self) -> list[str]:
         """Operations of which no request did what it asked for."""
         done = {operation for operation, status in self.statuses if status < 400}
-        return sorted({operation for operation, _ in self.statuses} - done - LOCK_OUT)
+        return sorted({operation for operation, _ in self.statuses} - done - LOCK_OUT - ALWAYS_REFUSED)
 
     @property
     def request_count(self) -> int:
