@@ -159,6 +159,8 @@ class Fuzzer:
                     elif "{id}" in operation.path:
                         known = st.sampled_from([None, *self._pools.messages])
                         strategy = st.tuples(strategy, known).map(_of_known_message)
+                    elif operation.path.endswith("/cluster/leader"):
+                        strategy = st.tuples(strategy, st.sampled_from(["n1", "n2", "n3", None])).map(_to_member)
                     elif operation.path.endswith("/forward"):
                         strategy = st.tuples(strategy, st.sampled_from([None, *self._pools.held])).map(_of_held_message)
                 self._run(strategy, count)
@@ -354,6 +356,14 @@ def _of_held_message(drawn: tuple[Request, tuple[str, str, str] | None]) -> Requ
         topic, consumer, lease = held
         case.path_parameters = {"topic": topic, "consumer": consumer}
         case.body = {"ack": [lease], "topic": MADE_TOPICS[0], "messages": [{"message": lease}]}
+    return case
+
+
+def _to_member(drawn: tuple[Request, str | None]) -> Request:
+    """Names a member of this shard, which a drawn request rarely does."""
+    case, member = drawn
+    if member is not None:
+        case.query, case.body = {}, {"to": member}
     return case
 
 
