@@ -98,7 +98,9 @@ class AsyncClient:
         certificate authority of https addresses.
         """
         self._transport = AsyncTransport(
-            Nodes(urls, now=time.monotonic, chance=random.random), Credentials(token, ca_file), direct=direct
+            Nodes(urls, now=time.monotonic, chance=random.SystemRandom().random),
+            Credentials(token, ca_file),
+            direct=direct,
         )
         self._timeout_s = seconds(timeout_s)
         self._attempts = OpenAttempts()

@@ -82,7 +82,7 @@ class Client:
         `token` is an access token, or the `Path` of a file that is read for each request. `ca_file` holds the
         certificate authority of https addresses. With `direct`, messages go straight to their shard if it is reachable.
         """
-        nodes = Nodes(urls, now=time.monotonic, chance=random.random)
+        nodes = Nodes(urls, now=time.monotonic, chance=random.SystemRandom().random)
         self._transport = Transport(nodes, Credentials(token, ca_file), direct=direct)
         self._timeout_s = seconds(timeout_s)
         self._attempts = OpenAttempts()

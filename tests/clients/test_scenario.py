@@ -122,7 +122,7 @@ async def test_each_job_is_stored_once_and_done_through_any_client_while_the_lea
     await cluster.wait_ready()
     leader = await cluster.leader()
     urls = [leader.url, *(node.url for node in cluster.nodes.values() if node is not leader)]
-    monkeypatch.setattr(random, "random", lambda: 0.0)  # The clients in Python begin at the first node, too.
+    monkeypatch.setattr(random.SystemRandom, "random", lambda _: 0.0)  # The Python clients begin at the first node.
     ways: dict[str, Way] = {
         "async": Async(urls),
         "plain": Plain(urls),
