@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 ARGS ?=
 # Test workers: more than there are cores, because cluster tests mostly wait. With JOBS=0, --pdb works.
 JOBS ?= $(shell expr 2 \* $$(nproc) + 1)
-QUICK := tests/unit/machine tests/unit/broker tests/unit/test_architecture.py tests/sim/test_stories.py
+QUICK := tests/unit/machine tests/unit/broker tests/sim/test_stories.py --ignore-glob='*_model.py' -k 'not Model'
 
 .DEFAULT_GOAL := help
 .PHONY: help run test quick prove fuzz chaos power-loss soak stress bench bench-compare lint format site audit clean
