@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from falconq_cluster.machine.delivery import consumers, taken
+from falconq_cluster.machine.delivery import consumers, key_index, taken
 from falconq_cluster.machine.delivery.key_queues import UNLIMITED, KeyQueues
 from falconq_cluster.machine.delivery.queue import Queue
 from falconq_cluster.machine.operations import edit
+from falconq_cluster.machine.operations.leases import pull_and_settle
 from falconq_cluster.machine.state.in_flight import InFlight
+from falconq_cluster.machine.state.ordering_keys import OrderingKeys
 from tests.sim.ablations.patches import Patches
 
 
@@ -67,3 +69,16 @@ def counts_taken_messages_as_lost() -> Patches:
         cursor.lost_count = min(cursor.lost_count + before - cursor.taken_count, cursor.delivered_count)
 
     return [(taken, "_pass_trimmed", opened)]
+
+
+def keeps_a_stale_index() -> Patches:
+    return [(key_index, "_is_obsolete", lambda *_: False)]
+
+
+def overtakes_blocked() -> Patches:
+    return [(OrderingKeys, "__contains__", lambda self, key: False)]
+
+
+def shares_a_key_between_workers() -> Patches:
+    choose = pull_and_settle._choose
+    return [(pull_and_settle, "_choose", lambda *given, is_for_one_worker: choose(*given, is_for_one_worker=True))]
