@@ -119,6 +119,8 @@ class Machine:
         self._limits = limits
         self._state = state
         self._meta = meta
+        self.read_positions: dict[tuple[bytes, int], tuple[int, int]] = {}
+        """A cache of the views, which decides nothing (machine/views/reading.py)."""
 
     @classmethod
     def load(cls, reader: Reader, limits: MachineLimits = DEFAULT_LIMITS) -> Machine:

@@ -14,7 +14,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from heapq import heapify, heappop, heapreplace
-from itertools import groupby
+from itertools import compress
+from operator import ne
 
 from falconq_cluster.machine.commands.consumers import Ordering
 from falconq_cluster.machine.delivery.key_queues import KeyQueues, key_hash, partition_hash
@@ -31,7 +32,9 @@ from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import KEY_QUEUES_VERSION
 
 INDEX_AFTER_COUNT = 256
-"""Appends index their topic once for this many messages, so that a key's row is written once for several."""
+"""Appends check the indexes of their topic once for this many messages."""
+INDEX_BACKLOG_MIN = 1500
+"""They index for a consumer once this many messages wait for it, so that a key's row is written once for several."""
 EAGER_CONSUMERS_MAX = 16
 """Consumers of a topic that an append indexes for. Pulls and the leader's Expire index for the others."""
 BATCH_READS = 10
@@ -100,9 +103,10 @@ def index_appended(tx: Transaction) -> None:
             continue
         for name in topic.consumers.sorted_names[:EAGER_CONSUMERS_MAX]:
             consumer = topic.consumers[name]
-            if is_keyed(tx.state, topic, consumer) and (
-                not tx.key_work.may_index or any(update_index(tx, topic, consumer))
-            ):
+            if not is_keyed(tx.state, topic, consumer):
+                continue
+            backlog = sum(cursor.unindexed_count(level) for _, _, level, cursor in _levels(topic, consumer))
+            if backlog >= INDEX_BACKLOG_MIN and (not tx.key_work.may_index or any(update_index(tx, topic, consumer))):
                 tx.events.append(LeftUndone(((topic.name, name),), ()))
 
 
@@ -220,20 +224,24 @@ class _Indexing:
     def _sort(self, partition: int, batch: RecordBatch, offset: int, ordinal: int, found: Sequence[object]) -> int:
         work, runs, counts, done = self._work, self._runs, self._counts, 0
         size = -(-batch.size // batch.record_count)
-        shared = batch.base, size, batch.stamp_ms, batch.expires_ms
-        for key, group in groupby(found):
-            if done and work.rows_left <= self._rows_end:
+        base, stamp, expiry = batch.base, batch.stamp_ms, batch.expires_ms
+        pack, rows_left, rows_end, run_count = RUN.pack, work.rows_left, self._rows_end, self._run_count
+        # A run ends where the next key differs. True equals no key, so it ends the last run.
+        for end in compress(range(1, len(found) + 1), map(ne, found, [*found[1:], True])):
+            if done and rows_left <= rows_end:
                 break
-            count = len(list(group))
+            key = found[done]
             if key is None or isinstance(key, bytes):
                 if key not in runs:
                     runs[key], counts[key] = [], 0
-                    work.rows_left -= 1
-                runs[key].append(RUN.pack(partition, offset + done, ordinal + done, count, *shared))
+                    rows_left -= 1
+                count = end - done
+                runs[key].append(pack(partition, offset + done, ordinal + done, count, base, size, stamp, expiry))
                 counts[key] += count
-                self._run_count += 1
-                work.rows_left -= not self._run_count % RUNS_PER_ROW
-            done += count
+                run_count += 1
+                rows_left -= not run_count % RUNS_PER_ROW
+            done = end
+        work.rows_left, self._run_count = rows_left, run_count
         return done
 
     def _store(self) -> None:

@@ -143,12 +143,12 @@ def read_batch(value: bytes) -> tuple[BatchHeader, bytes]:
 def record_keys(value: bytes) -> list[bytes | None]:
     """The keys of a stored batch's records, in their order. Raises: RecordError."""
     found: list[bytes | None] = []
-    position = _BATCH.size
-    while position < len(value):
-        if position + LENGTHS.size > len(value):
+    position, unpack, end = _BATCH.size, LENGTHS.unpack_from, len(value)
+    while position < end:
+        if position + RECORD_BYTES_MIN > end:
             raise RecordError(f"record {len(found)} at byte {position} is cut off in its lengths")
-        message_length, key_length, headers_length = LENGTHS.unpack_from(value, position)
-        key_from = position + LENGTHS.size + message_length
+        message_length, key_length, headers_length = unpack(value, position)
+        key_from = position + RECORD_BYTES_MIN + message_length
         key_to = key_from + (0 if key_length == NO_KEY else key_length)
         found.append(None if key_length == NO_KEY else value[key_from:key_to])
         position = key_to + (0 if headers_length == NO_HEADERS else headers_length)

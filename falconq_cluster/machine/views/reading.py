@@ -45,6 +45,8 @@ GAP_MAX = 16
 """Largest gap, in messages, that a scan reads through: starting another scan costs as much as 16 record batches."""
 READINGS_MAX = 16
 """Levels whose readings are kept for the next pull; each holds a record batch."""
+POSITIONS_MAX = 4096
+"""Record batches for which a node remembers where its last read ended: about 1 MB."""
 _NO_OFFSET = (1 << 64) - 1
 _BEFORE_ALL, _NO_BATCH = RecordBatch(0, 0, 0, 0), RecordBatch(_NO_OFFSET, 1, 0, 0)
 """Sentinels before and after all batches."""
@@ -100,15 +102,19 @@ class RecordSlice(msgspec.Struct, frozen=True, gc=False):
 class Reading:
     """Reads ranges of one level; ascending ranges cost one scan, even with small gaps between them."""
 
-    def __init__(self, reader: Reader, prefix: bytes) -> None:
+    def __init__(self, reader: Reader, prefix: bytes, positions: dict[tuple[bytes, int], tuple[int, int]]) -> None:
         self._reader = reader
         self._prefix = prefix
         self._batches: Iterator[tuple[bytes, bytes]] = iter(())
         self._batch = _NO_BATCH
         """The current batch."""
         self._value = b""
-        self._next = (_NO_OFFSET, 0)
-        """(offset, first byte) of the record after the last one that was read of the current batch."""
+        self._positions = positions
+        """(prefix, base offset) of a partly read batch -> (offset, first byte) of the record after the last one read.
+
+        Turns return to a batch for one message at a time, and must not walk over its earlier records again. A split
+        does not move the records of the part that keeps the base offset.
+        """
 
     def read(self, wanted: Range) -> list[RecordSlice]:
         """All messages of the range. Raises: CorruptionError if one is missing, RecordError."""
@@ -120,13 +126,18 @@ class Reading:
             batch, value = self._batch, self._value
             if offset < batch.base or batch.is_cancelled:
                 raise CorruptionError(f"offset {offset} of {wanted} is not in the store, in level {self._prefix.hex()}")
-            known, position = self._next if self._next[0] <= offset else (batch.base, BATCH_HEADER_BYTES)
+            known, position = self._positions.pop((self._prefix, batch.base), (_NO_OFFSET, 0))
+            if known > offset:
+                known, position = batch.base, BATCH_HEADER_BYTES
             part = Range(wanted.partition, wanted.level, batch.base, offset, min(end, batch.end) - offset)
             start = skip_records(value, position, offset - known)
             stop = skip_records(value, start, part.count)
             found.append(_slice_of(value, part, value[start:stop]))
             offset += part.count
-            self._next = offset, stop
+            if offset < batch.end:
+                if len(self._positions) >= POSITIONS_MAX:
+                    self._positions.clear()
+                self._positions[self._prefix, batch.base] = offset, stop
         return found
 
     def _seek(self, base: int, offset: int) -> None:
@@ -137,7 +148,6 @@ class Reading:
         while self._batch.end <= offset:
             key, self._value = next(self._batches, (b"", b""))
             self._batch = keys.read_batch_key(key) if key else _NO_BATCH
-            self._next = (_NO_OFFSET, 0)
 
 
 def read_messages(value: bytes, wanted: Range) -> Iterator[DeliveredMessage]:
@@ -186,7 +196,7 @@ class StoredMessages:
             if reading is None:
                 if readings is self.readings and len(readings) >= READINGS_MAX:
                     readings = {}
-                reading = readings[prefix] = Reading(self._reader, prefix)
+                reading = readings[prefix] = Reading(self._reader, prefix, self._machine.read_positions)
             found[place] = reading.read(wanted)
         return found
 

@@ -353,6 +353,7 @@ def small_pages(monkeypatch):
     monkeypatch.setattr(key_queues, "PAGE_BYTES", 2 * RUN.size)
     monkeypatch.setattr(taken, "TAKEN_PAGE_BITS", 8)
     monkeypatch.setattr(append, "INDEX_AFTER_COUNT", 16)
+    monkeypatch.setattr(key_index, "INDEX_BACKLOG_MIN", 8)
     monkeypatch.setattr(key_index, "RUNS_PER_ROW", 2)
 
 

@@ -288,14 +288,17 @@ class _Leasing:
         """Number of the next delivery to an event stream; 0 without one."""
         self._taken = taken
         self._is_queue = topic.is_queue(consumer.name)
+        self._retry = retry_of(topic, consumer)
+        self._first_range_ms = self._retry.range_ms(1)
+        """Turns give each message a range of its own, so what they share is computed once."""
 
     def deliver(self, found: Range, nonce: bytes) -> LeasedRange:
         before = self._taken.returned.get((found.partition, found.offset))  # A redelivered message has an old row.
         if before is None and not self._until_ms:
             return LeasedRange(found, 1, 1)
         row = self._fresh(found, nonce) if before is None else self._again(before, nonce)
-        retry, delivery_count = retry_of(self._topic, self._consumer), row.failed_count + 1
-        range_ms = retry.range_ms(delivery_count)
+        retry, delivery_count = self._retry, row.failed_count + 1
+        range_ms = retry.range_ms(delivery_count) if row.failed_count else self._first_range_ms
         if found.count > 1 and self._may_share(row):
             backoff_ms = retry.wait_within(range_ms, delivery_count, found.partition, found.offset)
             run = LeaseRun(found.partition, found.offset, replace(row, backoff_ms=backoff_ms), (1 << found.count) - 1)
