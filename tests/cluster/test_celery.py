@@ -321,7 +321,7 @@ async def test_a_lease_is_extended_while_its_task_runs(broker: str, node: Node) 
 
 
 async def test_no_task_is_lost_when_a_worker_is_killed_and_urgent_ones_are_first(
-    broker: str, node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    broker: str, node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
     done, log = tmp_path / "done", tmp_path / "log"
     done.touch()
@@ -329,6 +329,7 @@ async def test_no_task_is_lost_when_a_worker_is_killed_and_urgent_ones_are_first
     monkeypatch.setenv("BROKER", broker)
     from tests.cluster.celery_tasks import GUIDE, app, note  # noqa: PLC0415 (it reads the environment)
 
+    request.addfinalizer(app.pool.force_close_all)
     for name, count, priority in (("low", LOW, 0), ("high", HIGH, 9)):
         for number in range(count):
             note.apply_async((f"{name}{number}",), priority=priority)
@@ -361,7 +362,9 @@ async def test_no_task_is_lost_when_a_worker_is_killed_and_urgent_ones_are_first
         for _ in range(3):
             app.send_task("wait_for_ever")
         await until(f"the worker has more tasks than processes; see {log}", is_busy)
-        [answer] = app.control.ping(["two@test"], timeout=DEADLINE_SECONDS)
+        # A pooled connection is only dropped, so the thread that keeps its leases would outlive the test.
+        with app.connection_for_write() as connection:
+            [answer] = app.control.ping(["two@test"], timeout=DEADLINE_SECONDS, connection=connection)
         assert [*answer.values()] == [{"ok": "pong"}]
     # What the killed worker held comes later.
     assert all(text.startswith("high") for text in seen()[: HIGH - HELD_MAX])
