@@ -10,7 +10,7 @@ QUICK := tests/unit/machine tests/unit/broker tests/sim/test_stories.py --ignore
 
 .DEFAULT_GOAL := help
 .PHONY: help run test quick prove fuzz chaos power-loss soak stress bench bench-compare lint format site audit clean
-.PHONY: interpreters celery-suites celery-kills shard-faults sqs-tofu
+.PHONY: interpreters celery-suites celery-kills rolling-update shard-faults sqs-tofu
 
 help: ## What can be made
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST)
@@ -58,6 +58,9 @@ celery-suites: $(VENV)/.installed ## The integration tests that kombu and Celery
 
 celery-kills: $(VENV)/.installed ## 10,000 Celery tasks while a worker and two leaders are killed
 	TASKS=10000 $(BIN)/python -m pytest -q -s tests/cluster/test_celery_kills.py
+
+rolling-update: $(VENV)/.installed ## Pods are updated and rolled back under 500 publishes a second; needs root
+	ROLLING_RATE=500 $(BIN)/python -m pytest -q -s tests/deploy/test_rolling.py
 
 shard-faults: $(VENV)/.installed ## ROUNDS (default 3) of kills, partitions and splits of real shards, under the chaos judge
 	ROUNDS=$(or $(ROUNDS),3) $(BIN)/python -m pytest -q -s tests/cluster/test_shard_faults.py

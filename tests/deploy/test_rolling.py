@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import os
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -25,7 +26,8 @@ from tests.deploy.tools import only, settings_of
 MakePods = Callable[[str], Pods]
 TOPIC = "t"
 PAGE = 1000
-RETRYING_RATE = 500
+RETRYING_RATE = int(os.environ.get("ROLLING_RATE", "100"))
+"""Publishes a second; `make rolling-update` has 500."""
 PLAIN_RATE = 50
 
 

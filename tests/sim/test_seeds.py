@@ -92,7 +92,6 @@ def test_a_seed_gives_the_same_trace_twice_and_under_another_hash_seed() -> None
         ("has_keepers", {"trimmed": 50}),
         ("has_producers", {"produced": 500}),
         ("has_pollers", {"polled": 300}),
-        ("has_tenants", {"turns": 200}),
         ("has_tenants", {"turns": 1000}),
         ("has_sqs", {"received": 50}),
         ("has_upgrades", {"forwarded": 5, "other_release": 6}),

@@ -46,6 +46,8 @@ from tests.unit.gateway.node_status import SetStatus
 from tests.unit.gateway.recording_service import RAW_HOST, RecordingService
 from tests.unit.gateway.set_tokens import SetTokens
 
+_DEFAULTS = Settings()
+"""Reading the settings for each gateway would take a tenth of these tests' time."""
 _DESCRIBED: dict[int, Described] = {}
 """By `long_poll_ms_max`, which the document names: creating it took longer than most tests."""
 
@@ -135,15 +137,14 @@ def make_gateway(
     **limits: int,
 ) -> CheckedGateway:
     """A gateway that does not listen yet, with the default limits, but for those given."""
-    defaults = Settings()
-    rules = page_rules(defaults)
+    rules = page_rules(_DEFAULTS)
     names = GatewayLimits.__dataclass_fields__
     return CheckedGateway(
         service=service,
         node=node,
         clock=clock or LoopClock(asyncio.get_running_loop()),
         metrics=Metrics(CollectorRegistry()),
-        limits=GatewayLimits(**{name: getattr(defaults, name) for name in names} | limits),
+        limits=GatewayLimits(**{name: getattr(_DEFAULTS, name) for name in names} | limits),
         has_lane=has_lane,
         tokens=tokens or SetTokens(),
         shards=only_shard(service),
