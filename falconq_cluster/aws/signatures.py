@@ -11,6 +11,7 @@ import posixpath
 import re
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from email.utils import parsedate_to_datetime
 from functools import lru_cache
 from hashlib import sha256
 from urllib.parse import quote
@@ -75,8 +76,8 @@ def read_signature(
         raise AwsError(INCOMPLETE_SIGNATURE, "a signature needs Credential with its scope, SignedHeaders and Signature")
     access_key_id, date, region, signed_service = credential.groups()
     names = fields.get("SignedHeaders", "").split(";")
-    for name in ("host", TARGET.lower()):
-        if name in headers and name not in names:
+    for name in ("host", TARGET.lower()) if TARGET in headers else ("host",):
+        if name not in names:
             raise AwsError(INCOMPLETE_SIGNATURE, f"the header {name} must be among the SignedHeaders")
     if len(set(names)) < len(names):
         raise AwsError(INCOMPLETE_SIGNATURE, "SignedHeaders names a header twice")
@@ -108,7 +109,7 @@ def _fields(headers: MultiMapping[str], pairs: list[tuple[bytes, bytes]]) -> dic
     if "Authorization" in headers:
         algorithm, _, rest = headers["Authorization"].partition(" ")
         fields = dict(part.strip().partition("=")[::2] for part in rest.split(","))
-        fields["Date"] = headers.get("X-Amz-Date", "")
+        fields["Date"] = headers.get("X-Amz-Date") or _basic_time(headers.get("Date", ""))
         fields.pop("Expires", None)  # It is not signed here.
     else:
         own = ((name[6:], value) for name, value in pairs if name.startswith(b"X-Amz-"))
@@ -119,6 +120,15 @@ def _fields(headers: MultiMapping[str], pairs: list[tuple[bytes, bytes]]) -> dic
     if algorithm != ALGORITHM:
         raise AwsError(INCOMPLETE_SIGNATURE, f"the request must be signed with {ALGORITHM}")
     return fields
+
+
+def _basic_time(date: str) -> str:
+    """Converts an HTTP date to the form of `X-Amz-Date`. Any other text is returned unchanged."""
+    try:
+        time = parsedate_to_datetime(date)
+        return time.replace(tzinfo=time.tzinfo or UTC).astimezone(UTC).strftime("%Y%m%dT%H%M%SZ")
+    except (ValueError, OverflowError):
+        return date
 
 
 def _check_time(time: str, expires: str | None, now_ms: int) -> None:

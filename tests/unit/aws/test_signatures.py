@@ -95,3 +95,19 @@ def test_an_incomplete_signature_is_refused(name, value):
     request = signed()
     request["headers"][name] = value
     assert outcome(request) == "IncompleteSignature"
+
+
+def test_the_time_may_be_in_the_date_header():
+    request = signed(headers={"Date": "replaced by the signer"})
+    assert "X-Amz-Date" not in request["headers"]
+    assert outcome(request) is True
+    assert outcome(request, now_ms=request["now_ms"] + SKEW_MS_MAX + 1) == "SignatureDoesNotMatch"
+    request["headers"]["Date"] = "yesterday"
+    assert outcome(request) == "IncompleteSignature"
+
+
+def test_the_host_must_be_signed_even_if_the_request_has_none():
+    request = signed()
+    del request["headers"]["Host"]
+    request["headers"]["Authorization"] = request["headers"]["Authorization"].replace("host;", "")
+    assert outcome(request) == "IncompleteSignature"
