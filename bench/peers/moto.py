@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from shutil import which
@@ -15,8 +16,12 @@ class Moto(Servers):
     program = "moto_server"
 
     def release(self) -> str:
-        installed = Path(which(self.program) or "").parents[1].glob("lib/*/site-packages/moto-*.dist-info")
-        return next((path.stem.removeprefix("moto-") for path in installed), "?")
+        """Asks the interpreter beside the server, which has no option for its version and may be a link or a shim."""
+        python = Path(which(self.program) or "").resolve().with_name("python3")
+        code = "from importlib.metadata import version; print(version('moto'))"
+        if not python.exists():
+            return "?"
+        return subprocess.run([python, "-c", code], capture_output=True, text=True, check=False).stdout.strip() or "?"
 
     def start(self) -> None:
         (port,) = free_ports(1)
