@@ -5,7 +5,10 @@ from __future__ import annotations
 import time
 from concurrent.futures import ThreadPoolExecutor
 from hashlib import md5, sha256
+from urllib.parse import urlencode
+from urllib.request import urlopen
 from uuid import UUID
+from xml.etree import ElementTree as ET
 
 import pytest
 
@@ -453,3 +456,19 @@ def test_move_tasks_refuse_what_amazon_refuses(boto):
         "CouldNotDetermineMessageSource",
         ["sent directly"],
     )
+
+
+def test_move_tasks_work_in_the_query_protocol(boto, node):
+    def call(action, **parameters):
+        with urlopen(sqs_url(node), urlencode({"Action": action, **parameters}).encode()) as response:
+            return ET.fromstring(response.read()).find(f"{{*}}{action}Result")
+
+    target, destination = Queue(boto), Queue(boto)
+    with_dead_letters(boto, target, *"0123456789")
+    slowly = {"SourceArn": target.arn, "DestinationArn": destination.arn, "MaxNumberOfMessagesPerSecond": "1"}
+    handle = call("StartMessageMoveTask", **slowly).findtext("{*}TaskHandle")
+    (task,) = call("ListMessageMoveTasks", SourceArn=target.arn)
+    running = slowly | {"TaskHandle": handle, "Status": "RUNNING"}
+    assert {name: task.findtext(f"{{*}}{name}") for name in running} == running
+    moved = int(call("CancelMessageMoveTask", TaskHandle=handle).findtext("{*}ApproximateNumberOfMessagesMoved"))
+    assert (target.counts()[0], destination.counts()[0]) == (10 - moved, moved)
