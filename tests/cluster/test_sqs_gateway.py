@@ -1,10 +1,11 @@
-"""Tracing and draining apply on the SQS port as on the native one."""
+"""The SQS port of a node that starts, traces and drains."""
 
 from __future__ import annotations
 
 import asyncio
 
-from tests.cluster.sqs import Queue, open_endpoints, sqs_client, sqs_url
+from tests.cluster.single import single_node
+from tests.cluster.sqs import Queue, open_endpoints, sqs_address, sqs_client, sqs_url
 from tests.cluster.waiting import until
 from tests.collector import running_collector
 
@@ -35,3 +36,10 @@ async def test_a_send_is_traced_and_a_stopping_node_ends_a_long_poll_with_a_resp
         assert await asyncio.to_thread(node.terminate) == 0
         assert await poll == []
         assert "requests_were_cut_off" not in node.log.read_text()
+
+
+def test_a_queue_can_be_created_as_soon_as_a_new_node_is_ready(tmp_path):
+    address = sqs_address()
+    client = sqs_client(f"http://{address}")
+    with single_node(tmp_path, sqs_address=address):
+        assert Queue(client).counts() == (0, 0, 0)
