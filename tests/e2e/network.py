@@ -14,6 +14,7 @@ import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 CLONE_NEWNET = 0x40000000
 CURRENT = "/proc/thread-self/ns/net"
@@ -28,7 +29,7 @@ def _enter(namespace: int) -> None:
 @functools.cache
 def _namespaces() -> tuple[int, int] | None:
     """Returns descriptors of the machine's namespace and of a new one, if this process may create one."""
-    if not os.path.exists(CURRENT) or shutil.which("ip") is None:
+    if not Path(CURRENT).exists() or shutil.which("ip") is None:
         return None
     outside = os.open(CURRENT, os.O_RDONLY)
     if LIBC.unshare(CLONE_NEWNET):
