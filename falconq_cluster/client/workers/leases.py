@@ -12,11 +12,11 @@ import _thread
 import logging
 import math
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from falconq_cluster.client.answers import Message, Settled
+from falconq_cluster.client.answers import FailedLease, Message, Settled
 from falconq_cluster.client.calls.queues import LEASES_MAX, Extend, settle
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import ProblemError, UnknownOutcome
@@ -160,8 +160,7 @@ class Leases:
             return []
         with self._lock:
             lost = [failed for failed in result.failed if self._held.pop(failed.id, None)]
-        for failed in lost:
-            log.warning("A message of topic %s lost its lease while it was processed: %s", topic, failed.detail)
+        _warn(lost, topic, "lost its lease while it was processed")
         return [failed.id for failed in lost]
 
     def _add_unsettled(self, count: int) -> None:
@@ -195,8 +194,7 @@ class Leases:
             what = "will be settled later" if is_retried else "could not be settled, and will be redelivered"
             log.warning("%d messages of topic %s %s: %s", len(outcomes), source.topic, what, result)
         else:
-            for failed in result.failed:
-                log.warning("A message of topic %s may be redelivered: %s", source.topic, failed.detail)
+            _warn(result.failed, source.topic, "may be redelivered")
         with self._lock:
             if is_retried:
                 self._outcomes[source].extend(outcomes)
@@ -214,3 +212,10 @@ def lease_of(message: Message) -> str:
     """Returns the lease id of a pulled message."""
     assert message.lease is not None
     return message.lease.id
+
+
+def _warn(failed: Iterable[FailedLease], topic: str, what: str) -> None:
+    """Logs one line for each reason, because an election can fail thousands of leases at once."""
+    for detail, count in Counter(each.detail for each in failed).items():
+        others = f" (and {count - 1} more)" if count > 1 else ""
+        log.warning("A message of topic %s %s%s: %s", topic, what, others, detail)
