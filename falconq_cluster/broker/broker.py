@@ -38,7 +38,7 @@ from falconq_cluster.broker.api.streams import StreamPart, StreamRequest
 from falconq_cluster.broker.consumers import consumer_info, consumers_page, offsets_at, seek_operation, set_operation
 from falconq_cluster.broker.dead_letters import dead_letter_page, redrive_info, redrive_operation
 from falconq_cluster.broker.delivery.dispatcher import Dispatcher
-from falconq_cluster.broker.delivery.leases import key_of, leases_of
+from falconq_cluster.broker.delivery.lease_ids import key_of, leases_of
 from falconq_cluster.broker.delivery.results import (
     known_topic,
     partition_statuses,
@@ -80,7 +80,7 @@ from falconq_cluster.machine.commands.topics import (
     SetTopic,
     TopicSet,
 )
-from falconq_cluster.machine.operations.quotas import IN_FLIGHT
+from falconq_cluster.machine.operations.quota_refusals import IN_FLIGHT
 from falconq_cluster.machine.stored_settings import BY_KEY
 from falconq_cluster.machine.views.keys import KeysView
 from falconq_cluster.machine.views.leases import LeasesView

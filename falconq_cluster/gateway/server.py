@@ -49,7 +49,7 @@ from falconq_cluster.gateway.shards.relay import Relay
 from falconq_cluster.gateway.shards.shards import Shards
 from falconq_cluster.gateway.shards.wire import Relayed
 from falconq_cluster.gateway.telemetry.requests import FAST, GENERAL, RELAYED, AnsweredRequests, RequestTracing
-from falconq_cluster.machine.operations.quotas import QUOTA_EXCEEDED
+from falconq_cluster.machine.operations.quota_refusals import QUOTA_EXCEEDED
 from falconq_cluster.telemetry import Metrics
 
 log = structlog.get_logger(__name__)

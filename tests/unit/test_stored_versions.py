@@ -11,7 +11,7 @@ import pytest
 from falconq_cluster.machine.format import keys, rows
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.machine import Machine
-from falconq_cluster.machine.state.in_flight import Phase
+from falconq_cluster.machine.state.leases_in_flight import Phase
 from falconq_cluster.machine.stored_settings import NO_QUOTAS
 from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.machine.views.topics import Views

@@ -20,7 +20,7 @@ from falconq_cluster.broker.api.messages import (
     TopicInfo,
 )
 from falconq_cluster.broker.api.reading import ORDER_DELIVERY, PeekRequest, ReplayRequest
-from falconq_cluster.broker.delivery.leases import joint_lease_ids
+from falconq_cluster.broker.delivery.lease_ids import joint_lease_ids
 from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.machine.commands.deliver import Leased, Pulled
 from falconq_cluster.machine.commands.topics import TopicSet

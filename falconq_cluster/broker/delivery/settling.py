@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from falconq_cluster.broker.api.messages import Settled, SettleRequest
-from falconq_cluster.broker.delivery.leases import Settlement, as_ranges
+from falconq_cluster.broker.delivery.lease_ids import Settlement, as_ranges
 from falconq_cluster.broker.delivery.results import known_config
 from falconq_cluster.broker.proposals.pipeline import Proposals
 from falconq_cluster.broker.proposals.waiters import Outcome, Pending, Waiter, accepted

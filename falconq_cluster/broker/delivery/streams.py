@@ -36,7 +36,7 @@ from falconq_cluster.machine.commands.deliver import (
 )
 from falconq_cluster.machine.machine import DEFAULT_LIMITS
 from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES
-from falconq_cluster.machine.operations.quotas import IN_FLIGHT
+from falconq_cluster.machine.operations.quota_refusals import IN_FLIGHT
 from falconq_cluster.machine.operations.stream import LINE_BYTES
 
 PULL_COUNT = 100

@@ -18,7 +18,7 @@ from falconq_cluster.broker.api.shares import Share, ShareLimits
 from falconq_cluster.broker.quotas.publishes_in_progress import AdmissionControl
 from falconq_cluster.broker.quotas.rate_limits import Rates, refusal
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.operations.quotas import STORED_BYTES, no_room
+from falconq_cluster.machine.operations.quota_refusals import STORED_BYTES, no_room
 from falconq_cluster.machine.stored_settings import NO_QUOTAS, Quotas
 
 REQUESTS, CONNECTIONS = "requests", "connections"

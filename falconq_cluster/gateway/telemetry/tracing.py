@@ -45,7 +45,7 @@ from falconq_cluster.broker.api.messages import (
     lease_id,
 )
 from falconq_cluster.broker.api.publish import ForwardRequest, Published
-from falconq_cluster.broker.delivery.leases import read_lease_id
+from falconq_cluster.broker.delivery.lease_ids import read_lease_id
 from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.routing import PublishedBatch, Response

@@ -14,7 +14,7 @@ from falconq_cluster.machine.events import InFlightChanged, MessagesExpired
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import InFlightRow
 from falconq_cluster.machine.state.attempts import Attempts
-from falconq_cluster.machine.state.in_flight import InFlight, InFlightMessage
+from falconq_cluster.machine.state.leases_in_flight import InFlight, InFlightMessage
 from falconq_cluster.machine.state.levels import Cursor, PartitionState
 from falconq_cluster.machine.state.names import is_name
 from falconq_cluster.machine.state.state import ConsumerState, TopicState

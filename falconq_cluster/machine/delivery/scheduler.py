@@ -28,8 +28,8 @@ from falconq_cluster.machine.delivery.key_turns import KeyTurns
 from falconq_cluster.machine.delivery.ordering import OrderingGate
 from falconq_cluster.machine.delivery.queue import Queue, Room, Taken
 from falconq_cluster.machine.format.keys import KEY_HASH_BYTES
-from falconq_cluster.machine.state.in_flight import InFlightMessage, Phase
 from falconq_cluster.machine.state.key_holders import UNRANKED, is_held_by_key
+from falconq_cluster.machine.state.leases_in_flight import InFlightMessage, Phase
 from falconq_cluster.machine.state.levels import first_undelivered
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.stored_settings import AGED, WEIGHTED, TopicConfig

@@ -37,7 +37,7 @@ from falconq_cluster.machine.operations.delayed.scheduled import (
     take_out,
     wait,
 )
-from falconq_cluster.machine.operations.quotas import refusal_of_moved
+from falconq_cluster.machine.operations.quota_refusals import refusal_of_moved
 from falconq_cluster.machine.state.levels import PartitionState
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction

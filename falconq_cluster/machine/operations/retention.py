@@ -36,7 +36,7 @@ from falconq_cluster.machine.format.keys import RecordBatch
 from falconq_cluster.machine.operations.consumers import refusal_of_deletion
 from falconq_cluster.machine.operations.delayed.scheduled import purge_delayed
 from falconq_cluster.machine.operations.erasure import seeks_allowed
-from falconq_cluster.machine.operations.quotas import refusal_of_stored
+from falconq_cluster.machine.operations.quota_refusals import refusal_of_stored
 from falconq_cluster.machine.state.levels import LevelState, PartitionState
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.stored_settings import DROP_LOWEST, DROP_OLDEST, REJECT, Retention

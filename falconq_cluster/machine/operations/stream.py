@@ -25,7 +25,7 @@ from falconq_cluster.machine.delivery.consumers import (
 from falconq_cluster.machine.events import InFlightChanged, StreamReplaced
 from falconq_cluster.machine.format.rows import InFlightRow
 from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES, advance, refused_early
-from falconq_cluster.machine.state.in_flight import InFlightMessage, Phase
+from falconq_cluster.machine.state.leases_in_flight import InFlightMessage, Phase
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import OWN_LINE_VERSION

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER
 from falconq_cluster.machine.format.rows import MoveStatus
-from falconq_cluster.machine.state.in_flight import InFlight, Phase
+from falconq_cluster.machine.state.leases_in_flight import InFlight, Phase
 from falconq_cluster.machine.state.levels import LevelState
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 

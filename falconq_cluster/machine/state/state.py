@@ -38,8 +38,8 @@ from falconq_cluster.machine.format.rows import (
 from falconq_cluster.machine.state.attempts import Attempt, AttemptCount, Attempts
 from falconq_cluster.machine.state.dedupe_table import DedupeTable
 from falconq_cluster.machine.state.directory import Directory
-from falconq_cluster.machine.state.in_flight import InFlight, InFlightCount
 from falconq_cluster.machine.state.lease_runs import LeaseRun
+from falconq_cluster.machine.state.leases_in_flight import InFlight, InFlightCount
 from falconq_cluster.machine.state.levels import Cursor, PartitionState, read_cursors
 from falconq_cluster.machine.state.names import Named
 from falconq_cluster.machine.state.sqs_queues import SqsQueues

@@ -15,8 +15,8 @@ import msgspec
 from falconq_cluster.machine.delivery.key_index import current_index, is_keyed
 from falconq_cluster.machine.delivery.key_queues import KeyQueues
 from falconq_cluster.machine.delivery.taken import TakenBits
-from falconq_cluster.machine.state.in_flight import InFlightMessage, Phase
 from falconq_cluster.machine.state.key_store import KeyStore
+from falconq_cluster.machine.state.leases_in_flight import InFlightMessage, Phase
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.machine.stored_settings import NO_FAIRNESS, WEIGHTED
 from falconq_cluster.machine.views.keys import WaitsFor, place_in_turn

@@ -12,7 +12,7 @@ from itertools import islice
 
 import msgspec
 
-from falconq_cluster.machine.state.in_flight import InFlight
+from falconq_cluster.machine.state.leases_in_flight import InFlight
 
 EXAMINED_MAX = 2_000
 """Messages in flight that one view looks at: about 2 ms."""

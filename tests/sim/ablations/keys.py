@@ -9,7 +9,7 @@ from falconq_cluster.machine.delivery.key_queues import UNLIMITED, KeyQueues
 from falconq_cluster.machine.delivery.queue import Queue
 from falconq_cluster.machine.operations import edit
 from falconq_cluster.machine.operations.leases import pull_and_settle
-from falconq_cluster.machine.state.in_flight import InFlight
+from falconq_cluster.machine.state.leases_in_flight import InFlight
 from falconq_cluster.machine.state.ordering_keys import OrderingKeys
 from tests.sim.ablations.patches import Patches
 

@@ -20,7 +20,7 @@ from falconq_cluster.machine.operations.dead_letters import dead_letters as bury
 from falconq_cluster.machine.operations.delayed import scheduled_release as ripening
 from falconq_cluster.machine.operations.leases import ack_and_append, ack_ranges
 from falconq_cluster.machine.operations.leases import pull_and_settle as leasing
-from falconq_cluster.machine.state.in_flight import InFlight
+from falconq_cluster.machine.state.leases_in_flight import InFlight
 from tests.sim.ablations.patches import Patches
 
 

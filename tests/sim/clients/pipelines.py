@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from functools import partial
 
-from falconq_cluster.broker.delivery.leases import key_of
+from falconq_cluster.broker.delivery.lease_ids import key_of
 from falconq_cluster.machine.commands.append import Append, AppendMany, DedupeId, Part
 from falconq_cluster.machine.commands.deliver import AckAndAppend, Leased, LeasePull
 from falconq_cluster.machine.format.records import pack_record

@@ -14,7 +14,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from falconq_cluster.broker.api.messages import ActionKind, LeaseAction, SettleRequest
-from falconq_cluster.broker.delivery.leases import as_ranges, lease_id
+from falconq_cluster.broker.delivery.lease_ids import as_ranges, lease_id
 from falconq_cluster.broker.proposals.waiters import Outcome
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import (

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 from falconq_cluster.machine.commands.consumers import ConsumerConfig, Ordering
 from falconq_cluster.machine.commands.deliver import OpenStream, StreamKind
 from falconq_cluster.machine.operations.stream import LINE_BYTES
-from falconq_cluster.machine.state.in_flight import Phase
+from falconq_cluster.machine.state.leases_in_flight import Phase
 from falconq_cluster.machine.state.state import ConsumerState
 from falconq_cluster.machine.stored_settings import TopicConfig
 from tests.sim.world.time import Violation

@@ -12,7 +12,7 @@ from falconq_cluster.broker.api.messages import (
     SettleRequest,
 )
 from falconq_cluster.broker.delivery.dispatcher import Dispatcher
-from falconq_cluster.broker.delivery.leases import Settlement, as_ranges, joint_lease_ids, lease_id, read_lease_id
+from falconq_cluster.broker.delivery.lease_ids import Settlement, as_ranges, joint_lease_ids, lease_id, read_lease_id
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.deliver import LeasePull, LeaseSettled, Range, Settle, SettleItem, SettleKind
 from falconq_cluster.machine.commands.topics import SetTopic

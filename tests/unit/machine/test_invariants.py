@@ -7,8 +7,8 @@ from collections.abc import Callable
 import pytest
 
 from falconq_cluster.machine.commands.deliver import LeasePull
-from falconq_cluster.machine.state.in_flight import Phase
 from falconq_cluster.machine.state.invariants import broken
+from falconq_cluster.machine.state.leases_in_flight import Phase
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.machine.transaction import assert_touched
 from tests.unit.machine.helpers import Node

@@ -15,7 +15,7 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.operations.leases.pull_and_settle import settle
-from falconq_cluster.machine.state.in_flight import Phase
+from falconq_cluster.machine.state.leases_in_flight import Phase
 from falconq_cluster.machine.state.timeline import Timeline
 from falconq_cluster.machine.stored_settings import Retry, TopicConfig
 from falconq_cluster.machine.transaction import Transaction

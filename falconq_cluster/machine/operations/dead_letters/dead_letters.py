@@ -25,7 +25,7 @@ from falconq_cluster.machine.format.records import Record, batch_records, pack_r
 from falconq_cluster.machine.operations.append import store
 from falconq_cluster.machine.operations.homes import is_foreign
 from falconq_cluster.machine.operations.topics import create_topic
-from falconq_cluster.machine.state.in_flight import InFlightMessage
+from falconq_cluster.machine.state.leases_in_flight import InFlightMessage
 from falconq_cluster.machine.state.levels import LevelState
 from falconq_cluster.machine.state.sqs_queues import is_fifo
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState

@@ -33,7 +33,7 @@ from falconq_cluster.machine.operations.dead_letters.dead_letters import (
     write_headers,
 )
 from falconq_cluster.machine.operations.edit import find_stored, not_found, refusal_of_edit, take_stored
-from falconq_cluster.machine.operations.quotas import refusal_of_moved
+from falconq_cluster.machine.operations.quota_refusals import refusal_of_moved
 from falconq_cluster.machine.operations.retention import Trimming
 from falconq_cluster.machine.state.levels import Cursor, LevelState
 from falconq_cluster.machine.state.state import TopicState

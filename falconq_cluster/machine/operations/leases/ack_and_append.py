@@ -13,7 +13,7 @@ from falconq_cluster.machine.commands.deliver import AckAndAppend, Settle, Settl
 from falconq_cluster.machine.operations.append import append_many
 from falconq_cluster.machine.operations.dedupe import first_result
 from falconq_cluster.machine.operations.leases.pull_and_settle import advance, refused_early, settle
-from falconq_cluster.machine.state.in_flight import Phase
+from falconq_cluster.machine.state.leases_in_flight import Phase
 from falconq_cluster.machine.transaction import Transaction
 
 

@@ -52,10 +52,10 @@ from falconq_cluster.machine.events import InFlightChanged, LeftUndone
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import InFlightRow
 from falconq_cluster.machine.operations.dead_letters.dead_letters import REASON_CHARS_MAX, TOO_OFTEN, DeadLettering
-from falconq_cluster.machine.operations.quotas import in_flight_left, refusal_of_in_flight
+from falconq_cluster.machine.operations.quota_refusals import in_flight_left, refusal_of_in_flight
 from falconq_cluster.machine.operations.sqs.receives import dead_letter_exhausted, receive_again
-from falconq_cluster.machine.state.in_flight import InFlightMessage, Phase
 from falconq_cluster.machine.state.lease_runs import LeaseRun
+from falconq_cluster.machine.state.leases_in_flight import InFlightMessage, Phase
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.stored_settings import LEASE_MS_MAX, LEASE_MS_MIN, RETURN_MS_MAX
 from falconq_cluster.machine.transaction import Transaction

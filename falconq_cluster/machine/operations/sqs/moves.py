@@ -26,8 +26,8 @@ from falconq_cluster.machine.operations.dead_letters.dead_letters import (
 )
 from falconq_cluster.machine.operations.dead_letters.redrive import redrive_on
 from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES, lease_pull
-from falconq_cluster.machine.operations.quotas import refusal_of_moved
-from falconq_cluster.machine.state.in_flight import InFlightMessage
+from falconq_cluster.machine.operations.quota_refusals import refusal_of_moved
+from falconq_cluster.machine.state.leases_in_flight import InFlightMessage
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
 

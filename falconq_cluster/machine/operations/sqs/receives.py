@@ -17,7 +17,7 @@ from falconq_cluster.machine.events import InFlightChanged, LeftUndone
 from falconq_cluster.machine.format.rows import AttemptRow
 from falconq_cluster.machine.operations.dead_letters.dead_letters import TOO_OFTEN, DeadLettering, dead_letter_queue
 from falconq_cluster.machine.operations.dedupe import KEY_REUSED
-from falconq_cluster.machine.state.in_flight import InFlightMessage
+from falconq_cluster.machine.state.leases_in_flight import InFlightMessage
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
 
