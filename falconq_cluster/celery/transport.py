@@ -122,7 +122,11 @@ class Transport(virtual.Transport):
 
     def establish_connection(self) -> Any:
         """Checks that a node responds. Raises `ProblemError` otherwise."""
-        self.session.client.within(self.client.connect_timeout or CONNECT_S).cluster()
+        try:
+            self.session.client.within(self.client.connect_timeout or CONNECT_S).cluster()
+        except ProblemError:
+            self.session.client.close()  # A proxy's socket stays open, and kombu closes only what it has established.
+            raise
         return super().establish_connection()
 
     def close_connection(self, connection: Any) -> None:
