@@ -23,7 +23,7 @@ TEXT_COUNT = 1009
 """The messages differ for longer than the window of the store's compression."""
 TIMED_EVERY = 23
 """Latencies are sampled, because timing every message would cost a third of the clients' CPU time."""
-TICK_S = 0.01
+TICK_S = 0.005
 BURST_MAX = 1000
 LINGER_MS = 50
 CONCURRENCY = 2400
@@ -76,7 +76,7 @@ class Ledger:
 
 
 class Clients:
-    """Two producers of normal messages, one of urgent ones, and one worker, which share an event loop."""
+    """A producer for each priority and one worker, which share an event loop."""
 
     def __init__(self, rate: float, seconds: float) -> None:
         self.ledger = Ledger(int(rate * seconds))
@@ -101,15 +101,14 @@ class Clients:
             "".join(random.choices(string.ascii_letters, k=MESSAGE_BYTES - NUMBER_DIGITS)) for _ in range(TEXT_COUNT)
         ]
         self._started_at = time.monotonic()
-        # A producer has one batch on its way, so a single one could not catch up after a pause.
-        even, odd, urgent = (client.producer(TOPIC, linger_ms=LINGER_MS, on_delivery=self.stored) for _ in range(3))
-        async with even, odd, urgent:
+        normal, urgent = (client.producer(TOPIC, linger_ms=LINGER_MS, on_delivery=self.stored) for _ in range(2))
+        async with normal, urgent:
             while ledger.sent_count < len(ledger.stored) and self.now_s < until_s:
                 numbers = range(ledger.sent_count, min(self.due_count, ledger.sent_count + BURST_MAX))
                 for number in numbers:
                     text = f"{number:012d}{texts[number % TEXT_COUNT]}"
                     if number % URGENT_EVERY:
-                        await (odd if number // BURST_MAX % 2 else even).publish(text, priority=NORMAL)
+                        await normal.publish(text, priority=NORMAL)
                     else:
                         await urgent.publish(text, priority=URGENT)
                     if not number % TIMED_EVERY:

@@ -42,8 +42,9 @@ COSTS = {
     "sync": "time of a journal sync",
 }
 LOAD = (
-    f"Messages have {MESSAGE_BYTES} bytes, and one in {URGENT_EVERY} is urgent. Three producers linger for "
-    f"{LINGER_MS} ms. One worker has a concurrency of {CONCURRENCY:,}. One message in {TIMED_EVERY} is timed."
+    f"Messages have {MESSAGE_BYTES} bytes, and one in {URGENT_EVERY} is urgent. Each priority has a producer, which "
+    f"lingers for {LINGER_MS} ms. One worker has a concurrency of {CONCURRENCY:,}. One message in {TIMED_EVERY} is "
+    "timed."
 )
 MINUTE_S = 60
 BACKLOG_GROWTH_S = 1.0
