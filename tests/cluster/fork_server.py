@@ -24,8 +24,11 @@ _lock = threading.Lock()
 
 
 @cache
-def _server(name: str, preload: str) -> subprocess.Popen[str]:
-    """Each node name has its own server, so that the members of a cluster differ in their hash seeds."""
+def _server(name: str, preload: str, network: int) -> subprocess.Popen[str]:
+    """Each node name has its own server, so that the members of a cluster differ in their hash seeds.
+
+    So has each network namespace, because a forked node is in that of its server.
+    """
     command = [sys.executable, "-m", __name__]
     root = Path(__file__).parents[2]
     environment = os.environ | {"LD_PRELOAD": preload}
@@ -39,7 +42,8 @@ class ForkedNode(subprocess.Popen):
     """The process of a command that begins with `SERVE`."""
 
     def __init__(self, name: str, command: list[str], environment: dict[str, str], log: Path) -> None:
-        self._server = _server(name, environment.get("LD_PRELOAD", ""))
+        network = Path("/proc/thread-self/ns/net").stat().st_ino
+        self._server = _server(name, environment.get("LD_PRELOAD", ""), network)
         self._request = [command[len(SERVE) - 1 :], environment, str(log), str(Path.cwd())]
         super().__init__(command)
 
