@@ -268,6 +268,7 @@ class RaftDriver:
         while self._inbox:
             self._handle_next()
         self.replication.raise_commit()
+        self.voting.take_offer()
         self.voting.consider(is_installing=self.installing.is_installing)
         self._tick()
         self._apply()

@@ -21,6 +21,8 @@ class Voting:
     def __init__(self, core: Core) -> None:
         self._core = core
         self._tally = VoteTally()
+        self._offer: tuple[str, int] | None = None
+        """The leader that offered its place during this step, and its term."""
         self._campaigns_for_transfer = False
 
     # Asking.
@@ -150,15 +152,25 @@ class Voting:
             core.election.leader_lost()
 
     def timeout_now_received(self, peer: str, frame: TimeoutNow) -> None:
-        """Campaign at once, without a pre-vote: the leader transfers leadership to this node."""
+        """Note that the leader transfers leadership to this node."""
+        if (peer, frame.term) == (self._core.library.leader, self._core.library.term):
+            self._offer = peer, frame.term
+
+    def take_offer(self) -> None:
+        """Campaign without a pre-vote, if the leader has offered its place.
+
+        This follows all frames of a step, because each of the leader's heartbeats calls a requested campaign off.
+        """
         core = self._core
+        offer, self._offer = self._offer, None
+        if offer is None or offer != (core.library.leader, core.library.term):
+            return
         if core.disk_health.is_suspect or not core.membership.may_campaign():
             return
-        if frame.term == core.library.term and core.library.leader == peer:
-            self._campaigns_for_transfer = True
-            core.log("leadership_transferred", leader=peer, to=core.node_id, term=frame.term + 1)
-            core.library.campaign()
-            core.request_step()
+        self._campaigns_for_transfer = True
+        core.log("leadership_transferred", leader=core.library.leader, to=core.node_id, term=core.library.term + 1)
+        core.library.campaign()
+        core.request_step()
 
     def send_timeout_now(self, peer: str) -> None:
         """Offer leadership to a follower that holds the whole log."""

@@ -122,6 +122,8 @@ class LeaderDuties:
     def append_commands(self) -> None:
         """Append the waiting commands to the log: this node's own, then the broker's."""
         core = self._core
+        if self.is_handing_over:
+            return  # A successor that lacks an entry would be refused its votes.
         for command in self._own_commands():
             self._append(command)
         if not self.may_take_commands or self.is_log_full:

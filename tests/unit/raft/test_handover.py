@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
+from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.raft import frames as f
-from tests.unit.raft.cluster_helpers import Bench
+from tests.unit.raft.cluster_helpers import BASE, Bench, entries
 from tests.unit.raft.quiet_cluster import QuietCluster
 
 
@@ -95,3 +97,35 @@ def test_any_member_can_be_asked_to_let_any_member_lead(asked: str, to: str):
         cluster.until(lambda: bool(told))
         assert told == [True]
         assert cluster.node(to).node.raft.is_leader
+
+
+@pytest.mark.parametrize("log", [[], entries(3, 3, 2)], ids=["a heartbeat", "an entry"])
+def test_an_offer_is_taken_though_more_of_the_leader_arrives_with_it(bench: Bench, log):
+    bench.append([], term=2)
+    bench.receive("n2", f.TimeoutNow(2), f.AppendEntries(2, 0, *BASE, BASE[0], log))
+    assert {(asked.term, asked.last_index, asked.is_transfer) for asked in bench.take(f.RequestVote)} == {
+        (3, BASE[0] + len(log), True)
+    }
+
+
+def test_an_offer_lapses_when_a_later_leader_is_heard_with_it(bench: Bench):
+    bench.append([], term=2)
+    bench.driver.frame_received("n2", f.TimeoutNow(2))
+    bench.append([], term=3, leader="n3")
+    assert not bench.take(f.RequestVote)
+    assert bench.library.term == 3
+
+
+def test_the_log_does_not_outgrow_the_member_that_was_offered_the_leadership(bench: Bench):
+    bench.lead()
+    bench.node.raft.transfer_leadership(lambda _moved: None)
+    assert bench.take(f.TimeoutNow)
+    offered_at = bench.last_index
+    for peer in bench.others:
+        bench.connect(peer, hello=replace(bench.hello(peer), reads_version=LATEST_VERSION))
+    assert bench.last_index == offered_at
+    for _ in range(20):
+        bench.advance(100)
+        for peer in bench.others:
+            bench.receive(peer, f.KeepaliveReply(bench.library.term, 1))
+    assert bench.events("version_proposed") == [{"version": 2}], "the leader goes on when nobody takes over"
