@@ -21,8 +21,6 @@ from falconq_cluster.sqs.errors import QUEUE_EXISTS, no_such_queue
 from falconq_cluster.sqs.names import arn_of, page_token, read_page_token
 
 PAGE_MAX = 1000
-VERSION_WAIT_MS, VERSION_POLL_MS = 2000, 50
-"""A new cluster is ready just before its version rises. CreateQueue waits for that, as SDKs don't retry the refusal."""
 AllShards = Callable[[str, str], Awaitable[list[str] | None]]
 """Lists the queues of all shards with a prefix and after a name. It returns None if there is only one shard."""
 
@@ -63,7 +61,6 @@ class QueueActions:
         if is_fifo(name) != (given.get(settings.FIFO, "").lower() == "true"):
             raise invalid("a queue's name must end in .fifo exactly if its attribute FifoQueue is true")
         tags = settings.with_tags({}, request.tags or {})
-        rests_left = VERSION_WAIT_MS // VERSION_POLL_MS
         while True:
             is_sure = await self._queues.fresh()
             if (queue := self._queues.views.queue(call.topic)) is not None:
@@ -74,14 +71,8 @@ class QueueActions:
                 raise forbidden(call.caller, Role.MANAGE, call.topic) if is_sure else _unconfirmed(name)
             config = settings.config_of(attributes, tags)
             self._check_target(call, config, is_sure=is_sure)
-            try:
-                if await self._replace(call, NO_QUEUE, config):
-                    break
-            except FalconQError as error:
-                if error.code.code != "operation_unknown" or not rests_left:
-                    raise
-                rests_left -= 1
-                await self._queues.rest(VERSION_POLL_MS)
+            if await self._replace(call, NO_QUEUE, config):
+                break
         return {"QueueUrl": call.url_of(name)}
 
     async def _change(self, call: Call, changed: Callable[[QueueConfig], QueueConfig]) -> None:

@@ -8,7 +8,6 @@ from collections.abc import Callable
 
 import pytest
 
-from falconq_cluster.machine.versions import LATEST_VERSION
 from tests.cluster.clients import Http, Publishers
 from tests.cluster.harness import Cluster
 from tests.cluster.ledger import Ledger
@@ -29,11 +28,6 @@ async def test_a_new_node_replaces_a_member_while_clients_publish_and_the_old_on
         found = {tuple(node["id"] for node in view["nodes"] if node["state"] != "learner") for view in views or []}
         return list(found.pop()) if len(found) == 1 else None
 
-    async def may_change() -> bool:
-        view = await cluster.view(asked)
-        return view is not None and not view["awaitedUpgrades"] and view["clusterVersion"] >= 3
-
-    await until("the cluster knows how", may_change)
     async with Publishers(http, [asked], ledger, topic="t", count=4, pace_seconds=0.01) as publishers:
         new = cluster["n4"]
         done = await asyncio.to_thread(
@@ -110,15 +104,10 @@ async def test_a_survivor_whose_journal_has_a_change_of_members_forms_with_those
     await cluster.wait_ready()
     survivor = cluster["n1"]
 
-    async def may_change() -> bool:
-        view = await cluster.view(survivor)
-        return view is not None and view["clusterVersion"] == LATEST_VERSION
-
     async def is_removed() -> bool:
         view = await cluster.view(survivor)
         return view is not None and [node["id"] for node in view["nodes"]] == ["n1", "n2"]
 
-    await until("the cluster knows how", may_change)
     assert (await http.publish(survivor, "t", "before", ledger=ledger)).kind == "acknowledged"
     removed = await asyncio.to_thread(cluster.cli, "cluster", "remove", "n3", "--url", survivor.url)
     assert removed.returncode == 0, removed

@@ -203,7 +203,9 @@ class LeaderDuties:
         if origin.startswith(LEGACY_ORIGIN):  # An upgraded cluster is still the same one.
             cluster_id = origin.removeprefix(LEGACY_ORIGIN)
         core.log("cluster_forming", cluster_id=cluster_id, origin=origin)
-        return [_command(Form(cluster_id, disks, origin))]
+        # The same entry raises the version, so that a cluster has all its features when it first answers.
+        rises = map(RaiseVersion, core.membership.versions.ahead(disks))
+        return [_command(Form(cluster_id, disks, origin), *rises)]
 
     # Keepalives.
 
@@ -280,5 +282,5 @@ class LeaderDuties:
             core.library.step_down()
 
 
-def _command(operation: Form | SetDisk | RaiseVersion | CountMember | DropMember) -> bytes:
-    return encode_command(Command("", 0, 0, [operation]))
+def _command(*operations: Form | SetDisk | RaiseVersion | CountMember | DropMember) -> bytes:
+    return encode_command(Command("", 0, 0, list(operations)))

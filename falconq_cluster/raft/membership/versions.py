@@ -49,6 +49,10 @@ class Versions:
         """The version to propose, or None."""
         return None if self.reads <= self.current or self.missing(members) else self.current + 1
 
+    def ahead(self, members: Iterable[str]) -> range:
+        """The versions above the current one that all these members can read; none while one is not connected."""
+        return range(self.current + 1, min(self._peers.get(member, (0, ""))[0] for member in members) + 1)
+
     def objection(self, version: int) -> str | None:
         """Why this node can't take part in a cluster of this version."""
         return None if version <= self.reads else too_new(self._node_id, version, self.reads)

@@ -8,6 +8,7 @@ from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.cluster import Form, SetDisk
 from falconq_cluster.machine.commands.codec import decode_command, decode_entry
 from falconq_cluster.machine.commands.topics import DeleteTopic
+from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.raft import frames as f
 from falconq_cluster.raft.membership.explanation import explain
 from falconq_cluster.raft.membership.membership import FRESH_MS, Membership
@@ -290,6 +291,17 @@ def test_a_power_loss_of_all_while_forming_still_ends_in_one_cluster(ms: int):
             cluster.run_.cluster.crash(host, is_power_loss=True)
         cluster.until(lambda: all(_serves(cluster, name) for name in cluster.hosts), within_ms=15_000)
         cluster.until_equal()
+
+
+@pytest.mark.parametrize("oldest", [1, 7, LATEST_VERSION])
+def test_a_new_cluster_has_the_latest_version_that_all_members_read_when_it_first_serves(oldest: int):
+    with QuietCluster.started() as cluster:
+        host = cluster.hosts["n3"]
+        host.reads_version = oldest
+        cluster.run_.cluster.crash(host)
+        cluster.until(lambda: any(_serves(cluster, name) for name in cluster.hosts), within_ms=15_000)
+        serving = next(name for name in cluster.hosts if _serves(cluster, name))
+        assert cluster.node(serving).node.machine.cluster.version == oldest
 
 
 def test_a_wiped_node_is_ready_only_after_it_holds_all_and_both_others_confirmed_it():
