@@ -43,6 +43,8 @@ def recorded() -> dict[str, Trial]:
 def catches(name: str) -> Iterator[tuple[Trial, str]]:
     """Yield the trials that fail without the guard, with their violations: the recorded one first, then others."""
     ablation, known = ABLATIONS[name], recorded().get(name)
+    if known and (violation := known.violation(name)):
+        yield known, violation
     counted = (
         seed for seed in itertools.count(OF_ABLATIONS.start + 1) if ablation.among(profile_at_start(seed, NODE_COUNT))
     )
@@ -50,8 +52,8 @@ def catches(name: str) -> Iterator[tuple[Trial, str]]:
     trials = [Trial(seed, SHORT_CHAOS_MS) for seed in seeds[: ablation.seeds_max]] + [Trial(seed, 0) for seed in seeds]
     if known and not known.chaos_ms:  # Short runs failed to catch it last time.
         trials.sort(key=lambda trial: trial.chaos_ms)
-    for trial in dict.fromkeys([known, *trials] if known else trials):
-        if violation := trial.violation(name):
+    for trial in trials:
+        if trial != known and (violation := trial.violation(name)):
             yield trial, violation
 
 
