@@ -1,39 +1,93 @@
-"""Assembles the `falconq` command from its subcommands, in the order in which the help lists them."""
+"""Assembles the `falconq` command from its subcommands, in the order in which the help lists them.
+
+A subcommand is imported and built only when it is used, because loading all takes longer than most of them run.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import pkgutil
+from collections.abc import Iterator, Mapping
 from typing import Annotated, Any, cast
 
 import typer
 
 from falconq_cluster import __version__
-from falconq_cluster.cli import (
-    apply,
-    backups,
-    benchmark,
-    certs,
-    cluster,
-    consume,
-    consumers,
-    contexts,
-    dead_letters,
-    local_cluster,
-    nodes,
-    probes,
-    publish,
-    shards,
-    tokens,
-    top,
-    topics,
-)
 from falconq_cluster.cli.connection import PANEL, URL_HELP, ContextName
 from falconq_cluster.cli.help import App, Group
 from falconq_cluster.cli.output import echo
 
+COMMANDS = {
+    "Messages": {
+        "publish": "publish:publish",
+        "consume": "consume:consume",
+        "pull": "consume:pull",
+        "ack": "consume:ack",
+        "peek": "consume:peek",
+        "replay": "consume:replay",
+    },
+    "Topics and consumers": {
+        "apply": "apply:apply",
+        "topic": "topics:app",
+        "consumer": "consumers:app",
+        "dlq": "dead_letters:app",
+    },
+    "Clusters": {
+        "top": "top:top",
+        "bench": "benchmark:bench",
+        "cluster": "cluster:app",
+        "shard": "shards:app",
+        "backup": "backups:app",
+        "token": "tokens:app",
+        "context": "contexts:app",
+    },
+    "Nodes on this machine": {
+        "serve": "main:_serve",
+        "ready": "probes:ready",
+        "may-stop": "probes:may_stop",
+        "dev": "local_cluster:app",
+        "node": "nodes:app",
+        "certs": "certs:app",
+    },
+}
+"""Each heading of the help has its commands, as `module:name` of a function or an `App` in this package."""
+_HEADINGS = {name: heading for heading, commands in COMMANDS.items() for name in commands}
+
+
+def _load(name: str) -> Any:
+    heading = _HEADINGS[name]
+    command = pkgutil.resolve_name(f"{__package__}.{COMMANDS[heading][name]}")
+    parent = App()
+    if isinstance(command, App):
+        parent.add_typer(command, name=name, rich_help_panel=heading)
+    else:
+        parent.command(name, rich_help_panel=heading)(command)
+    return typer.main.get_group(parent).commands[name]
+
+
+class _Commands(Mapping[str, Any]):
+    """The subcommands by name."""
+
+    def __getitem__(self, name: str) -> Any:
+        return _load(name)
+
+    def __contains__(self, name: object) -> bool:
+        return name in _HEADINGS
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(_HEADINGS)
+
+    def __len__(self) -> int:
+        return len(_HEADINGS)
+
 
 class Root(Group):
-    """Loads `serve` only when it is used, because importing the settings takes longer than most commands run."""
+    """The `falconq` command. Its help lists a placeholder for `serve`, which spares it importing the settings."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options | {"commands": _Commands()})
+
+    def list_commands(self, ctx: Any) -> list[str]:  # noqa: ARG002 (it overrides a method)
+        return list(_HEADINGS)
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         if cmd_name != "serve":
@@ -44,50 +98,10 @@ class Root(Group):
 
 
 def _serve() -> None:
-    """Run a node."""  # This only holds the place of `serve` in the list of commands.
+    """Run a node."""
 
-
-COMMANDS: dict[str, dict[str, App | Callable[..., None]]] = {
-    "Messages": {
-        "publish": publish.publish,
-        "consume": consume.consume,
-        "pull": consume.pull,
-        "ack": consume.ack,
-        "peek": consume.peek,
-        "replay": consume.replay,
-    },
-    "Topics and consumers": {
-        "apply": apply.apply,
-        "topic": topics.app,
-        "consumer": consumers.app,
-        "dlq": dead_letters.app,
-    },
-    "Clusters": {
-        "top": top.top,
-        "bench": benchmark.bench,
-        "cluster": cluster.app,
-        "shard": shards.app,
-        "backup": backups.app,
-        "token": tokens.app,
-        "context": contexts.app,
-    },
-    "Nodes on this machine": {
-        "serve": _serve,
-        "ready": probes.ready,
-        "may-stop": probes.may_stop,
-        "dev": local_cluster.app,
-        "node": nodes.app,
-        "certs": certs.app,
-    },
-}
 
 app = App(name="falconq", cls=Root)
-for panel, commands in COMMANDS.items():
-    for name, command in commands.items():
-        if isinstance(command, App):
-            app.add_typer(command, name=name, rich_help_panel=panel)
-        else:
-            app.command(name, rich_help_panel=panel)(command)
 
 
 def _show_version(is_wanted: bool) -> None:  # noqa: FBT001 (Typer passes it by position)

@@ -22,6 +22,14 @@ def test_a_node_imports_nothing_that_only_other_commands_need_and_leaves_the_pro
     assert said.split() == ["True", "own.pem"]
 
 
-def test_other_commands_start_without_the_settings_of_a_node():
-    program = "import sys, falconq_cluster.cli.main; print(*{'pydantic', 'structlog', 'aiohttp'} & set(sys.modules))"
-    assert subprocess.check_output([sys.executable, "-c", program], text=True).split() == []
+def test_a_command_loads_no_other_command_and_the_help_loads_nothing_of_a_node():
+    program = (
+        "import sys; from falconq_cluster.cli.main import app; app(sys.argv[1:], standalone_mode=False); "
+        "print(*{'pydantic', 'structlog', 'aiohttp', 'falconq_cluster.cli.tokens'} & set(sys.modules), file=sys.stderr)"
+    )
+
+    def loaded_by(*words):
+        return subprocess.run([sys.executable, "-c", program, *words], capture_output=True, check=True).stderr.split()
+
+    assert loaded_by("ready", "-h") == []
+    assert loaded_by("-h") == [b"falconq_cluster.cli.tokens"]
