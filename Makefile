@@ -10,7 +10,7 @@ QUICK := tests/unit/machine tests/unit/broker tests/sim/test_stories.py --ignore
 
 .DEFAULT_GOAL := help
 .PHONY: help run test quick prove fuzz chaos power-loss soak stress bench bench-compare lint format site audit clean
-.PHONY: interpreters celery-suites celery-kills rolling-update shard-faults sqs-tofu
+.PHONY: first-run interpreters celery-suites celery-kills task-outage rolling-update shard-faults sqs-tofu
 
 help: ## What can be made
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST)
@@ -42,13 +42,17 @@ run: $(VENV)/.runtime ## A local cluster of three nodes with a small demo; Ctrl-
 
 test: $(VENV)/.installed ## Lint, types and all tests
 	$(BIN)/ruff check .
-	$(BIN)/mypy
+	@# The tests are compiled once, beside mypy, and not by each worker.
+	$(BIN)/python -m pytest --collect-only $(ARGS) >/dev/null 2>&1 & $(BIN)/mypy && wait
 	$(BIN)/python -m pytest -n $(JOBS) --maxprocesses 8 $(ARGS)
 
 quick: $(VENV)/.installed ## Style, types and the fast tests, in under a minute
 	$(BIN)/ruff check .
 	$(BIN)/mypy
 	$(BIN)/python -m pytest -q -n $(shell nproc) --maxprocesses 8 $(QUICK) $(ARGS)
+
+first-run: $(VENV)/.installed ## `make run` in a fresh copy, as a user without caches; needs the package index
+	$(BIN)/python -m pytest -q -s tests/first_run.py
 
 interpreters: $(VENV)/.installed ## Tests of the source distribution on each other Python; ARGS="tests/unit tests/cluster" for more
 	$(BIN)/python -m tests.interpreters $(ARGS)
@@ -58,6 +62,9 @@ celery-suites: $(VENV)/.installed ## The integration tests that kombu and Celery
 
 celery-kills: $(VENV)/.installed ## 10,000 Celery tasks while a worker and two leaders are killed
 	TASKS=10000 $(BIN)/python -m pytest -q -s tests/cluster/test_celery_kills.py
+
+task-outage: $(VENV)/.installed ## 1,000 tasks each of Celery, Dramatiq and Taskiq behind nginx, through an outage of 40 s
+	TASKS=1000 $(BIN)/python -m pytest -q -s tests/cluster/test_task_outage.py
 
 rolling-update: $(VENV)/.installed ## Pods are updated and rolled back under 500 publishes a second; needs root
 	ROLLING_RATE=500 $(BIN)/python -m pytest -q -s tests/deploy/test_rolling.py
@@ -71,9 +78,10 @@ sqs-tofu: $(VENV)/.installed ## OpenTofu applies examples/sqs, then plans no cha
 prove: $(VENV)/.installed ## The simulation for SECONDS (default an hour): the kept seeds, then those from FROM on
 	$(BIN)/python -m tests.sim --kept --seeds $(or $(FROM),5000000)-$$(( $(or $(FROM),5000000) + 1000000 )) --jobs 2 --seconds $(or $(SECONDS),3600)
 
-fuzz: $(VENV)/.installed ## CASES of damaged bytes (default a million) for each reader, then requests for SECONDS (600), by SEED
+fuzz: $(VENV)/.installed ## CASES of damaged bytes (default a million) for each reader, requests for SECONDS (600), by SEED, and the properties
 	$(BIN)/python -m tests.fuzz.bytes --cases $(or $(CASES),1000000) --seed $(or $(SEED),1)
 	$(BIN)/python -m tests.fuzz --seconds $(or $(SECONDS),600) --seed $(or $(SEED),1)
+	$(BIN)/python -m pytest -q -n $(shell nproc) -m hypothesis --hypothesis-profile long tests/unit
 
 chaos: $(VENV)/.installed ## Every experiment for SECONDS (default 120) on a local cluster; needs root
 	for group in mesh/i mesh/n mesh/p mesh/s mesh/t disk/; do \

@@ -13,10 +13,20 @@ from collections import Counter, defaultdict
 from pathlib import Path
 
 import pytest
+from hypothesis import HealthCheck, settings
 
 # Without bytecode, each worker, node and command would compile the same sources again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
+
+# Tests make many objects and few cycles, and the default of 700 spends a tenth of their time on collections.
+gc.set_threshold(30_000)
+
+# Time depends on the other tests that run, so it is no reason to fail. `make fuzz` uses the long profile.
+_UNTIMED = {"deadline": None, "suppress_health_check": [HealthCheck.too_slow, HealthCheck.data_too_large]}
+settings.register_profile("short", max_examples=30, stateful_step_count=40, **_UNTIMED)
+settings.register_profile("long", max_examples=1000, stateful_step_count=40, **_UNTIMED)
+settings.load_profile("short")
 
 ROOT = Path(__file__).parent
 WHOLE_FOLDERS = ("deploy", "e2e", "chaos")

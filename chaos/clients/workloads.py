@@ -49,6 +49,7 @@ class Clients:
         *,
         services: dict[str, str] | None = None,
         prefix: str = "",
+        pause_seconds: float = PAUSE_SECONDS,
     ) -> None:
         """`services` lead to any node, and are asked beside them; topics are called `prefix` and their name."""
         self._nodes = list(urls)
@@ -57,6 +58,7 @@ class Clients:
         self.topic, self.jobs, self.volatile = prefix + TOPIC, prefix + JOBS, prefix + VOLATILE
         self.jobs_dead = f"{self.jobs}.dead"
         self._writer = writer
+        self._pause_seconds = pause_seconds
         self._rng = random.Random(seed)  # noqa: S311
         self._numbers = count()
         self._clients = count()
@@ -131,7 +133,7 @@ class Clients:
                 is_well = await maker(client)
             finally:
                 self._busy_count -= 1
-            await asyncio.sleep(PAUSE_SECONDS if is_well else TROUBLE_SECONDS)
+            await asyncio.sleep(self._pause_seconds if is_well else TROUBLE_SECONDS)
 
     def any_node(self) -> str:
         return self._rng.choice(self._names)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import random
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -28,6 +29,8 @@ REQUEST_SECONDS = 30.0
 RETRY_SECONDS = 0.06
 UNREACHABLE_SECONDS = 0.15
 """Starting nodes need the processor more than clients that find nobody there."""
+KEEPS_PACE_SECONDS = 0.15
+SLOW_PACE_SECONDS = 0.1
 HIGH_EVERY = 3
 UNKNOWN_STATUS = 504
 
@@ -166,7 +169,11 @@ def _judge(answer: Answer) -> tuple[Kind, str]:
 
 
 class Publishers:
-    """Concurrent publishers that never stop at a failure, each with one request at a time."""
+    """Concurrent publishers that never stop at a failure, each with one request at a time.
+
+    They keep their pace while a test waits for them and for a moment afterwards, which is when tests cause their
+    faults. While it waits for something else they are slower, because their pace takes a whole core.
+    """
 
     def __init__(
         self, http: Http, nodes: Sequence[Reachable], ledger: Ledger, *, topic: str, count: int, pace_seconds: float
@@ -177,6 +184,7 @@ class Publishers:
         self._topic = topic
         self._count = count
         self._pace_seconds = pace_seconds
+        self._awaited_at = time.monotonic()
         self._tasks: list[asyncio.Task[None]] = []
         self._acknowledged: list[tuple[float, float]] = []
         self.counts: dict[str, int] = {"acknowledged": 0, "refused": 0, "unknown": 0}
@@ -199,6 +207,7 @@ class Publishers:
         wanted = len(self._acknowledged) + count
 
         async def probe() -> bool:
+            self._awaited_at = time.monotonic()
             return len(self._acknowledged) >= wanted
 
         await until(f"{count} acknowledgements", probe)
@@ -208,6 +217,7 @@ class Publishers:
         seen = len(self._acknowledged)
 
         async def probe() -> float | None:
+            self._awaited_at = time.monotonic()
             for task in self._tasks:
                 if task.done():
                     task.result()
@@ -228,7 +238,8 @@ class Publishers:
             priority = "high" if self._ledger.size % HIGH_EVERY == 0 else "low"
             outcome = await self._http.publish(node, self._topic, payload, priority=priority, ledger=self._ledger)
             self.counts[outcome.kind] += 1
-            pause = self._pace_seconds
+            is_awaited = outcome.ended - self._awaited_at < KEEPS_PACE_SECONDS
+            pause = self._pace_seconds if is_awaited else random.uniform(self._pace_seconds, 2 * SLOW_PACE_SECONDS)
             if outcome.kind == "acknowledged":
                 self._acknowledged.append((outcome.sent, outcome.ended))
             else:

@@ -14,7 +14,7 @@ from tests.cluster.celery_workers import worker
 from tests.cluster.harness import Cluster
 from tests.cluster.waiting import until
 
-COUNT = int(os.environ.get("TASKS", "2000"))
+COUNT = int(os.environ.get("TASKS", "1000"))
 """`make celery-kills` has 10,000."""
 TASKS = [f"low{number}" if number % 3 else f"high{number}" for number in range(COUNT)]
 CALLERS = 8

@@ -1,8 +1,7 @@
-"""`make run` takes a newcomer from nothing to a cluster, on free ports."""
+"""The local cluster of `make run`, and what the Makefile says when it can't create its environment."""
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import re
@@ -11,27 +10,20 @@ import signal
 import socket
 import subprocess
 import sys
-import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from tests.cluster.pages import put_program
 from tests.cluster.processes import free_ports
-from tests.cluster.waiting import until
-from tests.deploy.tools import leave_out, run
 
 ROOT = Path(__file__).parents[2]
 NODES = 3
-NOBODY = "65534"
 LEADER = re.compile(r"leader\W+http://127.0.0.1:(?P<port>\d+)\W+\S+\W+(?P<pid>\d+)")
 DEMO_END = "Ctrl-C stops all nodes."
 START_SECONDS = 180
 STOP_SECONDS = 60
-INSTALL_SECONDS = 600
 FRESH = {name: value for name, value in os.environ.items() if not name.startswith(("MAKE", "MFLAGS", "ARGS", "JOBS"))}
 """The environment without what `make test ARGS=... JOBS=...` would pass on to another `make`."""
 
@@ -46,76 +38,13 @@ def test_a_local_cluster_serves_and_ends_with_ctrl_c(tmp_path: Path) -> None:
     try:
         _wait_ready(up, output)
         assert len(LEADER.findall(output.read_text())) == 1
-        assert "topics" in json.loads(_shell(f"curl localhost:{http_port}/topics"))
+        assert "topics" in json.loads(curl(f"curl localhost:{http_port}/topics"))
         up.send_signal(signal.SIGINT)
         assert up.wait(STOP_SECONDS) == 0, output.read_text()
     finally:
         if up.poll() is None:
             up.send_signal(signal.SIGTERM)
             up.wait(STOP_SECONDS)
-
-
-@pytest.fixture
-def home() -> Iterator[Path]:
-    """A fresh copy that anybody may use; pytest's own folders are closed to other users."""
-    with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        for file in ("Makefile", "pyproject.toml", "README.md", "LICENSE"):
-            shutil.copy(ROOT / file, folder)
-        shutil.copytree(
-            ROOT / "falconq_cluster", folder / "falconq_cluster", ignore=shutil.ignore_patterns("__pycache__")
-        )
-        if os.geteuid() == 0:
-            run("chown", "-R", NOBODY, folder)
-        yield folder
-
-
-def as_newcomer(home: Path, *command: str) -> list[str]:
-    """Without root, without caches, and with the programs of the system alone."""
-    user = ["setpriv", "--reuid", NOBODY, "--regid", NOBODY, "--clear-groups"] if os.geteuid() == 0 else []
-    return [*user, "env", f"--chdir={home}", f"HOME={home}", "PATH=/usr/bin:/bin", *command]
-
-
-def test_a_newcomer_gets_from_nothing_to_a_message_that_survives_the_leader_and_installs_no_tools(home: Path) -> None:
-    usable = "import ensurepip, sys; sys.exit(sys.version_info < (3, 11))"
-    if subprocess.run(as_newcomer(home, "python3", "-c", usable), check=False).returncode:
-        leave_out("the system's own Python is too old, or lacks venv")
-    began, output, port = time.monotonic(), home / "up.log", ports_in_a_row(2 * NODES)
-    command = as_newcomer(home, "make", "run", f"ARGS=--http-port {port} --raft-port {port + NODES}")
-    publish, *_ = re.findall(r"^curl .*", (ROOT / "README.md").read_text(), re.MULTILINE)
-    replay = "curl 'localhost:8081/v1/topics/jobs/messages?consistency=linearizable'"
-    with output.open("wb") as file:
-        up = subprocess.Popen(command, stdout=file, stderr=file, env=FRESH, start_new_session=True)
-
-    async def leaders_row() -> re.Match[str] | None:
-        assert up.poll() is None, output.read_text()
-        return LEADER.search(output.read_text()) if DEMO_END in output.read_text() else None
-
-    try:
-        leader = asyncio.run(until("the table of nodes and the demo", leaders_row, timeout=INSTALL_SECONDS))
-        _shell(publish.replace("8081", str(port)))
-        run(*as_newcomer(home, "kill", "-9", leader["pid"]))
-        other = str(port + (leader["port"] == str(port)))
-        _shell(publish.replace("8081", other).replace("17}", "18}") + " --retry 9")
-        assert {17, 18} == {
-            each["message"]["build"] for each in json.loads(_shell(replay.replace("8081", other)))["messages"]
-        }
-        print(f"from nothing to the message that survived: {time.monotonic() - began:.0f} s")
-    finally:
-        with suppress(ProcessLookupError):
-            os.killpg(up.pid, signal.SIGINT)
-        up.wait(STOP_SECONDS)
-
-    def output_of(*words: str) -> str:
-        return subprocess.check_output(as_newcomer(home, *words), text=True, timeout=INSTALL_SECONDS, env=FRESH)
-
-    assert "  aiohttp" in output.read_text().splitlines(), "the installation shows no progress"
-    installed = {package["name"] for package in json.loads(output_of(".venv/bin/pip", "list", "--format", "json"))}
-    assert {"falconq-cluster", "pysyncobj"} <= installed
-    assert not installed & {"pytest", "mypy", "ruff", "hypothesis", "schemathesis", "playwright"}
-    assert output_of("make", "--dry-run", "run").splitlines() == [".venv/bin/falconq dev up --demo "]
-    measured = json.loads(output_of(".venv/bin/falconq", "bench", "publish", "--dev", "--duration", "1", "--json"))
-    assert (measured["operations"][0]["requests"] > 0, measured["errors"]) == (True, {})
 
 
 def test_an_environment_that_could_not_be_finished_is_created_again(tmp_path: Path) -> None:
@@ -154,7 +83,7 @@ def _environment() -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": str(ROOT)}
 
 
-def _shell(line: str) -> str:
+def curl(line: str) -> str:
     command = ["bash", "-c", f"{line} --silent --show-error --fail"]
     return subprocess.run(command, capture_output=True, text=True, check=True).stdout
 

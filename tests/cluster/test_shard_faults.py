@@ -28,6 +28,7 @@ from tests.cluster.waiting import DEADLINE_SECONDS, until
 
 ROUNDS = int(os.environ.get("ROUNDS", "1"))
 IS_LONG = ROUNDS > 1
+PAUSE_SECONDS = 0.01 if IS_LONG else 0.08
 SETTINGS = {"request_timeout_ms": 2000}
 
 
@@ -64,7 +65,9 @@ async def judged(cluster: Sharded, homes: dict[str, str], *, has_sessions: bool 
             for seed, (family, home) in enumerate(homes.items()):
                 writer = stack.enter_context(HistoryWriter(cluster.directory / f"{family}.jsonl"))
                 members = {name: url for name, url in urls.items() if name.startswith(f"{home}/")}
-                clients = families[family] = Clients(members, writer, seed, services=urls, prefix=f"{family}.")
+                clients = families[family] = Clients(
+                    members, writer, seed, services=urls, prefix=f"{family}.", pause_seconds=PAUSE_SECONDS
+                )
                 queue = Queue(clients, seed)
                 clients.open()
                 clients.start(publishers=1, keyed=1, batches=int(IS_LONG), consumers=1, readers=int(has_sessions))

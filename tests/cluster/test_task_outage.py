@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, suppress
 
@@ -21,7 +22,8 @@ from tests.cluster.nginx import nginx
 from tests.cluster.task_apps.work import FAILS_IN_OUTAGE, recorded, worker
 from tests.cluster.waiting import until
 
-COUNT = 1000
+COUNT = int(os.environ.get("TASKS", "300"))
+"""`make task-outage` has 1,000 for each framework."""
 SENDERS = 8
 """Concurrent publishes share their syncs, which keeps the test short on a slow disk."""
 OUTAGE_S = 40

@@ -21,7 +21,7 @@ from tests.cluster.waiting import until
 ROOT = Path(__file__).parents[2]
 MESSAGES = 4000
 MESSAGE_BYTES = 8_000
-PUBLISHERS = 16
+BATCH_COUNT = 20
 TRIM_INTERVAL_MS = 200
 """Slow, so that the leader is killed in the middle of it."""
 
@@ -34,15 +34,13 @@ async def ready(make_cluster: Callable[..., Cluster], **settings: object) -> Clu
 
 
 async def fill(http: Http, nodes: list[Node], topic: str, count: int) -> None:
-    numbers = iter(range(count))
-
-    async def publish(place: int) -> None:
-        for number in numbers:
-            body = {"message": os.urandom(MESSAGE_BYTES // 2).hex(), "partitionKey": str(number)}
-            url = f"{nodes[place % len(nodes)].url}/topic/{topic}/publish"
-            assert (await http.call("POST", url, json=body)).status == 200
-
-    await asyncio.gather(*(publish(place) for place in range(PUBLISHERS)))
+    for turn, first in enumerate(range(0, count, BATCH_COUNT)):
+        batch = [
+            {"message": os.urandom(MESSAGE_BYTES // 2).hex(), "partitionKey": str(number)}
+            for number in range(first, min(first + BATCH_COUNT, count))
+        ]
+        url = f"{nodes[turn % len(nodes)].url}/v1/topics/{topic}/messages:batch?atomic=true"
+        assert (await http.call("POST", url, json=batch)).status == 200
 
 
 async def test_topics_are_changed_through_any_node_and_of_two_changes_that_saw_one_version_one_wins(

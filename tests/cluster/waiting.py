@@ -13,21 +13,23 @@ from typing import TypeVar
 
 T = TypeVar("T")
 
-POLL_SECONDS = 0.02
+POLL_SECONDS, SLOW_POLL_SECONDS = 0.02, 0.1
+"""A probe of three nodes every 20 ms takes a third of a core, so a long wait polls more slowly."""
 DEADLINE_SECONDS = 120.0
 """Far beyond what anything here takes on a busy machine: it only bounds a test that fails."""
 
 
 async def until(what: str, probe: Callable[[], Awaitable[T | None]], *, timeout: float = DEADLINE_SECONDS) -> T:
     """The first result of `probe` that is neither None nor False."""
-    deadline = time.monotonic() + timeout
+    began = time.monotonic()
     while True:
         seen = await probe()
         if seen is not None and seen is not False:
             return seen
-        if time.monotonic() > deadline:
+        waited = time.monotonic() - began
+        if waited > timeout:
             raise TimeoutError(f"waited {timeout:.0f} s for: {what}")
-        await asyncio.sleep(POLL_SECONDS)
+        await asyncio.sleep(min(POLL_SECONDS + waited / 10, SLOW_POLL_SECONDS))
 
 
 async def stays(what: str, probe: Callable[[], Awaitable[bool]], *, seconds: float) -> None:
@@ -35,4 +37,4 @@ async def stays(what: str, probe: Callable[[], Awaitable[bool]], *, seconds: flo
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
         assert await probe(), f"no longer so: {what}"
-        await asyncio.sleep(POLL_SECONDS)
+        await asyncio.sleep(SLOW_POLL_SECONDS)

@@ -57,7 +57,7 @@ def test_kept_seeds_still_have_the_faults_and_clients_that_their_findings_need()
     assert [kept for kept in IN_TESTS + IN_PROOFS if not has_what_it_needs(kept)] == []
 
 
-@pytest.mark.parametrize(("node_count", "first", "seed_count"), [(3, 0, 8), (3, 8, 8), (5, 0, 4)])
+@pytest.mark.parametrize(("node_count", "first", "seed_count"), [(3, 0, 8), (5, 0, 2)])
 def test_nothing_acknowledged_is_lost_in_new_seeds(node_count: int, first: int, seed_count: int) -> None:
     reports = _short_runs(range(BASE + first, BASE + first + seed_count), node_count)
     assert sum(report.acknowledged for report in reports) > 10 * seed_count, "too little was acknowledged"

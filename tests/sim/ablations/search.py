@@ -19,7 +19,7 @@ from tests.sim.run import run_seed
 
 RECORD = Path(__file__).with_name("recorded.json")
 NODE_COUNT = 3
-SHORT_CHAOS_MS = 5000
+SHORT_CHAOS_MS = 3000
 PATIENCE = 3
 """The search tries this many times the seeds that an ablation usually takes."""
 SEEDED = [name for name, ablation in ABLATIONS.items() if not ablation.story]

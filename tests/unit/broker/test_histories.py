@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from falconq_cluster.broker.limits import BrokerLimits
@@ -191,7 +191,6 @@ class History:
             assert len(given) <= len(self._stored()) - sum(views.pending("t", "c"))
 
 
-@settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large])
 @given(st.lists(_move, min_size=40, max_size=120))
 def test_every_operation_is_applied_at_most_once_in_order_and_its_result_is_exact(moves: list[tuple[object, ...]]):
     history = History()

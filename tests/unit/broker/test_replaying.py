@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from falconq_cluster.broker.api.messages import Deliveries
@@ -111,7 +111,6 @@ def test_what_is_not_kept_is_gone_and_the_lowest_offset_is_told():
     messages=st.integers(1, 12),
     limit=st.integers(1, 5),
 )
-@settings(max_examples=60, deadline=None)
 def test_with_gaps_pages_of_any_size_give_all_that_is_kept_once_and_the_same_again(
     levels: list[int], messages: int, limit: int
 ) -> None:

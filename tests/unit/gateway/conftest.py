@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import AsyncIterator
+from typing import Any
 
 import pytest
 
-from tests.unit.gateway.rig import Rig, running_gateway
+from tests.unit.gateway.rig import Rig, document_text, running_gateway
 
 
 @pytest.fixture(params=[True, False], ids=["lane", "aiohttp"])
 async def rig(request: pytest.FixtureRequest) -> AsyncIterator[Rig]:
     async with running_gateway(has_lane=request.param) as running:
         yield running
+
+
+@pytest.fixture
+async def told() -> dict[str, Any]:
+    """The OpenAPI document, as a client reads it."""
+    return json.loads(document_text())

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import gzip
+import json
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -105,7 +106,7 @@ class Rig:
         return f"http://{self.address}"
 
 
-def only_shard(service: Service, proposals: Any = None) -> Shards:
+def only_shard(service: Service, proposals: Any = None, metrics: Metrics | None = None) -> Shards:
     """The shard of a cluster that has no others. Without `proposals`, its state stays empty."""
     loop = asyncio.get_running_loop()
     views = SimpleNamespace(state=State())
@@ -118,7 +119,7 @@ def only_shard(service: Service, proposals: Any = None) -> Shards:
         freshness=SimpleNamespace(when_fresh=lambda done: done(True)),
     )
     local = LocalShard(proposals, loop, name=FIRST_SHARD, member=Member("n1", "", "127.0.0.1:8080"))
-    return Shards(local, service, ShardSettings(), Metrics(CollectorRegistry()))
+    return Shards(local, service, ShardSettings(), metrics or Metrics(CollectorRegistry()))
 
 
 def make_gateway(
@@ -139,15 +140,16 @@ def make_gateway(
     """A gateway that does not listen yet, with the default limits, but for those given."""
     rules = page_rules(_DEFAULTS)
     names = GatewayLimits.__dataclass_fields__
+    metrics = Metrics(CollectorRegistry())
     return CheckedGateway(
         service=service,
         node=node,
         clock=clock or LoopClock(asyncio.get_running_loop()),
-        metrics=Metrics(CollectorRegistry()),
+        metrics=metrics,
         limits=GatewayLimits(**{name: getattr(_DEFAULTS, name) for name in names} | limits),
         has_lane=has_lane,
         tokens=tokens or SetTokens(),
-        shards=only_shard(service),
+        shards=only_shard(service, metrics=metrics),
         admin_tokens=admin_tokens,
         key_secret=key_secret,
         web_tokens=web_tokens,
@@ -161,6 +163,12 @@ def make_gateway(
 def described() -> Described:
     """What answers of a node may have. To be called in a loop."""
     return make_gateway(RecordingService(), SetStatus()).described
+
+
+@cache
+def document_text() -> str:
+    """The OpenAPI document of a node with the default settings. To be called in a loop."""
+    return json.dumps(document(make_gateway(RecordingService(), SetStatus()).router.routes))
 
 
 @asynccontextmanager

@@ -13,8 +13,6 @@ from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.parsing.cloudevents import EXAMPLE, STRUCTURED_SCHEMA, read_structured
 from falconq_cluster.gateway.parsing.publish import PublishBody, read_producer, read_publish
 from falconq_cluster.gateway.parsing.topic_settings import SETTINGS, SETTINGS_SCHEMA, read_settings
-from falconq_cluster.gateway.routes.openapi import document
-from tests.unit.gateway.rig import Rig
 
 LONG = "x" * 200
 MANY = [f"l{number}" for number in range(17)]
@@ -52,11 +50,10 @@ def test_a_setting_is_described_as_it_is_judged(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", PublishBody.__struct_encode_fields__)
-def test_a_field_of_a_publish_is_described_as_it_is_judged(rig: Rig, name: str) -> None:
+def test_a_field_of_a_publish_is_described_as_it_is_judged(told: dict[str, Any], name: str) -> None:
     def read(data: bytes, *, depth_max: int) -> None:
         read_producer(bytes(read_publish(data, depth_max=depth_max).producer))
 
-    told = json.loads(json.dumps(document(rig.gateway.router.routes)))
     validator = Draft202012Validator({"$ref": "#/components/schemas/PublishBody", "components": told["components"]})
     bodies = [{"message": 1, name: value} for value in VALUES]
     assert [body for body in bodies if validator.is_valid(body) != takes(read, body)] == []

@@ -12,7 +12,7 @@ from openapi_spec_validator import OpenAPIV31SpecValidator
 
 from falconq_cluster.errors import ERROR_CODES
 from falconq_cluster.gateway.declarations import VARIABLES, HttpOperation
-from falconq_cluster.gateway.routes.openapi import ALSO_HEAD, document, each_operation
+from falconq_cluster.gateway.routes.openapi import ALSO_HEAD, each_operation
 from tests.unit.gateway.described import OF_EVERY_PATH, Described
 from tests.unit.gateway.rig import Rig, running_gateway
 
@@ -31,12 +31,6 @@ PROBLEM = {
     "details": {},
 }
 DELETED = {"status": "topic deleted", "topic": "t"}
-
-
-@pytest.fixture
-def told(rig: Rig) -> dict[str, Any]:
-    """The document, as a client reads it."""
-    return json.loads(json.dumps(document(rig.gateway.router.routes)))  # type: ignore[no-any-return]
 
 
 @pytest.fixture

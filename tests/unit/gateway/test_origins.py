@@ -70,6 +70,12 @@ LET_IN: list[dict[str, str]] = [
 ]
 
 
+@pytest.fixture(autouse=True)
+def empty_document(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Building the OpenAPI document for each gateway would take half the time of these tests."""
+    monkeypatch.setattr("falconq_cluster.gateway.routes.docs.document", lambda routes: {})
+
+
 async def ask(
     rig: Rig, method: str, path: str, headers: Mapping[str, str], **more: Any
 ) -> tuple[ClientResponse, dict[str, Any]]:

@@ -7,7 +7,7 @@ import json
 from typing import Any, NamedTuple
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from multidict import CIMultiDict
 from prometheus_client import CollectorRegistry
@@ -166,7 +166,6 @@ OTHERS = st.sampled_from(
 )
 
 
-@settings(max_examples=60, deadline=None)
 @given(
     first=PUBLISHES | SEQUENCES | BATCHES | CONSUMES | PULLS,
     others=st.lists(OTHERS, max_size=3),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from falconq_cluster.machine.commands.append import Append
@@ -71,7 +71,6 @@ def judge(given_ones: list[Message], waiting: list[Message], now_ms: int) -> Non
             assert all(message.level >= other.level for other in others)
 
 
-@settings(max_examples=150, deadline=None)
 @given(steps=steps_of("ppppqqqrx"), limits=limits_of)
 def test_nothing_is_given_before_what_is_further_past_its_limit_and_the_rest_is_strict(
     steps: list[Step], limits: Limits
@@ -107,7 +106,6 @@ def test_nothing_is_given_before_what_is_further_past_its_limit_and_the_rest_is_
             node.reload()
 
 
-@settings(max_examples=80, deadline=None)
 @given(steps=steps_of("ppq"), partition_count=st.integers(1, 3))
 def test_without_anything_overdue_it_gives_what_strict_gives(steps: list[Step], partition_count: int) -> None:
     aged, strict = Node(), Node()
@@ -122,7 +120,6 @@ def test_without_anything_overdue_it_gives_what_strict_gives(steps: list[Step], 
             assert aged.pull(1 + one) == strict.pull(1 + one)
 
 
-@settings(max_examples=100, deadline=None)
 @given(steps=steps_of("ppllnnr"), limits=limits_of)
 def test_what_is_given_again_waits_from_the_moment_at_which_it_may_be_given_again(
     steps: list[Step], limits: Limits

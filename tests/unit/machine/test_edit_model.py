@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
@@ -404,4 +403,3 @@ class AmendingAndModel(RuleBasedStateMachine):
 
 
 TestAmendingAndModel = AmendingAndModel.TestCase
-TestAmendingAndModel.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)

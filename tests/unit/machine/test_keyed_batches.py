@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
@@ -49,7 +49,6 @@ batches = st.lists(
 )
 
 
-@settings(deadline=None)
 @given(batches, st.sampled_from((1000, 17, 6)))
 def test_the_results_and_what_is_remembered_are_those_of_single_appends(wanted: list[Batch], most: int) -> None:
     limits = MachineLimits(dedupe_max=most)
@@ -85,7 +84,6 @@ def with_own_keys(operation: AppendKeyed) -> AppendEach:
     )
 
 
-@settings(deadline=None, max_examples=30)
 @given(batches)
 def test_messages_with_their_own_keys_are_stored_like_those_of_a_keyed_batch(wanted: list[Batch]) -> None:
     derived, own = Node(), Node()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 from msgspec.structs import replace
@@ -344,4 +343,3 @@ class LeasesAndModel(RuleBasedStateMachine):
 
 
 TestLeasesAndModel = LeasesAndModel.TestCase
-TestLeasesAndModel.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
@@ -303,4 +302,3 @@ class MachineAndModel(RuleBasedStateMachine):
 
 
 TestMachineAndModel = MachineAndModel.TestCase
-TestMachineAndModel.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
@@ -241,7 +241,6 @@ def test_the_order_of_a_key_holds_over_an_addition_of_partitions() -> None:
         max_size=80,
     )
 )
-@settings(max_examples=60, deadline=None)
 def test_each_key_is_settled_in_the_order_of_its_publishes_whenever_partitions_are_added(
     steps: list[tuple[str, int, int]],
 ) -> None:
@@ -387,4 +386,3 @@ class OrderAndModel(RuleBasedStateMachine):
 
 
 TestOrderAndModel = OrderAndModel.TestCase
-TestOrderAndModel.settings = settings(max_examples=50, stateful_step_count=30, deadline=None)

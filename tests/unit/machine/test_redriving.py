@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from falconq_cluster.machine.commands.base import Refused
@@ -210,7 +210,6 @@ STEPS = st.lists(
 
 
 @given(STEPS)
-@settings(max_examples=60, deadline=None)
 def test_no_message_is_lost_or_doubled_between_a_topic_and_its_dead_letters(steps: list[tuple[str, int]]) -> None:
     node, other = (
         node_with(limits=MachineLimits(move_count_max=2, lease_count_max=6), deliveries_max=2) for _ in range(2)

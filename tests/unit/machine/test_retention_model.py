@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.stateful import invariant, precondition, rule
 
@@ -158,7 +158,6 @@ class RetentionAndModel(MachineAndModel):
 
 
 TestRetentionAndModel = RetentionAndModel.TestCase
-TestRetentionAndModel.settings = settings(max_examples=40, stateful_step_count=40, deadline=None)
 
 
 @given(
@@ -166,7 +165,6 @@ TestRetentionAndModel.settings = settings(max_examples=40, stateful_step_count=4
     messages=st.integers(1, 8),
     overflow=st.sampled_from([REJECT, DROP_LOWEST]),
 )
-@settings(max_examples=150, deadline=None)
 def test_nothing_that_was_accepted_gives_way_to_something_less_urgent(
     appends: list[tuple[int, int, bool]], messages: int, overflow: str
 ) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from falconq_cluster.machine.commands.base import Refused
@@ -172,7 +172,6 @@ def test_a_client_resumes_its_own_line_however_often_it_broke_and_only_that_one(
     assert pulled(node, TWO) == {3: 1}
 
 
-@settings(max_examples=60, deadline=None)
 @given(
     steps=st.lists(
         st.tuples(st.integers(1, 4), st.integers(0, 5), st.sampled_from([0, 500, 1000])), min_size=1, max_size=12

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from falconq_cluster.machine.commands.topics import SetTopic
@@ -14,7 +14,6 @@ LEVELS = tuple(f"l{n}" for n in range(16))
 Step = tuple[str, int, int, int]
 
 
-@settings(max_examples=80, deadline=None)
 @given(
     level_count=st.integers(1, 16),
     partition_count=st.integers(1, 5),

@@ -6,7 +6,7 @@ from collections import Counter
 from math import gcd
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from falconq_cluster.machine.commands.base import Refused
@@ -16,7 +16,6 @@ from falconq_cluster.machine.stored_settings import Scheduler, TopicSettings
 from tests.unit.machine.helpers import Node
 
 LEVELS = tuple(f"l{n}" for n in range(16))
-SETTINGS = settings(max_examples=60, deadline=None)
 
 
 def make(node: Node, weights: list[int], partition_count: int = 1, *, is_change: bool = False) -> None:
@@ -29,7 +28,6 @@ def fill(node: Node, level: int, count: int, partition: int = 0) -> None:
     node.publish(*(str(n) for n in range(count)), level=level, partition=partition)
 
 
-@SETTINGS
 @given(
     weights=st.lists(st.integers(1, 6), min_size=2, max_size=5),
     sizes=st.lists(st.integers(1, 9), min_size=1, max_size=8),
@@ -61,7 +59,6 @@ def test_under_saturation_each_round_gives_every_level_exactly_its_share(
         assert of_round == sorted(of_round, reverse=True)
 
 
-@SETTINGS
 @given(
     steps=st.lists(st.tuples(st.sampled_from("ppqgr"), st.integers(0, 15), st.integers(0, 15)), max_size=50),
     weights=st.lists(st.integers(1, 4), min_size=1, max_size=4),
@@ -135,7 +132,6 @@ def test_one_pull_of_many_has_the_shares_too(weights: list[int]):
     assert sum(counts.values()) == 1000
 
 
-@SETTINGS
 @given(
     weights=st.lists(st.integers(1, 6), min_size=2, max_size=4),
     pulls=st.lists(st.tuples(st.integers(1, 9), st.integers(0, 3), st.integers(-1, 3)), min_size=1, max_size=8),

@@ -6,7 +6,7 @@ import typing
 
 import msgspec
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from falconq_cluster.raft import frames
@@ -141,7 +141,6 @@ def test_what_is_decoded_does_not_share_memory_with_the_buffer():
     assert frame == Propose(b"command")
 
 
-@settings(deadline=None)
 @given(st.one_of(*(st.from_type(kind) for kind in KINDS)))
 def test_every_frame_survives_the_way_there(frame: Frame):
     try:
@@ -152,13 +151,11 @@ def test_every_frame_survives_the_way_there(frame: Frame):
     assert decode_frame(data) == frame
 
 
-@settings(deadline=None)
 @given(st.binary(max_size=100))
 def test_arbitrary_bytes_raise_only_a_frame_error(data: bytes):
     decode_or_refuse(data)
 
 
-@settings(deadline=None)
 @given(st.sampled_from(GOLDEN), st.data())
 def test_a_damaged_frame_is_another_frame_or_a_frame_error(golden: tuple[Frame, str], draw: st.DataObject):
     data = bytearray.fromhex(golden[1])

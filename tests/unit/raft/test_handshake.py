@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import msgspec
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from falconq_cluster.raft.frames import PROTOCOL_VERSION, Hello, Keepalive, encode_frame
@@ -254,7 +254,6 @@ def test_a_hello_that_is_another_frame_or_none_is_refused():
             other.receive(msgspec.msgpack.encode([3, data, branch.digest()]))
 
 
-@settings(deadline=None)
 @given(st.binary(max_size=200) | st.lists(st.none() | st.integers() | st.binary(max_size=40) | st.text(max_size=20)))
 def test_any_bytes_at_any_stage_raise_nothing_but_a_handshake_error(noise: bytes | list[object]):
     data = noise if isinstance(noise, bytes) else msgspec.msgpack.encode([v for v in noise if not _is_huge(v)])

@@ -6,7 +6,7 @@ import random
 from pathlib import Path
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from pysyncobj.journal import Journal as JournalInterface
 from pysyncobj.journal import MemoryJournal
@@ -378,7 +378,6 @@ class _Twin:
             assert self.journal.recovered.position is None
 
 
-@settings(max_examples=150, deadline=None)
 @given(_OPERATIONS)
 def test_any_sequence_of_operations_agrees_with_a_list(operations: list[tuple[str, int]]) -> None:
     twin = _Twin()

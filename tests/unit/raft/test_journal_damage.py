@@ -7,7 +7,7 @@ import re
 from pathlib import Path
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from falconq_cluster.errors import CorruptionError
@@ -260,7 +260,6 @@ def _assemble(chunks: list[bytes | tuple[int, int, int]]) -> bytes:
     return data
 
 
-@settings(max_examples=300, deadline=None)
 @given(_CHUNKS, st.none() | st.integers(0, 3000))
 def test_any_bytes_are_read_or_refused_within_bounded_memory(
     chunks: list[bytes | tuple[int, int, int]], end: int | None
@@ -278,7 +277,6 @@ def test_any_bytes_are_read_or_refused_within_bounded_memory(
     assert file.largest <= max(1024 * 1024, len(file.data))
 
 
-@settings(max_examples=300, deadline=None)
 @given(st.binary(max_size=700))
 def test_any_segment_header_is_read_or_refused(data: bytes) -> None:
     header = fmt.SegmentHeader(1, "node", "disk", 3, "vote", 5, 6, 7)

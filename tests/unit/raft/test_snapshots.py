@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
@@ -12,7 +12,6 @@ from falconq_cluster.raft.snapshots.transfer import IDLE_MS, SILENCE_MS, STILL_H
 from tests.unit.raft.snapshot_pair import SOME, Pair, contents
 
 
-@settings(deadline=None)
 @given(
     st.dictionaries(st.binary(min_size=1, max_size=8), st.binary(max_size=40), max_size=30),
     st.integers(1, 200),

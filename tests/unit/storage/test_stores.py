@@ -13,7 +13,7 @@ from threading import Event
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from falconq_cluster.errors import CorruptionError
@@ -86,7 +86,6 @@ _KEYS = st.binary(min_size=1, max_size=2).map(lambda key: bytes(byte % 24 for by
 _BATCHES = st.lists(st.lists(st.tuples(_KEYS, st.none() | st.binary(max_size=3)), max_size=30), max_size=30)
 
 
-@settings(max_examples=100, deadline=None)
 @given(_BATCHES, _KEYS, _KEYS)
 def test_the_memory_store_agrees_with_a_sorted_dict(batches: list[list[Change]], start: bytes, stop: bytes) -> None:
     store, model = MemoryStore(), dict[bytes, bytes]()
@@ -107,7 +106,6 @@ def test_the_memory_store_agrees_with_a_sorted_dict(batches: list[list[Change]],
         assert list(snapshot.scan(*ALL)) == content
 
 
-@settings(max_examples=100, deadline=None)
 @given(_BATCHES, st.lists(st.tuples(_KEYS, _KEYS), max_size=10))
 def test_both_stores_show_the_same(batches: list[list[Change]], ranges: list[tuple[bytes, bytes]]) -> None:
     with TemporaryDirectory() as directory:
