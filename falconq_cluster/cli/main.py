@@ -37,7 +37,7 @@ COMMANDS = {
         "cluster": "cluster:app",
         "shard": "shards:app",
         "backup": "backups:app",
-        "token": "tokens:app",
+        "token": "tokens:app",  # nosec B105
         "context": "contexts:app",
     },
     "Nodes on this machine": {
