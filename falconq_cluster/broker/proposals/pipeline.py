@@ -104,6 +104,8 @@ class Proposals:
         self._resend_timer: Timer | None = None
         self._leaderless = Leaderless(self.outbox, clock, limits)
         self._shared_views: Views | None = None
+        self.before_commands: list[Callable[[], None]] = []
+        """Called just before commands are made, so that whoever holds operations back can still submit them."""
 
     @property
     def raft(self) -> RaftView:
@@ -212,6 +214,8 @@ class Proposals:
                 self._raft.send(leader, Forward(self.outbox.epoch, sequence, command))
 
     def _batch_waiting(self) -> None:
+        for submit_held in self.before_commands:
+            submit_held()
         # Without log time operations can't get an expiry; during an opening the next epoch is not known.
         if self._opening.is_open and self._raft.log_time_ms() > 0:
             self.outbox.batch_waiting()

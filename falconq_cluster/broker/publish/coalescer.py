@@ -1,7 +1,8 @@
 """Merges the single publishes that arrive for a topic in one loop iteration into one batch.
 
 They then share a plan, their operations and their waiters, and each still gets its own outcome. Every other publish
-passes through unchanged. All of them are submitted in the next loop iteration, in the order of their arrival.
+passes through unchanged. All of them are submitted in the order of their arrival, in the next loop iteration or when
+commands are made before that: a publish that just missed a commit round would need one of its own.
 """
 
 from __future__ import annotations
@@ -92,6 +93,7 @@ class Coalescer:
         self._groups: list[_Group] = []
         self._open: dict[tuple[str, int, bool], _Group] = {}
         """The groups that accept more single publishes, by topic, rounded deadline and `may_create`."""
+        proposals.before_commands.append(self._submit_all)
 
     def add(self, pending: PendingPublish) -> None:
         batch = pending.batch

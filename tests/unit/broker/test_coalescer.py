@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.broker.proposals.partitioner import partition_of_key
 from falconq_cluster.machine.commands.capacity import Capacity
+from falconq_cluster.machine.commands.codec import decode_command
 from falconq_cluster.machine.commands.topics import SetLimitedTopic, SetTopic
 from falconq_cluster.machine.stored_settings import Quotas, TopicSettings
 from tests.publishing import batch_of
@@ -164,3 +165,11 @@ async def test_a_retry_gets_its_first_result_when_new_messages_beside_it_have_ex
         rig.begin(number, idempotency_key=key, expires_ms=expires_ms)
     rig.cluster.settle()
     assert (rig.answers[0].duplicate, rig.answers[1].code.code) == (True, "bad_request")
+
+
+async def test_a_publish_joins_the_commands_that_are_made_before_the_next_loop_iteration() -> None:
+    rig = Publishers()
+    batch = batch_of([rig.request(message="1")])
+    rig.services["n1"].begin_publish(batch, deadline_ms=rig.deadline_ms, done=lambda _: None)
+    [command] = rig.cluster["n1"].proposals.collect(1 << 20)
+    assert [operation.topic for operation in decode_command(command).operations] == ["t"]
