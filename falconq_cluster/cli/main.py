@@ -5,8 +5,8 @@ A subcommand is imported and built only when it is used, because loading all tak
 
 from __future__ import annotations
 
-import pkgutil
 from collections.abc import Iterator, Mapping
+from importlib import import_module
 from typing import Annotated, Any, cast
 
 import typer
@@ -18,44 +18,45 @@ from falconq_cluster.cli.output import echo
 
 COMMANDS = {
     "Messages": {
-        "publish": "publish:publish",
-        "consume": "consume:consume",
-        "pull": "consume:pull",
-        "ack": "consume:ack",
-        "peek": "consume:peek",
-        "replay": "consume:replay",
+        "publish": ("publish", "publish"),
+        "consume": ("consume", "consume"),
+        "pull": ("consume", "pull"),
+        "ack": ("consume", "ack"),
+        "peek": ("consume", "peek"),
+        "replay": ("consume", "replay"),
     },
     "Topics and consumers": {
-        "apply": "apply:apply",
-        "topic": "topics:app",
-        "consumer": "consumers:app",
-        "dlq": "dead_letters:app",
+        "apply": ("apply", "apply"),
+        "topic": ("topics", "app"),
+        "consumer": ("consumers", "app"),
+        "dlq": ("dead_letters", "app"),
     },
     "Clusters": {
-        "top": "top:top",
-        "bench": "benchmark:bench",
-        "cluster": "cluster:app",
-        "shard": "shards:app",
-        "backup": "backups:app",
-        "token": "tokens:app",  # nosec B105
-        "context": "contexts:app",
+        "top": ("top", "top"),
+        "bench": ("benchmark", "bench"),
+        "cluster": ("cluster", "app"),
+        "shard": ("shards", "app"),
+        "backup": ("backups", "app"),
+        "token": ("tokens", "app"),
+        "context": ("contexts", "app"),
     },
     "Nodes on this machine": {
-        "serve": "main:_serve",
-        "ready": "probes:ready",
-        "may-stop": "probes:may_stop",
-        "dev": "local_cluster:app",
-        "node": "nodes:app",
-        "certs": "certs:app",
+        "serve": ("main", "_serve"),
+        "ready": ("probes", "ready"),
+        "may-stop": ("probes", "may_stop"),
+        "dev": ("local_cluster", "app"),
+        "node": ("nodes", "app"),
+        "certs": ("certs", "app"),
     },
 }
-"""Each heading of the help has its commands, as `module:name` of a function or an `App` in this package."""
+"""Each heading of the help has its commands, each a function or an `App`, by its module here and its name."""
 _HEADINGS = {name: heading for heading, commands in COMMANDS.items() for name in commands}
 
 
 def _load(name: str) -> Any:
     heading = _HEADINGS[name]
-    command = pkgutil.resolve_name(f"{__package__}.{COMMANDS[heading][name]}")
+    module, attribute = COMMANDS[heading][name]
+    command = getattr(import_module(f".{module}", __package__), attribute)
     parent = App()
     if isinstance(command, App):
         parent.add_typer(command, name=name, rich_help_panel=heading)
