@@ -17,6 +17,7 @@ WIDTH, HEIGHT = 960, 420
 LEFT, RIGHT, TOP, BOTTOM = 70, 20, 70, 50
 SECONDS_STEPS = (0.5, 1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 1800, 3600)
 MARKS_MAX = 12
+SECOND_POWER = 3
 CURVES = (("max", "#c9ccd1"), ("p99", "#e4572e"), ("p50", "#2e86ab"))
 STYLE = """
 text {font: 12px sans-serif; fill: #333}
@@ -43,7 +44,8 @@ def picture(title: str, *, seconds: float, points: Sequence[Point], events: Sequ
     for power in range(low, high + 1):
         at = y(10**power)
         parts.append(f'<line x1="{LEFT}" x2="{WIDTH - RIGHT}" y1="{at:.1f}" y2="{at:.1f}" stroke="#eee"/>')
-        parts.append(f'<text x="{LEFT - 8}" y="{at + 4:.1f}" text-anchor="end">{10.0**power:g} ms</text>')
+        label = f"{10.0**power:g} ms" if power < SECOND_POWER else f"{10 ** (power - SECOND_POWER)} s"
+        parts.append(f'<text x="{LEFT - 8}" y="{at + 4:.1f}" text-anchor="end">{label}</text>')
     step = next((step for step in SECONDS_STEPS if seconds / step <= MARKS_MAX), seconds)
     for number in range(int(seconds / step) + 1):
         text = f"{number * step:g} s"

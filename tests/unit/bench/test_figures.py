@@ -61,3 +61,11 @@ def test_the_picture_has_a_curve_the_errors_and_each_event(count: int) -> None:
     assert "n2 leads" in text
     assert "1 errors" in text
     assert drawn.count(" L") // 3 == max(count - 1, 0)
+
+
+def test_long_latencies_are_labelled_in_seconds_which_fit_beside_the_axis() -> None:
+    figures = Figures(60)
+    for began_s, now_s in ((0, 0.2), (1, 50)):
+        figures.answered("publish", began_s=began_s, now_s=now_s)
+    drawn = ET.fromstring(picture("slow", seconds=60, points=figures.points(), events=[]))
+    assert [each.text for each in drawn if each.get("text-anchor") == "end"] == ["100 ms", "1 s", "10 s", "100 s"]
