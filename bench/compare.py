@@ -17,13 +17,15 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TypeVar
 
-from bench.servers import BATCHES, FAILOVER, PUBLISH, SEQUENTIAL, Figures, Servers
+from bench.servers import BATCHES, FAILOVER, PUBLISH, SEQUENTIAL, TIMED_BATCHES, TRACED_BATCHES, Figures, Servers
 
 S = TypeVar("S", bound=Servers)
 Results = dict[str, dict[str, list[Figures]]]
 """Server -> work -> the figures of each turn."""
 
 WARM_UP_S = 1.0
+LONGER = dict.fromkeys((BATCHES, TIMED_BATCHES, TRACED_BATCHES), 4)
+"""Under batches LevelDB compacts every few seconds, which doubles the cost of a short turn that it falls into."""
 LATENCIES = ((SEQUENTIAL, "p50"), (PUBLISH, "p50"), (PUBLISH, "p99"), (BATCHES, "p50"), (BATCHES, "p99"))
 
 
@@ -49,7 +51,7 @@ def measure(kinds: Mapping[str, Callable[[Path], Servers]], rounds: int, seconds
                 next(iter(works.values()))(WARM_UP_S)
                 for title, work in works.items():
                     if re.search(only, title):
-                        found[title].append(servers.measure(work, seconds))
+                        found[title].append(servers.measure(work, seconds * LONGER.get(title, 1)))
                         figures = " ".join(f"{key} {shown(value)}" for key, value in found[title][-1].items())
                         print(f"{number}/{rounds} {name}: {title}: {figures}", file=sys.stderr, flush=True)
                 if re.search(only, FAILOVER) and (pause_ms := servers.fail_over()) is not None:

@@ -23,6 +23,8 @@ from bench.servers import (
     PULL,
     SEQUENTIAL,
     TAKEN,
+    TIMED_BATCHES,
+    TRACED_BATCHES,
     WORKERS,
     Load,
     Servers,
@@ -101,8 +103,8 @@ class FalconQ(Servers):
             **self._sqs_works,
             **celery_works(address, self._tree),
             BATCHES: self.batches,
-            "the same with one `ttlMs`": partial(self.batches, first={"ttlMs": 3_600_000}),
-            "the same with `traceparent`": partial(self.batches, headers={"traceparent": TRACEPARENT}),
+            TIMED_BATCHES: partial(self.batches, first={"ttlMs": 3_600_000}),
+            TRACED_BATCHES: partial(self.batches, headers={"traceparent": TRACEPARENT}),
             PULL: partial(self.pull, TAKEN, 8),
         }
 
