@@ -24,10 +24,10 @@ _lock = threading.Lock()
 
 
 @cache
-def _server(name: str, preload: str, network: int) -> subprocess.Popen[str]:
-    """Each node name has its own server, so that the members of a cluster differ in their hash seeds.
+def _server(parity: int, preload: str, network: int) -> subprocess.Popen[str]:
+    """Nodes with odd and with even numbers have different servers, so that a cluster has two hash seeds.
 
-    So has each network namespace, because a forked node is in that of its server.
+    Each network namespace has its own too, because a forked node is in that of its server.
     """
     command = [sys.executable, "-m", __name__]
     root = Path(__file__).parents[2]
@@ -43,7 +43,7 @@ class ForkedNode(subprocess.Popen):
 
     def __init__(self, name: str, command: list[str], environment: dict[str, str], log: Path) -> None:
         network = Path("/proc/thread-self/ns/net").stat().st_ino
-        self._server = _server(name, environment.get("LD_PRELOAD", ""), network)
+        self._server = _server(ord(name[-1]) % 2, environment.get("LD_PRELOAD", ""), network)
         self._request = [command[len(SERVE) - 1 :], environment, str(log), str(Path.cwd())]
         super().__init__(command)
 

@@ -156,8 +156,12 @@ async def test_each_node_says_that_it_is_needed_once_one_of_three_is_gone(
     await cluster.wait_ready()
     await until("no node is needed", lambda: all_say(200))
     cluster["n3"].kill()
-    reasons = await until("the other two are needed", lambda: all_say(503))
-    assert sum("not serving as this node sees it: n3" in reason for reason in reasons) == 2
+
+    async def both_miss_only_n3() -> bool:
+        """If n3 led, each of them also names the other one until they have a leader again."""
+        return sum(reason.endswith("not serving as this node sees it: n3") for reason in await all_say(503) or ()) == 2
+
+    await until("the other two are needed", both_miss_only_n3)
     cluster["n3"].start()
     await cluster.wait_ready()
     await until("no node is needed", lambda: all_say(200))
