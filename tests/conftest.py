@@ -19,7 +19,7 @@ from hypothesis import HealthCheck, settings
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
-# Tests make many objects and few cycles, and the default of 700 spends a tenth of their time on collections.
+# Tests make many objects and few cycles, so garbage is collected less often than by default.
 gc.set_threshold(30_000)
 
 # Time depends on the other tests that run, so it is no reason to fail. `make fuzz` uses the long profile.
