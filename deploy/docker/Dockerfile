@@ -16,7 +16,7 @@ RUN /build/tools/bin/pip wheel --quiet --no-deps --no-build-isolation --no-index
     && /build/tools/bin/pip --python /opt/falconq/bin/python install --quiet --no-deps --no-index wheels/*.whl
 
 FROM python:3.11-slim-bookworm
-ARG VERSION=0.2.0
+ARG VERSION=0.3.0.dev0
 ARG REVISION=unknown
 LABEL org.opencontainers.image.title="FalconQ Cluster" \
       org.opencontainers.image.description="A replicated message broker behind plain HTTP, with priority levels on a Raft log" \

@@ -9,6 +9,6 @@ resources:
   - networkpolicy.yaml
 images:
   - name: falconq-judge
-    newTag: 0.2.0
+    newTag: 0.3.0.dev0
 patches:
   - path: labeller.yaml

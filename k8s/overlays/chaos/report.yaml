@@ -22,7 +22,7 @@ spec:
   containers:
     - name: report
       # The image of the nodes, with which it shares a base that is there already.
-      image: falconq-cluster:0.2.0
+      image: falconq-cluster:0.3.0.dev0
       imagePullPolicy: IfNotPresent
       command: ["sleep", "3600"]
       resources:
