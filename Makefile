@@ -9,7 +9,7 @@ JOBS ?= $(shell expr 2 \* $$(nproc) + 1)
 QUICK := tests/unit/machine tests/unit/broker tests/sim/test_stories.py --ignore-glob='*_model.py' -k 'not Model'
 
 .DEFAULT_GOAL := help
-.PHONY: help run test quick prove fuzz chaos power-loss soak stress bench bench-compare lint format site audit clean
+.PHONY: help run test quick prove prove-fixed fuzz chaos power-loss soak stress bench bench-compare lint format site audit clean
 .PHONY: first-run interpreters celery-suites celery-kills task-outage rolling-update shard-faults sqs-tofu
 
 help: ## What can be made
@@ -77,6 +77,9 @@ sqs-tofu: $(VENV)/.installed ## OpenTofu applies examples/sqs, then plans no cha
 
 prove: $(VENV)/.installed ## The simulation for SECONDS (default an hour): the kept seeds, then those from FROM on
 	$(BIN)/python -m tests.sim --kept --seeds $(or $(FROM),5000000)-$$(( $(or $(FROM),5000000) + 1000000 )) --jobs 2 --seconds $(or $(SECONDS),3600)
+
+prove-fixed: $(VENV)/.installed ## The simulation with the same seeds every time, in about three minutes
+	$(BIN)/python -m tests.sim --kept --seeds 10000000-10000119 --jobs 2
 
 fuzz: $(VENV)/.installed ## CASES of damaged bytes (default a million) for each reader, requests for SECONDS (600), by SEED, and the properties
 	$(BIN)/python -m tests.fuzz.bytes --cases $(or $(CASES),1000000) --seed $(or $(SEED),1)
