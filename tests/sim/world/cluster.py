@@ -1,8 +1,8 @@
-"""Machines that run nodes: starts, crashes, pauses, and who brings them back.
+"""The simulated hosts, and the life cycle of the node processes on them.
 
-What lives here: hosts with their disks and clocks, the life of the processes on them, and what a death may mean.
-Rules: a process dies at once and its machine may lose power with it; something restarts it later, as a supervisor
-does. A node may stop by itself only for a reason that the faults gave it: anything else ends the run.
+Each host has a disk and a clock, and runs at most one process. A process dies instantly, sometimes together with a
+power loss, and is restarted later as a supervisor would restart it. A node may exit by itself only for a reason that an
+injected fault explains, such as a full disk. Any other exit or exception is a `Violation` and ends the run.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ RESTART_US_MAX = 4 * US_PER_S
 
 
 class SimNode(Protocol):
-    """What runs on a host."""
+    """The program that runs on a host."""
 
     def start(self) -> None: ...
 
@@ -37,7 +37,7 @@ class SimNode(Protocol):
 
 @dataclass(slots=True)
 class Host:
-    """One machine."""
+    """One simulated machine. It outlives the processes that run on it."""
 
     name: str
     disk: SimDisk
@@ -48,30 +48,30 @@ class Host:
     node: SimNode | None = None
     incarnation: int = 0
     is_held_down: bool = False
-    """Not to be restarted before the nemesis says so."""
+    """While this is set, the node is not restarted. The fault that set it also clears it."""
     is_damaged: bool = False
-    """Bytes of its disk were flipped: it may refuse to start, and is wiped then."""
+    """Bits on the disk were flipped. The node may refuse to start, and its disk is then wiped."""
     disk_trouble_until_us: int = 0
-    """Up to here (and a little later) a stop for disk errors is what should happen."""
+    """Until this time, the node may exit because of disk errors."""
     is_lossy: bool = False
-    """It lost its disk and does not count again yet."""
+    """The host has lost data, and its node does not yet count towards a majority again."""
     has_former_disk: bool = False
-    """Its disk is one that was replaced once: it may end for good, and is wiped then."""
+    """An old disk was put back in. The node may be refused by the cluster, and its disk is then wiped."""
     is_stranger: bool = False
-    """Its disk is of another cluster: what is true of this one does not hold for it."""
+    """The disk belongs to another cluster, so this cluster's invariants do not apply to the node."""
     told: tuple[str, ...] = ()
-    """Members that its settings name instead of the cluster's; it may end as often as it starts with them."""
+    """A wrong list of members in the node's settings. While it is set, the node may exit at every start."""
     peers: tuple[str, ...] = ()
-    """The members in the settings of a node that came later."""
+    """The list of members in the node's settings, if it differs from the cluster's initial list."""
     is_leaving: bool = False
-    """It is to be removed: it ends once it is."""
+    """The node is being removed from the cluster, and exits once it has been."""
     reads_version: int = LATEST_VERSION
-    """Of the release that it runs from its next start on."""
+    """The highest cluster version that the installed release supports. It takes effect at the next start."""
 
 
 @dataclass(slots=True)
 class Counts:
-    """What happened in a run, for the table."""
+    """Counters for the summary of a run."""
 
     crashes: int = 0
     power_losses: int = 0
@@ -85,7 +85,7 @@ Build = Callable[["SimCluster", Host, Process], SimNode]
 
 
 class SimCluster:
-    """All hosts of a world and the network between them."""
+    """All hosts of a simulation, and the network between them."""
 
     def __init__(self, world: World, profile: Profile, build: Build) -> None:
         self.world = world
@@ -97,7 +97,7 @@ class SimCluster:
         self._build = build
         self.hosts = {name: self._make_host(name) for name in profile.nodes}
         self._all_hosts = dict(self.hosts)
-        """With those that were taken away."""
+        """Every host that ever existed, including the removed ones."""
         self.on_start: Callable[[Host], None] = lambda host: None
         self.on_end: Callable[[Host], None] = lambda host: None
         world.on_crash = self._process_crashed
@@ -105,35 +105,35 @@ class SimCluster:
 
     @property
     def right_offset_us(self) -> int:
-        """What a right wall clock is ahead of the world's time."""
+        """The offset from simulated time to a correct wall clock."""
         return START_OF_TIME_US
 
     def add_host(self, name: str) -> Host:
-        """A new machine with an empty disk."""
+        """Adds a host with an empty disk."""
         host = self.hosts[name] = self._all_hosts[name] = self._make_host(name)
         return host
 
     def host_of(self, process: Process) -> Host:
-        """The machine on which the process runs or ran."""
+        """Returns the host on which the process runs or ran."""
         return self._all_hosts[process.name]
 
     def live_hosts(self) -> list[Host]:
-        """Hosts whose process runs, paused or not."""
+        """Returns the hosts that have a node process, including paused ones."""
         return [host for host in self.hosts.values() if host.process is not None and host.node is not None]
 
-    # Life of a process.
+    # Starting, killing and pausing processes.
 
     def start_all(self) -> None:
         for host in self.hosts.values():
             self.start(host)
 
     def start(self, host: Host) -> None:
-        """Start the node, unless one runs."""
+        """Starts the node, unless it is already running or is held down."""
         if host.process is not None or host.is_held_down:
             return
         staying = {each.name for each in self.hosts.values() if not each.is_leaving} - {host.name}
         if host.is_lossy and staying and staying.isdisjoint(host.peers or self.profile.nodes):
-            # An empty disk knows only `peers`. The operator is as late with the new list as can be (docs/operating.md).
+            # A node with an empty disk knows only `peers`. The operator updates that list as late as possible.
             host.peers = tuple(sorted(self.hosts))
         host.incarnation += 1
         clock = ProcessClock(self.world, rate=host.rate, wall_offset_us=host.wall_offset_us)
@@ -150,7 +150,7 @@ class SimCluster:
         self.world.enter(process, begin)
 
     def crash(self, host: Host, *, is_power_loss: bool = False, restart: bool = True) -> None:
-        """Kill the process, and with a power loss everything that was not synced."""
+        """Kills the process. A power loss also discards a random part of the writes that were not synced."""
         process = host.process
         if process is not None:
             process.is_alive = False
@@ -162,18 +162,18 @@ class SimCluster:
             self.restart_later(host)
 
     def restart_later(self, host: Host, delay_us: int | None = None) -> None:
-        """Start the node again after a while."""
+        """Schedules a restart, by default after a random delay."""
         if delay_us is None:
             delay_us = int(RESTART_US_MAX * self.world.random.random() ** 3)
         self.world.at(delay_us, lambda: self.start(host))
 
     def crash_within(self, host: Host, touches: int) -> None:
-        """Let the process die in the middle of what it does, at one of its next calls to the outside."""
+        """Makes the process crash in the middle of its work, at its `touches`-th I/O call from now."""
         if host.process is not None:
             host.process.crash_after_touches = touches
 
     def pause(self, host: Host, duration_us: int) -> None:
-        """Let the process stand still."""
+        """Suspends the process, as SIGSTOP would."""
         process = host.process
         if process is None:
             return
@@ -182,9 +182,9 @@ class SimCluster:
         self.network.paused(process)
 
     def wipe(self, host: Host) -> None:
-        """Kill the process and empty its disk."""
+        """Kills the process, replaces its disk with an empty one, and schedules a restart."""
         self.crash(host, restart=False)
-        # A damaged disk, or one that is refused, nobody puts in again.
+        # An operator would never put back a disk that is damaged or was already put back once.
         host.disk.wipe(keeps=not host.is_damaged and not host.has_former_disk)
         host.is_damaged = host.has_former_disk = False
         host.is_lossy = True
@@ -193,7 +193,7 @@ class SimCluster:
         self.restart_later(host)
 
     def exchange(self, host: Host) -> None:
-        """Kill the process and let its machine have the disk that was replaced last."""
+        """Kills the process, puts back the disk that was replaced last, and schedules a restart."""
         self.crash(host, restart=False)
         host.disk.bring_back()
         host.is_lossy = host.has_former_disk = True
@@ -201,7 +201,7 @@ class SimCluster:
         self.restart_later(host)
 
     def run_as(self, host: Host, call: Callable[[], None]) -> bool:
-        """Run a call in the host's process as its own event would; False when there is none that could."""
+        """Runs `call` inside the host's process. Returns False if the process is down or paused."""
         process = host.process
         if process is None or host.node is None or process.paused_until_us > self.world.now_us:
             return False
@@ -209,7 +209,10 @@ class SimCluster:
         return True
 
     def read_as(self, host: Host, read: Callable[[], None]) -> None:
-        """Read a node as its gateway does, which answers 503 while a snapshot replaces the store: `read` ends there."""
+        """Runs `read` inside the host's process, as a gateway's read handler would run.
+
+        While a snapshot replaces the store, the gateway responds with 503. Here, `read` is abandoned.
+        """
 
         def call() -> None:
             with suppress(StoreClosedError):
@@ -221,16 +224,16 @@ class SimCluster:
         return host.process is not None and host.process.paused_until_us > self.world.now_us
 
     def fatal(self, host: Host, process: Process) -> Callable[[StopProcess], None]:
-        """What a node calls when it must not go on."""
+        """Returns the callback through which the node exits after a fatal error."""
 
         def stop(reason: StopProcess) -> None:
             if process.is_alive:
                 process.is_alive = False
-                self._judge_stop(host, process, reason)
+                self._handle_exit(host, process, reason)
 
         return stop
 
-    # How it ends.
+    # Handling the end of a process.
 
     def _process_crashed(self, process: Process) -> None:
         host = self.host_of(process)
@@ -240,11 +243,11 @@ class SimCluster:
             self.restart_later(host)
 
     def _process_failed(self, process: Process, error: BaseException) -> None:
-        """An exception left the node."""
+        """Handles an exception that escaped from the node. Raises Violation unless a fault explains it."""
         host = self.host_of(process)
         process.is_alive = False
         if isinstance(error, StopProcess):
-            self._judge_stop(host, process, error)
+            self._handle_exit(host, process, error)
             return
         if isinstance(error, ConfigurationError) and self._may_be_refused(host):
             self._refused(host, process)
@@ -260,7 +263,7 @@ class SimCluster:
         text = "".join(traceback.format_exception(error)[-6:])
         raise Violation(f"{host.name} failed with {error!r}\n{text}")
 
-    def _judge_stop(self, host: Host, process: Process, reason: StopProcess) -> None:
+    def _handle_exit(self, host: Host, process: Process, reason: StopProcess) -> None:
         self.world.note(host.name, "stops itself", reason.reason)
         if reason.exit_code == EXIT_DISK and self._has_disk_trouble(host):
             self._stopped_for_disk(host, process)
@@ -276,7 +279,10 @@ class SimCluster:
         raise Violation(f"{host.name} stopped itself: {reason.reason} (exit code {reason.exit_code})")
 
     def _refused(self, host: Host, process: Process) -> None:
-        """It has no place in the cluster as it is: its disk is replaced, its settings are corrected some time."""
+        """Handles a node that exited because the cluster refused it.
+
+        A removed node stays down. A node with wrong settings or an outdated release restarts. Any other is wiped.
+        """
         self.counts.refusals_to_start += 1
         self._remove_process(host, process, is_power_loss=False)
         if host.is_leaving:
@@ -293,7 +299,7 @@ class SimCluster:
         return host.reads_version < self.version
 
     def mend_release(self, host: Host) -> bool:
-        """Install the release that the cluster asks for, if the host has one that is too old."""
+        """Upgrades the host if its release is too old for the cluster, and returns whether it was."""
         is_outdated = self._is_outdated(host)
         if is_outdated:
             host.reads_version = self.version
@@ -312,7 +318,7 @@ class SimCluster:
         return self.world.now_us <= host.disk_trouble_until_us
 
     def _remove_process(self, host: Host, process: Process, *, is_power_loss: bool) -> None:
-        """Take a dead process off its host."""
+        """Removes a dead process from its host and from the network."""
         if is_power_loss:
             self.counts.power_losses += 1
             host.disk.lose_power()
@@ -323,7 +329,7 @@ class SimCluster:
         self.on_end(host)
 
     def files(self, host: Host, process: Process) -> SimFileSystem:
-        """The process's files."""
+        """Returns the process's view of the host's disk."""
         return SimFileSystem(process, host.disk)
 
     def _make_host(self, name: str) -> Host:

@@ -1,9 +1,11 @@
-"""A simulated disk with a page cache; fulfils `storage.files.FileSystem`.
+"""A simulated disk with a page cache, which implements `storage.files.FileSystem`.
 
-What lives here: the directory tree, files with what is synced and what is not, and the disk's faults.
-Rules: a crash of the process loses nothing that was written; a power loss keeps a random subset of the 512-byte
-sectors and of the directory operations that were not synced. A failed sync drops what it should have written.
-A disk outlives the processes that use it; a dead process can reach it no more.
+The disk tracks what has been synced and what has only been written. A process crash loses no write to a file. A power
+loss keeps a random subset of the unsynced 512-byte sectors and directory operations. A failed sync loses part of the
+data that it should have written.
+
+Clients put unique markers, called tokens, into their messages. The disk records which tokens have become durable, so
+that durability can be checked without trusting the nodes.
 """
 
 from __future__ import annotations
@@ -37,8 +39,8 @@ _TOKEN = re.compile(_WORD.pattern + b"|" + _NUMBER.pattern)
 
 
 def tokens_in(data: bytes | bytearray) -> list[bytes]:
-    """What clients put into payloads, so that the disk itself can say whose bytes it holds durably."""
-    # A pattern with one fixed beginning is found ten times as fast as either of two.
+    """Returns the tokens in `data`: the unique markers that clients put into their messages."""
+    # A pattern with a single fixed prefix is searched about ten times as fast as an alternation.
     if TOKEN_MARK not in data:
         return _NUMBER.findall(data)
     return (_TOKEN if _NUMBERS_BEGIN in data else _WORD).findall(data)
@@ -46,37 +48,37 @@ def tokens_in(data: bytes | bytearray) -> list[bytes]:
 
 @dataclass(slots=True)
 class _Operation:
-    """One directory operation: all of its entries or none survive."""
+    """One atomic directory operation. Either all of its entries survive a power loss, or none does."""
 
     entries: list[tuple[DirectoryNode, str, Node | None]]
     node: Node
 
 
 class SimDisk:
-    """One machine's disk."""
+    """The disk of one host. It outlives the processes that use it."""
 
     def __init__(self, random: Random) -> None:
         self.random = random
         self.root = DirectoryNode()
         self.operations: list[_Operation] = []
         self.durable_tokens: set[bytes] = set()
-        """Client tokens that are or were durable here, in a file or a store; a wipe takes none back."""
+        """Every token that has ever been durable here, in a file or a store. A wipe does not clear this set."""
         self.bytes_max = 1 << 40
         self.used_bytes = 0
         self.failing_syncs = 0
-        """So many of the coming syncs fail with EIO."""
+        """The number of upcoming syncs that will fail with EIO."""
         self.sync_count = 0
         self.former: tuple[DirectoryNode, list[_Operation]] | None = None
-        """The tree that was pulled out when the disk was last replaced, with the names that were not synced."""
+        """The previous disk, if it was kept when it was replaced: its tree and its unsynced directory operations."""
 
     # Faults.
 
     def lose_power(self) -> None:
-        """Forget what was not synced, but for a random part of it."""
+        """Discards a random part of everything that was not synced."""
         keep = self.random.choice((0.0, 0.5, 0.9, 1.0))
         broken: set[int] = set()
         for operation in self.operations:
-            # An operation on a thing survives only if the earlier ones on it did.
+            # An operation on a file or directory survives only if all earlier operations on it did.
             if id(operation.node) in broken or self.random.random() >= keep:
                 broken.add(id(operation.node))
                 continue
@@ -88,28 +90,28 @@ class SimDisk:
             self.durable_tokens.update(tokens_in(node.durable))
 
     def lose_stores(self) -> None:
-        """What a store did not flush is gone after any crash, but for a prefix of its batches (P1)."""
+        """Rolls each store back to a random prefix of its unflushed batches, as any crash may (protocol rule P1)."""
         for directory in directories_of(self.root):
             if directory.store is not None:
                 self.durable_tokens |= shorten(directory.store, self.random)
 
     def wipe(self, *, keeps: bool = False) -> None:
-        """An empty disk; the one before is kept on a shelf, or thrown away."""
+        """Replaces the disk with an empty one. With `keeps`, `bring_back` can restore the old one."""
         self.former = (self.root, self.operations) if keeps else None
         self.root = DirectoryNode()
         self.operations = []
         self.used_bytes = 0
 
     def bring_back(self) -> None:
-        """Put the disk from the shelf back in, and the present one on the shelf."""
+        """Swaps the current disk with the one that `wipe` kept."""
         assert self.former is not None, "no disk was replaced"
         (self.root, self.operations), self.former = self.former, (self.root, self.operations)
         self.used_bytes = used_bytes(self.root)
 
     def flip_bit(self) -> str | None:
-        """Damage one synced byte that a later sync follows; the path, or None when there is no such byte.
+        """Flips a bit in a random synced byte, and returns its location, or None if nothing was changed.
 
-        What the last sync wrote is spared: there, damage cannot be told from a torn write (P3).
+        Bytes that the file's last sync wrote are spared, because damage there looks like a torn write (P3).
         """
         paths = [(path, node) for path, node in files_of(self.root, "") if len(node.durable) > SECTOR_BYTES]
         if not paths:
@@ -123,16 +125,16 @@ class SimDisk:
         node.content[position : position + 1] = bytes([node.durable[position]])
         return f"{path} byte {position}"
 
-    # What the files ask.
+    # Operations that the file system uses.
 
     def grow(self, size: int) -> None:
-        """Account for new bytes. Raises: OSError (ENOSPC)."""
+        """Accounts for `size` more bytes. Raises OSError (ENOSPC) if they do not fit."""
         if size > 0 and self.used_bytes + size > self.bytes_max:
             raise OSError(errno.ENOSPC, "no space left on the simulated disk")
         self.used_bytes += size
 
     def sync(self, node: FileNode) -> None:
-        """Make a file's content durable. Raises: OSError (EIO), and then forgets what it should have written."""
+        """Makes a file's content durable. An injected failure loses part of it and raises OSError (EIO)."""
         self.sync_count += 1
         if self.failing_syncs:
             self.failing_syncs -= 1
@@ -150,7 +152,7 @@ class SimDisk:
         node.pending.clear()
 
     def sync_directory(self, directory: DirectoryNode) -> None:
-        """Make the operations in one directory durable, and those before them on the same things."""
+        """Makes the pending operations that involve this directory durable."""
         due = {id(op) for op in self.operations if any(entry[0] is directory for entry in op.entries)}
         for operation in self.operations:
             if id(operation) in due:
@@ -158,7 +160,7 @@ class SimDisk:
         self.operations = [operation for operation in self.operations if id(operation) not in due]
 
     def operate(self, node: Node, *entries: tuple[DirectoryNode, str, Node | None]) -> None:
-        """Change names, durable later."""
+        """Changes directory entries. The change is visible at once, and durable after a sync of the directory."""
         for directory, name, value in entries:
             put_name(directory.names, name, value)
         self.operations.append(_Operation(list(entries), node))
@@ -183,7 +185,7 @@ class SimDisk:
 
 
 class SimFile:
-    """One open file of one process; fulfils `storage.files.File`."""
+    """A file that one process has open. Implements `storage.files.File`."""
 
     def __init__(self, process: Process, disk: SimDisk, node: FileNode) -> None:
         self._process = process
@@ -198,7 +200,7 @@ class SimFile:
         self._process.touch("write")
         self.disk.grow(position + len(data) - len(self._node.content))
         if self._process.crash_after_touches == 1 and len(data) > SECTOR_BYTES:
-            # The next touch kills the process: a large write may stop in the middle as well.
+            # The process dies at its next I/O call, so a large write may be cut short as well.
             data = data[: SECTOR_BYTES * self.disk.random.randrange(1 + len(data) // SECTOR_BYTES)]
         write_bytes(self._node.content, position, data)
         self._node.pending.append((position, bytes(data)))
@@ -222,11 +224,11 @@ class SimFile:
         return len(self._node.content)
 
     def close(self) -> None:
-        """Closing promises nothing."""
+        """Does nothing, because closing a file does not make it durable."""
 
 
 class SimFileSystem:
-    """One process's files on its machine's disk."""
+    """One process's access to its host's disk. Every call fails once the process is dead."""
 
     def __init__(self, process: Process, disk: SimDisk) -> None:
         self._process = process
@@ -331,7 +333,7 @@ class SimFileSystem:
         self._process.touch("synced directory")
 
     def directory(self, path: str) -> DirectoryNode:
-        """The directory node, made when missing: where a store lives."""
+        """Returns the directory that holds a store, and creates it if it is missing."""
         self.make_directory(path)
         node = self._find(path)
         assert isinstance(node, DirectoryNode)

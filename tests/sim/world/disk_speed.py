@@ -1,8 +1,4 @@
-"""How fast a machine's disk is.
-
-What lives here: the speed of a disk as data, changed by faults.
-Rules: a hung disk finishes nothing until its moment has come.
-"""
+"""The latency of a simulated disk, which faults change during a run."""
 
 from __future__ import annotations
 
@@ -11,7 +7,11 @@ from dataclasses import dataclass
 
 @dataclass(slots=True)
 class DiskSpeed:
-    """How long a machine's disk takes for one step."""
+    """The time that a disk takes for one step of a job.
+
+    A step takes `step_us` plus up to `jitter_us`, and a fraction `slow_share` of the steps take up to `slow_us` more.
+    No step completes before `hung_until_us`.
+    """
 
     step_us: int = 300
     jitter_us: int = 1500

@@ -1,7 +1,6 @@
-"""What is on a simulated disk: files, directories and stores, with what is durable and what is not.
+"""The contents of a simulated disk: files, directories and key-value stores.
 
-What lives here: the tree's nodes and the functions that read and change them.
-Rules: a node says both what a reader sees and what a power loss would leave.
+Each of them records two states: the one that a reader sees, and the one that would survive a power loss.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ SECTOR_BYTES = 512
 
 
 class FileNode:
-    """A file: what would survive a power loss, what a reader sees, and the writes between the two."""
+    """A file, with its durable content, its visible content, and the unsynced writes that separate the two."""
 
     __slots__ = ("content", "durable", "is_named", "last_synced", "pending", "tokens")
 
@@ -21,38 +20,38 @@ class FileNode:
         self.content = bytearray()
         self.durable = bytearray()
         self.pending: list[tuple[int, bytes | None]] = []
-        """(position, data) of a write, (size, None) of a truncation, in order."""
+        """The unsynced changes in order: (position, data) for a write, and (size, None) for a truncation."""
         self.last_synced: list[tuple[int, int]] = []
-        """(start, stop) of what the latest sync wrote."""
+        """The byte ranges (start, stop) that the latest sync wrote."""
         self.is_named = False
-        """Whether a directory entry of it is durable: without one its bytes are lost."""
+        """Whether the file has a durable directory entry. Without one, a power loss can lose even synced bytes."""
         self.tokens: set[bytes] = set()
-        """Tokens in its durable bytes while it is not named."""
+        """The tokens that were synced while the file had no durable directory entry."""
 
 
 class StoreImage:
-    """A key-value store on the disk: its visible state and how to undo what is not flushed."""
+    """A key-value store on the disk: its visible state, and an undo log of the unflushed batches."""
 
     __slots__ = ("data", "flushed_tokens", "keys", "undo")
 
     def __init__(self) -> None:
         self.data: dict[bytes, bytes] = {}
         self.keys: list[bytes] = []
-        """Sorted; the same as `data`'s."""
+        """The keys of `data`, sorted."""
         self.undo: list[dict[bytes, bytes | None]] = []
-        """Per batch since the last flush: key -> value before it."""
+        """For each batch since the last flush, the previous value of every key that it changed."""
         self.flushed_tokens: list[set[bytes]] = []
-        """Tokens in each batch of `undo`."""
+        """The tokens in each batch of `undo`. They become durable at the next flush."""
 
 
 @dataclass(slots=True)
 class DirectoryNode:
-    """A directory: names as seen, and as they would be after a power loss."""
+    """A directory, with its visible entries and its durable entries."""
 
     names: dict[str, Node] = field(default_factory=dict)
     durable: dict[str, Node] = field(default_factory=dict)
     store: StoreImage | None = None
-    """Set when a store was opened in this directory."""
+    """The store that was opened in this directory, if any."""
 
 
 Node = FileNode | DirectoryNode
@@ -80,7 +79,7 @@ def write_bytes(content: bytearray, position: int, data: bytes | None) -> None:
 
 
 def apply_sectors(node: FileNode, random: Random, keep: float) -> None:
-    """Let each sector of each pending write reach the platter with probability `keep`."""
+    """Makes each sector of each pending write durable with probability `keep`."""
     for position, data in node.pending:
         if data is None:
             if random.random() < keep:
@@ -95,7 +94,7 @@ def apply_sectors(node: FileNode, random: Random, keep: float) -> None:
 
 
 def shorten(image: StoreImage, random: Random) -> set[bytes]:
-    """Take back a suffix of the batches that were not flushed; returns the tokens of those that stay."""
+    """Undoes a random suffix of the unflushed batches, and returns the tokens of the batches that remain."""
     keep_count = random.choice((0, len(image.undo), random.randrange(len(image.undo) + 1)))
     for before in reversed(image.undo[keep_count:]):
         for key, value in before.items():

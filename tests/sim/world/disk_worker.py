@@ -1,7 +1,7 @@
-"""Disk work at virtual times; fulfils `raft.seams.DiskWorker`.
+"""A simulated disk thread, which implements `raft.ports.DiskWorker`.
 
-What lives here: a job's steps spread over time, as slow as the machine's disk is at that moment.
-Rules: one job at a time, in order; the loop goes on between the steps, so a crash can fall between any two.
+Jobs run one at a time, in order. Each step of a job is a separate event whose delay depends on the disk's current
+speed. Other events run between the steps, so a crash can interrupt a job between any two of them.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class SimDiskWorker:
 
         def run() -> None:
             if self._speed.hung_until_us > self._world.now_us:
-                # In small steps, since healing may end it early.
+                # Poll in short intervals, because the fault may be healed early.
                 self._world.at(min(self._speed.hung_until_us - self._world.now_us, HUNG_STEP_US), run, self._process)
                 return
             try:
@@ -63,7 +63,7 @@ class SimDiskWorker:
         self._world.at(self._duration_us(), run, self._process)
 
     def _finish(self, done: Done, error: BaseException | None) -> None:
-        # The next job begins beside the callback, as in a thread.
+        # The next job starts without waiting for the callback, as it would in a real thread.
         self._start()
         done(error)
 

@@ -1,7 +1,7 @@
-"""The two times at which an entry is applied.
+"""The two clocks of the state machine, as the models see them (rule P11 of docs/protocol.md).
 
-What lives here: log time and elapsed time together, for models that judge by both (P11).
-Rules: what people read from a clock is judged by log time, what was promised to last by elapsed time.
+Log time follows the wall clock, and is used for timestamps and due times. Elapsed time measures durations, such as the
+length of a lease. A model needs both to check an entry.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from falconq_cluster.machine.versions import FIRST_VERSION
 
 @dataclass(frozen=True, slots=True)
 class Moment:
-    """Both times of one entry, in milliseconds."""
+    """The log time and the elapsed time of one entry, in milliseconds."""
 
     log: int = 0
     elapsed: int = 0
     drift: int = 0
-    """By how much log time was drawn or stepped against elapsed time so far, there and back counted as both."""
+    """The sum of all adjustments of log time relative to elapsed time so far, in either direction."""
     version: int = FIRST_VERSION
-    """Of the cluster."""
+    """The cluster version."""
 
     @property
     def ahead(self) -> int:
@@ -31,7 +31,7 @@ class Moment:
         return self.log - self.elapsed
 
     def after(self, applied: Applied) -> Moment:
-        """The moment of a later entry; a no-op has none of its own."""
+        """Returns the moment after a later entry. A no-op entry has no timestamp and leaves both times unchanged."""
         log, elapsed = max(self.log, applied.stamp_ms), max(self.elapsed, applied.elapsed_ms)
         record = dict(applied.changes).get(keys.CLUSTER)
         version = self.version if record is None else decode_row(record, ClusterRow).version
@@ -39,5 +39,5 @@ class Moment:
 
     @classmethod
     def of(cls, machine: Machine) -> Moment:
-        """The moment of the last entry that the machine has applied."""
+        """Returns the moment of the last entry that the machine has applied."""
         return cls(machine.log_time_ms, machine.elapsed_ms)

@@ -1,4 +1,4 @@
-"""The simulated network: links between machines, and connections between processes.
+"""The simulated network: links between hosts, and connections between processes.
 
 A connection has a main and a bulk channel. Each direction of a channel is a queue of encoded frames, which the link
 drains at its bandwidth: a small frame waits behind a large one, and the receiver sees a large frame arrive in parts.
@@ -22,18 +22,18 @@ from falconq_cluster.raft.transport.connection import TransportLimits
 from tests.sim.world.time import US_PER_MS, US_PER_S, Process, World
 
 IDLE_TIMEOUT_US = 3 * US_PER_S
-"""A receiver that hears nothing for so long closes the connection, as the transport does."""
+"""A receiver closes a connection that has been silent for this long, as the real transport does."""
 BACKOFF_MIN_US, BACKOFF_MAX_US = 50 * US_PER_MS, US_PER_S
 PARTING_US = 100 * US_PER_MS
 QUEUED_BYTES_MAX = TransportLimits().outbound_bytes_max
-"""A longer queue closes the connection, as in the transport."""
+"""A longer send queue closes the connection, as in the real transport."""
 PART_US = 40 * US_PER_MS
 """A frame that occupies the link for longer is sent in parts of this duration."""
 
 
 @dataclass(slots=True)
 class Link:
-    """One direction between two machines."""
+    """The network path from one host to another. The reverse direction is a separate link."""
 
     latency_us: int
     jitter_us: int
@@ -41,7 +41,7 @@ class Link:
     is_blocked: bool = False
     stalled_until_us: int = 0
     slow_share: float = 0.0
-    """Share of frames that take ten times as long."""
+    """The fraction of frames that take ten times as long."""
 
 
 @dataclass(slots=True)
@@ -49,17 +49,17 @@ class _Flow:
     """One direction of one channel."""
 
     queue: deque[bytes] = field(default_factory=deque)
-    """Frames that the link has not taken whole yet."""
+    """The frames that have not been sent completely yet."""
     queued_bytes: int = 0
     sent_bytes: int = 0
-    """The part of the first frame in the queue that the link has taken."""
+    """The number of bytes of the first queued frame that have been sent."""
     busy_until_us: int = 0
     arrives_us: int = 0
     is_drain_due: bool = False
 
 
 class Connection:
-    """A connection between two processes; each end is open or closed by itself."""
+    """A connection between two processes. Each end closes independently of the other."""
 
     __slots__ = ("blocked_since_us", "flows", "number", "open_ends", "processes")
 
@@ -68,7 +68,7 @@ class Connection:
         self.processes = processes
         self.open_ends = set(processes)
         self.flows = {name: (_Flow(), _Flow()) for name in processes}
-        """Sender -> its main and its bulk channel."""
+        """The main and the bulk channel of each sender."""
         self.blocked_since_us = dict.fromkeys(processes, 0)
 
     def other(self, name: str) -> str:
@@ -77,7 +77,7 @@ class Connection:
 
 
 class NodeNetwork:
-    """One process's view of the network; fulfils `raft.seams.Network`."""
+    """One process's view of the network. Implements `raft.ports.Network`."""
 
     def __init__(
         self,
@@ -102,18 +102,18 @@ class NodeNetwork:
         self._network.send(self.process, peer, frame, is_bulk=True)
 
     def open_bulk(self, peer: str) -> None:
-        """Here each connection has both channels."""
+        """Does nothing, because every simulated connection already has both channels."""
 
     def is_connected(self, peer: str) -> bool:
         return self._network.is_connected(self.process.name, peer)
 
     def set_peers(self, peers: Collection[str], _addresses: Mapping[str, str]) -> None:
-        """Connections to all others end; who tries again is judged."""
+        """Closes the connections to all nodes except `peers`. A node that reconnects must pass the handshake."""
         self._network.part(self.process.name, peers)
 
 
 class SimNetwork:
-    """All links and connections of the world."""
+    """All links and connections of a simulation."""
 
     def __init__(self, world: World, make_link: Callable[[str, str], Link]) -> None:
         self.world = world
@@ -123,14 +123,14 @@ class SimNetwork:
         self._links: dict[tuple[str, str], Link] = {}
         self._nodes: dict[str, NodeNetwork] = {}
         self._connections: dict[tuple[str, str], Connection] = {}
-        """The present connection of an ordered pair, as the first one's end sees it."""
+        """The current connection of each pair (node, peer), as the node sees it."""
         self._dialling: set[tuple[str, str]] = set()
         self._number = 0
 
-    # What the cluster does.
+    # Operations that the cluster uses.
 
     def attach(self, node: NodeNetwork) -> None:
-        """A process listens and begins to dial everybody that ever listened."""
+        """Adds a process, which starts to dial every node that has ever been attached."""
         name = node.process.name
         self._nodes[name] = node
         for peer in sorted(self._nodes):
@@ -139,7 +139,7 @@ class SimNetwork:
                 self._dial(name, peer, BACKOFF_MIN_US)
 
     def detach(self, process: Process, *, is_power_loss: bool) -> None:
-        """A process died: its peers see a reset soon, or after a power loss nothing but silence."""
+        """Removes a dead process. Its peers soon see a reset, or after a power loss they time out."""
         node = self._nodes.get(process.name)
         if node is None or node.process is not process:
             return
@@ -147,26 +147,26 @@ class SimNetwork:
             del self._connections[(process.name, peer)]
             connection.open_ends.discard(process.name)
             if is_power_loss:
-                self._give_up_later(connection, peer, IDLE_TIMEOUT_US)
+                self._close_later(connection, peer, IDLE_TIMEOUT_US)
             else:
                 self._close_far_end(connection, process.name)
 
-    # What the nemesis does.
+    # Operations that faults use.
 
     def paused(self, process: Process) -> None:
-        """A process stands still: peers that hear nothing for long enough give it up."""
+        """Makes the peers of a paused process close their connections if the pause outlasts the idle timeout."""
         for peer, connection in self._connections_of(process.name):
-            self._give_up_later(connection, peer, IDLE_TIMEOUT_US)
+            self._close_later(connection, peer, IDLE_TIMEOUT_US)
 
     def link(self, source: str, target: str) -> Link:
-        """The direction from one machine to another."""
+        """Returns the link from one host to another."""
         key = (source, target)
         if key not in self._links:
             self._links[key] = self._make_link(source, target)
         return self._links[key]
 
     def block(self, source: str, target: str) -> None:
-        """Nothing from `source` arrives at `target` until `unblock`."""
+        """Holds back everything that `source` sends to `target` until `unblock` is called."""
         link = self.link(source, target)
         if link.is_blocked:
             return
@@ -174,10 +174,10 @@ class SimNetwork:
         connection = self._connections.get((source, target))
         if connection is not None:
             connection.blocked_since_us[source] = self.world.now_us
-            self._give_up_later(connection, target, IDLE_TIMEOUT_US)
+            self._close_later(connection, target, IDLE_TIMEOUT_US)
 
     def unblock(self, source: str, target: str) -> None:
-        """Let what was held arrive, and whatever comes."""
+        """Reopens a blocked link, and delivers the frames that it held back."""
         link = self.link(source, target)
         if not link.is_blocked:
             return
@@ -188,31 +188,31 @@ class SimNetwork:
             self._drain(connection, source, is_bulk=True)
 
     def set_bandwidth(self, bytes_per_s: int) -> None:
-        """Give this bandwidth to every link that is in use."""
+        """Sets the bandwidth of every link that is in use."""
         for link in self._links.values():
             link.bytes_per_s = bytes_per_s
 
     def cut(self, first: str, second: str) -> None:
-        """Reset the connection of two nodes: each end learns it at its own time, what is in flight is lost."""
+        """Resets the connection between two nodes. Each end notices separately, and frames in flight may be lost."""
         connection = self._connections.get((first, second))
         if connection is None:
             return
         for name in (first, second):
-            self._give_up_later(connection, name, self.world.random.randrange(0, 20 * US_PER_MS), is_reset=True)
+            self._close_later(connection, name, self.world.random.randrange(0, 20 * US_PER_MS), is_reset=True)
 
     def reconnect(self, first: str, second: str) -> None:
-        """Replace the connection of two nodes at once, without delivering what a block has held."""
+        """Replaces the connection between two nodes at once, and drops the frames that a block held back."""
         self.link(first, second).is_blocked = self.link(second, first).is_blocked = False
-        assert self._shake_hands(self._nodes[first], self._nodes[second])
+        assert self._handshake(self._nodes[first], self._nodes[second])
 
-    # What nodes do.
+    # Operations that nodes use.
 
     def part(self, name: str, peers: Collection[str]) -> None:
-        """The connections of this node to all but these peers end, once what was sent has arrived."""
+        """Closes the node's connections to all nodes except `peers`, after a short delay for frames in flight."""
         for peer, connection in self._connections_of(name):
             if peer not in peers:
                 self._close_far_end(connection, name)
-                self._give_up_later(connection, name, PARTING_US, is_reset=True)
+                self._close_later(connection, name, PARTING_US, is_reset=True)
 
     def is_connected(self, name: str, peer: str) -> bool:
         return (name, peer) in self._connections
@@ -228,14 +228,14 @@ class SimNetwork:
         flow.queue.append(data)
         flow.queued_bytes += len(data)
         if flow.queued_bytes > QUEUED_BYTES_MAX:
-            self._give_up_later(connection, process.name, 0, is_reset=True)
+            self._close_later(connection, process.name, 0, is_reset=True)
         elif not flow.is_drain_due:
             self._drain(connection, process.name, is_bulk=is_bulk)
 
-    # Frames on their way.
+    # Delivering frames.
 
     def _drain(self, connection: Connection, source: str, *, is_bulk: bool) -> None:
-        """Put the next `PART_US` of the queue on the link, so that a change of bandwidth affects the rest."""
+        """Sends only the next `PART_US` of the queue, so that a change of bandwidth affects the rest."""
         target, world = connection.other(source), self.world
         link, now_us = self.link(source, target), world.now_us
         flow, other = connection.flows[source][is_bulk], connection.flows[source][not is_bulk]
@@ -261,7 +261,7 @@ class SimNetwork:
             world.at(flow.arrives_us - now_us, arrive, connection.processes[target])
 
     def _arrive(self, connection: Connection, source: str, target: str, data: bytes | None, *, is_bulk: bool) -> None:
-        """Deliver a frame, or without `data` a part of one."""
+        """Delivers a frame. If `data` is None, only a part of the frame has arrived."""
         if target not in connection.open_ends or self._connections.get((target, source)) is not connection:
             return
         if data is None:
@@ -271,10 +271,10 @@ class SimNetwork:
         self.world.note(target, f"<- {source}", frame, zlib.crc32(data).to_bytes(4))
         self._nodes[target].events().frame_received(source, frame)
 
-    # Connections come and go.
+    # Opening and closing connections.
 
     def _dial(self, name: str, peer: str, backoff_us: int) -> None:
-        """Try to connect, again and again until there is a connection."""
+        """Schedules a connection attempt, which is retried with backoff until it succeeds."""
         if (name, peer) in self._dialling or (peer, name) in self._dialling:
             return
         self._dialling.add((name, peer))
@@ -287,7 +287,7 @@ class SimNetwork:
         if present is not None and present is self._connections.get((peer, name)):
             return
         ends = self._ready_ends(name, peer)
-        if ends is None or not self._shake_hands(*ends):
+        if ends is None or not self._handshake(*ends):
             self._dial(name, peer, min(2 * backoff_us, BACKOFF_MAX_US))
 
     def _ready_ends(self, name: str, peer: str) -> tuple[NodeNetwork, NodeNetwork] | None:
@@ -302,13 +302,13 @@ class SimNetwork:
             return None
         return near, far
 
-    def _shake_hands(self, near: NodeNetwork, far: NodeNetwork) -> bool:
-        """Exchange hellos; both judge; a connection when both agree. It replaces older ones at both ends."""
+    def _handshake(self, near: NodeNetwork, far: NodeNetwork) -> bool:
+        """Exchanges hellos. If each side accepts the other's, a new connection replaces any older one."""
         near_hello, far_hello = self._hello_of(near), self._hello_of(far)
         if near_hello is None or far_hello is None:
             return False
-        # Who is refused sees the other's hello too.
-        agree = [self._agrees(near, far_hello), self._agrees(far, near_hello)]
+        # Both sides see the other's hello, even if one of them refuses.
+        agree = [self._accepts(near, far_hello), self._accepts(far, near_hello)]
         if not all(agree):
             return False
         self._number += 1
@@ -320,14 +320,14 @@ class SimNetwork:
                 old.open_ends.discard(node.process.name)
                 self._end(old, node.process.name, at_once=True)
         if not near.process.is_alive or not far.process.is_alive:
-            return False  # one died of being told that the old connection is gone
+            return False  # One of them crashed while handling the loss of the old connection.
         for node, peer, _ in ends:
             self._connections[(node.process.name, peer)] = connection
         for node, peer, hello in ends:
-            self._welcome(node, peer, connection, hello)
+            self._notify_connected(node, peer, connection, hello)
         return True
 
-    def _welcome(self, node: NodeNetwork, peer: str, connection: Connection, hello: Hello) -> None:
+    def _notify_connected(self, node: NodeNetwork, peer: str, connection: Connection, hello: Hello) -> None:
         if self._connections.get((node.process.name, peer)) is connection:
             self.world.note(node.process.name, "connected", f"{peer} #{connection.number}")
             self.world.enter(node.process, lambda: node.events().peer_connected(peer, hello))
@@ -341,7 +341,7 @@ class SimNetwork:
         assert isinstance(hello, Hello)
         return hello
 
-    def _agrees(self, node: NodeNetwork, hello: Hello) -> bool:
+    def _accepts(self, node: NodeNetwork, hello: Hello) -> bool:
         reasons: list[str | None] = []
         self.world.enter(node.process, lambda: reasons.append(node.judge(hello)))
         if not reasons or not node.process.is_alive:
@@ -352,18 +352,18 @@ class SimNetwork:
         return True
 
     def _close_far_end(self, connection: Connection, name: str) -> None:
-        """The other end sees the close after what arrives before it, unless the direction is blocked."""
+        """Makes the other end see the close after the link's latency, or time out if the link is blocked."""
         peer = connection.other(name)
         if self.link(name, peer).is_blocked:
-            self._give_up_later(connection, peer, IDLE_TIMEOUT_US)
+            self._close_later(connection, peer, IDLE_TIMEOUT_US)
             return
         delay_us = self.link(name, peer).latency_us + self.world.random.randrange(1, 10 * US_PER_MS)
-        self._give_up_later(connection, peer, delay_us, is_reset=True)
+        self._close_later(connection, peer, delay_us, is_reset=True)
 
-    def _give_up_later(self, connection: Connection, name: str, delay_us: int, *, is_reset: bool = False) -> None:
-        """Close one end after a delay: for sure when reset, else only if its incoming direction is still dead then."""
+    def _close_later(self, connection: Connection, name: str, delay_us: int, *, is_reset: bool = False) -> None:
+        """Closes one end after a delay. Without `is_reset`, it stays open if the peer can be heard again by then."""
 
-        def give_up() -> None:
+        def close() -> None:
             if name not in connection.open_ends:
                 return
             peer = connection.other(name)
@@ -378,10 +378,10 @@ class SimNetwork:
             if peer in connection.open_ends:
                 self._close_far_end(connection, name)
 
-        self.world.at(delay_us, give_up)
+        self.world.at(delay_us, close)
 
     def _end(self, connection: Connection, name: str, *, at_once: bool = False) -> None:
-        """Tell one end that its connection is gone, and dial anew."""
+        """Tells one end that its connection is gone, and redials unless a new connection is replacing it."""
         peer = connection.other(name)
         process = connection.processes[name]
         if self._connections.get((name, peer)) is not connection:

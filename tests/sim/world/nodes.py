@@ -1,8 +1,7 @@
-"""The real node in the simulated world.
+"""Builds the product's real `Node` on simulated parts.
 
-What lives here: the construction of `falconq_cluster.node.node.Node` over simulated parts, and what is read of it.
-Rules: the node is the product's, unchanged; only the parts that it is handed are simulated. PySyncObj's clock and
-chance are the world's while a run lasts.
+The node's code runs unchanged. Only the clock, disk, store, network and random numbers that it is given are simulated.
+PySyncObj takes time and randomness from module globals, so these are patched for the duration of a run.
 """
 
 from __future__ import annotations
@@ -33,14 +32,14 @@ from tests.sim.world.time import Process, World
 
 DATA_DIR = "/data"
 JOURNAL_CACHE_BYTES = 20_000
-"""Small, so that entries are read back from the simulated disk."""
+"""The cache is small, so that entries are read back from the simulated disk."""
 
 MACHINE_LIMITS = MachineLimits(trim_keys_max=5)
-"""So few that a deletion takes several commands, over which leaders may change."""
+"""With this limit, deleting a topic takes several entries, and the leader can change between them."""
 
 
 class RunningNode:
-    """A node with its probe; fulfils `cluster.SimNode` and `invariants.NodeProbe`."""
+    """A node, with access to its state. Implements `cluster.SimNode` and `invariants.NodeProbe`."""
 
     __slots__ = ("_library", "node")
 
@@ -52,7 +51,7 @@ class RunningNode:
         self.node.start()
 
     def leave(self, done: Callable[[], None]) -> None:
-        """Hand leadership over, stop, and say so."""
+        """Transfers leadership, stops the node, and then calls `done`."""
 
         def stop(_moved: bool) -> None:
             self.node.stop(lambda _error: done())
@@ -109,12 +108,12 @@ class RunningNode:
 
 
 def _capacity(profile: Profile, host: Host) -> Capacity:
-    """Nodes may differ in what they allow: in some seeds one says so."""
+    """Returns the node's capacity settings. In some seeds, one node's settings differ from the others'."""
     return Capacity(dedupe_max=1_000_000) if profile.has_windows and host.name == profile.nodes[-1] else Capacity()
 
 
 def build_node(cluster: SimCluster, host: Host, process: Process) -> RunningNode:
-    """The product's node on this host."""
+    """Builds the product's node on this host."""
     world, profile = cluster.world, cluster.profile
     files = cluster.files(host, process)
     networks: list[NodeNetwork] = []
@@ -137,7 +136,7 @@ def build_node(cluster: SimCluster, host: Host, process: Process) -> RunningNode
             data_dir=DATA_DIR,
             times=RaftTimes(
                 flush_entries=profile.flush_entries,
-                # A puller pins four times this: it has to hold what is written while a snapshot crosses a slow link.
+                # A snapshot transfer pins up to four times this, which must cover all writes during a slow transfer.
                 journal_bytes_max=max(16 * profile.segment_bytes, 1 << 20),
                 journal_keep_entries=profile.journal_keep_entries,
                 snapshot_chunk_bytes=profile.snapshot_chunk_bytes,
@@ -168,11 +167,11 @@ def build_node(cluster: SimCluster, host: Host, process: Process) -> RunningNode
 
 @contextmanager
 def controlled_library(world: World) -> Iterator[None]:
-    """PySyncObj reads the world's clock and chance (docs/pysyncobj.md section 4)."""
+    """Makes PySyncObj use the simulation's clock and random numbers."""
 
     def monotonic_time() -> float:
         process = world.current
-        assert process is not None, "PySyncObj runs outside of a process"
+        assert process is not None, "PySyncObj was called outside a simulated process"
         return process.library_clock_s()
 
     module = pysyncobj.syncobj
@@ -186,6 +185,6 @@ def controlled_library(world: World) -> Iterator[None]:
 
 @contextmanager
 def small_limits() -> Iterator[None]:
-    """A topic may be limited to fewer bytes than a seed publishes."""
+    """Lowers the minimum of a topic's byte limit, so that a short run can reach the limit."""
     with patch.object(topics, "RETENTION_BYTES_MIN", 1):
         yield

@@ -1,8 +1,7 @@
-"""A store on a simulated disk; fulfils `storage.store.Store`.
+"""A key-value store on a simulated disk, which implements `storage.store.Store`.
 
-What lives here: ordered reads and atomic batches over a `disk.StoreImage`.
-Rules: what survives a crash is a prefix of the batches that holds at least all flushed ones (P1).
-A snapshot is a copy: states are small here. What is retired or closed is used no more: whoever does gets an error.
+Batches are atomic. A crash keeps a prefix of them that includes every flushed batch (rule P1 of docs/protocol.md). A
+snapshot is a full copy, because simulated states are small. Using a retired or closed store raises an error.
 """
 
 from __future__ import annotations
@@ -18,14 +17,14 @@ from tests.sim.world.time import Process
 
 
 class _Reads:
-    """Reads of one state."""
+    """The read methods that a store and its snapshots share."""
 
     _data: dict[bytes, bytes]
     _keys: list[bytes]
     is_retired = False
 
     def check_open(self) -> None:
-        """Raises: StoreClosedError."""
+        """Raises StoreClosedError if the store or snapshot is retired."""
         if self.is_retired:
             raise StoreClosedError("this store is retired")
 
@@ -55,7 +54,7 @@ class SimSnapshot(_Reads):
         self._keys = keys
 
     def _steps(self, found: list[Any]) -> Iterator[Any]:
-        """Such a scan goes on over many turns of the loop."""
+        """Checks at every step, because a scan of a snapshot spans many events and may outlive the store."""
         for each in found:
             self.check_open()
             yield each
@@ -65,7 +64,7 @@ class SimSnapshot(_Reads):
 
 
 class SimStore(_Reads):
-    """One process's store."""
+    """One process's handle on a store."""
 
     def __init__(self, process: Process, disk: SimDisk, files: SimFileSystem, path: str) -> None:
         directory = files.directory(path)
@@ -140,7 +139,7 @@ class SimStore(_Reads):
         self._check_not_closed()
 
     def pairs(self) -> dict[bytes, bytes]:
-        """All that is visible."""
+        """Returns a copy of all keys and values."""
         return dict(self._data)
 
     def retire(self) -> None:

@@ -1,9 +1,11 @@
-"""Virtual time: one heap of events, one order, one source of chance.
+"""A deterministic discrete-event scheduler, with simulated processes and their clocks.
 
-What lives here: the world (events, time, random, trace), processes that can crash or pause, and a process's clock.
-Rules: time moves only to the next event; events of one instant run in the order in which they were asked for; a dead
-process runs nothing, a paused one runs everything later, in order. Every call of a process into the outside goes
-through `Process.touch`, where a planned crash strikes, so a crash can fall between any two effects.
+The `World` keeps all events in one heap and has one seeded random generator, so a seed always produces the same run.
+Time jumps from one event to the next, and events with the same time run in the order in which they were scheduled. A
+dead process runs no more events. A paused process runs them when it resumes.
+
+Every I/O call and timer of a process goes through `Process.touch`, which is where an injected crash takes effect. A
+crash can therefore fall between any two side effects.
 """
 
 from __future__ import annotations
@@ -17,25 +19,24 @@ from tests.sim.world.trace import Trace
 US_PER_MS = 1000
 US_PER_S = 1_000_000
 EVENTS_PER_INSTANT_MAX = 20_000
-"""So many events without time going on is a loop that would never end."""
+"""More events than this at a single instant are reported as a livelock."""
 LIBRARY_CLOCK_STEP_S = 1e-6
-"""PySyncObj waits inside a call for its clock to move (docs/pysyncobj.md section 4); small, so that timers do not
-lag."""
+"""PySyncObj busy-waits for its clock to advance, so each reading adds this step. It is too small to skew timers."""
 
 
 class Crashed(BaseException):
-    """The process died in the middle of a call; unwinds what it was doing."""
+    """Unwinds the stack of a process that died in the middle of a call."""
 
 
 class Violation(BaseException):
-    """Something that must be true is not; the run ends here.
+    """Reports a broken invariant, and ends the run.
 
-    Not an `Exception`, so that no door of the product takes it for a failed callback.
+    It is not an `Exception`, so that the product's error handlers cannot catch it.
     """
 
 
 class Process:
-    """One run of a program on a machine, from its start to its death."""
+    """One run of a program on a host, from its start to its death."""
 
     __slots__ = (
         "_library_clock_s", "clock", "crash_after_touches", "deferred", "is_alive", "name", "paused_until_us", "world",
@@ -48,13 +49,13 @@ class Process:
         self.is_alive = True
         self.paused_until_us = 0
         self.deferred: list[tuple[int, Event]] = []
-        """(order, event) that came due while it stood still."""
+        """The events that came due while the process was paused, each with its sequence number."""
         self.crash_after_touches = 0
         self._library_clock_s = 0.0
         clock.process = self
 
     def touch(self, what: str) -> None:
-        """Reach for the outside. Raises: Crashed, when the process is dead or dies right here."""
+        """Marks an I/O call. Raises Crashed if the process is dead, or if an injected crash is due at this call."""
         if not self.is_alive:
             raise Crashed(what)
         if self.crash_after_touches:
@@ -65,14 +66,14 @@ class Process:
                 raise Crashed(what)
 
     def library_clock_s(self) -> float:
-        """The process's monotonic time for PySyncObj, which moves a little at each call."""
+        """Returns the process's monotonic time for PySyncObj. It advances a little at every call."""
         now_s, next_s = self.clock.monotonic_us() / US_PER_S, self._library_clock_s + LIBRARY_CLOCK_STEP_S
         self._library_clock_s = next_s = max(now_s, next_s)
         return next_s
 
 
 class Event:
-    """A callback at its moment."""
+    """A scheduled callback that can be cancelled."""
 
     __slots__ = ("callback", "is_cancelled", "process")
 
@@ -86,7 +87,7 @@ class Event:
 
 
 class World:
-    """Everything that a run shares: time, order, chance, trace."""
+    """The state that a whole run shares: the time, the event queue, the random generator and the trace."""
 
     def __init__(self, seed: str) -> None:
         self.random = random.Random(seed)
@@ -101,14 +102,14 @@ class World:
         self._instant_count = 0
 
     def at(self, delay_us: int, callback: Callable[[], None], process: Process | None = None) -> Event:
-        """Run the callback `delay_us` from now, as long as the process lives (None: the world's own)."""
+        """Schedules the callback `delay_us` from now. If it belongs to a process, it is dropped when that dies."""
         event = Event(callback, process)
         self._order = order = self._order + 1
         heappush(self._heap, (self.now_us + delay_us if delay_us > 0 else self.now_us, order, event))
         return event
 
     def run(self, until_us: int, *, stop: Callable[[], bool] | None = None) -> bool:
-        """Run events up to a moment, or until `stop` says so after one; True when `stop` ended it."""
+        """Runs events until `until_us`, or until `stop` returns true after an event. Returns whether `stop` did."""
         heap = self._heap
         while heap and heap[0][0] <= until_us:
             time_us, order, event = heappop(heap)
@@ -138,12 +139,12 @@ class World:
         return False
 
     def pause(self, process: Process, duration_us: int) -> None:
-        """Let the process stand still: what comes due waits."""
+        """Suspends the process, and defers the events that come due meanwhile."""
         process.paused_until_us = max(process.paused_until_us, self.now_us + duration_us)
         self.at(duration_us, lambda: self.resume(process, is_early=False))
 
     def resume(self, process: Process, *, is_early: bool = True) -> None:
-        """Let a process go on, once its pause is over or at once; what waited runs in its old order."""
+        """Resumes a process and runs its deferred events in order. Without `is_early`, its pause must be over."""
         if is_early:
             process.paused_until_us = min(process.paused_until_us, self.now_us)
         if process.paused_until_us > self.now_us:
@@ -153,17 +154,17 @@ class World:
             heappush(self._heap, (self.now_us, order, event))
 
     def enter(self, process: Process, call: Callable[[], None]) -> None:
-        """Run a call as the process: crashes and errors in it end there."""
+        """Runs `call` as the process, and passes a crash or an exception in it to `on_crash` or `on_error`."""
         outer, self.current = self.current, process
         try:
             call()
         except Crashed:
             if outer is process:
-                raise  # A client that it was answering asked it again: the answering ends, too.
+                raise  # A client called the process from one of its own callbacks. The outer call must unwind too.
             self.on_crash(process)
         except Violation:
             raise
-        except BaseException as error:  # noqa: BLE001  # the door of a simulated process
+        except BaseException as error:  # noqa: BLE001  # the top-level handler of a simulated process
             self.on_error(process, error)
         else:
             if process.is_alive:
@@ -172,11 +173,11 @@ class World:
             self.current = outer
 
     def note(self, who: str, what: str, detail: object = "", fingerprint: bytes = b"") -> None:
-        """Add to the trace."""
+        """Adds an event to the trace."""
         self.trace.add(self.now_us, who, what, detail, fingerprint)
 
     def happens(self, probability: float) -> bool:
-        """Whether something of this probability happens now."""
+        """Returns True with the given probability."""
         return self.random.random() < probability
 
     def _count_instant(self) -> None:
@@ -186,7 +187,7 @@ class World:
 
 
 class ProcessClock:
-    """A process's clocks: monotonic with a drift, wall with an offset that may jump; fulfils `clock.Clock`."""
+    """The clocks of a process, which implement `clock.Clock`. Both can drift, and the wall clock can also jump."""
 
     def __init__(self, world: World, *, rate: float, wall_offset_us: int) -> None:
         self._world = world
@@ -198,7 +199,7 @@ class ProcessClock:
 
     @property
     def rate(self) -> float:
-        """Local microseconds per microsecond of the world."""
+        """The clock's speed, in local microseconds per simulated microsecond."""
         return self._rate
 
     @rate.setter
@@ -211,7 +212,7 @@ class ProcessClock:
         return self._mark_monotonic_us + (self._world.now_us - self._mark_us) * self._rate
 
     def monotonic_ms(self) -> int:
-        # Asked often, so without another call.
+        # This is a hot path, so `monotonic_us` is inlined.
         return int(self._mark_monotonic_us + (self._world.now_us - self._mark_us) * self._rate) // US_PER_MS
 
     def monotonic_ns(self) -> int:

@@ -1,8 +1,7 @@
-"""What happened, in order: a hash over all of it and the last part in words.
+"""The event trace of a run: a hash of all events, and the most recent events for a transcript.
 
-What lives here: the event trace of one run.
-Rules: the hash covers every event with its virtual time, so two runs with the same hash did the same; texts are made
-only when a transcript is asked for, since most runs never show one.
+The hash covers each event and its simulated time, so equal hashes show that a run was reproduced exactly. The
+transcript is formatted only on request, because most runs never print it.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ class Trace:
         self.event_count = 0
 
     def add(self, now_us: int, who: str, what: str, detail: Detail = "", fingerprint: bytes = b"") -> None:
-        """Note an event; `fingerprint` stands for a detail whose text would be costly."""
+        """Records an event. If `fingerprint` is given, it is hashed in place of a detail that is costly to format."""
         self.event_count += 1
         self._last.append((now_us, who, what, detail))
         if fingerprint:
@@ -34,11 +33,11 @@ class Trace:
             self._hash.update(f"{now_us} {who} {what} {detail}".encode())
 
     def digest(self) -> str:
-        """The hash of everything so far."""
+        """Returns the hash of all events so far."""
         return self._hash.hexdigest()
 
     def transcript(self, count: int = 200, *, without: tuple[str, ...] = ()) -> list[str]:
-        """The last `count` events as lines, oldest first; `without` leaves out those whose `what` starts so."""
+        """Returns the last `count` events, oldest first, except those whose `what` has a prefix in `without`."""
         kept = [event for event in self._last if not event[2].startswith(without)] if without else list(self._last)
         return [_line(*event) for event in kept[-count:]]
 
