@@ -1,9 +1,8 @@
-"""What an append that is to happen once may be answered with, found out once more and by itself.
+"""A reference model of deduplication, which checks the result of every deduplicated append.
 
-What lives here: a model of the promise, fed with each applied entry.
-Rules: within the window that its topic had at the append, a key is appended once and every repeat gets the first
-result; a producer's sequences are appended in order, each once. Only what is new is appended, only what is known is a
-repeat, only a gap is a gap.
+An idempotency key is appended once within the window that its topic had at the time, and every retry gets the first
+result. A producer's sequence numbers are appended in order, each once. The model works out whether an append is new, a
+duplicate or a gap in the sequence, and the machine must agree.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from tests.sim.world.time import Violation
 
 
 @dataclass(slots=True)
-class _Known:
+class _LastAppend:
     until_ms: int
     sequence: int
     index: int
@@ -32,37 +31,37 @@ class _Known:
 
 
 class OnceModel:
-    """All keys and producers of all topics, for ever."""
+    """Tracks the idempotency keys and producers of all topics."""
 
     def __init__(self) -> None:
-        self._known: dict[tuple[str, str, bool], _Known] = {}
+        self._known: dict[tuple[str, str, bool], _LastAppend] = {}
         self._windows: dict[str, int] = {}
-        """topic -> its window, if somebody has set it."""
+        """The deduplication window of each topic that was configured explicitly."""
         self._appends: dict[tuple[bytes, int], tuple[int, int]] = {}
-        """(token, log time of an append) -> elapsed time then, and until when a repeat was to be known."""
+        """Maps (token, log time) of an append to its elapsed time and the end of its deduplication window."""
 
     def may_be_again(self, token: bytes, first_ms: int, again_ms: int) -> bool:
-        """Whether a message may be stored a second time: it has a key, and the window was over."""
+        """Returns whether a message may be stored twice, because its deduplication window had ended in between."""
         first, again = self._appends.get((token, first_ms)), self._appends.get((token, again_ms))
         return first is not None and again is not None and again[0] >= first[1]
 
     def applied(self, applied: Applied, operations: Sequence[AnyOperation]) -> None:
-        """Judge each result of the entry. Raises: Violation."""
+        """Checks each result of the entry. Raises Violation."""
         for operation, result in zip(operations, applied.results, strict=True):
             if getattr(operation, "topic", "") == PRODUCED:
-                continue  # Its keys pass through every kind of append, and `Producers.check` judges them.
+                continue  # This topic uses every kind of append, and `Producers.check` checks its keys.
             if isinstance(operation, AppendDeduped):
-                self._judge(operation, result, applied)
+                self._check(operation, result, applied)
             elif isinstance(operation, AppendKeyed) and isinstance(result, AppendedKeyed):
                 for single, own in zip(appends_of(operation), results_of(result, operation.count), strict=True):
-                    self._judge(single, own, applied)
+                    self._check(single, own, applied)
             elif isinstance(result, TopicSet):
                 self._windows[result.topic] = result.config.dedupe_window_ms
             elif isinstance(operation, DeleteTopic) and isinstance(result, Done):
                 self._windows.pop(operation.topic, None)
                 self._known = {name: known for name, known in self._known.items() if name[0] != operation.topic}
 
-    def _judge(self, operation: AppendDeduped, result: Result, applied: Applied) -> None:
+    def _check(self, operation: AppendDeduped, result: Result, applied: Applied) -> None:
         topic, dedupe_id = operation.topic, operation.dedupe_id
         name = (topic, dedupe_id.name, dedupe_id.sequence > 0)
         known = self._known.get(name)
@@ -76,7 +75,7 @@ class OnceModel:
                 until_ms = applied.elapsed_ms + self._windows.get(topic, DEDUPE_WINDOW_MS)
                 if known is not None:
                     until_ms = max(until_ms, known.until_ms)
-                self._known[name] = _Known(until_ms, dedupe_id.sequence, applied.index, result)
+                self._known[name] = _LastAppend(until_ms, dedupe_id.sequence, applied.index, result)
                 for token in tokens_in(operation.records):
                     self._appends[token, applied.stamp_ms] = applied.elapsed_ms, until_ms
             case Duplicate(first=None):
@@ -87,7 +86,7 @@ class OnceModel:
             case Refused(code="sequence_gap"):
                 is_right = dedupe_id.sequence > last + 1
             case _:
-                # Expired, and whatever else is judged first.
+                # Other refusals, such as an expired deadline, take precedence over deduplication.
                 is_right = isinstance(result, Refused) and result.code not in ("key_reused", "dedupe_full")
         if not is_right:
-            raise Violation(f"entry {applied.index} answers {dedupe_id} of {topic} with {result}, known is {known}")
+            raise Violation(f"entry {applied.index} returns {result} for {dedupe_id} of {topic}; the model: {known}")

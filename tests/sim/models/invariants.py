@@ -1,10 +1,14 @@
-"""What must be true after every event (docs/pysyncobj.md section 4).
+"""Raft's safety properties, checked after every event of every node.
 
-What lives here: the checks that run while the cluster runs, incremental so that an event that changed nothing is free.
-Rules: one leader a term; equal (index, term) means equal entries; what was committed once is committed for ever and
-everywhere; a new leader holds what was committed before its term; nodes that applied the same index wrote the same;
-an acknowledged operation is durable on a majority of the simulated disks at that moment, as the disks say, not the
-nodes.
+- Each term has at most one leader.
+- Entries with the same index and term are equal.
+- A committed entry stays committed, and is the same on every node.
+- A new leader has every entry that was committed before its term.
+- Nodes that have applied the same index have written the same data.
+- When an operation is acknowledged, it is durable on a majority of the disks. The simulated disks are asked, not the
+  nodes.
+
+The checks are incremental, so an event that changes nothing costs almost nothing.
 """
 
 from __future__ import annotations
@@ -18,7 +22,7 @@ from tests.sim.world.time import Violation, World
 
 
 class LogProbe(Protocol):
-    """What is read of a node's journal."""
+    """The part of a node's journal that the checks read."""
 
     @property
     def first_index(self) -> int: ...
@@ -35,7 +39,7 @@ Position = tuple[int, bool, int, int, int, int | None]
 
 
 class NodeProbe(Protocol):
-    """What is read of a node after each of its events."""
+    """The part of a node's state that the checks read after each of its events."""
 
     @property
     def term(self) -> int: ...
@@ -55,10 +59,10 @@ class NodeProbe(Protocol):
 
 
 class Committed:
-    """The one sequence of committed entries."""
+    """The committed log, assembled from what the nodes report as committed."""
 
     def __init__(self, index: int = 0, term: int = 0) -> None:
-        """A restored cluster begins behind an entry; those up to it are of another history and empty here."""
+        """A restored cluster starts after `index`. Earlier entries belong to another history and are left empty."""
         self.entries: list[bytes] = [b""] * index
         self.terms: list[int] = [term] * index
         self.committed_in: list[int] = [0] * index
@@ -73,30 +77,30 @@ class Committed:
 
 
 class Invariants:
-    """Watches all nodes; raises Violation."""
+    """Checks all nodes, and raises Violation when a property is broken."""
 
     def __init__(self, world: World, committed: Committed, configurations: Callable[[], list[set[str]]]) -> None:
-        """`configurations` are those of which one must have a majority that holds what is acknowledged."""
+        """An acknowledged operation must be durable on a majority of one of the member sets in `configurations()`."""
         self._configurations = configurations
         self._world = world
         self._last: dict[str, Position] = {}
         self._leaders: dict[int, str] = {}
         self._entries: dict[tuple[int, int], int] = {}
-        """(index, term) -> checksum of the entry."""
+        """The checksum of each entry, by index and term."""
         self._held: dict[str, int] = {}
-        """host -> up to here its log was seen to hold what is committed."""
+        """For each host, the index up to which its log was seen to match the committed log."""
         self._digests: dict[int, bytes] = {}
         self.committed = committed
         self.election_count = 0
         self.acknowledged_count = 0
 
     def started(self, host: Host) -> None:
-        """A new process on the host: nothing is known of it."""
+        """Forgets the state of the host's previous process."""
         self._last.pop(host.name, None)
         self._held.pop(host.name, None)
 
     def check(self, host: Host, probe: NodeProbe) -> None:
-        """Compare a node with everything seen so far."""
+        """Compares a node with everything that has been seen so far."""
         now = probe.position()
         before = self._last.get(host.name)
         if now == before:
@@ -114,7 +118,7 @@ class Invariants:
         self._check_held(host, journal)
 
     def _check_log(self, host: Host, journal: LogProbe) -> None:
-        """Every entry that this log has is the one that others have at the same index and term."""
+        """Checks that the log's new entries equal those that other nodes have at the same index and term."""
         index = journal.last_index
         seen = self._entries
         first_index = journal.first_index
@@ -130,16 +134,16 @@ class Invariants:
         for entry, at, term in journal.entries(fresh[-1], fresh[0]):
             checksum = zlib.crc32(entry)
             known = seen.setdefault((at, term), checksum)
-            is_base = at == first_index  # A log that began at a snapshot knows the base entry by its term only.
+            is_base = at == first_index  # After a snapshot, a log has only the term of its first entry.
             if known != checksum and not is_base:
-                raise Violation(f"{host.name} has another entry {at} of term {term} than was seen before")
+                raise Violation(f"entry {at} of term {term} on {host.name} differs from the one seen before")
 
     def _check_held(self, host: Host, journal: LogProbe) -> None:
-        """A log that once held committed entries is never shortened below them: their leader counts on it."""
+        """Checks that a log is never truncated below committed entries that it had, since the leader relies on them."""
         held, committed = self._held.get(host.name, 0), self.committed
         last_index = journal.last_index
         if last_index < held:
-            raise Violation(f"the log of {host.name} is cut to {last_index}, it held {held}, which is committed")
+            raise Violation(f"the log of {host.name} was truncated to {last_index}, but had the committed entry {held}")
         last = min(last_index, committed.last_index)
         while held < last and journal.term_at(held + 1) in (None, committed.terms[held]):
             held += 1
@@ -160,13 +164,13 @@ class Invariants:
             index -= 1
         if journal.last_index < index:
             raise Violation(
-                f"{host.name} leads term {term} with a log up to {journal.last_index}, {index} is committed"
+                f"{host.name} leads term {term} with a log up to {journal.last_index}, but {index} is committed"
             )
         while index > journal.first_index:
             if journal.term_at(index) != committed.term_at(index):
                 raise Violation(
                     f"{host.name} leads term {term} with entry {index} of term {journal.term_at(index)}, "
-                    f"committed is the one of term {committed.term_at(index)}"
+                    f"but the committed entry has term {committed.term_at(index)}"
                 )
             index -= 1
 
@@ -174,20 +178,22 @@ class Invariants:
         committed, journal = self.committed, probe.journal
         commit_index = probe.commit_index
         if commit_index > journal.last_index:
-            raise Violation(f"{host.name} calls {commit_index} committed, its log ends at {journal.last_index}")
+            raise Violation(f"{host.name} has commit index {commit_index}, but its log ends at {journal.last_index}")
         durable_index = max(journal.synced_index, probe.flushed_index)
         if commit_index > durable_index:
-            raise Violation(f"{host.name} calls {commit_index} committed, it has synced {durable_index} (P2)")
+            raise Violation(f"{host.name} has commit index {commit_index}, but has synced only {durable_index} (P2)")
         for index in range(max(before + 1, journal.first_index + 1), min(commit_index, committed.last_index) + 1):
             if journal.term_at(index) != committed.term_at(index):
                 raise Violation(
-                    f"{host.name} calls entry {index} of term {journal.term_at(index)} committed, "
-                    f"it was committed with term {committed.term_at(index)}"
+                    f"{host.name} reports entry {index} of term {journal.term_at(index)} as committed, "
+                    f"but it was committed with term {committed.term_at(index)}"
                 )
         if commit_index <= committed.last_index:
             return
         if journal.first_index > committed.last_index + 1:
-            raise Violation(f"{host.name} calls {commit_index} committed, nobody ever saw {committed.last_index + 1}")
+            raise Violation(
+                f"{host.name} has commit index {commit_index}, but no log showed {committed.last_index + 1}"
+            )
         for entry, _, term in journal.entries(committed.last_index + 1, commit_index):
             committed.entries.append(entry)
             committed.terms.append(term)
@@ -196,16 +202,16 @@ class Invariants:
     def _check_applied(self, host: Host, probe: NodeProbe, before: int) -> None:
         applied_index = probe.applied_index
         if applied_index < before:
-            raise Violation(f"{host.name} had applied {before} and goes back to {applied_index}")
+            raise Violation(f"the applied index of {host.name} went back from {before} to {applied_index}")
         if applied_index > self.committed.last_index:
-            raise Violation(f"{host.name} applied {applied_index}, committed is {self.committed.last_index}")
+            raise Violation(f"{host.name} applied {applied_index}, but the commit index is {self.committed.last_index}")
         digest = probe.digest
         known = self._digests.setdefault(applied_index, digest)
         if known != digest:
-            raise Violation(f"{host.name} wrote something else than others up to entry {applied_index}")
+            raise Violation(f"the state of {host.name} differs from another node's at entry {applied_index}")
 
     def acknowledged(self, hosts: dict[str, Host], token: bytes, index: int, asked: str) -> None:
-        """A client got its answer: a majority of disks hold the operation, synced."""
+        """Checks that an operation that the node `asked` has acknowledged is committed, and synced on a majority."""
         self.acknowledged_count += 1
         holders = [name for name, host in hosts.items() if token in host.disk.durable_tokens]
         if not any(2 * len(members & set(holders)) > len(members) for members in self._configurations()):
@@ -214,6 +220,8 @@ class Invariants:
                 f"but durable only on {', '.join(holders) or 'no disk'} of {len(hosts)}"
             )
         if index > self.committed.last_index:
-            raise Violation(f"{token.decode()} is acknowledged at {index}, committed is {self.committed.last_index}")
+            raise Violation(
+                f"{token.decode()} is acknowledged at {index}, but the commit index is {self.committed.last_index}"
+            )
         if token not in self.committed.entries[index - 1]:
-            raise Violation(f"{token.decode()} is acknowledged at entry {index}, which does not hold it")
+            raise Violation(f"{token.decode()} is acknowledged at entry {index}, which does not contain it")

@@ -1,11 +1,14 @@
-"""What the committed log means, found out once more and by itself.
+"""Replays the committed log after a run, and compares the nodes and the clients' responses with the result.
 
-What lives here: the checks after a run: the log is applied from its first entry to a fresh machine, and every node's
-store, every answer and every delivery is compared with that.
-Rules: equal stores byte for byte (a snapshot equals a replay); an acknowledged message is there once, at its place; a
-refused operation is nowhere; offsets are dense; no command takes effect twice; a consumer gets every message once, in
-order within a level, the most urgent level first, or as leases and the topic's policy say; a change of a topic that
-names a version is the only one that does.
+The log is applied from its first entry to a fresh state machine, and each entry is also given to the reference models
+of this package. The replay then serves as the truth for these checks:
+
+- Every node's store equals the replayed store byte for byte, even if the node was restored from a snapshot.
+- An acknowledged message is stored once, at the reported position. A refused message is not stored.
+- Offsets have no gaps, and no command takes effect twice.
+- A consumer receives each message once, in order within a level, and the most urgent level first. The models check
+  consumers with leases or other policies.
+- Of several conditional updates that name the same version of a topic, at most one changes it.
 """
 
 from __future__ import annotations
@@ -42,7 +45,7 @@ from tests.sim.world.time import Violation
 
 MESSAGES_MAX = 1_000_000
 WHOLE_CHECK_ENTRIES = 50
-"""After every entry, the topics that it names or writes are checked; after so many, all topics."""
+"""Each entry is followed by a check of the topics that it touches. All topics are checked at this interval."""
 _TOPIC_PREFIXES = frozenset(prefix[0] for prefix in OF_TOPICS)
 ALL_TOPICS = (*TOPICS, *QUEUES, *ORDERED_TOPICS)
 Place = tuple[str, DeliveredMessage]
@@ -56,12 +59,12 @@ class Reference:
         self.store = MemoryStore()
         self.machine = Machine.load(self.store, limits)
         self._topic_sets: dict[int, list[TopicSet]] = {}
-        """Log index -> the settings that its operations left."""
+        """The results of topic updates, by log index."""
         self._pulls: dict[int, list[tuple[Pulled | Leased, list[DeliveredMessage]]]] = {}
-        """Log index -> what its pulls delivered."""
+        """The results of pulls and the messages that they delivered, by log index."""
         self._settled: dict[int, list[LeaseSettled]] = {}
-        """Log index -> what became of settlements."""
-        self._dedupe_id = OnceModel()
+        """The results of settlements, by log index."""
+        self._dedupe = OnceModel()
         self._queues = QueueModel(QUEUES)
         self.kept = KeepModel()
         self.orders = OrderModel(ORDERED_TOPICS)
@@ -85,7 +88,7 @@ class Reference:
         if header is not None and header.origin and not applied.is_repeat:
             key = (header.origin, header.epoch, header.sequence)
             if key in self._sequences:
-                raise Violation(f"command {key} took effect twice, at last at entry {index}")
+                raise Violation(f"command {key} took effect a second time at entry {index}")
             self._sequences.add(key)
         views = Views(self.machine, self.store)
         for result in applied.results:
@@ -95,19 +98,22 @@ class Reference:
                 try:
                     messages = views.read_ranges(result.topic, ranges_of(result))
                 except CorruptionError as error:
-                    raise Violation(f"entry {index} gives {result}, and {error}") from error
+                    raise Violation(f"entry {index} returns {result}, which cannot be read: {error}") from error
                 self._pulls.setdefault(index, []).append((result, messages))
             if isinstance(result, LeaseSettled):
                 self._settled.setdefault(index, []).append(result)
         if applied.results:
-            self._dedupe_id.applied(applied, operations)
+            self._dedupe.applied(applied, operations)
             self._queues.applied(applied, operations, views)
             self.kept.applied(applied, operations, views)
             self.orders.applied(applied, operations)
             self.tenants.applied(applied, operations, state)
 
     def _read_messages(self) -> dict[bytes, list[Place]]:
-        """token -> where it is stored: once, or as often as its window was over; offsets are dense."""
+        """Returns where each token is stored, and checks for gaps in the offsets and for duplicates.
+
+        A message may be stored again only by a redrive, or after its deduplication window has ended.
+        """
         found: dict[bytes, list[Place]] = {}
         views = Views(self.machine, self.store)
         names = [(topic, status.partition) for topic in ALL_TOPICS for status in views.partition_status(topic)]
@@ -115,23 +121,23 @@ class Reference:
             messages = views.peek(topic, partition=partition, offset=0, count=MESSAGES_MAX, bytes_max=1 << 40)
             for offset, message in enumerate(messages):
                 if message.offset != offset:
-                    raise Violation(f"{topic} has offset {message.offset} where {offset} is due")
+                    raise Violation(f"{topic} has offset {message.offset} where {offset} is expected")
                 token = _token(message)
                 places = found.setdefault(token, [])
                 is_redriven = burying.CONSUMER.encode() in (message.headers or b"")
                 if (
                     places
                     and not is_redriven
-                    and not self._dedupe_id.may_be_again(token, places[-1][1].timestamp_ms, message.timestamp_ms)
+                    and not self._dedupe.may_be_again(token, places[-1][1].timestamp_ms, message.timestamp_ms)
                 ):
                     raise Violation(f"{token.decode()} is stored twice: {places[-1]} and {topic} {message}")
                 places.append((topic, message))
         return found
 
-    # Comparing.
+    # Comparisons with the replay.
 
     def check_store(self, name: str, pairs: dict[bytes, bytes]) -> None:
-        """A node's store is what a replay gives, byte for byte."""
+        """Checks that a node's store equals the replayed store byte for byte."""
         own = dict(self.store.scan(b"", b"\xff" * 16))
         if own == pairs:
             return
@@ -139,19 +145,19 @@ class Reference:
         raise Violation(f"the store of {name} differs from a replay in {len(keys)} keys, first {keys[0]!r}")
 
     def check_ledger(self, ledger: Ledger, committed: Committed) -> None:
-        """Every answer that a client got is true."""
+        """Checks every response that a client received against the replay."""
         present = _tokens_with_effect(committed)
-        # A message that was sent several times may be stored by any of its tries.
+        # A message that was sent several times may have been stored by any of the attempts.
         tried_again = {asked.token for asked in ledger.asked if asked.state != REFUSED}
         for asked in ledger.asked:
             if asked.state == REFUSED and asked.token in self.messages and asked.token not in tried_again:
-                raise Violation(f"{asked.token.decode()} was refused by {asked.node}, and is stored")
+                raise Violation(f"{asked.token.decode()} was refused by {asked.node}, but is stored")
             if asked.state != DONE:
                 continue
             if isinstance(asked.result, TopicSet) and asked.result not in self._topic_sets.get(asked.index, []):
-                raise Violation(f"{asked.node} answered a change with {asked.result}, entry {asked.index} says no such")
+                raise Violation(f"{asked.node} returned {asked.result}, which is not a result of entry {asked.index}")
             if isinstance(asked.result, LeaseSettled) and asked.result not in self._settled.get(asked.index, []):
-                raise Violation(f"{asked.node} answered a settlement with {asked.result}, entry {asked.index} no such")
+                raise Violation(f"{asked.node} returned {asked.result}, which is not a result of entry {asked.index}")
             if isinstance(asked.result, Appended) and asked.result.topic in ALL_TOPICS:
                 self._check_appended(asked.token, asked.result, asked.index)
             elif isinstance(asked.result, Duplicate):
@@ -159,16 +165,18 @@ class Reference:
                 if isinstance(first, Appended) and first.topic in ALL_TOPICS:
                     self._check_appended(asked.token, first, asked.result.first_index)
                 elif first is None and asked.token not in self.messages:
-                    raise Violation(f"{asked.token.decode()} is called a repeat by {asked.node}, and is not stored")
+                    raise Violation(
+                        f"{asked.token.decode()} is a duplicate according to {asked.node}, but is not stored"
+                    )
             elif isinstance(asked.result, Pulled | Leased):
                 known = self._pulls.get(asked.index, [])
                 if not any(result == asked.result and messages == asked.messages for result, messages in known):
                     raise Violation(
-                        f"{asked.node} answered a pull with {asked.result}, entry {asked.index} says {known}"
+                        f"{asked.node} returned {asked.result} for a pull, but entry {asked.index} has {known}"
                     )
         for token in self.messages:
             if token not in present:
-                raise Violation(f"{token.decode()} is stored, and nobody published it")
+                raise Violation(f"{token.decode()} is stored, but was never published")
 
     def _check_appended(self, token: bytes, result: Appended, index: int) -> None:
         if token not in self.messages:
@@ -180,10 +188,10 @@ class Reference:
             and message.offset in offsets
             for topic, message in self.messages[token]
         ):
-            raise Violation(f"{token.decode()} was acknowledged as {result} of {index}, and is {self.messages[token]}")
+            raise Violation(f"{token.decode()} was acknowledged as {result} at {index}, but is {self.messages[token]}")
 
     def check_topics(self, ledger: Ledger) -> None:
-        """Of those who saw one version of a topic, one changed it; what shall not be kept is gone."""
+        """Checks that conditional updates have one winner per version, and that no deleted data is left."""
         winners: dict[int, Asked] = {}
         shapes: dict[int, tuple[int, tuple[str, ...]]] = {}
         for asked in sorted((a for a in ledger.asked if a.state == DONE), key=lambda a: a.index):
@@ -191,7 +199,7 @@ class Reference:
             if isinstance(result, TopicSet):
                 shape = (result.config.partitions, result.config.levels)
                 if shapes.setdefault(result.version, shape) != shape:
-                    raise Violation(f"version {result.version} is {shape} and {shapes[result.version]}")
+                    raise Violation(f"version {result.version} is both {shape} and {shapes[result.version]}")
             if not isinstance(operation, SetTopic | DeleteTopic) or operation.if_version <= 0:
                 continue
             if isinstance(result, TopicSet) and result.version == operation.if_version:
@@ -213,15 +221,15 @@ class Reference:
         for prefix in OF_TOPICS:
             for key in self.store.scan_keys(prefix, prefix_end(prefix)):
                 if read_topic_number(key) not in numbers:
-                    raise Violation(f"key {key.hex()} is left of a topic that was deleted")
+                    raise Violation(f"key {key.hex()} belongs to a deleted topic")
 
     def check_deliveries(self) -> None:
-        """Each consumer got each message at most once, and nothing was passed over."""
+        """Checks that each consumer received each message at most once and skipped none, and ends the models."""
         given: dict[tuple[str, str], list[DeliveredMessage]] = {}
         for index in sorted(self._pulls):
             for result, messages in self._pulls[index]:
                 if result.topic not in TOPICS or not isinstance(result, Pulled) or result.is_replay:
-                    # The models of queues and orders have judged the others.
+                    # Replays deliver nothing new, and the models have checked the other pulls.
                     continue
                 levels = [message.level for message in messages]
                 if levels != sorted(levels, reverse=True):
@@ -236,15 +244,15 @@ class Reference:
                 stored = [m.offset for t, m in chain(*self.messages.values()) if t == topic and m.level == level]
                 if offsets != sorted(stored)[: len(offsets)]:
                     raise Violation(
-                        f"{consumer} got level {level} of {topic} as {offsets}, stored are {sorted(stored)}"
+                        f"{consumer} received {offsets} from level {level} of {topic}, which has {sorted(stored)}"
                     )
                 pending = views.pending(topic, consumer)[level]
                 if len(offsets) + pending != len(stored):
-                    raise Violation(f"{consumer} has {pending} pending in level {level} of {topic}, not the rest")
+                    raise Violation(f"{consumer} has a wrong pending count of {pending} in level {level} of {topic}")
 
 
 def _touched(state: State, applied: Applied, operations: Sequence[AnyOperation]) -> list[TopicState]:
-    """The topics that an entry names or writes."""
+    """Returns the topics that an entry names or writes."""
     names = {getattr(operation, "topic", "") for operation in operations}
     numbers = {read_topic_number(key) for key, _ in applied.changes if key[0] in _TOPIC_PREFIXES}
     return [topic for topic in state.topics.values() if topic.number in numbers or topic.name in names]

@@ -1,7 +1,7 @@
-"""When a message may come again after a failed delivery.
+"""Checks of the backoff after a failed delivery (docs/queues.md).
 
-What lives here: the promise of docs/queues.md about delays, and a judgement of each delay that the machine draws.
-Rules: a delay is `minMs` times `factor` for each failure before, a fifth more or less, and from `minMs` to `maxMs`.
+The delay starts at `minMs` and is multiplied by `factor` for each earlier failure. It has up to 20% of jitter in either
+direction, and stays between `minMs` and `maxMs`.
 """
 
 from __future__ import annotations
@@ -19,18 +19,19 @@ ROUNDING_MS = 4
 
 
 def drawn_wait_ms(retry: Retry, failed_count: int, place: tuple[int, int]) -> int:
-    """The delay of the message at (partition, offset). Raises: Violation, if it is not one that was promised."""
+    """Returns the backoff of the message at (partition, offset). Raises Violation if it is out of bounds."""
     drawn_ms = retry.wait_ms(failed_count, *place)
     step_ms = min(retry.min_ms * Fraction(retry.factor, FACTOR_ONE) ** (failed_count - 1), Fraction(retry.max_ms))
     is_near = step_ms * 4 / 5 - ROUNDING_MS <= drawn_ms <= step_ms * 6 / 5 + ROUNDING_MS
     if not is_near or not retry.min_ms <= drawn_ms <= retry.max_ms:
-        raise Violation(f"{place} waits for {drawn_ms} ms after failure {failed_count}, not as {retry} says")
+        raise Violation(f"the backoff of {place} after failure {failed_count} is {drawn_ms} ms, which breaks {retry}")
     return drawn_ms
 
 
 def drawing_place(found: Range, place: tuple[int, int], now: Moment, *, is_alone: bool) -> tuple[int, int]:
-    """The message whose delay holds when the lease at this place expires: a lease run has that of its first message.
+    """Returns the position that determines the jitter of the backoff when the lease at `place` expires.
 
-    `is_alone`: it goes to an event stream, or this is its last delivery.
+    Consecutive messages that are leased together form a lease run, and share the backoff of the first. `is_alone` means
+    that the message has its own lease, because it goes to an event stream or this is its last delivery.
     """
     return place if is_alone or now.version < LEASE_RUNS_VERSION else (found.partition, found.offset)

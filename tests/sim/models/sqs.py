@@ -45,16 +45,16 @@ class Message:
     body: bytes
     group: str | None
     source: str = ""
-    """The queue that it has left as a dead letter."""
+    """The queue from which it was dead-lettered."""
     receives: int = 0
     first_ms: int = 0
     received_ms: int = 0
     until_ms: int = 0
     nonce: bytes = b""
     attempt: str = ""
-    """The attempt that received it, as long as nothing has changed it since."""
+    """The id of the receive attempt that returned it. It is cleared when the message's visibility changes."""
     may_be_dead: bool = False
-    """Whether a receive could have found it over its limit."""
+    """Whether a receive could have found that it has reached the queue's `maxReceiveCount`."""
 
 
 @dataclass
@@ -73,7 +73,7 @@ class Queue:
         return self.name.endswith(".fifo")
 
     def earlier(self, offset):
-        """Returns the messages that must go before this one."""
+        """Returns the offsets of the messages that must be delivered before this one."""
         group = self.messages[offset].group
         return [own for own, each in self.messages.items() if self.is_fifo and own < offset and each.group == group]
 
@@ -85,12 +85,12 @@ def _is_unchanged(queue, attempt):
 
 
 class SqsModel:
-    """The queues, by the names of their topics. Each message must have its own body."""
+    """Follows all SQS queues, by the names of their topics. Every message must have a unique body."""
 
     def __init__(self):
         self.queues: dict[str, Queue] = {}
         self.counts = Counter()
-        """What has happened, so that a test can tell whether its workload reached everything."""
+        """Counts each kind of event, so that a test can tell whether its workload reached all of them."""
 
     @contextmanager
     def watching(self):
@@ -101,13 +101,13 @@ class SqsModel:
             changes_count, events_count = len(tx.changes), len(tx.events)
             result = apply(tx, operation)
             is_finished = not any(isinstance(event, LeftUndone) for event in tx.events[events_count:])
-            self._saw(tx, operation, result, _arrivals(tx.changes[changes_count:]), is_finished)
+            self._check(tx, operation, result, _arrivals(tx.changes[changes_count:]), is_finished)
             return result
 
         with patch.object(machine_module, "_apply_operation", applied):
             yield
 
-    def _saw(self, tx, operation, result, arrivals, is_finished):
+    def _check(self, tx, operation, result, arrivals, is_finished):
         queue = self.queues.get(getattr(operation, "topic", ""))
         if isinstance(operation, SetQueue):
             self._set(tx, queue, operation, result)
@@ -182,7 +182,9 @@ class SqsModel:
             return
         for index, (offset, found, nonce) in enumerate(delivered):
             message = queue.messages.get(offset)
-            expect(message is not None and message.until_ms <= tx.elapsed_ms, f"{queue.name} delivers {message}")
+            expect(
+                message is not None and message.until_ms <= tx.elapsed_ms, f"{queue.name} must not deliver {message}"
+            )
             expect(not self._is_exhausted(queue, message), f"{message} is delivered too often")
             before = {own for own, _, other in delivered[:index] if other == nonce}
             waiting = [own for own in queue.earlier(offset) if own not in before]
@@ -193,7 +195,10 @@ class SqsModel:
             )
             message.receives += 1
             message.first_ms = message.first_ms or found.first_ms
-            expect((found.delivery_count, found.first_ms) == (message.receives, message.first_ms), f"{found} {message}")
+            expect(
+                (found.delivery_count, found.first_ms) == (message.receives, message.first_ms),
+                f"{found} does not match {message}",
+            )
             message.until_ms, message.received_ms = tx.elapsed_ms + lease_ms, tx.elapsed_ms
             message.nonce, message.attempt = nonce, attempt
             self.counts["received"] += 1
@@ -217,7 +222,10 @@ class SqsModel:
                 for offset, message in queue.messages.items()
                 if message.body == record.message
             ]
-            expect(len(found) == 1 or (not found and destination is None), f"{record} comes from {found}")
+            expect(
+                len(found) == 1 or (not found and destination is None),
+                f"{record} should come from exactly one queue, not {found}",
+            )
             if not found:
                 continue
             queue, offset = found[0]
@@ -227,11 +235,14 @@ class SqsModel:
             is_dead_letter = b"falconq-dead-topic" in (record.headers or b"")
             if is_dead_letter:
                 target = queue.config.dead_letter_topic if queue.config.dead_letter_topic in self.queues else None
-                expect(message.may_be_dead and name == target, f"{message} of {queue.name} is dead in {name}")
+                expect(
+                    message.may_be_dead and name == target,
+                    f"{message} of {queue.name} is wrongly dead-lettered to {name}",
+                )
             else:
                 queue.moves_left -= 1
                 expect(queue.moves_left >= 0, f"{message} is moved without a task")
-                expect(name == (queue.task.destination or message.source), f"{message} is moved to {name}")
+                expect(name == (queue.task.destination or message.source), f"{message} is wrongly moved to {name}")
                 waiting = [own for own in queue.earlier(offset) if not queue.messages[own].may_be_dead]
                 expect(not waiting, f"{message} is moved before {waiting}")
             del queue.messages[offset]

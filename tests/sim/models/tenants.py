@@ -1,10 +1,10 @@
-"""A naive model of the fair topic, which judges every delivery of the committed log (P16).
+"""A naive model of the fair topic, which checks every delivery of the committed log (docs/fairness.md).
 
-- A message is first delivered once, after the earlier ones of its key and level, and never after it was cancelled.
+- A message is first delivered after the earlier ones of its key and level, and never after it was cancelled.
 - A key stays within its limit. An ordered key's message goes only together with all earlier unsettled ones.
 - A key gets no second turn while another key of its level waits for its first.
 - A pull is empty only if no key may deliver.
-- A consumer's lag and its lost messages add up, and retention of settled messages takes no waiting one.
+- A consumer's lag and its lost messages add up, and retention of settled messages removes no unsettled one.
 """
 
 from __future__ import annotations
@@ -44,11 +44,11 @@ class Consumer:
     is_ordered: bool
     waiting: list[Message]
     unsettled: dict[Message, bool] = field(default_factory=dict)
-    """In the order of first delivery, each with whether it counts for its key."""
+    """The unsettled messages in order of first delivery, each with whether it counts towards its key's limit."""
     owed: dict[tuple[int, str | None], set[str | None]] = field(default_factory=dict)
-    """(level, key) -> the keys that have waited since its last turn, and so come before its next."""
+    """For each (level, key), the keys that have waited since its last turn, and so must come before its next."""
     lost_max: int = 0
-    """Messages that were trimmed before it settled them, and tombstones."""
+    """The number of messages that were trimmed before the consumer settled them."""
 
     has_trimmed_in_flight: bool = False
     """A trimmed message may still hold its key, until the leader or a pull ends its lease."""
@@ -68,7 +68,7 @@ class TenantModel:
         self.delivered_count = 0
 
     def applied(self, applied: Applied, operations: Sequence[AnyOperation], state: State) -> None:
-        """Judges each result of the entry. Raises: Violation."""
+        """Checks each result of the entry. Raises Violation."""
         topic = state.topics.get(TENANTS)
         if topic is None:
             return
@@ -78,7 +78,7 @@ class TenantModel:
                     self._applied(applied, operation, result)
                 except Violation as violation:
                     raise Violation(f"entry {applied.index}: {operation} -> {result}: {violation}") from violation
-        self._see_trimming(topic)
+        self._check_trimming(topic)
         for name, consumer in self._consumers.items():
             self._check_counts(topic, name, consumer)
 
@@ -106,9 +106,9 @@ class TenantModel:
                     if item.kind is SettleKind.ACK and number not in failed:
                         del self._consumers[operation.consumer].unsettled[self._stored[item.partition, item.offset]]
             case CancelMessage(), Done():
-                self._take_out((operation.log_index, operation.number))
+                self._remove((operation.log_index, operation.number))
             case ChangeMessage(), MessageChanged() if (result.partition, result.offset) not in self._stored:
-                message = self._take_out((operation.log_index, operation.number))
+                message = self._remove((operation.log_index, operation.number))
                 self._add(replace(message, offset=result.offset, level=result.level, stamp_ms=applied.stamp_ms))
             case _, Purged():
                 self._trim(list(self._stored.values()))
@@ -123,7 +123,7 @@ class TenantModel:
         for consumer in self._consumers.values():
             consumer.waiting.append(message)
 
-    def _take_out(self, identity: tuple[int, int]) -> Message:
+    def _remove(self, identity: tuple[int, int]) -> Message:
         message = next(message for message in self._stored.values() if message.id == identity)
         del self._stored[message.partition, message.offset]
         for consumer in self._consumers.values():
@@ -135,16 +135,16 @@ class TenantModel:
         return message
 
     def _forget_turns(self) -> None:
-        """Turns may begin anew, because an index may be built again."""
+        """Resets the turns, because the machine may rebuild its index of keys."""
         for consumer in self._consumers.values():
             consumer.owed.clear()
 
-    def _see_trimming(self, topic: TopicState) -> None:
+    def _check_trimming(self, topic: TopicState) -> None:
         stored = self._stored.values()
         gone = [each for each in stored if topic.partitions[each.partition].levels[each.level].is_trimmed(each.offset)]
         for name, consumer in self._consumers.items() if topic.config.retention.acked else ():
             if needed := [each for each in gone if each in consumer.waiting or each in consumer.unsettled]:
-                raise Violation(f"retention has taken {needed}, which {name} has not settled")
+                raise Violation(f"retention has removed {needed}, which {name} has not settled")
         if gone:
             self._trim(gone)
 
@@ -173,7 +173,7 @@ class TenantModel:
             raise Violation(f"{name} has a lag of {lag} and has lost {lost_count}: {consumer}")
 
     def _pulled(self, consumer: Consumer, ranges: Sequence[Range], lease: LeasePull | None) -> None:
-        """`lease` is None for a consume."""
+        """Checks the deliveries of one pull. `lease` is None for a pull without leases."""
         limit, before = self._fairness.in_flight_per_key_max, list[Message]()
         is_keyed = lease is not None and (consumer.is_ordered or self._fairness != NO_FAIRNESS)
         for position in [(each.partition, each.offset + n) for each in ranges for n in range(each.count)]:
