@@ -1,9 +1,8 @@
-"""What becomes of messages that are changed or cancelled, found out once more and by itself.
+"""A reference model of changing and cancelling messages.
 
-What lives here: the judgement of each such operation.
-Rules: what waits may be changed and cancelled; what is in its level too, until it was handed to somebody; nothing else.
-A message keeps its id, its record and its time to live; it is at one place, or waits, or is gone. The others that were
-stored with it stay where they are.
+A delayed message can always be edited. A message that is ready can be edited until a consumer has received it. An
+edited message keeps its id, its content and its time to live, and exists in at most one position. The other messages of
+its batch stay where they are.
 """
 
 from __future__ import annotations
@@ -22,43 +21,43 @@ Amend = ChangeMessage | CancelMessage
 
 
 def amended(topic: KeptTopic, operation: Amend, result: Result, now_ms: int) -> None:
-    """Judge the answer, and have its effect. Raises: Violation."""
+    """Checks the result of an edit, and applies the edit to the model. Raises Violation."""
     message_id = f"{operation.log_index}.{operation.number}"
     waiting, stored = topic.waiting.get(message_id), topic.by_id.get(message_id)
     if stored is not None and stored.is_over(now_ms):
         stored = None
-    is_handed = stored is not None and any(consumer.has_passed(stored) for consumer in topic.consumers.values())
-    is_there = waiting is not None or stored is not None
+    is_delivered = stored is not None and any(consumer.has_passed(stored) for consumer in topic.consumers.values())
+    exists = waiting is not None or stored is not None
     match result:
         case Refused(code="expired" | "overloaded" | "delayed_full"):
             return
         case Refused(code="message_not_found"):
             is_right = waiting is None and not (stored is not None and _is_named(stored, operation))
         case Refused(code="already_delivered"):
-            is_right = waiting is None and is_handed
+            is_right = waiting is None and is_delivered
         case Done():
-            is_right = isinstance(operation, CancelMessage) and is_there and not is_handed
+            is_right = isinstance(operation, CancelMessage) and exists and not is_delivered
         case MessageChanged():
             is_same = isinstance(operation, ChangeMessage) and _is_same(stored, operation)
-            is_right = isinstance(operation, ChangeMessage) and is_there and (is_same or not is_handed)
+            is_right = isinstance(operation, ChangeMessage) and exists and (is_same or not is_delivered)
         case _:
             is_right = False
     if not is_right:
-        raise Violation(f"{result}: waiting is {waiting}, stored {stored}, handed out {is_handed}")
+        raise Violation(f"unexpected {result}; the model: delayed {waiting}, stored {stored}, delivered {is_delivered}")
     if isinstance(operation, CancelMessage) and isinstance(result, Done):
-        _take(topic, message_id)
+        _remove(topic, message_id)
         topic.cancelled.add(message_id)
     elif isinstance(operation, ChangeMessage) and isinstance(result, MessageChanged):
         _change(topic, operation, message_id, result, now_ms)
 
 
 def _is_named(stored: Message, operation: Amend) -> bool:
-    """Whether the operation is about the message: one that had its id before is found without its place."""
+    """Returns whether the operation identifies the message. One that was delayed or moved is found by its id alone."""
     return stored.had_id or stored.place == (operation.partition, operation.offset)
 
 
 def _is_same(stored: Message | None, operation: ChangeMessage) -> bool:
-    """Whether a message that is in its level is as it is wanted."""
+    """Returns whether the change would leave a stored message as it is."""
     return stored is not None and operation.level in (-1, stored.level) and operation.delay_ms <= 0
 
 
@@ -82,10 +81,12 @@ def _change(topic: KeptTopic, operation: ChangeMessage, message_id: str, result:
         assert stored is not None
         offset = stored.place[1] if was == (level, due_ms) else len(topic.partitions[partition])
     if result != MessageChanged(topic.name, partition, level, offset, due_ms):
-        raise Violation(f"{result} is not level {level} at {offset}, due {due_ms}: {waiting}, {stored}")
+        raise Violation(
+            f"expected level {level}, offset {offset} and due time {due_ms}, got {result}: {waiting}, {stored}"
+        )
     if was == (level, due_ms):
         return
-    _take(topic, message_id)
+    _remove(topic, message_id)
     new = Part(partition, level, 1, record, ttl_ms=ttl_ms)
     if due_ms:
         topic.waiting[message_id] = Delayed(new, due_ms, record, 0)
@@ -93,8 +94,8 @@ def _change(topic: KeptTopic, operation: ChangeMessage, message_id: str, result:
         topic.append(new, offset, [message_id], now_ms, had_id=True)
 
 
-def _take(topic: KeptTopic, message_id: str) -> None:
-    """Take the message out of what it waits or is stored with; the others are in batches before and behind it."""
+def _remove(topic: KeptTopic, message_id: str) -> None:
+    """Removes the message from its batch, which is split into the messages before it and those after it."""
     waiting = topic.waiting.pop(message_id, None)
     if waiting is not None:
         for other_id, other in topic.waiting.items():
@@ -104,9 +105,9 @@ def _take(topic: KeptTopic, message_id: str) -> None:
     stored = topic.by_id[message_id]
     stored.is_cancelled = True
     base, place = stored.base, stored.place[1]
-    mates = [m for m in topic.lines[stored.line] if m.base == base and not m.is_gone]
-    for mate in mates:
-        offset = mate.place[1]
-        now = mates[0].place[1] if offset < place else place if offset == place else place + 1
+    batch = [m for m in topic.lines[stored.line] if m.base == base and not m.is_gone]
+    for other in batch:
+        offset = other.place[1]
+        now = batch[0].place[1] if offset < place else place if offset == place else place + 1
         if now != base:
-            mate.bases.append(now)
+            other.bases.append(now)

@@ -1,10 +1,13 @@
-"""What a topic with workers may give to whom, found out once more and by itself.
+"""A reference model of work queues: priority levels, schedulers, leases and dead letters.
 
-What lives here: a naive model of levels, schedulers and leases, fed with each applied entry.
-Rules: a message in hand is leased to one at a time, by log time; what was acknowledged is never given again; nothing
-fresh is skipped; what failed too often or was rejected is in hand or in the dead letters, once, and a redrive brings it
-back once; an item of a settlement takes effect if and only if it names the lease that the message is under; a pull
-gives as much as it may; and no delivery breaks the topic's policy (docs/topics.md, docs/queues.md).
+The model is given each applied entry, keeps its own simple copy of the state, and checks the results against
+docs/topics.md and docs/queues.md:
+
+- A message has at most one lease at a time, and is never delivered again after it was acknowledged.
+- No new message is skipped, and a pull returns as many messages as its limits allow.
+- Every delivery follows the topic's scheduling policy.
+- A settlement takes effect if and only if it names the message's current lease.
+- A message that was rejected or ran out of deliveries is dead-lettered once, and a redrive returns it once.
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ from falconq_cluster.machine.commands.deliver import (
 )
 from falconq_cluster.machine.commands.topics import TopicSet
 from falconq_cluster.machine.machine import DEFAULT_LIMITS, Applied
-from falconq_cluster.machine.operations.dead_letters import dead_letters as burying
+from falconq_cluster.machine.operations.dead_letters import dead_letters as dead_letter_headers
 from falconq_cluster.machine.state.state import ConsumerState, State
 from falconq_cluster.machine.stored_settings import AGED, WEIGHTED, TopicConfig
 from falconq_cluster.machine.views.topics import Views
@@ -47,53 +50,53 @@ Place = tuple[int, int]
 
 
 @dataclass(frozen=True, slots=True)
-class _Held:
-    """A message that was handed out and is not settled."""
+class _InFlight:
+    """A message that was delivered and has been neither acknowledged nor dead-lettered."""
 
     level: int
     priority: int
     nonce: bytes
-    """Of its lease; empty after it was given back."""
+    """The nonce of its lease. It is empty after a nack or a release."""
     until_ms: int
-    """The end of its lease, or of the time for which it was given back."""
+    """The elapsed time at which its lease ends, or the delay after a nack or a release."""
     wait_ms: int
-    """How long it waits after the end of its lease."""
+    """The backoff that applies if its lease expires."""
     failed_count: int
     acquired_count: int
     is_last: bool
-    """Whether its topic gives it no more after this delivery fails."""
+    """Whether this is the last delivery that the topic allows."""
 
     @property
     def ready_ms(self) -> int:
-        """When it may be given again."""
+        """The elapsed time from which it may be redelivered."""
         return self.until_ms + (self.wait_ms if self.nonce else 0)
 
     @property
     def has_failed(self) -> bool:
-        """Whether it was not only given back untouched."""
+        """Whether a delivery of this waiting message has failed. A release is not a failure."""
         return self.failed_count > 0 or bool(self.nonce)
 
     def is_dead(self, now_ms: int) -> bool:
-        """Whether its last delivery failed by time."""
+        """Returns whether the lease of its last allowed delivery has expired."""
         return self.is_last and bool(self.nonce) and self.until_ms <= now_ms
 
 
 @dataclass(slots=True)
 class _Consumer:
     passed: dict[Place, int] = field(default_factory=dict)
-    """(partition, level) -> how many of its messages were handed out."""
-    held: dict[Place, _Held] = field(default_factory=dict)
+    """The number of messages that were delivered from each (partition, level)."""
+    held: dict[Place, _InFlight] = field(default_factory=dict)
     dead: set[Place] = field(default_factory=set)
-    """Given back for the last time, or rejected."""
+    """The messages that were rejected, or nacked on their last allowed delivery."""
     served: list[int] = field(default_factory=lambda: [0] * 16)
-    """By level, of the present round."""
+    """The number of deliveries from each level in the current round of the weighted policy."""
     again: set[int] = field(default_factory=set)
-    """Levels of which a message that had failed was given after the last fresh one."""
+    """The levels in which a retry came after the last new message. Retries and new messages alternate."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Waiting:
-    """The next message of a line, in which each waits for those before it."""
+class _Head:
+    """The message at the head of one FIFO queue. It is fresh if it has never been delivered."""
 
     priority: int
     since_ms: int
@@ -106,7 +109,7 @@ class _Waiting:
 class _Topic:
     config: TopicConfig
     lines: dict[Place, list[tuple[int, int]]] = field(default_factory=dict)
-    """(partition, level) -> (offset, log time) of its messages."""
+    """The offset and log time of every message, by (partition, level)."""
     consumers: dict[str, _Consumer] = field(default_factory=dict)
     redrive: RedrivePace = field(default_factory=RedrivePace)
 
@@ -123,7 +126,7 @@ class _Topic:
 
 
 class QueueModel:
-    """All topics that somebody made with settings, and was never deleted."""
+    """Follows the named topics, which must be created explicitly and never deleted."""
 
     def __init__(self, names: Sequence[str]) -> None:
         self._names = names
@@ -132,7 +135,7 @@ class QueueModel:
         self.lease_count, self.dead_count = 0, 0
 
     def applied(self, applied: Applied, operations: Sequence[AnyOperation], views: Views) -> None:
-        """Judge each result of the entry; the views show what it left. Raises: Violation."""
+        """Checks each result of the entry. `views` shows the state after the entry. Raises Violation."""
         self._now = self._now.after(applied)
         for number, (operation, result) in enumerate(zip(operations, applied.results, strict=True)):
             try:
@@ -145,7 +148,7 @@ class QueueModel:
                 raise Violation(f"entry {applied.index} at {applied.stamp_ms}: {result}: {violation}") from violation
 
     def _redriven(self, later: Sequence[Result], views: Views) -> None:
-        """Messages that came back stand in front of those that later operations of the entry appended."""
+        """Adds redriven messages to the model. They precede the messages that later operations of the entry append."""
         for name, topic in self._topics.items():
             for partition in range(topic.config.partitions):
                 appended = (
@@ -175,10 +178,10 @@ class QueueModel:
                 line += [(result.base_offset + number, now.log) for number in range(result.count)]
             case Pull(), Pulled(is_replay=False):
                 consumer = topic.consumers.setdefault(result.consumer, _Consumer())
-                giving = _Giving(topic, consumer, now, operation.partition, 0, has_returned=False)
+                pull = _PullCheck(topic, consumer, now, operation.partition, 0, has_returned=False)
                 for message in _each(result.ranges):
-                    giving.give(message)
-                giving.expect_end(operation.count_max)
+                    pull.deliver(message)
+                pull.expect_end(operation.count_max)
             case LeasePull(), Leased():
                 self._leased(topic, operation, result, now)
             case Settle(), LeaseSettled():
@@ -186,12 +189,14 @@ class QueueModel:
                 failed = [
                     number
                     for number, item in enumerate(operation.items)
-                    if not _settled(topic, consumer, item, now.elapsed)
+                    if not _settle(topic, consumer, item, now.elapsed)
                 ]
                 if [number for number, _, _ in result.failed] != failed:
-                    raise Violation(f"of {operation.items} those at {failed} have no lease, in hand is {consumer.held}")
+                    raise Violation(
+                        f"items {failed} of {operation.items} should have failed; in flight: {consumer.held}"
+                    )
             case _:
-                # Refused, or a repeat.
+                # Refusals, replayed pulls and other operations do not change the model.
                 pass
 
     def _leased(self, topic: _Topic, operation: LeasePull, result: Leased, now: Moment) -> None:
@@ -200,15 +205,15 @@ class QueueModel:
             raise Violation(f"a lease of {operation.lease_ms} ms ends at {result.expires_ms}")
         until_ms = now.elapsed + operation.lease_ms
         leased_count = sum(1 for held in consumer.held.values() if held.nonce and held.until_ms > now.elapsed)
-        giving = _Giving(topic, consumer, now, -1, operation.level_min, has_returned=True)
+        pull = _PullCheck(topic, consumer, now, -1, operation.level_min, has_returned=True)
         for found in result.ranges:
             for message in _each([found.messages]):
-                before = giving.give(message)
+                before = pull.deliver(message)
                 retry = topic.config.retry
                 wait_ms = drawn_wait_ms(
                     retry, 1, drawing_place(found.messages, message[0], now, is_alone=topic.is_last(1))
                 )
-                held = _Held(message[1], message[1], result.nonce, until_ms, wait_ms, 0, 1, topic.is_last(1))
+                held = _InFlight(message[1], message[1], result.nonce, until_ms, wait_ms, 0, 1, topic.is_last(1))
                 if before is not None:
                     failed_count = before.failed_count + bool(before.nonce)
                     held = replace(
@@ -221,14 +226,14 @@ class QueueModel:
                         is_last=topic.is_last(failed_count + 1),
                     )
                 if (held.failed_count + 1, held.acquired_count) != (found.delivery_count, found.acquired_count):
-                    raise Violation(f"{message} is delivered as {found}, known is {held}")
+                    raise Violation(f"{message} has the wrong delivery counts in {found}; the model: {held}")
                 consumer.held[message[0]] = held
                 self.lease_count += 1
         free = operation.in_flight_max - leased_count
-        giving.expect_end(max(min(operation.count_max, free, DEFAULT_LIMITS.lease_count_max), 0))
+        pull.expect_end(max(min(operation.count_max, free, DEFAULT_LIMITS.lease_count_max), 0))
 
     def check_end(self, views: Views, state: State) -> None:
-        """Nothing is lost on the way: what is pending, in hand and in the dead letters is all. Raises: Violation."""
+        """Checks that every unacknowledged message is pending, in flight or dead-lettered. Raises Violation."""
         for name, topic in self._topics.items():
             dead_lettered, moved = buried_of(views, name), Counter[tuple[str, bytes]]()
             stored = {
@@ -241,44 +246,44 @@ class QueueModel:
                 )
                 moved.update((consumer_name, stored[place].message) for place in gone)
             if dead_lettered.keys() - topic.consumers.keys():
-                raise Violation(f"{name} has dead letters of {list(dead_lettered)}, who had none")
+                raise Violation(f"{name} has dead letters of unknown consumers: {list(dead_lettered)}")
             back = Counter(
-                (json.loads(message.headers)[burying.CONSUMER], message.message)
+                (json.loads(message.headers)[dead_letter_headers.CONSUMER], message.message)
                 for message in stored.values()
-                if message.headers and burying.CONSUMER.encode() in message.headers
+                if message.headers and dead_letter_headers.CONSUMER.encode() in message.headers
             )
             if back != moved:
-                raise Violation(f"{moved} left the dead letters of {name}, and {back} came back")
+                raise Violation(f"{moved} left the dead letters of {name}, but {back} were redriven")
             for consumer_name, consumer in topic.consumers.items():
                 pending = [0] * len(topic.config.levels)
                 for place, line in topic.lines.items():
                     pending[place[1]] += len(line) - consumer.passed.get(place, 0)
                 if views.pending(name, consumer_name) != pending:
-                    raise Violation(f"{consumer_name} of {name} has {pending} to come, not what the machine says")
+                    raise Violation(f"{consumer_name} of {name} should have {pending} pending, but the machine differs")
 
     def _check_dead(self, state: ConsumerState, consumer: _Consumer, dead_lettered: set[Place]) -> set[Place]:
-        """Each is in hand, or was moved to the dead letters; returns those that left them again. Raises: Violation."""
-        in_hand = {(held.partition, held.offset) for held in state.in_flight}
+        """Checks that each failed message is in flight or was dead-lettered, and returns those that were redriven."""
+        in_flight = {(held.partition, held.offset) for held in state.in_flight}
         dead = consumer.dead | {place for place, held in consumer.held.items() if held.is_dead(self._now.elapsed)}
-        moved = dead - in_hand
+        moved = dead - in_flight
         self.dead_count += len(moved)
-        if dead_lettered - moved or (consumer.dead | consumer.held.keys()) != moved | in_hand:
+        if dead_lettered - moved or (consumer.dead | consumer.held.keys()) != moved | in_flight:
             raise Violation(
-                f"{state.name}: dead are {sorted(dead)}, buried {sorted(dead_lettered)}, in hand {sorted(in_hand)}, "
-                f"should be {sorted(consumer.held)}"
+                f"{state.name}: failed {sorted(dead)}, dead-lettered {sorted(dead_lettered)}, "
+                f"in flight {sorted(in_flight)}; the model has {sorted(consumer.held)} in flight"
             )
         return moved - dead_lettered
 
 
 def _each(ranges: Sequence[Range]) -> Iterator[tuple[Place, int]]:
-    """(place, level) of each message."""
+    """Yields the position and the level of each message."""
     for found in ranges:
         for number in range(found.count):
             yield (found.partition, found.offset + number), found.level
 
 
-class _Giving:
-    """One pull."""
+class _PullCheck:
+    """Checks one pull, message by message."""
 
     def __init__(
         self, topic: _Topic, consumer: _Consumer, now: Moment, partition: int, level_min: int, *, has_returned: bool
@@ -286,18 +291,18 @@ class _Giving:
         self._topic, self._consumer, self._now = topic, consumer, now
         self._partition, self._level_min, self._has_returned = partition, level_min, has_returned
         self._taken: set[Place] = set()
-        """What this pull has given, which it can't give again."""
+        """The messages that this pull has delivered, and so cannot deliver again."""
         self._count = 0
 
-    def give(self, message: tuple[Place, int]) -> _Held | None:
-        """The message is given now; how it was held before. Raises: Violation."""
+    def deliver(self, message: tuple[Place, int]) -> _InFlight | None:
+        """Checks and records one delivery, and returns the message's previous state if it is a redelivery."""
         place, level = message
-        lines = self._lines()
+        lines = self._heads()
         found = next((line for line in lines if line.place == place), None)
         if found is None:
             held = self._consumer.held.get(place)
-            raise Violation(f"{message} was not to give: in hand is {held}, to come are {lines}")
-        self._judge(found, lines)
+            raise Violation(f"{message} must not be delivered now; its state: {held}; deliverable: {lines}")
+        self._check_policy(found, lines)
         self._taken.add(place)
         self._count += 1
         self._consumer.served[found.priority] += 1
@@ -312,23 +317,23 @@ class _Giving:
         return self._consumer.held.pop(place)
 
     def expect_end(self, count_max: int) -> None:
-        """It gave no more than it might, and all that it might."""
-        if self._count > count_max or (self._count < count_max and self._lines()):
-            raise Violation(f"{self._count} are given, of at most {count_max}; to come are {self._lines()}")
+        """Checks that the pull delivered exactly as many messages as it could."""
+        if self._count > count_max or (self._count < count_max and self._heads()):
+            raise Violation(f"the pull delivered {self._count} of at most {count_max}; deliverable: {self._heads()}")
 
-    def _lines(self) -> list[_Waiting]:
-        """The first message of each line: of fresh ones by partition and level, of returned ones by priority."""
+    def _heads(self) -> list[_Head]:
+        """Returns the next new message of each partition and level, and the next redelivery of each priority."""
         lines = []
         for (partition, level), line in self._topic.lines.items():
             passed = self._consumer.passed.get((partition, level), 0)
             if passed < len(line) and level >= self._level_min and self._partition in (-1, partition):
                 offset, since_ms = line[passed]
-                lines.append(_Waiting(level, since_ms, (partition, offset), is_fresh=True))
-        returned: dict[int, _Waiting] = {}
+                lines.append(_Head(level, since_ms, (partition, offset), is_fresh=True))
+        returned: dict[int, _Head] = {}
         for place, held in self._consumer.held.items() if self._has_returned else ():
             is_ready = held.ready_ms <= self._now.elapsed and not held.is_dead(self._now.elapsed)
             if is_ready and held.priority >= self._level_min and place not in self._taken:
-                waiting = _Waiting(
+                waiting = _Head(
                     held.priority, held.ready_ms + self._now.ahead, place, is_fresh=False, has_failed=held.has_failed
                 )
                 first = returned.setdefault(held.priority, waiting)
@@ -336,14 +341,14 @@ class _Giving:
                     returned[held.priority] = waiting
         return lines + list(returned.values())
 
-    def _judge(self, given: _Waiting, lines: list[_Waiting]) -> None:
-        """Whether the policy gives this one of all lines now. Raises: Violation."""
+    def _check_policy(self, given: _Head, lines: list[_Head]) -> None:
+        """Checks that the scheduling policy allows this message to go next."""
         policy = self._topic.config.scheduler.policy
         if policy == AGED:
             overdue = [line for line in lines if self._overdue_from_ms(line) <= self._now.log]
             if overdue:
                 if self._overdue_from_ms(given) > min(map(self._overdue_from_ms, overdue)):
-                    raise Violation(f"{given} is given before what is further past its limit: {overdue}")
+                    raise Violation(f"{given} is delivered before a message that is more overdue: {overdue}")
                 return
         levels = {line.priority for line in lines}
         if policy == WEIGHTED:
@@ -352,7 +357,7 @@ class _Giving:
                 served[:] = [0] * len(served)
             levels = {level for level in levels if served[level] < self._topic.share(level)}
         if given.priority != max(levels):
-            raise Violation(f"{given} is given before level {max(levels)} by {policy}: {lines}")
+            raise Violation(f"{given} is delivered before level {max(levels)}, against the policy {policy}: {lines}")
         rivals = [line for line in lines if line.priority == given.priority and line.is_fresh is not given.is_fresh]
         is_turn_of_fresh = given.priority in self._consumer.again
         if given.is_fresh:
@@ -360,14 +365,16 @@ class _Giving:
         else:
             is_out_of_turn = bool(rivals) and is_turn_of_fresh and given.has_failed
         if is_out_of_turn:
-            raise Violation(f"{given} is given out of turn, with {self._consumer.again} given again last: {lines}")
+            raise Violation(
+                f"{given} is delivered out of turn; levels {self._consumer.again} had a retry last: {lines}"
+            )
 
-    def _overdue_from_ms(self, line: _Waiting) -> int:
+    def _overdue_from_ms(self, line: _Head) -> int:
         return line.since_ms + self._topic.limit_ms(line.priority)
 
 
-def _settled(topic: _Topic, consumer: _Consumer, item: SettleItem, now_ms: int) -> bool:
-    """Whether the item names a lease that is not over; then it has its effect."""
+def _settle(topic: _Topic, consumer: _Consumer, item: SettleItem, now_ms: int) -> bool:
+    """Applies the settlement if it names a current lease, and returns whether it does."""
     place = (item.partition, item.offset)
     held = consumer.held.get(place)
     if held is None or not item.nonce or held.nonce != item.nonce or held.until_ms <= now_ms:

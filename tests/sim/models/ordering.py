@@ -1,11 +1,14 @@
-"""What consumers with an order, moved consumers and event streams may be given, found out once more and by itself.
+"""A reference model of ordered consumers, consumer management and event streams.
 
-What lives here: a naive model of consumers as resources and of streams, fed with each applied entry.
-Rules: a key, or partition, has one message in hand at a time, in order, and what comes again holds it up; a paused
-consumer is given nothing; after a seek exactly what lies at or behind its place is to come, and nothing is in hand; a
-consumer that was deleted or has expired leaves nothing to its name, and expires not before its time; numbers of
-deliveries to streams rise by one; a stream that goes on from n acknowledges what is up to n and gives back the rest;
-one that was replaced is given nothing (P15, P16, P20; docs/consumers.md).
+The model is given each applied entry, and checks the results against docs/consumers.md and the rules P15, P16 and P20
+of docs/protocol.md:
+
+- An ordered key or partition has one message in flight at a time, in order. A message that awaits a retry blocks it.
+- A paused consumer receives nothing.
+- After a seek, exactly the messages from the new position on are pending, and none is in flight.
+- A consumer never expires early. A deleted or expired consumer leaves no state behind.
+- Deliveries to streams are numbered consecutively. A stream that resumes from n acknowledges the deliveries up to n,
+  and releases the rest. A stream that was replaced receives nothing.
 """
 
 from __future__ import annotations
@@ -63,7 +66,7 @@ from tests.sim.world.time import Violation
 
 
 class OrderModel:
-    """All topics of these names that somebody made with settings."""
+    """Follows the named topics, which must be created explicitly."""
 
     def __init__(self, names: Sequence[str]) -> None:
         self._names = names
@@ -72,12 +75,12 @@ class OrderModel:
         self.expired_count = 0
 
     def applied(self, applied: Applied, operations: Sequence[AnyOperation]) -> None:
-        """Judge each result of the entry. Raises: Violation."""
+        """Checks each result of the entry. Raises Violation."""
         self._now = self._now.after(applied)
         for operation, result in zip(operations, applied.results, strict=True):
             try:
                 if isinstance(operation, Expire):
-                    self._reaped(operation, applied)
+                    self._expired(operation, applied)
                 else:
                     self._applied(operation, result)
             except Violation as violation:
@@ -107,16 +110,16 @@ class OrderModel:
             case SetConsumer(), Refused(code="already_exists"):
                 known = topic.consumers.get(operation.consumer)
                 if known is None or operation.given.start in (None, known.config.start):
-                    raise Violation(f"nothing is against it: {known}")
+                    raise Violation(f"the request was refused although it does not conflict with {known}")
             case Seek() | PauseConsumer(), ConsumerSet():
                 self._changed(topic, operation)
             case DeleteConsumer(), Done():
                 del topic.consumers[operation.consumer]
             case Seek() | PauseConsumer() | DeleteConsumer(), Refused(code="consumer_not_found"):
                 if operation.consumer in topic.consumers:
-                    raise Violation("it is there")
+                    raise Violation("the consumer was not found although it exists")
             case _:
-                # Refused, or a repeat.
+                # Other refusals, duplicates and other operations do not change the model.
                 pass
 
     def _appended(self, topic: Topic, operation: Append, result: Appended) -> None:
@@ -124,18 +127,18 @@ class OrderModel:
         for number, record in enumerate(iter_records(operation.records)):
             partitions = topic.config.partitions
             if record.key is not None and result.partition != partition_of_key(record.key, partitions):
-                raise Violation(f"key {record.key} belongs elsewhere among {partitions} partitions")
+                raise Violation(f"key {record.key} is in the wrong one of {partitions} partitions")
             offset = result.base_offset + number
             topic.append(Message(result.partition, offset, result.level, record.key, size, self._now.log))
 
     def _use(self, topic: Topic, name: str) -> Consumer:
-        """The consumer of a pull, made as its topic says if it is not there."""
+        """Marks a consumer as used and returns it. A missing one is created with the topic's defaults."""
         if (consumer := topic.consumers.get(name)) is None:
             if not topic.config.auto_create_consumers:
-                raise Violation("pulls make no consumers of this topic")
+                raise Violation("a consumer was created although the topic disables automatic creation")
             start = Start(StartKind(CONSUMER_STARTS.index(topic.config.consumer_start)))
             consumer = topic.consumers[name] = Consumer(self._now.elapsed, config=ConsumerConfig(start))
-            self._place(topic, consumer, start, ())
+            self._seek(topic, consumer, start, ())
         consumer.used_ms = self._now.elapsed
         return consumer
 
@@ -148,45 +151,47 @@ class OrderModel:
         )
         if isinstance(result, Refused):
             if result.code == "lease_lost" and not is_replaced:
-                raise Violation("the stream is its consumer's")
+                raise Violation("the consumer's current stream was refused as replaced")
             return
         assert isinstance(result, Leased)
         if is_replaced:
-            raise Violation("another stream took its place")
+            raise Violation("a pull succeeded for a stream that was replaced")
         consumer = self._use(topic, operation.consumer)
         if operation.auto_commit and consumer.config.ordering is not Ordering.NONE:
-            raise Violation("a consumer with an order gives messages without leases")
+            raise Violation("an ordered consumer accepted a pull without leases")
         if consumer.is_paused:
             _expect_nothing(result)
             return
         lease_ms = operation.lease_ms or consumer.config.lease_ms or topic.config.lease_ms
         expires_ms = 0 if operation.auto_commit else self._now.log + lease_ms
         if result.ranges and result.expires_ms != expires_ms:
-            raise Violation(f"its leases end at {result.expires_ms}, not {expires_ms}")
+            raise Violation(f"the leases end at {result.expires_ms}, not {expires_ms}")
         free = min(operation.count_max, DEFAULT_LIMITS.lease_count_max)
         if not operation.auto_commit:
             most = operation.in_flight_max or consumer.config.in_flight_max or topic.config.in_flight_max
             free = max(min(free, most - consumer.leased_count(self._now.elapsed)), 0)
-        self._hand_out(topic, consumer, operation, result, free)
+        self._check_deliveries(topic, consumer, operation, result, free)
 
-    def _hand_out(self, topic: Topic, consumer: Consumer, operation: LeasePull, result: Leased, free: int) -> None:
-        giving = Giving(topic, consumer, self._now, bytes_max=operation.bytes_max, level_min=operation.level_min)
+    def _check_deliveries(
+        self, topic: Topic, consumer: Consumer, operation: LeasePull, result: Leased, free: int
+    ) -> None:
+        pull = Giving(topic, consumer, self._now, bytes_max=operation.bytes_max, level_min=operation.level_min)
         number = consumer.delivery_number + 1 if operation.stream else 0
         if result.ranges and result.first_number != number:
-            raise Violation(f"its first number is {result.first_number}, not {number}")
+            raise Violation(f"the first delivery number is {result.first_number}, not {number}")
         for found in result.ranges:
             for offset in range(found.messages.offset, found.messages.offset + found.messages.count):
                 place = found.messages.partition, offset
-                before = giving.give(place, found.messages.level)
+                before = pull.give(place, found.messages.level)
                 drawing = drawing_place(found.messages, place, self._now, is_alone=bool(number) or topic.is_last(1))
                 held = self._leased(topic, topic.by_place[place], before, result, number, drawing)
                 if (held.failed_count + 1, held.acquired_count) != (found.delivery_count, found.acquired_count):
-                    raise Violation(f"{place} is delivered as {found}, known is {held}")
+                    raise Violation(f"{place} has the wrong delivery counts in {found}; the model: {held}")
                 if not operation.auto_commit:
                     consumer.held[place] = held
                 if number:
                     consumer.delivery_number, number = number, number + 1
-        giving.expect_end(free)
+        pull.expect_end(free)
 
     def _leased(
         self, topic: Topic, message: Message, before: Held | None, result: Leased, number: int, drawing: tuple[int, int]
@@ -210,11 +215,11 @@ class OrderModel:
         if is_replay:
             return
         if consumer.config.ordering is not Ordering.NONE:
-            raise Violation("a consumer with an order gives messages without leases")
+            raise Violation("an ordered consumer accepted a pull without leases")
         if consumer.is_paused:
             _expect_nothing(result)
             return
-        giving = Giving(
+        pull = Giving(
             topic,
             consumer,
             self._now,
@@ -224,10 +229,10 @@ class OrderModel:
         )
         for found in result.ranges:
             for offset in range(found.offset, found.offset + found.count):
-                giving.give((found.partition, offset), found.level)
-        giving.expect_end(operation.count_max)
+                pull.give((found.partition, offset), found.level)
+        pull.expect_end(operation.count_max)
 
-    # What is in hand.
+    # Settlements and streams.
 
     def _settled(self, topic: Topic, operation: Settle, result: LeaseSettled) -> None:
         consumer = topic.consumers.get(operation.consumer)
@@ -239,10 +244,10 @@ class OrderModel:
             if consumer is None or not self._settle(topic, consumer, item)
         ]
         if [number for number, _, _ in result.failed] != failed:
-            raise Violation(f"those at {failed} have no lease; in hand is {consumer and consumer.held}")
+            raise Violation(f"items {failed} should have failed; in flight: {consumer and consumer.held}")
 
     def _settle(self, topic: Topic, consumer: Consumer, item: SettleItem) -> bool:
-        """Whether the item names a lease that is not over; then it has its effect."""
+        """Applies the settlement if it names a current lease, and returns whether it does."""
         place = (item.partition, item.offset)
         held = consumer.held.get(place)
         if held is None or held.nonce != item.nonce or not held.is_leased(self._now.elapsed):
@@ -275,45 +280,45 @@ class OrderModel:
         is_possible = operation.acked_number <= (0 if known is None else known.delivery_number)
         if isinstance(result, Refused):
             if result.code == "bad_request" and is_possible:
-                raise Violation("a delivery has the number")
+                raise Violation("a stream was refused although it resumes from a valid delivery number")
             return
         assert isinstance(result, StreamOpened)
         if not is_possible:
-            raise Violation("no delivery has the number")
+            raise Violation("a stream resumed from a delivery number that was never issued")
         line = operation.acked_nonce
         if known is None and len(line) == LINE_BYTES:
             if not result.is_replaced:
-                raise Violation("its consumer was deleted")
+                raise Violation("a stream resumed although its consumer was deleted")
             return
         consumer = self._use(topic, operation.consumer)
         is_alone = operation.stream is StreamKind.ALONE
         is_replaced = is_alone and len(line) == LINE_BYTES and consumer.stream[:LINE_BYTES] not in (b"", line)
         if result.is_replaced != is_replaced:
-            raise Violation(f"the stream of the consumer is {consumer.stream!r}")
+            raise Violation(f"is_replaced should be {is_replaced}; the consumer's stream is {consumer.stream!r}")
         if is_replaced:
             consumer.acknowledge_replaced(line, operation.acked_number)
         else:
             consumer.open_stream(operation, self._now.elapsed)
 
-    # Consumers as resources.
+    # Consumer management.
 
     def _set(self, topic: Topic, operation: SetConsumer, result: ConsumerSet) -> None:
         consumer = topic.consumers.get(operation.consumer)
         if (consumer is None) is not result.is_new:
-            raise Violation(f"known is {consumer}")
+            raise Violation(f"is_new is wrong; the model: {consumer}")
         given = {name: value for name, value in asdict(operation.given).items() if value is not None}
         if consumer is None:
             if operation.is_change:
-                raise Violation("there was nothing to change")
+                raise Violation("an update succeeded for a consumer that does not exist")
             config = changed(ConsumerConfig(expire_after_ms=0), **given)
             consumer = topic.consumers[operation.consumer] = Consumer(self._now.elapsed, config=config)
-            self._place(topic, consumer, config.start, operation.offsets)
+            self._seek(topic, consumer, config.start, operation.offsets)
             return
         if given.get("start", consumer.config.start) != consumer.config.start:
-            raise Violation(f"it began at {consumer.config.start}")
+            raise Violation(f"an update with another start than {consumer.config.start} was accepted")
         is_reordered = given.get("ordering", consumer.config.ordering) is not consumer.config.ordering
         if is_reordered and consumer.held:
-            raise Violation(f"it has a new order, and in hand {consumer.held}")
+            raise Violation(f"the ordering changed with messages in flight: {consumer.held}")
         consumer.config = changed(consumer.config, **given)
         if is_reordered:
             to_come = {message.place for message in consumer.to_come()}
@@ -331,10 +336,10 @@ class OrderModel:
             delivery_number=consumer.delivery_number,
             stream=consumer.stream,
         )
-        self._place(topic, moved, operation.to, operation.offsets)
+        self._seek(topic, moved, operation.to, operation.offsets)
 
-    def _place(self, topic: Topic, consumer: Consumer, start: Start, offsets: Sequence[int]) -> None:
-        def is_to_come(message: Message) -> bool:
+    def _seek(self, topic: Topic, consumer: Consumer, start: Start, offsets: Sequence[int]) -> None:
+        def is_pending(message: Message) -> bool:
             match start.kind:
                 case StartKind.OFFSET:
                     return message.offset >= start.value
@@ -345,9 +350,9 @@ class OrderModel:
                 case StartKind.EARLIEST:
                     return True
 
-        consumer.arrange([message for message in topic.messages if is_to_come(message)])
+        consumer.arrange([message for message in topic.messages if is_pending(message)])
 
-    def _reaped(self, operation: Expire, applied: Applied) -> None:
+    def _expired(self, operation: Expire, applied: Applied) -> None:
         unlinked = {(e.topic, e.consumer) for e in applied.events if isinstance(e, ConsumerUnlinked)}
         for name in operation.consumers:
             topic = self._topics.get(name[0])
@@ -359,19 +364,21 @@ class OrderModel:
             has_leases = consumer.leased_count(self._now.elapsed) > 0
             if name in unlinked:
                 if dead or has_leases or not 0 < after_ms < idle_ms + USED_GRAIN_MS:
-                    raise Violation(f"{name} expires after {idle_ms} of {after_ms} ms: {consumer.held}")
+                    raise Violation(
+                        f"{name} must not expire after {idle_ms} of {after_ms} idle ms; in flight: {consumer.held}"
+                    )
                 del topic.consumers[name[1]]
                 self.expired_count += 1
             elif not dead and not has_leases and 0 < after_ms <= idle_ms:
-                raise Violation(f"{name} does not expire after {idle_ms} of {after_ms} ms")
+                raise Violation(f"{name} should have expired after {idle_ms} of {after_ms} idle ms")
             consumer.dead |= dead
             for place in dead:
                 del consumer.held[place]
 
-    # At the end.
+    # Checks at the end of a run.
 
     def check_end(self, views: Views, state: State) -> None:
-        """Nothing is lost on the way: what is to come, in hand and in the dead letters is all. Raises: Violation."""
+        """Checks that every unacknowledged message is pending, in flight or dead-lettered. Raises Violation."""
         for name, topic in self._topics.items():
             found = state.topics[name].consumers
             if found.keys() != topic.consumers.keys():
@@ -381,11 +388,11 @@ class OrderModel:
                 pending = views.pending(name, consumer_name)
                 check_consumer(f"{consumer_name} of {name}", consumer, found[consumer_name], pending)
                 if dead_lettered.pop(consumer_name, set()) != consumer.dead:
-                    raise Violation(f"{consumer_name} of {name} has other dead letters than {consumer.dead}")
+                    raise Violation(f"the dead letters of {consumer_name} of {name} should be {consumer.dead}")
             if dead_lettered:
-                raise Violation(f"{name} has dead letters of {list(dead_lettered)}, who had none")
+                raise Violation(f"{name} has dead letters of unknown consumers: {list(dead_lettered)}")
 
 
 def _expect_nothing(result: Leased | Pulled) -> None:
     if result.ranges:
-        raise Violation("a paused consumer is given messages")
+        raise Violation("a paused consumer received messages")

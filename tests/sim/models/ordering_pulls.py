@@ -1,10 +1,12 @@
-"""Whether a consumer, with an order or without one, might be given what one pull gave it.
+"""Checks one pull of the ordering model, message by message. `ordering_state` defines lines and lanes.
 
-What lives here: the judgement of one pull, message by message, and of what it left.
-Rules: of a lane nothing is given while something of it is in hand; of a line the first message is given; nothing
-is given while a more urgent level has something that may surely be given, or as the policy says. A message of an added
-partition may surely be given once all is given of its level that the others held then (P16); with an order
-it may be given earlier than that, and what a pull leaves lying comes within a bounded number of pulls (P12).
+A delivered message must be the first of its line, and its lane must have nothing in flight. The scheduling policy must
+not prefer another message that is certainly deliverable.
+
+The model allows the machine some freedom. With the ordering `key`, a message in a newly added partition is certainly
+deliverable only after all messages of its level from before the addition, but it may come earlier (rule P16 of
+docs/protocol.md). The work of one entry is bounded, so an ordered pull may leave a deliverable message behind, but only
+for a bounded number of pulls (P12).
 """
 
 from __future__ import annotations
@@ -19,14 +21,14 @@ from tests.sim.models.ordering_state import Consumer, Held, Lane, Message, Place
 from tests.sim.world.moment import Moment
 from tests.sim.world.time import Violation
 
-HUNGRY_MAX = 2
-ASIDE_PER_PULL = 50
-"""A pull passes at least so many messages whose lane is taken, if nobody else does in the same entry."""
+STARVED_PULLS_MAX = 2
+SKIPPED_PER_PULL = 50
+"""A pull skips at least this many blocked messages, unless another pull in its entry uses up the budget."""
 
 
 @dataclass(frozen=True, slots=True)
 class Waiting:
-    """What may be given now."""
+    """A message that can be delivered now. It is fresh if it has never been delivered."""
 
     priority: int
     since_ms: int
@@ -37,7 +39,7 @@ class Waiting:
 
 
 class Giving:
-    """One pull."""
+    """Checks one pull, message by message."""
 
     def __init__(
         self,
@@ -57,14 +59,14 @@ class Giving:
         self._count = 0
         self._is_ordered = consumer.config.ordering is not Ordering.NONE
         self._slack_ms = now.drift if self._is_ordered else 0
-        """What was set aside stands by its publish in elapsed time, and log time was drawn since by so much at most."""
-        self._owned: set[Lane] = {consumer.order_key(held.message) for held in consumer.held.values()}
+        """Blocked messages are ordered by elapsed time, from which log time may have drifted by this much."""
+        self._busy_lanes: set[Lane] = {consumer.order_key(held.message) for held in consumer.held.values()}
         self._closed: set[tuple[int, int]] = set()
         if consumer.config.ordering is Ordering.KEY:
-            self._look_at_additions()
+            self._find_blocked_additions()
 
-    def _look_at_additions(self) -> None:
-        """Where something may be left that was there before partitions were added."""
+    def _find_blocked_additions(self) -> None:
+        """Finds the levels that still have pending messages from before partitions were added."""
         consumer, levels = self._consumer, range(len(self._topic.config.levels))
         unknown = {(first, level) for first in self._topic.additions for level in levels} - consumer.opened
         if unknown:
@@ -77,67 +79,69 @@ class Giving:
             consumer.opened |= unknown - self._closed
 
     def give(self, place: Place, level: int) -> Held | None:
-        """The message is given now; how it was held before. Raises: Violation."""
+        """Checks and records one delivery, and returns the message's previous state if it is a redelivery."""
         message = self._topic.by_place[place]
         if message.level != level:
-            raise Violation(f"{message} is given as one of level {level}")
+            raise Violation(f"{message} is delivered with the wrong level {level}")
         held = self._consumer.held.get(place)
         if held is not None:
-            self._give_again(held)
+            self._redeliver(held)
         else:
-            self._give_fresh(message)
+            self._deliver_fresh(message)
         self._count += 1
         self._bytes += message.size
         if self._count > 1 and self._bytes > self._bytes_max:
-            raise Violation(f"{self._count} messages of {self._bytes} bytes are given, of at most {self._bytes_max}")
+            raise Violation(f"{self._count} messages with {self._bytes} bytes exceed the limit of {self._bytes_max}")
         return held
 
-    def _give_again(self, held: Held) -> None:
+    def _redeliver(self, held: Held) -> None:
         if not (self._has_returned and held.is_ready(self._now.elapsed) and held.priority >= self._level_min):
-            raise Violation(f"what is in hand as {held} was not to give")
-        self._judge(self._again(held))
+            raise Violation(f"{held} must not be redelivered by this pull")
+        self._check_policy(self._again(held))
         if held.has_failed:
             self._consumer.again.add(held.priority)
         del self._consumer.held[held.message.place]
 
-    def _give_fresh(self, message: Message) -> None:
+    def _deliver_fresh(self, message: Message) -> None:
         consumer, order_key = self._consumer, self._consumer.order_key(message)
         line = consumer.lines.get(consumer.line_name(message))
         if line is None or line[0] is not message:
-            raise Violation(f"{message} was not to give: the next of its line is {line and line[0]}")
-        if order_key is not None and order_key in self._owned:
-            raise Violation(f"{message} is given while its {order_key} is in hand: {list(consumer.held.values())}")
+            raise Violation(f"{message} is delivered out of order; the next message is {line and line[0]}")
+        if order_key is not None and order_key in self._busy_lanes:
+            raise Violation(f"{message} is delivered while {order_key} is in flight: {list(consumer.held.values())}")
         if message.level < self._level_min or self._partition not in (-1, message.partition):
-            raise Violation(f"{message} was not asked for")
-        self._judge(Waiting(message.level, message.stamp_ms, message.place, is_fresh=True, size=message.size))
+            raise Violation(f"{message} is outside the levels or the partition that the pull requested")
+        self._check_policy(Waiting(message.level, message.stamp_ms, message.place, is_fresh=True, size=message.size))
         consumer.take(message)
         consumer.again.discard(message.level)
-        self._owned.add(order_key)
+        self._busy_lanes.add(order_key)
 
     def expect_end(self, count_max: int) -> None:
-        """It gave no more than it might, and all that it might. Raises: Violation."""
+        """Checks that the pull stayed within its limits, and left behind only what it may. Raises Violation."""
         if self._count > count_max:
-            raise Violation(f"{self._count} are given, of at most {count_max}")
+            raise Violation(f"the pull delivered {self._count} of at most {count_max}")
         heads = self._heads()
         sizes = [head.size for head in heads] + [waiting.size for waiting in self._returned()]
         is_out_of_room = self._count > 0 and any(self._bytes + size > self._bytes_max for size in sizes)
         if self._count == count_max:
             return
-        left = self._sure()
+        left = self._deliverable()
         if is_out_of_room:
-            # A round that was over for all that waits is over, although nothing fitted any more.
+            # A weighted round ends when all waiting levels have used their shares, even if nothing more fits.
             self._with_a_share({waiting.priority for waiting in left})
             return
         if left and not self._is_ordered:
-            raise Violation(f"{self._count} are given, of at most {count_max}; to come are {left}")
+            raise Violation(f"the pull delivered {self._count} of at most {count_max}; deliverable: {left}")
         if any(not waiting.is_fresh and not self._may_end_above(waiting.priority) for waiting in left):
-            raise Violation(f"{self._count} are given, of at most {count_max}; what came again is left: {left}")
-        self._see_hunger({head.level for head in heads})
+            raise Violation(
+                f"the pull delivered {self._count} of at most {count_max}, and left out redeliveries: {left}"
+            )
+        self._check_starvation({head.level for head in heads})
 
     def _may_end_above(self, priority: int) -> bool:
-        """Whether so many more urgent or overdue messages wait for their keys that blocking them ends a pull (P12)."""
+        """Returns whether skipping blocked messages that are more urgent or overdue could use up the budget (P12)."""
         lines = self._consumer.lines.items()
-        waiting = (message for (_, key, _), line in lines if key in self._owned for message in line)
+        waiting = (message for (_, key, _), line in lines if key in self._busy_lanes for message in line)
         count = sum(message.level > priority or self._is_overdue(message) for message in waiting)
         return count > DEFAULT_LIMITS.blocked_max
 
@@ -145,23 +149,25 @@ class Giving:
         waiting = Waiting(message.level, message.stamp_ms, message.place, is_fresh=True, size=message.size)
         return self._topic.config.scheduler.policy == AGED and self._overdue_ms(waiting, 0) is not None
 
-    def _see_hunger(self, levels: set[int]) -> None:
+    def _check_starvation(self, levels: set[int]) -> None:
         consumer = self._consumer
-        bound = HUNGRY_MAX + len(self._topic.additions) + sum(map(len, consumer.lines.values())) // ASIDE_PER_PULL
+        bound = (
+            STARVED_PULLS_MAX + len(self._topic.additions) + sum(map(len, consumer.lines.values())) // SKIPPED_PER_PULL
+        )
         for level in range(self._level_min, len(self._topic.config.levels)):
             consumer.hungry[level] = consumer.hungry.get(level, 0) + 1 if level in levels else 0
             if consumer.hungry[level] > bound:
-                raise Violation(f"level {level} has something to give for {bound} pulls: {self._heads()}")
+                raise Violation(f"level {level} was starved for more than {bound} pulls: {self._heads()}")
 
-    # What may be given.
+    # Finding the deliverable messages.
 
     def _heads(self) -> list[Message]:
-        """The first of each line whose lane is free."""
+        """Returns the first message of each line whose lane has nothing in flight."""
         return [
             line[0]
             for (level, order_key, partition), line in self._consumer.lines.items()
             if level >= self._level_min
-            and (order_key is None or order_key not in self._owned)
+            and (order_key is None or order_key not in self._busy_lanes)
             and self._partition in (-1, partition)
         ]
 
@@ -178,45 +184,49 @@ class Giving:
         message, since_ms = held.message, held.ready_ms + self._now.ahead
         return Waiting(held.priority, since_ms, message.place, False, message.size, held.has_failed)
 
-    def _sure(self) -> list[Waiting]:
-        """What may surely be given."""
+    def _deliverable(self) -> list[Waiting]:
+        """Returns the messages that the machine must regard as deliverable."""
         heads = self._heads()
         if self._is_ordered:
             best: dict[Lane, int] = {}
             for level, order_key, _ in self._consumer.lines:
                 best[order_key] = max(level, best.get(order_key, 0))
-            heads = [head for head in heads if self._is_sure(head, best)]
+            heads = [head for head in heads if self._is_deliverable(head, best)]
         fresh = [Waiting(head.level, head.stamp_ms, head.place, is_fresh=True, size=head.size) for head in heads]
         return fresh + self._returned()
 
-    def _is_sure(self, head: Message, best: dict[Lane, int]) -> bool:
+    def _is_deliverable(self, head: Message, best: dict[Lane, int]) -> bool:
         order_key = self._consumer.order_key(head)
         if order_key is not None and best[order_key] > head.level:
-            # It may stand behind another one of its lane.
+            # A more urgent message of the same lane may block it.
             return False
         first = max((first for first in self._topic.additions if first <= head.partition), default=None)
         return first is None or (first, head.level) not in self._closed
 
-    # The policy.
+    # The scheduling policy.
 
-    def _judge(self, given: Waiting) -> None:
-        """Whether the policy gives this one now. Raises: Violation."""
-        sure = self._sure()
+    def _check_policy(self, given: Waiting) -> None:
+        """Checks that the scheduling policy allows this message to go next."""
+        deliverable = self._deliverable()
         policy = self._topic.config.scheduler.policy
         if policy == AGED:
-            overdue = [since for waiting in sure if (since := self._overdue_ms(waiting, -self._slack_ms)) is not None]
+            overdue = [
+                since for waiting in deliverable if (since := self._overdue_ms(waiting, -self._slack_ms)) is not None
+            ]
             mine = self._overdue_ms(given, self._slack_ms)
             if overdue or mine is not None:
                 if mine is None or any(other + self._slack_ms < mine for other in overdue):
-                    raise Violation(f"{given} is given before what is further past its limit: {sure}")
+                    raise Violation(f"{given} is delivered before a message that is more overdue: {deliverable}")
                 return
-        levels = {waiting.priority for waiting in sure} | {given.priority}
+        levels = {waiting.priority for waiting in deliverable} | {given.priority}
         if policy == WEIGHTED:
             levels = self._with_a_share(levels)
         if given.priority != max(levels):
-            raise Violation(f"{given} is given before level {max(levels)} by {policy}: {sure}")
+            raise Violation(
+                f"{given} is delivered before level {max(levels)}, against the policy {policy}: {deliverable}"
+            )
         self._consumer.served[given.priority] += 1
-        rivals = [waiting for waiting in sure if waiting.priority == given.priority]
+        rivals = [waiting for waiting in deliverable if waiting.priority == given.priority]
         is_turn_of_fresh = not self._is_ordered and given.priority in self._consumer.again
         returned = min((w for w in rivals if not w.is_fresh), key=lambda w: (w.since_ms, w.place), default=None)
         if given.is_fresh and returned is not None and not self._is_ordered:
@@ -224,14 +234,14 @@ class Giving:
         else:
             is_out_of_turn = is_turn_of_fresh and given.has_failed and any(waiting.is_fresh for waiting in rivals)
         if is_out_of_turn:
-            raise Violation(f"{given} is given out of turn: {sure}")
+            raise Violation(f"{given} is delivered out of turn: {deliverable}")
         for waiting in rivals:
             if waiting.is_fresh or (given.is_fresh and not self._is_ordered):
                 continue
-            # What an order has set aside stands among what comes again, by its time.
+            # A message that was blocked by ordering is queued among the redeliveries, by its time.
             slack_ms = self._slack_ms if given.is_fresh else 0
             if (waiting.since_ms + slack_ms, waiting.place) < (given.since_ms, given.place):
-                raise Violation(f"{given} is given before what comes again of its level: {sure}")
+                raise Violation(f"{given} is delivered before an earlier redelivery of its level: {deliverable}")
 
     def _with_a_share(self, levels: set[int]) -> set[int]:
         served, weights = self._consumer.served, dict(self._topic.config.scheduler.weights)
@@ -242,7 +252,7 @@ class Giving:
         return {level for level in levels if served[level] < shares[level]}
 
     def _overdue_ms(self, waiting: Waiting, slack_ms: int) -> int | None:
-        """Since when it is past its level's limit, or may be with so much slack; None when it is not."""
+        """Returns the time at which the message became overdue, or None if it is not overdue at now + `slack_ms`."""
         limit_ms = self._topic.limit_ms(waiting.priority)
         if limit_ms is None or waiting.since_ms + limit_ms > self._now.log + slack_ms:
             return None

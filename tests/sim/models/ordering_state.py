@@ -1,9 +1,9 @@
-"""What is known of topics with keys and of their consumers, as simply as it can be said.
+"""The state of the ordering model: topics, consumers, and the messages that each consumer has yet to receive.
 
-What lives here: messages, what a consumer has in hand, and the lines in which messages wait for it.
-Rules: a line is what a consumer gets in its order, one after the other. With the order `key` a key has one line for
-each level, over all partitions, in the order of the log; with `partition` a partition has; without an order each level
-of a partition is a line too, but no line waits for what is in hand of it.
+A consumer's pending messages are kept in FIFO queues, which the code calls lines. With the ordering `key`, each key has
+one line per level, which spans all partitions in log order. With the ordering `partition`, or with no ordering, each
+partition has one line per level. A lane is the unit of ordering, which is a key or a partition. While a lane has a
+message in flight, all of its lines are blocked. Without ordering, there are no lanes.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from tests.sim.world.time import Violation
 Place = tuple[int, int]
 """(partition, offset)."""
 Lane = tuple[str, str] | None
-"""("key", key), ("partition", number), or of nothing."""
+"""The unit of ordering: ("key", key), ("partition", number), or None for an unordered message."""
 LineName = tuple[int, Lane, int]
-"""(level, lane, partition); the partition is -1 for a line over all of them."""
+"""(level, lane, partition). The partition is -1 for a line that spans all partitions."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,40 +44,40 @@ class Message:
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """A message that was handed out and is not settled."""
+    """A message that was delivered and has been neither acknowledged nor dead-lettered."""
 
     message: Message
     priority: int
     nonce: bytes
-    """Of its lease, or its last one; empty after it was given back."""
+    """The nonce of its latest lease. It is empty after a nack or a release."""
     until_ms: int
-    """The end of its lease, or of the time for which it was given back."""
+    """The elapsed time at which its lease ends, or the delay after a nack or a release."""
     wait_ms: int
-    """How long it waits after the end of its lease."""
+    """The backoff that applies if its lease expires."""
     failed_count: int
     acquired_count: int
     is_last: bool
-    """Whether its topic gives it no more after this delivery fails."""
+    """Whether this is the last delivery that the topic allows."""
     number: int
-    """Of the delivery to an event stream; 0 without one."""
+    """The sequence number of its delivery to an event stream, or 0 if it was pulled."""
     before: tuple[bytes, int] = (b"", 0)
-    """(line, number) of its delivery to a stream that was replaced since."""
+    """The nonce prefix and the sequence number of its delivery to a stream that has since been replaced."""
 
     def is_leased(self, now_ms: int) -> bool:
         return bool(self.nonce) and self.until_ms > now_ms
 
     def is_dead(self, now_ms: int) -> bool:
-        """Whether its last delivery failed by time."""
+        """Returns whether the lease of its last allowed delivery has expired."""
         return self.is_last and bool(self.nonce) and self.until_ms <= now_ms
 
     @property
     def ready_ms(self) -> int:
-        """When it may be given again."""
+        """The elapsed time from which it may be redelivered."""
         return self.until_ms + (self.wait_ms if self.nonce else 0)
 
     @property
     def has_failed(self) -> bool:
-        """Whether it was not only given back untouched."""
+        """Whether a delivery of this waiting message has failed. A release is not a failure."""
         return self.failed_count > 0 or bool(self.nonce)
 
     def is_ready(self, now_ms: int) -> bool:
@@ -87,22 +87,22 @@ class Held:
 @dataclass(slots=True)
 class Consumer:
     used_ms: int
-    """When it was used last."""
+    """The elapsed time at which the consumer was last used."""
     config: ConsumerConfig = field(default_factory=ConsumerConfig)
     is_paused: bool = False
     held: dict[Place, Held] = field(default_factory=dict)
     dead: set[Place] = field(default_factory=set)
-    """What went to the dead letters."""
+    """The messages that were dead-lettered."""
     lines: dict[LineName, deque[Message]] = field(default_factory=dict)
-    """What is to come."""
+    """The messages that have not been delivered yet."""
     opened: set[tuple[int, int]] = field(default_factory=set)
-    """(first partition of an addition, level) of which all is given that was there before."""
+    """The pairs (first added partition, level) for which every message from before the addition was delivered."""
     hungry: dict[int, int] = field(default_factory=dict)
-    """level -> how many pulls in a row left something of it lying, though they had room."""
+    """For each level, the number of consecutive pulls that had room but left a deliverable message behind."""
     served: list[int] = field(default_factory=lambda: [0] * 16)
-    """By level, of the present round."""
+    """The number of deliveries from each level in the current round of the weighted policy."""
     again: set[int] = field(default_factory=set)
-    """Levels of which a message that had failed was given after the last fresh one."""
+    """The levels in which a retry came after the last new message. Retries and new messages alternate."""
     delivery_number: int = 0
     stream: bytes = b""
 
@@ -121,11 +121,11 @@ class Consumer:
         return message.level, order_key, -1 if is_of_all else message.partition
 
     def add(self, message: Message) -> None:
-        """The message is to come."""
+        """Adds a pending message."""
         self.lines.setdefault(self.line_name(message), deque()).append(message)
 
     def take(self, message: Message) -> None:
-        """The message, the first of its line, is given."""
+        """Removes a delivered message, which must be the first of its line."""
         name = self.line_name(message)
         self.lines[name].popleft()
         if not self.lines[name]:
@@ -136,7 +136,7 @@ class Consumer:
             yield from line
 
     def arrange(self, messages: list[Message]) -> None:
-        """Exactly these are to come, in lines of the present order."""
+        """Replaces the pending messages, and sorts them into lines for the current ordering."""
         self.lines.clear()
         for message in messages:
             self.add(message)
@@ -145,13 +145,13 @@ class Consumer:
         return sum(1 for held in self.held.values() if held.is_leased(now_ms))
 
     def acknowledge_replaced(self, line: bytes, number: int) -> None:
-        """The client of a replaced stream has seen its deliveries up to this one."""
+        """Acknowledges the deliveries of a replaced stream, up to and including `number`."""
         for place, held in list(self.held.items()):
             if held.before[0] == line and held.before[1] <= number:
                 del self.held[place]
 
     def open_stream(self, operation: OpenStream, now_ms: int) -> None:
-        """What earlier streams had is acknowledged up to a number, or comes again."""
+        """Acknowledges earlier streams' deliveries up to the resume point, and releases the rest for redelivery."""
         is_alone = operation.stream is StreamKind.ALONE
         if is_alone:
             self.stream = operation.nonce
@@ -171,12 +171,12 @@ class Consumer:
 class Topic:
     config: TopicConfig
     messages: list[Message] = field(default_factory=list)
-    """In the order of the log."""
+    """All messages, in log order."""
     by_place: dict[Place, Message] = field(default_factory=dict)
     ends: dict[int, int] = field(default_factory=dict)
-    """partition -> offset of its next message."""
+    """The next offset of each partition."""
     additions: dict[int, dict[int, int]] = field(default_factory=dict)
-    """First of the partitions that were added together -> `ends` then."""
+    """For each increase of the partition count, the first new partition and the value of `ends` at that time."""
     consumers: dict[str, Consumer] = field(default_factory=dict)
 
     def configure(self, config: TopicConfig) -> None:
@@ -192,7 +192,7 @@ class Topic:
             consumer.add(message)
 
     def limit_ms(self, level: int) -> int | None:
-        """How long a message of the level waits before it goes first; None for as long as it takes."""
+        """Returns the age at which a message of this level is overdue and goes first, or None if it never is."""
         return dict(self.config.scheduler.overdue_after_ms).get(self.config.levels[level])
 
     def is_last(self, delivery_count: int) -> bool:
@@ -200,8 +200,8 @@ class Topic:
 
 
 def check_consumer(name: str, consumer: Consumer, found: ConsumerState, pending: list[int]) -> None:
-    """What is to come and in hand is what the machine says. Raises: Violation."""
-    in_hand: set[Place] = set()
+    """Checks the machine's pending and in-flight messages against the model. Raises Violation."""
+    in_flight: set[Place] = set()
     to_come = [0] * len(pending)
     for message in consumer.to_come():
         to_come[message.level] += 1
@@ -209,11 +209,11 @@ def check_consumer(name: str, consumer: Consumer, found: ConsumerState, pending:
         if held.phase is Phase.BLOCKED or not held.row.acquired_count:
             pending[held.row.level] += 1
         else:
-            in_hand.add((held.partition, held.offset))
-    if pending != to_come or in_hand != consumer.held.keys():
+            in_flight.add((held.partition, held.offset))
+    if pending != to_come or in_flight != consumer.held.keys():
         raise Violation(
-            f"{name} has {pending} to come and {sorted(in_hand)} in hand, not {to_come} and {sorted(consumer.held)}"
+            f"{name} has {pending} pending and {sorted(in_flight)} in flight, not {to_come} and {sorted(consumer.held)}"
         )
     known = consumer.is_paused, consumer.delivery_number, consumer.stream
     if known != (found.is_paused, found.delivery_number, found.stream):
-        raise Violation(f"{name} is {found}, not {known}")
+        raise Violation(f"{name} is {found}; expected (paused, delivery number, stream) to be {known}")

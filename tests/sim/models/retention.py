@@ -1,11 +1,13 @@
-"""What becomes of topics that do not keep everything, found out once more and by itself.
+"""A reference model of retention, purges, delays, time to live and expected offsets.
 
-What lives here: a naive model of time to live, delays, retention, purges and expected offsets, fed with each applied
-entry, and what must be left at the end.
-Rules: an append is stored, known as a repeat, or refused for the one reason that the model finds; of those that expect
-the same last offset one is stored. What waits enters its level once and in time. Nothing is trimmed but what is too
-old, what every consumer is done with, or what is too much: the oldest, or of the least urgent level, and no more than
-that. In the end nothing is left that need not be kept, in the store neither, but what a remembered attempt names.
+The model is given each applied entry, and checks its results:
+
+- An append is stored, recognised as a duplicate, or refused, exactly as the model predicts.
+- A delayed message is released once, unchanged, and not before it is due.
+- A message is trimmed only if it is too old, if every consumer is done with it, or if the topic is over its limit. In
+  the last case, the overflow policy chooses the messages, and no more are trimmed than necessary.
+
+`retention_consumers` checks pulls, `edits` checks edits, and `retention_end` checks the final state.
 """
 
 from __future__ import annotations
@@ -36,17 +38,17 @@ PEEKED_MAX = 100_000
 
 
 class KeepModel:
-    """All topics of `keeping.py`."""
+    """Follows the topics in `KEPT_TOPICS`."""
 
     def __init__(self) -> None:
         self.topics: dict[str, KeptTopic] = {}
         self._now = Moment()
         self.results: dict[int, list[Result]] = {}
-        """Log index -> results, for who compares them with what clients were told."""
+        """The results by log index, for comparison with the responses that clients received."""
         self.trimmed_count = 0
 
     def applied(self, applied: Applied, operations: Sequence[AnyOperation], views: Views) -> None:
-        """Judge each result of the entry; the views show what it left. Raises: Violation."""
+        """Checks each result of the entry. `views` shows the state after the entry. Raises Violation."""
         self._now = self._now.after(applied)
         for operation, result in zip(operations, applied.results, strict=True):
             try:
@@ -62,7 +64,7 @@ class KeepModel:
             return
         if isinstance(operation, ReleaseScheduled):
             for topic in self.topics.values():
-                self._ripened(topic, views)
+                self._released(topic, views)
             return
         if isinstance(result, TopicSet) and result.topic in KEPT_TOPICS:
             new = KeptTopic(result.config, [[] for _ in range(PARTITIONS)], {}, result.topic)
@@ -80,10 +82,10 @@ class KeepModel:
             case Purge(), Purged():
                 kept = list(known.kept())
                 if result.count != len(kept):
-                    raise Violation(f"a purge of {len(kept)} messages says {result}")
+                    raise Violation(f"a purge of {len(kept)} messages returned {result}")
                 self._drop(known, kept)
             case Pull() | LeasePull(), Pulled() | Leased():
-                self._given(known, operation, result, views)
+                self._delivered(known, operation, result, views)
             case Pull(), Refused(code="attempt_over" | "attempts_full"):
                 refused_attempt(known.consumers.get(operation.consumer), operation, result.code, self._now.elapsed)
             case Settle(), LeaseSettled():
@@ -94,9 +96,9 @@ class KeepModel:
                     if not settled(known, consumer, item, self._now.elapsed)
                 ]
                 if [number for number, _, _ in result.failed] != failed:
-                    raise Violation(f"those at {failed} have no lease, not {result}; in hand is {consumer.held}")
+                    raise Violation(f"items {failed} should have failed, got {result}; in flight: {consumer.held}")
             case _:
-                # Too late, or nobody is in the way of it.
+                # Other refusals and other operations do not change the model.
                 pass
 
     # Appends.
@@ -109,18 +111,18 @@ class KeepModel:
                 return
             case Duplicate():
                 if first != (result.first, result.first_index):
-                    raise Violation(f"{result} is no repeat: known is {first}")
+                    raise Violation(f"{result} does not match the first append, which is {first}")
             case Refused():
                 if first is not None or result.code != refusal:
-                    raise Violation(f"{result} is due as {refusal or 'stored'}, known is {first}")
+                    raise Violation(f"expected {refusal or 'no refusal'}, got {result}; an earlier append: {first}")
             case Appended() | AppendedMany():
                 if first is not None or refusal:
-                    raise Violation(f"{result} is to be refused: {refusal or 'a repeat'}")
+                    raise Violation(f"expected {refusal or 'a duplicate'}, got {result}")
                 self._store(topic, operation, result, index)
                 if key:
                     topic.known[key] = result, index, self._now.elapsed
             case _:
-                raise Violation(f"an append is answered with {result}")
+                raise Violation(f"an append returned {result}")
 
     def _store(self, topic: KeptTopic, operation: AppendMany, result: Appended | AppendedMany, index: int) -> None:
         places = result.places if isinstance(result, AppendedMany) else [_place_of(result)]
@@ -131,7 +133,7 @@ class KeepModel:
             base = -1 if part.delay_ms else len(topic.partitions[part.partition])
             due_ms = self._now.log + part.delay_ms if part.delay_ms else 0
             if place != StoredPlace(part.partition, part.level, base, part.count, due_ms):
-                raise Violation(f"{part} is at {place}, its offset is {base}")
+                raise Violation(f"{part} was stored at {place}; expected offset {base} and due time {due_ms}")
             if part.delay_ms:
                 topic.waiting |= {
                     message_id: Delayed(part, due_ms, record_of(part, i), i) for i, message_id in enumerate(ids)
@@ -139,13 +141,13 @@ class KeepModel:
             else:
                 topic.append(part, base, ids, self._now.log)
 
-    def _ripened(self, topic: KeptTopic, views: Views) -> None:
-        """What entered its level was due, and is as it was published."""
+    def _released(self, topic: KeptTopic, views: Views) -> None:
+        """Checks that each delayed message that was released was due, and is unchanged."""
         for number, partition in enumerate(topic.partitions if topic.waiting else ()):
             for message in views.peek(topic.name, partition=number, offset=len(partition), count=PEEKED_MAX):
                 delayed = topic.waiting.pop(message.id, None)
                 if delayed is None or delayed.due_ms > self._now.log:
-                    raise Violation(f"{message} enters its level at {self._now}, known is {delayed}")
+                    raise Violation(f"{message} must not be released at {self._now}; the model: {delayed}")
                 part = delayed.part
                 base = len(partition) - delayed.number + delayed.first
                 topic.append(part, base, [message.id], self._now.log, delayed.number, had_id=True)
@@ -153,7 +155,7 @@ class KeepModel:
 
     # Pulls.
 
-    def _given(self, topic: KeptTopic, operation: Pull | LeasePull, result: Pulled | Leased, views: Views) -> None:
+    def _delivered(self, topic: KeptTopic, operation: Pull | LeasePull, result: Pulled | Leased, views: Views) -> None:
         consumer = topic.consumers.setdefault(result.consumer, Consumer())
         if isinstance(operation, Pull) and isinstance(result, Pulled):
             pulled(topic, consumer, operation, result, self._now)
@@ -167,27 +169,29 @@ class KeepModel:
     # Trimming.
 
     def _trimmed(self, topic: KeptTopic, views: Views) -> None:
-        """What a command of the leader trimmed might go."""
+        """Checks that retention was allowed to remove every message that it trimmed."""
         gone: list[Message] = []
         for status in views.partition_status(topic.name):
             for level, count in enumerate(status.depth):
                 kept = [m for m in topic.lines.get((status.partition, level), []) if not m.is_gone]
                 if count > len(kept):
-                    raise Violation(f"level {level} of {status.partition} has {count} messages, not {len(kept)}")
+                    raise Violation(
+                        f"level {level} of partition {status.partition} has {count} messages, not {len(kept)}"
+                    )
                 gone += kept[: len(kept) - count]
-        too_many = [message for message in gone if not self._may_go(topic, message, views)]
+        too_many = [message for message in gone if not self._may_be_trimmed(topic, message, views)]
         self._drop(topic, gone)
         if not too_many:
             return
         left = list(topic.kept())
         overflow = topic.config.overflow
         if overflow == REJECT or len(left) < topic.kept_max:
-            raise Violation(f"{too_many} are trimmed of {topic.config}, and {len(left)} are left")
+            raise Violation(f"{too_many} must not be trimmed with {len(left)} messages left and {topic.config}")
         if max(map(_RANKS[overflow], too_many)) > min(map(_RANKS[overflow], left)):
-            raise Violation(f"{too_many} are trimmed before some of {left} by {overflow}")
+            raise Violation(f"{too_many} were trimmed before some of {left}, against the policy {overflow}")
 
-    def _may_go(self, topic: KeptTopic, message: Message, views: Views) -> bool:
-        """Whether it is too old, or every consumer is done with it."""
+    def _may_be_trimmed(self, topic: KeptTopic, message: Message, views: Views) -> bool:
+        """Returns whether the message is too old, or every consumer is done with it."""
         retention = topic.config.retention
         if 0 < retention.ms <= self._now.log - message.stamp_ms:
             return True
@@ -210,7 +214,7 @@ class KeepModel:
 
 
 def _refusal_of(topic: KeptTopic, operation: AppendMany) -> str:
-    """The code with which the append is refused; empty when it is to be stored."""
+    """Returns the error code with which the append must be refused, or an empty string if it must be stored."""
     if any(len(topic.partitions[partition]) - 1 != last for partition, last in operation.expected):
         return "offset_conflict"
     overflow, most, size_max = topic.config.overflow, topic.kept_max, topic.config.retention.bytes
@@ -232,7 +236,7 @@ _RANKS = {
     DROP_OLDEST: lambda message: (message.stamp_ms, message.level),
     DROP_LOWEST: lambda message: (message.level, message.stamp_ms),
 }
-"""Overflow -> what of a message goes first, the least first."""
+"""The sort key of each overflow policy. The message with the smallest key is dropped first."""
 
 
 def _place_of(appended: Appended) -> StoredPlace:
@@ -240,7 +244,7 @@ def _place_of(appended: Appended) -> StoredPlace:
 
 
 def check_same(known: Message, message: DeliveredMessage) -> None:
-    """Raises: Violation."""
+    """Raises Violation unless the message has the position, level, id and content that the model expects."""
     shown = (message.partition, message.offset), message.level, message.id, pack_record(message.message)
     if shown != (known.place, known.level, known.id, known.record):
-        raise Violation(f"{known} is shown as {message}")
+        raise Violation(f"expected {known}, got {message}")

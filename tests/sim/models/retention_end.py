@@ -1,9 +1,9 @@
-"""What must be left of topics that do not keep everything, once all is quiet.
+"""Checks the final state of the retention model's topics, after the cluster has become idle.
 
-What lives here: the checks of a machine and its store after a run, against the model.
-Rules: what is kept is there, byte for byte, and nothing that need not be; the store holds no batch that is trimmed but
-what a remembered attempt may name, and no lease of what is trimmed; what consumers lost is counted; what clients were
-told is what happened, and of those who named the same last offset one was told that it was stored.
+- Every retained message is readable and unchanged, and no topic keeps more than its retention allows.
+- The store has no lease of a trimmed message, and no trimmed batch unless a remembered pull attempt may replay it.
+- Each consumer's count of lost messages is within the model's bounds.
+- The responses that clients received match the log, and at most one append succeeded for each expected offset.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ from tests.sim.world.moment import Moment
 from tests.sim.world.time import Violation
 
 LATE_MS = 3000
-"""The leader looks for what is due, or too old, about once a second."""
+"""The allowed lateness. The leader looks for due and outdated messages about once a second."""
 
 
 def check_kept(model: KeepModel, machine: Machine, reader: Reader, asked: Sequence[Asked]) -> None:
-    """All of it. Raises: Violation."""
+    """Runs all checks of this module. Raises Violation."""
     views, now = Views(machine, reader), Moment.of(machine)
     for name, topic in model.topics.items():
         state = machine.state.topics[name]
@@ -47,12 +47,12 @@ def check_kept(model: KeepModel, machine: Machine, reader: Reader, asked: Sequen
             view = views.consumers.consumer(name, consumer_name)
             if view is None or not consumer.lost_least <= sum(view.lost) <= consumer.lost_most:
                 text = f"{consumer.lost_least} to {consumer.lost_most}"
-                raise Violation(f"{consumer_name} of {name} lost {text} messages, not {view}")
-    _check_answers(model, asked)
+                raise Violation(f"{consumer_name} of {name} should have lost {text} messages, but reports {view}")
+    _check_responses(model, asked)
 
 
 def _check_messages(views: Views, topic: KeptTopic) -> None:
-    """Peek shows what is kept, and nothing else; what was cancelled is found nowhere."""
+    """Checks that a peek returns exactly the retained messages, and that no cancelled message can be found."""
     for number, partition in enumerate(topic.partitions):
         kept = [message for message in partition if not message.is_gone and not message.is_cancelled]
         shown = views.peek(topic.name, partition=number, offset=0, count=PEEKED_MAX, bytes_max=1 << 40)
@@ -64,15 +64,15 @@ def _check_messages(views: Views, topic: KeptTopic) -> None:
         log_index, number_of = map(int, message_id.split("."))
         places = [place for place in views.messages.locate(topic.name, log_index, number_of) if place]
         if places:
-            raise Violation(f"{message_id} of {topic.name} was cancelled, and is at {places}")
+            raise Violation(f"{message_id} of {topic.name} was cancelled, but is still at {places}")
 
 
 def _check_limits(topic: KeptTopic, now_ms: int) -> None:
-    """Nothing is kept, and nothing waits, for too long."""
+    """Checks that no message is retained or delayed for too long."""
     retention, kept = topic.config.retention, list(topic.kept())
     late = [delayed for delayed in topic.waiting.values() if delayed.due_ms + LATE_MS < now_ms]
     if late:
-        raise Violation(f"{late} of {topic.name} wait at {now_ms}")
+        raise Violation(f"{late} of {topic.name} are overdue, but still delayed at {now_ms}")
     if topic.config.overflow != REJECT and len(kept) > topic.kept_max:
         raise Violation(f"{topic.name} keeps {len(kept)} messages, not {topic.kept_max}")
     old = [message for message in kept if 0 < retention.ms <= now_ms - message.stamp_ms - LATE_MS]
@@ -85,7 +85,7 @@ def _check_limits(topic: KeptTopic, now_ms: int) -> None:
 
 
 def _check_store(reader: Reader, topic: KeptTopic, state: TopicState, elapsed_ms: int) -> None:
-    """Batches that are kept, or that a remembered attempt may name, and leases of what is kept."""
+    """Checks that the store has only the batches and leases that are still needed."""
     named: dict[Place, int] = {}
     for consumer in topic.consumers.values():
         for _, since_ms, ranges in consumer.attempts.values():
@@ -102,7 +102,7 @@ def _check_store(reader: Reader, topic: KeptTopic, state: TopicState, elapsed_ms
             first = named.get((number, level), len(topic.partitions[number]))
             may = kept | {message.base for message in gone if message.base >= first}
             if not kept <= set(stored) <= may:
-                raise Violation(f"of level {level} of {number} of {topic.name} the store has {stored}, not {kept}")
+                raise Violation(f"{topic.name}/{number} stores the batches {stored} for level {level}, not {kept}")
     start, stop = keys.topic_range(keys.LEASE, state.number)
     places = [keys.read_lease_key(key)[2:] for key in reader.scan_keys(start, stop)]
     for key, value in reader.scan(*keys.topic_range(keys.LEASE_RUN, state.number)):
@@ -110,26 +110,26 @@ def _check_store(reader: Reader, topic: KeptTopic, state: TopicState, elapsed_ms
         places += [(run.partition, offset) for offset in run.offsets()]
     for place in places:
         if topic.at(place).is_gone:
-            raise Violation(f"{topic.at(place)} of {topic.name} is in hand")
+            raise Violation(f"{topic.at(place)} of {topic.name} was trimmed, but still has a lease")
 
 
-def _check_answers(model: KeepModel, asked: Sequence[Asked]) -> None:
-    """What clients were told happened; of those that expected one offset, one was stored."""
+def _check_responses(model: KeepModel, asked: Sequence[Asked]) -> None:
+    """Checks the clients' responses against the log, and that each expected offset had at most one winner."""
     winners: dict[tuple[str, tuple[int, int]], bytes] = {}
     for one in asked:
         operation = one.operation
         if one.state != DONE or getattr(operation, "topic", "") not in KEPT_TOPICS:
             continue
         if one.index in model.results and one.result not in model.results[one.index]:
-            raise Violation(f"{one.node} answered {operation} with {one.result}, entry {one.index} says no such")
+            raise Violation(f"{one.node} returned {one.result} for {operation}, but entry {one.index} did not")
         if not isinstance(operation, AppendMany):
             continue
         known = model.topics[operation.topic].known
         if isinstance(one.result, Duplicate) and one.token.decode() not in known:
-            raise Violation(f"{one.token.decode()} is called a repeat by {one.node}, and was never stored")
+            raise Violation(f"{one.token.decode()} is a duplicate according to {one.node}, but was never stored")
         for expected in operation.expected:
             if all(part.delay_ms or part.partition != expected[0] for part in operation.parts):
-                # What waits for its time leaves the last offset as it is.
+                # A delayed message does not change the partition's last offset.
                 continue
             if winners.setdefault((operation.topic, expected), one.token) != one.token:
-                raise Violation(f"two of {operation.topic} were told that {expected} was what they expected")
+                raise Violation(f"two appends to {operation.topic} succeeded with the expected offset {expected}")

@@ -1,7 +1,7 @@
-"""Topics that do not keep everything, as a naive model has them.
+"""The state of a topic in the retention model: its messages, its delayed messages and its idempotency keys.
 
-What lives here: a topic's messages, those that wait for their time, and what is known of its publishes.
-Rules: everything that ever was is remembered; the model's other modules say what may become of it.
+The model keeps every message that was ever appended, and marks those that are gone. The checks are in `retention`,
+`retention_consumers`, `retention_end` and `edits`.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ UNLIMITED = 1 << 60
 
 @dataclass(frozen=True, slots=True)
 class Delayed:
-    """A message that waits for its time."""
+    """A delayed message that has not been released yet."""
 
     part: Part
     due_ms: int
     record: bytes
     number: int
-    """In its part."""
+    """Its index within its part of the append."""
     first: int = 0
-    """Number of the first message that waits with it: it is the first of their record batch."""
+    """The index of the first message of its record batch. An edit splits a batch."""
 
     def is_with(self, other: Delayed) -> bool:
         return self.part is other.part and self.first == other.first
@@ -34,21 +34,21 @@ class Delayed:
 
 @dataclass(slots=True)
 class KeptTopic(Stock):
-    """All that there is of a topic."""
+    """The complete state of one topic."""
 
     name: str = ""
     consumers: dict[str, Consumer] = field(default_factory=dict)
     waiting: dict[str, Delayed] = field(default_factory=dict)
-    """By the message's id."""
+    """The delayed messages, by id."""
     by_id: dict[str, Message] = field(default_factory=dict)
-    """Where each message is, or was at last."""
+    """The latest position of each message, by id."""
     cancelled: set[str] = field(default_factory=set)
-    """Ids."""
+    """The ids of the cancelled messages."""
     known: dict[str, tuple[Appended | AppendedMany, int, int]] = field(default_factory=dict)
-    """Key -> what the last append with it did, its log index, and elapsed time then."""
+    """The result, log index and elapsed time of the last append with each idempotency key."""
 
     def first(self, key: str, elapsed_ms: int) -> tuple[Appended | AppendedMany, int] | None:
-        """The same while its window lasts."""
+        """Returns the result and log index of the append with this key, or None outside its deduplication window."""
         found = self.known.get(key)
         return None if found is None or elapsed_ms - found[2] >= self.config.dedupe_window_ms else found[:2]
 
@@ -57,7 +57,7 @@ class KeptTopic(Stock):
 
     @property
     def kept_max(self) -> int:
-        """How many messages it may keep: all have the same size."""
+        """The number of messages that the topic may keep. All have the same size, so a byte limit is a count too."""
         retention = self.config.retention
         by_bytes = retention.bytes // RECORD_BYTES if retention.bytes else UNLIMITED
         return min(retention.messages or UNLIMITED, by_bytes)
@@ -65,7 +65,7 @@ class KeptTopic(Stock):
     def append(
         self, part: Part, base: int, ids: Sequence[str], now_ms: int, first: int = 0, *, had_id: bool = False
     ) -> None:
-        """Have the messages of a part, from its `first` on."""
+        """Appends messages of a part, starting with the one at index `first`."""
         partition = self.partitions[part.partition]
         line = self.lines.setdefault((part.partition, part.level), [])
         for number, message_id in enumerate(ids, first):
