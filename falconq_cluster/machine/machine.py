@@ -68,9 +68,10 @@ from falconq_cluster.machine.operations.retention import apply_retention, purge
 from falconq_cluster.machine.operations.sqs.queues import manage_queue
 from falconq_cluster.machine.operations.stream import open_stream
 from falconq_cluster.machine.operations.topics import delete_topic, set_topic
+from falconq_cluster.machine.rolling_hash import DIGEST_BYTES, hash_of_entry, hash_of_positions
 from falconq_cluster.machine.state.state import OriginState, State, read_state
-from falconq_cluster.machine.transaction import DIGEST_BYTES, Transaction
-from falconq_cluster.machine.versions import FIRST_VERSION
+from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.machine.versions import FIRST_VERSION, KEY_QUEUES_VERSION, SORTED_CHANGES_VERSION
 from falconq_cluster.storage.store import Change, Reader
 
 NO_OP = b"\x01"
@@ -119,6 +120,8 @@ class Machine:
         self._limits = limits
         self._state = state
         self._meta = meta
+        self._version = state.cluster.version
+        """The cluster version after the last complete entry."""
         self.read_positions: dict[tuple[bytes, int], tuple[int, int]] = {}
         """A cache of the views, which decides nothing (machine/views/reading.py)."""
 
@@ -158,6 +161,11 @@ class Machine:
     def digest(self) -> bytes:
         """Rolling hash of all that was written, 16 bytes (P18)."""
         return self._meta.digest
+
+    @property
+    def is_digest_comparable(self) -> bool:
+        """Whether every member with the same data has the same hash, whatever its release (machine/rolling_hash.py)."""
+        return self._version != KEY_QUEUES_VERSION or not self._state.is_hash_ambiguous
 
     @property
     def cluster(self) -> ClusterRow:
@@ -229,7 +237,11 @@ class Machine:
 
     def _finish(self, tx: Transaction, term: int, header: Header | None, results: list[Result] | None) -> Applied:
         tx.finish()
-        self._meta = MetaRow(tx.index, term, tx.log_time_ms, tx.digest(self.digest), tx.elapsed_ms)
+        previous = self.digest
+        if self._version < SORTED_CHANGES_VERSION <= self.cluster.version:
+            previous = hash_of_positions(self._reader)
+        self._version = self.cluster.version
+        self._meta = MetaRow(tx.index, term, tx.log_time_ms, hash_of_entry(previous, tx), tx.elapsed_ms)
         tx.changes.append((keys.META, encode_row(self._meta)))
         return Applied(
             index=tx.index,

@@ -2,16 +2,14 @@
 
 Rules:
 - Rows that several operations of one entry touch are encoded once, at the end.
-- Changes keep the order of the operations, so all nodes write and hash the same bytes.
+- An entry ends with one change for each key, in key order, so the order in which it worked decides nothing. Before
+  cluster version 9, changes keep the order in which they were made.
 """
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from hashlib import blake2b
-from zlib import crc32
 
 import msgspec
 
@@ -25,18 +23,12 @@ from falconq_cluster.machine.state.key_store import KeyStore
 from falconq_cluster.machine.state.lease_runs import LeaseRun
 from falconq_cluster.machine.state.levels import Cursor, PartitionState, cursor_row
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
-from falconq_cluster.machine.versions import CHECKSUM_VERSION
+from falconq_cluster.machine.versions import SORTED_CHANGES_VERSION
 from falconq_cluster.storage.store import Change, Reader
-
-DIGEST_BYTES = 16
 
 _ORDINAL_BITS = 20
 """A number is log index and ordinal: 2^20 numbers per entry, more than an entry's size allows, and 2^44 entries."""
-_HASHED_BYTES_MAX = 1024
-"""Larger values enter the hash by their CRC-32, which is four times as fast; members differ by bugs, not by design."""
 _READS_PER_MESSAGE = 12
-_HEAD = struct.Struct("<QQQ")
-_LENGTHS = struct.Struct("<II")
 
 
 def index_of(number: int) -> int:
@@ -250,18 +242,8 @@ class Transaction:
         assert_touched(self.state, self._partitions.values(), cursors)
         for (topic, number, place), consumer in self._cursors.items():
             self.put(keys.cursor_key(topic, number, place), cursor_row(consumer.cursors[place]))
-
-    def digest(self, previous: bytes) -> bytes:
-        """The new rolling hash: over the previous one, the index, both times, and every key and value (P18)."""
-        parts = [previous, _HEAD.pack(self.index, self.log_time_ms, self.elapsed_ms)]
-        has_checksums = self.state.cluster.version >= CHECKSUM_VERSION
-        for key, value in self.changes:
-            # Lengths of values are stored plus one, so a deletion differs from an empty value.
-            parts += (_LENGTHS.pack(len(key), 0 if value is None else len(value) + 1), key)
-            if value:
-                is_large = has_checksums and len(value) > _HASHED_BYTES_MAX
-                parts.append(crc32(value).to_bytes(4) if is_large else value)
-        return blake2b(b"".join(parts), digest_size=DIGEST_BYTES).digest()
+        if self.state.cluster.version >= SORTED_CHANGES_VERSION:
+            self.changes = sorted(dict(self.changes).items())
 
 
 def assert_touched(state: State, partitions: Iterable[PartitionState], cursors: Iterable[list[Cursor]]) -> None:

@@ -65,7 +65,7 @@ class Replica:
         return applied
 
     def digest_at(self, index: int) -> bytes | None:
-        """The rolling hash after entry `index`; None when it is no longer kept."""
+        """The rolling hash after entry `index`; None when it is no longer kept, or can't be compared."""
         return self._digests.get(index)
 
     @property
@@ -137,6 +137,8 @@ class Replica:
         self.store.close()
 
     def _remember_digest(self) -> None:
+        if not self.machine.is_digest_comparable:
+            return
         self._digests[self.machine.applied_index] = self.machine.digest
         if len(self._digests) > DIGESTS_KEPT:
             self._digests.popitem(last=False)

@@ -102,7 +102,7 @@ class Replication:
                 reset=message["reset"],
                 success=message["success"],
                 applied_index=machine.applied_index,
-                applied_hash=machine.digest,
+                applied_hash=core.replica.digest_at(machine.applied_index) or b"",
             ),
         )
 

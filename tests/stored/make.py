@@ -111,7 +111,7 @@ from falconq_cluster.storage.files import RealFileSystem
 from falconq_cluster.storage.leveldb import LevelStore
 from tests.stored.opened import archive_of, without_owner
 
-RELEASED_VERSION = 7
+RELEASED_VERSION = 8
 """The cluster version of the latest release."""
 START_MS = 1_700_000_000_000
 SEGMENT_BYTES = 4096
@@ -220,6 +220,7 @@ def commands(disk_id: str) -> list[list[AnyOperation]]:
         [LeasePull(0, "sqs.fifo", "sqs", 2, 1000, 0, 0, NONCE, 0, attempt="try")],
         [queue("sqs-deleted"), DeleteQueue(0, "sqs-deleted")],
         *_directory(),
+        [RaiseVersion(9)],
     ]
 
 

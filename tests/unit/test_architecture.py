@@ -39,6 +39,7 @@ LAYERS = (
     "machine/format",
     "machine/state",
     "machine/transaction",
+    "machine/rolling_hash",
     "machine/delivery",
     "machine/operations",
     "machine/machine",
@@ -277,3 +278,28 @@ def test_nothing_tells_of_the_machine_it_was_written_on() -> None:
             continue
         found = ELSEWHERE.search(path.read_text(errors="replace"))
         assert found is None, f"{path.relative_to(ROOT)}: {found and found[0]}"
+
+
+def test_operations_loop_over_no_table_whose_order_a_restart_changes() -> None:
+    """The state's plain dicts are for lookups. A loop needs a `SortedTable`, or must sort what it finds."""
+    unordered = {"in_flight"} | {
+        node.target.id
+        for path in MODULES
+        if part_of(path).startswith("machine/state/")
+        for owner in tree_of(path).body
+        if isinstance(owner, ast.ClassDef)
+        for node in owner.body
+        if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name)
+        if ast.unparse(node.annotation).startswith(("dict[", "Counter[", "set["))
+    }
+    loop = re.compile(rf"(state|topic|consumer|directory|queues)\.({'|'.join(unordered)})(\.(keys|values|items)\(\))?")
+    for path in MODULES:
+        if part_of(path).startswith(("machine/operations/", "machine/delivery/")):
+            nodes = list(ast.walk(tree_of(path)))
+            calls = [node for node in nodes if isinstance(node, ast.Call)]
+            in_sorted = {inner for call in calls if ast.unparse(call.func) == "sorted" for inner in ast.walk(call)}
+            looped = [node.iter for node in nodes if isinstance(node, ast.For | ast.comprehension)]
+            looped += [call.args[0] for call in calls if ast.unparse(call.func) in ("iter", "list", "tuple", "islice")]
+            for node in looped:
+                found = loop.search(text := ast.unparse(node))
+                assert node in in_sorted or not found or found.end() < len(text), f"{path.name}:{node.lineno}: {text}"

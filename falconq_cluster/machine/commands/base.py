@@ -1,7 +1,8 @@
 """The base of all operations, and the results that any of them may have.
 
 Rules:
-- Tags and the order of fields are never reused or changed; a new field goes to the end and has a default.
+- A released operation is frozen. An older member would silently drop a field that was added to it, and apply the
+  entry differently. To change one, add an operation with a new tag and `since`. A tag is never reused.
 - An operation that clients ask for says how much it weighs and how many keys it may write (P12).
 """
 

@@ -52,6 +52,7 @@ def _revoke(tx: Transaction, operation: RevokeToken) -> Done | Refused:
     """The token is gone."""
     if operation.name not in tx.state.tokens:
         return Refused("token_not_found", f"there is no token {operation.name!r}")
-    tx.state.tokens = {name: row for name, row in tx.state.tokens.items() if name != operation.name}
+    tx.state.tokens = dict(tx.state.tokens)
+    del tx.state.tokens[operation.name]
     tx.delete(keys.token_key(operation.name))
     return Done()

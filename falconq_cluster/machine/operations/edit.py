@@ -300,16 +300,18 @@ def take_stored(
 
 def _is_taken(tx: Transaction, topic: TopicState, found: StoredMessage) -> bool:
     """Whether a consumer has received the message ahead of its cursor."""
-    level, ordinal = found.partition.levels[found.level], None
-    for consumer in topic.consumers.values():
-        cursors = consumer.cursors.get(found.partition.number, [])
-        if found.level < len(cursors) and cursors[found.level].taken_count:
-            if ordinal is None:
-                header = read_batch_header(tx.stored(keys.batch_key(level.prefix, found.batch)))
-                ordinal = header.before_count + found.offset - found.batch.base
-            if TakenBits(tx.key_store, consumer, level, cursors[found.level]).read(ordinal, 1):
-                return True
-    return False
+    level, partition = found.partition.levels[found.level], found.partition.number
+    bitmaps = [
+        TakenBits(tx.key_store, consumer, level, cursors[found.level])
+        for consumer in topic.consumers.values()
+        if found.level < len(cursors := consumer.cursors.get(partition, [])) and cursors[found.level].taken_count
+    ]
+    if not bitmaps:
+        return False
+    if len(bitmaps) > 1:
+        tx.state.is_hash_ambiguous = True
+    header = read_batch_header(tx.stored(keys.batch_key(level.prefix, found.batch)))
+    return any(bits.read(header.before_count + found.offset - found.batch.base, 1) for bits in bitmaps)
 
 
 def _size_of(tx: Transaction, found: StoredMessage) -> int:

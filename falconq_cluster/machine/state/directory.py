@@ -16,6 +16,7 @@ from falconq_cluster.machine.commands.directory import (
     ShardState,
 )
 from falconq_cluster.machine.state.names import Named
+from falconq_cluster.machine.state.sorted_table import SortedTable
 from falconq_cluster.machine.stored_settings import DEAD_SUFFIX
 
 FAMILY_CHARS_MAX = 195
@@ -38,7 +39,7 @@ class Directory:
     copy: CopyState = field(default_factory=CopyState)
     layout: Layout | None = None
     """It is None until a second shard is added."""
-    shards: dict[int, Shard] = field(default_factory=dict)
+    shards: SortedTable[int, Shard] = field(default_factory=SortedTable)
     """The shards by number, without removed ones."""
     homes: Named[Home] = field(default_factory=Named)
     """The placed families, including those whose shard was removed."""

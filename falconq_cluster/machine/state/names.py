@@ -8,9 +8,11 @@ Rules:
 from __future__ import annotations
 
 import re
-from bisect import bisect_left, bisect_right, insort
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from typing import TypeVar
+
+from falconq_cluster.machine.state.sorted_table import SortedTable
 
 T = TypeVar("T")
 
@@ -25,22 +27,13 @@ def is_name(text: str) -> bool:
     return _NAME.fullmatch(text) is not None
 
 
-class Named(dict[str, T]):
-    """A dict that also keeps its names sorted. Supports only setting and deleting single items."""
+class Named(SortedTable[str, T]):
+    """A table of things by name."""
 
-    def __init__(self) -> None:
-        super().__init__()
-        self.sorted_names: list[str] = []
-        """For reading only."""
-
-    def __setitem__(self, name: str, thing: T) -> None:
-        if name not in self:
-            insort(self.sorted_names, name)
-        super().__setitem__(name, thing)
-
-    def __delitem__(self, name: str) -> None:
-        super().__delitem__(name)
-        del self.sorted_names[bisect_left(self.sorted_names, name)]
+    @property
+    def sorted_names(self) -> list[str]:
+        """The names in order, for reading only."""
+        return self._keys
 
     def matching(self, patterns: Iterable[str]) -> Iterator[str]:
         """Each name that fits one of the patterns, once: a name fits itself, and `orders.*` all that begin so."""

@@ -2,7 +2,8 @@
 
 Rules:
 - It can be rebuilt from the store.
-- It is equal on all nodes at the same index.
+- It is equal on all nodes at the same index. The order of a plain dict is not, so operations loop only over lists
+  and sorted tables.
 """
 
 from __future__ import annotations
@@ -42,6 +43,7 @@ from falconq_cluster.machine.state.lease_runs import LeaseRun
 from falconq_cluster.machine.state.leases_in_flight import InFlight, InFlightCount
 from falconq_cluster.machine.state.levels import Cursor, PartitionState, read_cursors
 from falconq_cluster.machine.state.names import Named
+from falconq_cluster.machine.state.sorted_table import SortedTable
 from falconq_cluster.machine.state.sqs_queues import SqsQueues
 from falconq_cluster.machine.stored_settings import NO_FAIRNESS, NO_QUOTAS, Fairness, Quotas, Retention, TopicConfig
 from falconq_cluster.storage.store import Reader
@@ -145,7 +147,7 @@ class TopicState:
     """Of the scheduled messages, without those from before version 6."""
     delayed_count: int = 0
     """Scheduled messages."""
-    additions: dict[int, tuple[int, ...]] = field(default_factory=dict)
+    additions: SortedTable[int, tuple[int, ...]] = field(default_factory=SortedTable)
     """First partition of each addition -> `rows.AdditionRow.ends`, in ascending order."""
     is_dead_letters: bool = False
     redrive_left: int = 0
@@ -271,7 +273,7 @@ class State:
     topics: Named[TopicState] = field(default_factory=Named)
     directory: Directory = field(default_factory=Directory)
     dedupe: DedupeTable = field(default_factory=DedupeTable)
-    deletions: dict[int, Deletion] = field(default_factory=dict)
+    deletions: SortedTable[int, Deletion] = field(default_factory=SortedTable)
     """deletion number -> what is to be erased, oldest first."""
     held_count: InFlightCount = field(default_factory=InFlightCount)
     """Messages in flight of all consumers."""
@@ -283,6 +285,8 @@ class State:
     """Topics that may have something to trim or erase, now or later."""
 
     sqs_queues: SqsQueues = field(default_factory=SqsQueues)
+    is_hash_ambiguous: bool = field(default=False, compare=False)
+    """Whether a member with release 0.2.0 may have another rolling hash for the same data (machine/rolling_hash.py)."""
 
     def set_queue(self, topic: TopicState, row: QueueRow | None) -> None:
         """Replaces or removes the topic's queue row."""
@@ -342,6 +346,8 @@ def read_state(reader: Reader) -> State:
     _read_consumers(reader, topics, state)
     for topic in state.topics.values():
         state.watch(topic)
+        if sum(consumer.key_index is not None for consumer in topic.consumers.values()) > 1:
+            state.is_hash_ambiguous = True
     for key, value in reader.scan(keys.DUE, keys.prefix_end(keys.DUE)):
         waiting = keys.read_due_key(key)
         state.delays.added(waiting.record_count, key)

@@ -180,6 +180,8 @@ class SnapshotInstall:
     def _ask_witnesses(self, pull: SnapshotPull) -> None:
         core = self._core
         asked = [peer for peer in core.others if peer != pull.source and core.membership.counts(peer)]
+        if not pull.store.machine.is_digest_comparable:
+            asked = []
         self._verified = pull
         members_count = len(core.membership.voters)
         self._witnesses = Witnesses(members_count=members_count, digest=pull.store.machine.digest, asked=asked)
