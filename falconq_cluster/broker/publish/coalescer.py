@@ -65,9 +65,11 @@ class PendingPublish:
 class _Group:
     """The publishes that are submitted as one batch."""
 
-    __slots__ = ("members", "submission")
+    __slots__ = ("members", "submission", "terms")
 
-    def __init__(self) -> None:
+    def __init__(self, terms: tuple[int, bool]) -> None:
+        self.terms = terms
+        """The rounded deadline and `may_create`, which all members have in common."""
         self.members: list[PendingPublish] = []
         self.submission: Submission | None = None
 
@@ -91,24 +93,26 @@ class Coalescer:
         self._proposals = proposals
         self._planner = Planner(proposals.limits, proposals.views)
         self._groups: list[_Group] = []
-        self._open: dict[tuple[str, int, bool], _Group] = {}
-        """The groups that accept more single publishes, by topic, rounded deadline and `may_create`."""
+        self._open: dict[str, _Group] = {}
+        """Each topic's last group, if it has single publishes. Joining an earlier one would overtake the later ones."""
         proposals.before_commands.append(self._submit_all)
 
     def add(self, pending: PendingPublish) -> None:
         batch = pending.batch
-        key = batch.topic, pending.deadline_ms // DEADLINE_GRAIN_MS, batch.may_create
+        topic, terms = batch.topic, (pending.deadline_ms // DEADLINE_GRAIN_MS, batch.may_create)
         is_single = len(batch.records) == 1 and not (
             batch.is_atomic or batch.errors or batch.has_binary or batch.idempotency_key
         )
-        group = self._open.get(key) if is_single else None
-        if group is None or (len(group.members) == 1 and not self._may_merge(batch.topic)):
+        group = self._open.get(topic) if is_single else None
+        if group is None or group.terms != terms or (len(group.members) == 1 and not self._may_merge(topic)):
             if not self._groups:
                 self._proposals.clock.call_later(0, self._submit_all)
-            group = _Group()
+            group = _Group(terms)
             self._groups.append(group)
             if is_single:
-                self._open[key] = group
+                self._open[topic] = group
+            else:
+                self._open.pop(topic, None)
         group.members.append(pending)
         pending.group = group
 

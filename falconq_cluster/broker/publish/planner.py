@@ -2,7 +2,8 @@
 
 It routes each message to a partition and a level, and collects the messages of each into runs. A run becomes one
 record batch. It ends when it is full, or at a message with other options, so messages keep their order. Each run is
-one operation, except that all runs of an atomic batch are the parts of a single one.
+one operation, except that all runs of an atomic batch are the parts of a single one. Their number is limited, so
+there a delayed message, which enters the topic later anyway, ends only a run with the same delay.
 
 The planner validates everything that depends on the topic's settings, and the state machine validates it again.
 """
@@ -107,8 +108,10 @@ class Plan:
             text = f"there is no topic {batch.topic!r}, and this cluster does not create topics by publishing"
             self.errors = dict.fromkeys(indexes, FalconQError("topic_not_found", text))
             return
-        for run in self._group(indexes):
-            self._runs += self._split(run) if len(run.indexes) > 1 else (run,)
+        self._runs = self._runs_of(indexes, is_due_later=False)
+        if batch.is_atomic and len(self._runs) > _PARTS_MAX and any(each.due_ms for each in batch.options.values()):
+            # A due time may have passed, but the clock must not decide: a retry has to be grouped like the first try.
+            self._runs = self._runs_of(indexes, is_due_later=True)
         if batch.is_atomic and self.errors:
             index, error = next(iter(self.errors.items()))
             self.errors = dict.fromkeys(indexes, error.at_place(index))
@@ -132,7 +135,14 @@ class Plan:
         elif not self.errors:
             yield self._atomic_operation()
 
-    def _group(self, indexes: Sequence[int]) -> list[_Run]:
+    def _runs_of(self, indexes: Sequence[int], *, is_due_later: bool) -> list[_Run]:
+        """With `is_due_later`, an atomic batch treats every message that has a due time as delayed."""
+        runs: list[_Run] = []
+        for run in self._group(indexes, is_due_later=is_due_later):
+            runs += self._split(run) if len(run.indexes) > 1 else (run,)
+        return runs
+
+    def _group(self, indexes: Sequence[int], *, is_due_later: bool) -> list[_Run]:
         batch, config = self._batch, self.config
         priorities, all_options, is_atomic = batch.priorities, batch.options, batch.is_atomic
         has_one_partition = config.partitions == 1
@@ -165,8 +175,8 @@ class Plan:
                     open_runs.clear()  # The outcome depends on earlier messages, so no later one may pass this one.
                 if options.idempotency_key is not None:
                     own_keys.add(options.idempotency_key)
-            # An atomic batch has a limited number of parts, so it keeps one run open for each timing.
-            target = (partition, level, shape.timing) if is_atomic else (partition, level)
+            delay_ms, _, due_ms, _ = shape.timing
+            target = (partition, level, delay_ms, due_ms if is_due_later else 0) if is_atomic else (partition, level)
             run = open_runs.get(target)
             if run is not None and shape.count_max > 1 and (run.shape is shape or run.shape == shape):
                 run.indexes.append(index)
@@ -302,7 +312,8 @@ class Plan:
         level_count = len({(run.partition, run.level) for run in self._runs})
         text = (
             f"the batch needs {len(self._runs)} record batches for {level_count} combinations of partition and "
-            f"priority, and an atomic batch has at most {_PARTS_MAX}; use fewer partitions or several requests"
+            f"priority, and an atomic batch has at most {_PARTS_MAX}; each change of the delay or time to live begins "
+            "another one, so use fewer partitions, fewer changes or several requests"
         )
         return FalconQError("body_too_large", text)
 

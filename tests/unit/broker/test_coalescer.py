@@ -173,3 +173,15 @@ async def test_a_publish_joins_the_commands_that_are_made_before_the_next_loop_i
     rig.services["n1"].begin_publish(batch, deadline_ms=rig.deadline_ms, done=lambda _: None)
     [command] = rig.cluster["n1"].proposals.collect(1 << 20)
     assert [operation.topic for operation in decode_command(command).operations] == ["t"]
+
+
+@pytest.mark.parametrize("between", ["batch", "deadline", "ttl"])
+async def test_a_single_publish_overtakes_none_that_arrived_before_it(between: str) -> None:
+    rig = Publishers()
+    rig.begin(0)
+    second = rig.request(message="1", priority=0, ttl_ms=60_000 if between == "ttl" else 0)
+    deadline_ms = rig.deadline_ms + (1000 if between == "deadline" else 0)
+    batch = batch_of([second], is_atomic=between == "batch")
+    rig.services["n2"].begin_publish(batch, deadline_ms=deadline_ms, done=lambda _: None)
+    rig.begin(2)
+    assert [offset for _, _, _, offset in rig.stored()] == [0, 1, 2]

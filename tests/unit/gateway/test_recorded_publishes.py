@@ -105,6 +105,8 @@ CASES = {
 }
 IN_FEWER_ENTRIES = {"batch, new topic"}
 """In 0.1.0, each valid message of this batch got its own log entry. They share one, so only ids and indexes differ."""
+REORDERED = {"atomic, options", "forward"}
+"""In 0.1.0, messages of these batches overtook one with a time to live. So their ids and offsets differ."""
 
 
 class Node:
@@ -170,6 +172,17 @@ def without_log_positions(observation: dict[str, Any]) -> str:
     return re.sub(r'"\d+\.\d+"|"index": \d+|"FalconQ-Index": "\d+"', "", text)
 
 
+def without_order(observation: dict[str, Any]) -> dict[str, Any]:
+    stored = observation["stored"]
+    responses = json.dumps([observation["response"], observation["retry"]], sort_keys=True)
+    return {
+        "responses": re.sub(r'"\d+\.\d+"|"offset": \d+', "", responses),
+        "messages": sorted(repr([partition, *rest]) for _, partition, _, *rest in stored["messages"]),
+        "delayed": [records for _, records in stored["delayed"]],
+        "digests": stored["digests"],
+    }
+
+
 @asynccontextmanager
 async def running(case: Case, version: int) -> AsyncIterator[Node]:
     async with ClientSession() as session, asyncio.timeout(60):
@@ -209,9 +222,17 @@ def recorded() -> dict[str, Any]:
 
 @pytest.mark.parametrize("name", CASES)
 async def test_a_publish_and_its_retry_have_the_results_of_the_first_release(name: str, recorded: dict[str, Any]):
-    case, compared = CASES[name], without_log_positions if name in IN_FEWER_ENTRIES else dict
+    case = CASES[name]
+    compared: Any = without_log_positions if name in IN_FEWER_ENTRIES else without_order if name in REORDERED else dict
     assert compared(await observed(case, 1)) == compared(recorded[f"{name}; version 1"])
     expected = compared(recorded[f"{name}; version 7"])
     assert compared(await observed(case, 7)) == expected
     assert compared(await observed(case, 7, upgrade_to=8)) == expected
     assert compared(await observed(case, 8)) == expected
+
+
+@pytest.mark.parametrize("name", sorted(REORDERED))
+async def test_a_batch_that_the_first_release_reordered_is_stored_in_order(name: str):
+    found = await observed(CASES[name], 8)
+    for response in (found["response"], found["retry"]):
+        assert [each["offset"] for each in response["body"]["results"]] == [0, 1, 2, None, 3, 4]
