@@ -76,6 +76,8 @@ class Message(_WithBody, frozen=True):
     topic: str | None = None
     consumer: str | None = None
     """`topic` and `consumer` are set on the results of `pull` and `pull_topics`."""
+    ordering: str | None = None
+    """This is `key` or `partition` if an ordered consumer has leased the message."""
 
 
 class Page(Answer, frozen=True):

@@ -31,10 +31,10 @@ from falconq_cluster.client.connections.async_transport import AsyncTransport
 from falconq_cluster.client.connections.credentials import Credentials
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.connections.nodes import Nodes
-from falconq_cluster.client.errors import BadRequest, TopicNotFound
+from falconq_cluster.client.errors import BadRequest, ProblemError, TopicNotFound
 from falconq_cluster.client.event_stream import PAUSE_S, Following
 from falconq_cluster.client.leased import AsyncLeasedMessage, leased
-from falconq_cluster.client.producers.accumulator import OnDelivery
+from falconq_cluster.client.producers.accumulator import OnDelivery, log_failures
 from falconq_cluster.client.producers.async_producer import AsyncProducer
 from falconq_cluster.client.spread import AsyncSpreadProducer, Spread
 from falconq_cluster.client.values import Duration, milliseconds, seconds
@@ -81,7 +81,7 @@ def _pulls(
 
 
 class AsyncClient:
-    """A client for a whole cluster, through any of its nodes. `async with` closes its connections at the end."""
+    """A client for a whole cluster, through any of its nodes. `async with` calls `close` at the end."""
 
     def __init__(
         self,
@@ -104,6 +104,7 @@ class AsyncClient:
         )
         self._timeout_s = seconds(timeout_s)
         self._attempts = OpenAttempts()
+        self._unfinished: dict[AsyncProducer, asyncio.AbstractEventLoop] = {}
 
     async def __aenter__(self) -> Self:
         return self
@@ -111,11 +112,27 @@ class AsyncClient:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self.close()
+        try:
+            await self.close()
+        except ProblemError as failure:
+            if error is None:
+                raise
+            log_failures([failure])
 
     async def close(self) -> None:
-        """Closes all connections."""
-        await self._transport.close()
+        """Flushes the client's producers of this event loop, and closes all connections.
+
+        Raises: ProblemError if a producer's message failed, as its `flush` would.
+        """
+        running = asyncio.get_running_loop()
+        flushes = [producer.flush() for producer, loop in self._unfinished.copy().items() if loop is running]
+        try:
+            ends = await asyncio.gather(*flushes, return_exceptions=True)
+        finally:
+            await self._transport.close()
+        if failures := [end for end in ends if end is not None]:
+            log_failures(failures[1:])
+            raise failures[0]
 
     def within(self, timeout_s: Duration) -> Self:
         """Returns a view of this client that has another timeout and shares its connections."""
@@ -209,6 +226,7 @@ class AsyncClient:
             memory_bytes_max=memory_bytes_max,
             on_delivery=on_delivery,
             exactly_once=exactly_once,
+            unfinished=self._unfinished,
         )
 
     def spread_producer(self, spread: Spread, **options: Any) -> AsyncSpreadProducer:
@@ -266,8 +284,8 @@ class AsyncClient:
                     following.refused(error)
                 await asyncio.sleep(0 if following.is_over else PAUSE_S)
         finally:
-            for done in following.take_unsettled():
-                await self.settle(topic, consumer, ack=done)
+            for call in following.last_calls():
+                await self.ask(call)
 
     async def backup(self, *, shard: str | None = None) -> AsyncGenerator[bytes, None]:
         """Yields the bytes of a backup. Verify the saved file with `falconq backup check`."""

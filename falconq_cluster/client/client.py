@@ -31,11 +31,11 @@ from falconq_cluster.client.connections.credentials import Credentials
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.connections.nodes import Nodes
 from falconq_cluster.client.connections.transport import Transport
-from falconq_cluster.client.errors import BadRequest, TopicNotFound
+from falconq_cluster.client.errors import BadRequest, ProblemError, TopicNotFound
 from falconq_cluster.client.event_stream import PAUSE_S, Following
 from falconq_cluster.client.leased import LeasedMessage, leased
-from falconq_cluster.client.producers.accumulator import OnDelivery
-from falconq_cluster.client.producers.producer import Producer
+from falconq_cluster.client.producers.accumulator import OnDelivery, log_failures
+from falconq_cluster.client.producers.producer import Producer, Sender
 from falconq_cluster.client.spread import Spread, SpreadProducer
 from falconq_cluster.client.values import Duration, milliseconds, seconds
 from falconq_cluster.client.workers.async_worker import CONCURRENCY, LEASE_MS, STOP_S, WAIT_MS, WorkerOptions
@@ -66,7 +66,7 @@ def _pulls(build: Callable[P, Call[list[Message]]]) -> Callable[Concatenate[Clie
 
 
 class Client:
-    """A client for a whole cluster, through any of its nodes. `with` closes its connections at the end."""
+    """A client for a whole cluster, through any of its nodes. `with` calls `close` at the end."""
 
     def __init__(
         self,
@@ -86,6 +86,7 @@ class Client:
         self._transport = Transport(nodes, Credentials(token, ca_file), direct=direct)
         self._timeout_s = seconds(timeout_s)
         self._attempts = OpenAttempts()
+        self._unfinished: dict[Sender, None] = {}
 
     def __enter__(self) -> Self:
         return self
@@ -93,11 +94,30 @@ class Client:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self.close()
+        try:
+            self.close()
+        except ProblemError as failure:
+            if error is None:
+                raise
+            log_failures([failure])
 
     def close(self) -> None:
-        """Closes all connections that are not in use."""
-        self._transport.close()
+        """Flushes the client's producers, and closes all connections that are not in use.
+
+        Raises: ProblemError if a producer's message failed, as its `flush` would.
+        """
+        failures = []
+        try:
+            for sender in self._unfinished.copy():
+                try:
+                    sender.finish(raises=True)
+                except ProblemError as failure:
+                    failures.append(failure)
+        finally:
+            self._transport.close()
+        if failures:
+            log_failures(failures[1:])
+            raise failures[0]
 
     def within(self, timeout_s: Duration) -> Self:
         """Returns a view of this client that has another timeout and shares its connections."""
@@ -184,7 +204,12 @@ class Client:
             return self._transport.ask(call, max(self._timeout_s, seconds(delivery_s)))
 
         return Producer(
-            ask, topic, linger_ms=milliseconds(linger_ms), on_delivery=on_delivery, exactly_once=exactly_once
+            ask,
+            topic,
+            linger_ms=milliseconds(linger_ms),
+            on_delivery=on_delivery,
+            exactly_once=exactly_once,
+            unfinished=self._unfinished,
         )
 
     def spread_producer(self, spread: Spread, **options: Any) -> SpreadProducer:
@@ -247,8 +272,8 @@ class Client:
                     following.refused(error)
                 time.sleep(0 if following.is_over else PAUSE_S)
         finally:
-            for done in following.take_unsettled():
-                self.settle(topic, consumer, ack=done)
+            for call in following.last_calls():
+                self.ask(call)
 
     def backup(self, *, shard: str | None = None) -> Generator[bytes, None, None]:
         """Yields the bytes of a backup. Verify the saved file with `falconq backup check`."""

@@ -2,21 +2,26 @@
 
 Rules:
 - A message counts as seen when the reader requests the next one. Resuming acknowledges only what was seen.
+- A reader that stops releases the messages of ordered keys that it has received but not begun. Otherwise a message
+  that always fails would take the later ones of its key to the dead letters.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator
 from dataclasses import replace
 
 import msgspec
 
-from falconq_cluster.client.answers import Message
-from falconq_cluster.client.calls.queues import LEASES_MAX, events
+from falconq_cluster.client.answers import Message, Settled
+from falconq_cluster.client.calls.queues import LEASES_MAX, events, settle
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import BadRequest, TopicNotFound
 from falconq_cluster.client.reading import messages_reader
 from falconq_cluster.client.values import Duration
+from falconq_cluster.client.workers.key_order import ordering_key
+from falconq_cluster.client.workers.leases import lease_of
 
 STOPPED = 204
 """This status means that another stream has replaced this one."""
@@ -31,9 +36,12 @@ class Following:
 
     def __init__(self, topic: str, consumer: str, *, lease_ms: Duration | None, shared: bool) -> None:
         self._call = events(topic, consumer, lease_ms=lease_ms, shared=shared)
+        self._source = topic, consumer
         self._last_id = ""
         self._rest = b""
         self._fields: dict[str, list[str]] = {}
+        self._events: deque[dict[str, list[str]]] = deque()
+        """The fields of the complete events that the reader has not reached."""
         self._unsettled: list[str] = []
         """The leases of messages that were seen since the stream was last resumed."""
         self._has_connected = False
@@ -67,14 +75,21 @@ class Following:
             if name:
                 self._fields.setdefault(name, []).append(value.removeprefix(" "))
             elif not line:
-                fields, self._fields = self._fields, {}
-                yield from self._event(fields)
+                self._events.append(self._fields)
+                self._fields = {}
+        while self._events:
+            yield from self._event(self._events.popleft())
 
-    def take_unsettled(self) -> Iterator[list[str]]:
-        """Yields the leases to acknowledge when the reader stops, in groups that fit into one request."""
-        while self._unsettled and not self.is_over:
-            part, self._unsettled = self._unsettled[:LEASES_MAX], self._unsettled[LEASES_MAX:]
-            yield part
+    def last_calls(self) -> Iterator[Call[Settled]]:
+        """Yields the calls that settle the leases when the reader stops."""
+        if self.is_over:
+            return
+        unread = [_read_message("\n".join(each["data"])) for each in self._events if each.get("event") == ["message"]]
+        released = [lease_of(message) for message in unread if ordering_key(message) is not None]
+        for start in range(0, len(self._unsettled), LEASES_MAX):
+            yield settle(*self._source, ack=self._unsettled[start : start + LEASES_MAX])
+        for start in range(0, len(released), LEASES_MAX):
+            yield settle(*self._source, release=released[start : start + LEASES_MAX])
 
     def _event(self, fields: dict[str, list[str]]) -> Iterator[Message]:
         kind, data = fields.get("event", [""])[-1], "\n".join(fields.get("data", []))

@@ -22,7 +22,9 @@ from functools import cache
 from falconq_cluster.client import Client, Extend, Message
 from falconq_cluster.client.answers import Settled
 from falconq_cluster.client.calls.queues import next_batch
+from falconq_cluster.client.workers.key_order import OrderingKey, ordering_key
 from falconq_cluster.client.workers.leases import Leases, Source, lease_of
+from falconq_cluster.client.workers.outcomes import Released
 
 log = logging.getLogger(__name__)
 
@@ -42,6 +44,8 @@ class LeaseKeeper:
         """The keeper's thread uses `client`, which must not be shared with other code."""
         self.lease_ms = _valid_lease_ms(lease_ms)
         self._client = client
+        self._batching: set[Source] = set()
+        """The ordered consumers that have delivered several messages of a key in one pull."""
         self.reset()
         _KEEPERS.add(self)
 
@@ -60,8 +64,13 @@ class LeaseKeeper:
     def pull(
         self, client: Client, sources: Sequence[Source], *, count: int = 1, wait_s: float = 0, is_fair: bool = True
     ) -> list[tuple[Source, Message]]:
-        """Leases messages in the caller's thread. It may return none before `wait_s` is over."""
+        """Leases messages in the caller's thread. It may return none before `wait_s` is over.
+
+        It returns at most one message of each ordered key, because task libraries run prefetched tasks in any order.
+        """
         started_at = time.monotonic()
+        if not self._batching.isdisjoint(sources):
+            count = 1
         if len(sources) == 1:
             pulled = [(sources[0], each) for each in self._ack_and_pull(client, sources[0], count, wait_s)]
         else:
@@ -86,7 +95,24 @@ class LeaseKeeper:
                 if not self._is_running:
                     _start_os_thread(self._run)
                     self._is_running = True
-        return pulled
+        return self._first_of_each_key(pulled)
+
+    def _first_of_each_key(self, pulled: list[tuple[Source, Message]]) -> list[tuple[Source, Message]]:
+        """Releases the later messages of an ordered key, which the cluster holds back until the first is settled."""
+        kept = []
+        keys: set[tuple[Source, OrderingKey]] = set()
+        for source, message in pulled:
+            key = ordering_key(message)
+            if key is not None and (source, key) in keys:
+                self._batching.add(source)
+                self.finish(lease_of(message), Released())
+                continue
+            kept.append((source, message))
+            if key is not None:
+                keys.add((source, key))
+            elif message.ordering is None:
+                self._batching.discard(source)
+        return kept
 
     def finish(self, lease_id: str, error: BaseException | None = None) -> None:
         """Reports the outcome of a message, as `Outcomes.add` reads it. Only the first report counts."""

@@ -185,6 +185,8 @@ class Deliveries(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """Why a consumer got no messages: `EMPTY`, `PAUSED` or `IN_FLIGHT_FULL`."""
     lease_ids: Sequence[str] = ()
     """A few ids that together settle all leases."""
+    ordering: str | None = None
+    """This is `key` or `partition` if an ordered consumer has leased the messages."""
     stream: bytes = b""
     """Names the event stream. A client resumes from this name and the number of a delivery."""
     first_number: int = 0

@@ -82,8 +82,15 @@ def leased(views: Views, request: PullRequest, result: Leased | None, index: int
         slices=slices,
         index=index,
         lease_ids=joint_lease_ids(ranges, result.nonce) if result.expires_ms else (),
+        ordering=_ordering(views, name, request.consumer),
         first_number=result.first_number,
     )
+
+
+def _ordering(views: Views, topic: str, name: str) -> str | None:
+    """Names the consumer's ordering, which can't change while its messages are in flight."""
+    consumer = views.state.topics[topic].consumers.get(name)
+    return consumer.config.ordering.name.lower() if consumer is not None and consumer.config.ordering else None
 
 
 def _why_empty(views: Views, request: PullRequest) -> str:

@@ -10,10 +10,13 @@ from __future__ import annotations
 
 import inspect
 import logging
+import os
 from asyncio import CancelledError
 from bisect import bisect_right
 from collections.abc import Callable, Generator, Sequence
 from itertools import accumulate, chain
+from types import CoroutineType
+from typing import cast
 
 import msgspec
 
@@ -110,23 +113,62 @@ def deliver(
 class Reports:
     """Passes results to `on_delivery`. Without that callback, errors are kept until `check` raises them."""
 
-    def __init__(self, on_delivery: OnDelivery | None) -> None:
+    def __init__(self, topic: str, on_delivery: OnDelivery | None) -> None:
         if inspect.iscoroutinefunction(on_delivery):
             raise TypeError("on_delivery is called and not awaited, so it must not be an async function")
+        self._topic = topic
         self._on_delivery = on_delivery
+        self._process_id = os.getpid()
+        self.unreported_count = 0
+        """The producer adds each message that it accepts."""
         self._failed_count = 0
         self._first: ProblemError | None = None
 
     def __call__(self, new: NewMessage, error: ProblemError | None) -> None:
-        if self._on_delivery is not None:
-            try:
-                self._on_delivery(new, error)
-            except (Exception, CancelledError):
-                # The other messages must still be reported. Nothing is awaited here, so this task was not cancelled.
-                log.exception("a delivery callback failed")
-        elif error is not None:
+        self.unreported_count -= 1
+        if not self._call_back(new, error) and error is not None:
             self._failed_count += 1
             self._first = self._first or error
+
+    def _call_back(self, new: NewMessage, error: ProblemError | None) -> bool:
+        """Returns whether there is a callback that has taken the result."""
+        if self._on_delivery is None:
+            return False
+        try:
+            result = cast(object, self._on_delivery(new, error))
+        except (Exception, CancelledError):
+            # The other messages must still be reported. Nothing is awaited here, so this task was not cancelled.
+            log.exception("a delivery callback failed")
+            return True
+        if isinstance(result, CoroutineType) and inspect.getcoroutinestate(result) == inspect.CORO_CREATED:
+            result.close()
+            self._on_delivery = None
+            log.error("on_delivery returned a coroutine, which never runs. Errors are raised by flush() instead.")
+        return self._on_delivery is not None
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether every message was stored, or its error has reached the program."""
+        return not self.unreported_count and not self._failed_count
+
+    def forget_inherited(self) -> bool:
+        """Leaves the messages from before a fork to the parent, and returns whether there was a fork."""
+        if self._process_id == os.getpid():
+            return False
+        self._process_id, self._first = os.getpid(), None
+        self.unreported_count = self._failed_count = 0
+        return True
+
+    def warn_if_unfinished(self) -> None:
+        """Logs the messages that may be lost with a producer that the program can no longer use."""
+        count = self.unreported_count + self._failed_count
+        if count and self._process_id == os.getpid():
+            log.warning(
+                "A producer of topic %s was dropped with %s not known to be stored. "
+                "Use it in a `with` block, or flush it or close its client first.",
+                self._topic,
+                "1 message that is" if count == 1 else f"{count} messages that are",
+            )
 
     def check(self) -> None:
         """Raises the first error since the last check."""
@@ -136,3 +178,9 @@ class Reports:
             counted = "1 message was" if count == 1 else f"{count} messages were"
             text = f"{counted} not delivered; first error: {error.message}"
             raise type(error)(text, code=error.code, details=error.details)
+
+
+def log_failures(failures: Sequence[BaseException]) -> None:
+    """Logs the errors of producers that a closing client can't raise, because it raises another exception."""
+    for failure in failures:
+        log.error("A producer failed while its client was closed: %s", failure)

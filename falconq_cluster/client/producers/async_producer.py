@@ -3,11 +3,13 @@
 Rules:
 - `publish` waits while the unreported messages fill `memory_bytes_max`.
 - One task sends the batches. It runs only while there are messages to send.
+- Closing the client flushes the producer. A producer that ends with messages in any other way logs a warning.
 """
 
 from __future__ import annotations
 
 import asyncio
+import weakref
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 from types import TracebackType
@@ -33,13 +35,17 @@ class AsyncProducer:
         memory_bytes_max: int,
         on_delivery: OnDelivery | None,
         exactly_once: bool,
+        unfinished: dict[AsyncProducer, asyncio.AbstractEventLoop] | None = None,
     ) -> None:
+        """The producer is in `unfinished`, with its event loop, while it has messages or errors to report."""
         self._ask = ask
         self._topic = topic
         self._linger_s = linger_ms / 1000
         self._bytes_max = memory_bytes_max
         self._exactly_once = exactly_once
-        self._reports = Reports(on_delivery)
+        self._reports = Reports(topic, on_delivery)
+        self._unfinished = {} if unfinished is None else unfinished
+        self._warn_once = weakref.finalize(self, self._reports.warn_if_unfinished)
         self._collected = Collected()
         self._sent_bytes = 0
         self._published_count = 0
@@ -57,9 +63,11 @@ class AsyncProducer:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self._finish()
         if error is None:
-            self._reports.check()
+            await self.flush()
+        else:
+            await self._finish()
+            self._unfinished.pop(self, None)
 
     async def publish(self, message: Any, **beside: Unpack[Beside]) -> None:
         """Collects a message, with the same options as `Client.publish`. Its result is reported later."""
@@ -67,15 +75,22 @@ class AsyncProducer:
             await self._next_batch()
         self._collected.add(new_message(message, **beside))
         self._published_count += 1
+        self._reports.unreported_count += 1
         if self._collected.fills_a_batch:
             self._is_urgent.set()
         if self._sending is None:
             self._sending = asyncio.create_task(self._send())
+            self._sending.add_done_callback(self._sending_ended)
+            self._unfinished[self] = self._sending.get_loop()
 
     async def flush(self) -> None:
         """Waits for all collected messages. Raises: ProblemError if one failed and there is no `on_delivery`."""
-        await self._finish()
-        self._reports.check()
+        try:
+            await self._finish()
+            self._reports.check()
+        finally:
+            if self._reports.is_finished or self._defect is not None:
+                self._unfinished.pop(self, None)
 
     async def _finish(self) -> None:
         wanted_count = self._published_count
@@ -106,12 +121,18 @@ class AsyncProducer:
                 self._has_moved.set()
         except Exception as error:  # noqa: BLE001 (the top of a task: the next publish or flush raises it)
             self._defect = error
-        except asyncio.CancelledError:
-            self._defect = RuntimeError("the producer's task was cancelled; unreported messages may not be stored")
-            raise
         finally:
             self._sending = None
             self._has_moved.set()
+
+    def _sending_ended(self, task: asyncio.Task[None]) -> None:
+        """This is a callback, because a task that is cancelled before its first step runs none of its own code."""
+        if task.cancelled():
+            self._defect = RuntimeError("the producer's task was cancelled; unreported messages may not be stored")
+            self._has_moved.set()
+            self._warn_once()
+        if task.cancelled() or self._reports.is_finished:
+            self._unfinished.pop(self, None)
 
     async def _linger(self) -> None:
         try:

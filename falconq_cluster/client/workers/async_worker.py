@@ -1,6 +1,7 @@
 """The worker: it pulls messages, runs a handler for each, and settles them.
 
 - It leases only as many messages as it can process now, which leaves the rest to other workers.
+- It handles the messages of an ordered key one after the other. Those that wait for their key occupy no handler.
 - It extends a lease while the handler runs, and cancels a handler whose lease is lost.
 - When it stops, it lets handlers finish and releases the other messages, so that none waits for its lease to expire.
 - It logs and retries transient errors. A refusal, such as a missing consumer, ends it.
@@ -9,9 +10,9 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import logging
 import signal
+import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -25,7 +26,9 @@ from falconq_cluster.client.errors import ProblemError
 from falconq_cluster.client.spread import Spread
 from falconq_cluster.client.tracing import in_trace_of_message
 from falconq_cluster.client.workers.handler_threads import Ended, HandlerThreads
+from falconq_cluster.client.workers.key_order import KeyOrder
 from falconq_cluster.client.workers.leases import PAUSE_S, Leases, Source, is_transient, lease_of
+from falconq_cluster.client.workers.middleware import chained
 from falconq_cluster.client.workers.outcomes import RejectMessage, Released, RetryLater
 from falconq_cluster.client.workers.signals import handle_signals
 
@@ -82,8 +85,11 @@ class AsyncWorker:
         self._timeout_s = timeout_s
         self._handler: Handle | None = None
         self._middleware: list[Callable[[Message, Handle], Any]] = []
+        self._handle: Handle | None = None
+        """The handler inside its middleware, once the worker runs."""
         self._threads: HandlerThreads | None = None
         self._leases = Leases(options.lease_ms)
+        self._order = KeyOrder(options.lease_ms)
         self._running: dict[str, asyncio.Task[None] | None] = {}
         """The task of each running handler, by lease id. A handler in a thread has none."""
         self._requested_count = 0
@@ -111,14 +117,14 @@ class AsyncWorker:
     async def run(self, *, signals: Iterable[signal.Signals] = ()) -> None:
         """Runs until `stop` or one of the signals. Raises `ProblemError` for an error that a retry can't fix."""
         handle, is_async = chained(self._handler, self._middleware)
-        handle = in_trace_of_message(handle, *self._source, is_async=is_async)
+        self._handle = handle = in_trace_of_message(handle, *self._source, is_async=is_async)
         if not is_async:
             self._threads = HandlerThreads(handle, count=self._options.concurrency, on_ended=self._ended)
         signal_handlers = handle_signals(signals, self.stop)
         keeping = asyncio.create_task(self._keep_leases())
         keeping.add_done_callback(lambda _: self._has_moved.set())
         try:
-            await self._pull_until_stopped(handle, keeping)
+            await self._pull_until_stopped(keeping)
         finally:
             await self._finish(keeping)
             keeping.cancel()
@@ -129,13 +135,13 @@ class AsyncWorker:
         if isinstance(end, Exception):
             raise end
 
-    async def _pull_until_stopped(self, handle: Handle, keeping: asyncio.Task[None]) -> None:
+    async def _pull_until_stopped(self, keeping: asyncio.Task[None]) -> None:
         """Pulls until the worker is stopped, a pull is refused, or `keeping` fails and nothing can be settled.
 
         It waits for the pulls in progress, because their messages would otherwise be leased to nobody.
         """
         options = self._options
-        pulls = [asyncio.create_task(self._pull(handle)) for _ in range(0, options.concurrency, options.pull_max)]
+        pulls = [asyncio.create_task(self._pull()) for _ in range(0, options.concurrency, options.pull_max)]
         stopped = asyncio.create_task(self._is_stopped.wait())
         try:
             await asyncio.wait((*pulls, stopped, keeping), return_when=asyncio.FIRST_COMPLETED)
@@ -149,7 +155,7 @@ class AsyncWorker:
             if isinstance(end, Exception):
                 raise end
 
-    async def _pull(self, handle: Handle) -> None:
+    async def _pull(self) -> None:
         options = self._options
         last = Batch()
         lease_ids: list[str] = []
@@ -171,7 +177,7 @@ class AsyncWorker:
             finally:
                 self._requested_count -= free_count
             lease_ids = [lease_of(message) for message in last.deliveries]
-            self._begin(last.deliveries, lease_ids, handle)
+            self._receive(last.deliveries, lease_ids)
             if lease_ids:  # Quick handlers end meanwhile, and then the next pull carries their acks.
                 self._has_moved.clear()
                 self._gather()
@@ -211,24 +217,34 @@ class AsyncWorker:
         self._has_moved.set()  # The pull wakes first, so that it can carry the acks.
         self._has_outcomes.set()
 
-    def _begin(self, messages: Sequence[Message], lease_ids: Sequence[str], handle: Handle) -> None:
-        loop = asyncio.get_running_loop()
+    def _receive(self, messages: Sequence[Message], lease_ids: Sequence[str]) -> None:
         if self._spread is None:
             self._leases.hold(self._source, lease_ids)
         else:
             for lease_id, message in zip(lease_ids, messages, strict=True):
                 self._leases.hold(self._source._replace(topic=str(message.topic)), [lease_id])
         if self._is_stopped.is_set():
-            for lease_id in lease_ids:
-                self._leases.finish(lease_id, Released())
+            self._release(messages)
             self._wake()
-        elif self._threads is not None:
-            self._running.update(dict.fromkeys(lease_ids))
-            self._threads.begin(messages)
         else:
-            for lease_id, message in zip(lease_ids, messages, strict=True):
-                self._running[lease_id] = task = loop.create_task(handle(message))
-                task.add_done_callback(partial(self._task_ended, message))
+            ready, outdated = self._order.admit(messages)
+            self._release(outdated)
+            self._begin(ready)
+
+    def _begin(self, messages: Sequence[Message]) -> None:
+        if self._threads is not None:
+            self._running.update(dict.fromkeys(map(lease_of, messages)))
+            self._threads.begin(messages)
+            return
+        assert self._handle is not None
+        loop = asyncio.get_running_loop()
+        for message in messages:
+            self._running[lease_of(message)] = task = loop.create_task(self._handle(message))
+            task.add_done_callback(partial(self._task_ended, message))
+
+    def _release(self, messages: Iterable[Message]) -> None:
+        for message in messages:
+            self._leases.finish(lease_of(message), Released())
 
     def _task_ended(self, message: Message, task: asyncio.Task[None]) -> None:
         if not task.cancelled():
@@ -240,11 +256,16 @@ class AsyncWorker:
             self._ended([(message, RuntimeError("the handler awaited something that was cancelled"))])
 
     def _ended(self, ended: Iterable[Ended]) -> None:
-        """Records the outcomes of handlers."""
+        """Records the outcomes of handlers, and begins the messages that have waited for them."""
         topic, acks = self._source.topic, []
         for message, error in ended:
             lease_id = lease_of(message)
             del self._running[lease_id]
+            if message.ordering is not None:
+                may_continue = error is None and lease_id in self._leases and not self._is_stopped.is_set()
+                following, rest = self._order.ended(message, may_continue=may_continue)
+                self._release(rest)
+                self._begin(following)
             if error is None and self._spread is None:
                 acks.append(lease_id)
                 continue
@@ -260,12 +281,16 @@ class AsyncWorker:
         while True:
             while request := leases.next_request():
                 result: Settled | ProblemError
+                sent_at = time.monotonic()
                 try:
                     result = await self._ask(request.call, leases.timeout_s)
                 except ProblemError as error:
                     result = error
-                for lease_id in leases.complete(request, result):
-                    if (task := self._running[lease_id]) is not None:
+                lost = leases.complete(request, result)
+                if isinstance(result, Settled):
+                    self._order.extended(request.extended, sent_at=sent_at, lost=lost)
+                for lease_id in lost:
+                    if (task := self._running.get(lease_id)) is not None:
                         task.cancel()
                 self._has_moved.set()
             self._has_outcomes.clear()
@@ -276,6 +301,8 @@ class AsyncWorker:
     async def _finish(self, keeping: asyncio.Task[None]) -> None:
         """Lets handlers end, cancels those that take too long, and waits until `keeping` has settled everything."""
         self._is_stopped.set()
+        self._release(self._order.take_all_waiting())
+        self._has_outcomes.set()
         # A thread can't be cancelled, so its message stays leased until it ends.
         await self._wait_until(lambda: not self._running, None if self._threads else self._options.stop_s)
         for task in filter(None, self._running.values()):
@@ -293,24 +320,3 @@ class AsyncWorker:
                 while not condition():
                     self._has_moved.clear()
                     await self._has_moved.wait()
-
-
-def chained(handler: Handle | None, middleware: Sequence[Callable[[Message, Handle], Any]]) -> tuple[Handle, bool]:
-    """Returns the handler wrapped in the middleware, the first one outermost, and whether they are `async`."""
-    if handler is None:
-        raise TypeError("the worker has no handler; put @worker.handler above the function that takes messages")
-    is_async = _is_async(handler)
-    handle = handler
-    for each in reversed(middleware):
-        if _is_async(each) != is_async:
-            raise TypeError(f"the middleware {each} and the handler must both be async, or both be plain functions")
-        handle = partial(_through, each, handle)
-    return handle, is_async
-
-
-def _is_async(function: Callable[..., Any]) -> bool:
-    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
-
-
-def _through(middleware: Callable[[Message, Handle], Any], handle: Handle, message: Message) -> Any:
-    return middleware(message, handle)

@@ -11,7 +11,6 @@ import contextlib
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any
 
 from falconq_cluster.client.answers import Message
@@ -65,8 +64,7 @@ class HandlerThreads:
                 self._call_thread()
             error: BaseException | None = None
             try:
-                if (result := self._function(message)) is not None:
-                    _check_finished(result)
+                self._function(message)
             except BaseException as raised:  # noqa: BLE001 (the loop decides)
                 error = raised
             self._ended.append((message, error))
@@ -84,12 +82,3 @@ class HandlerThreads:
         for _, error in ended:
             if error is not None and not isinstance(error, Exception):
                 raise error
-
-
-def _check_finished(result: object) -> None:
-    """Raises `TypeError` if a handler returned before its code ran, so that its message is not acknowledged."""
-    if isinstance(result, CoroutineType | GeneratorType | AsyncGeneratorType):
-        if isinstance(result, CoroutineType):
-            result.close()
-        kind = type(result).__name__
-        raise TypeError(f"the handler returned a {kind} that never ran; use an async def or a plain function")

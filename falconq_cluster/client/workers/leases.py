@@ -39,11 +39,12 @@ class Source(NamedTuple):
 
 
 class LeaseRequest(NamedTuple):
-    """A request that settles `outcomes`, or extends leases if there are none."""
+    """A request that either settles `outcomes` or extends the leases in `extended`."""
 
     source: Source
     call: Call[Settled]
     outcomes: Outcomes | None = None
+    extended: Sequence[str] = ()
 
 
 class Leases:
@@ -70,6 +71,10 @@ class Leases:
 
     def __len__(self) -> int:
         return len(self._held) + self._unsettled_count
+
+    def __contains__(self, lease_id: str) -> bool:
+        """Returns whether the lease has no outcome yet, and is not known to be lost."""
+        return lease_id in self._held
 
     @property
     def is_settled(self) -> bool:
@@ -147,7 +152,8 @@ class Leases:
             if not self._extensions:
                 return None
             source, lease_ids = self._extensions.pop()
-        return LeaseRequest(source, settle(*source, extend=[Extend(each, self._lease_ms) for each in lease_ids]))
+        call = settle(*source, extend=[Extend(each, self._lease_ms) for each in lease_ids])
+        return LeaseRequest(source, call, extended=lease_ids)
 
     def complete(self, request: LeaseRequest, result: Settled | Exception) -> list[str]:
         """Takes the result of a request, and returns the leases that were lost while their messages are processed."""

@@ -32,9 +32,9 @@ _encoder = msgspec.json.Encoder()
 
 def json_messages(deliveries: Deliveries, *, shows_leases: bool, shows_consumer: bool = False) -> list[bytes]:
     """Returns one JSON object for each message. Raises: RecordError."""
-    names = b""
+    names = b"" if deliveries.ordering is None else b',"ordering":"%b"' % deliveries.ordering.encode()
     if shows_consumer:
-        names = b"," + _encoder.encode({"topic": deliveries.topic, "consumer": deliveries.consumer})[1:-1]
+        names += b"," + _encoder.encode({"topic": deliveries.topic, "consumer": deliveries.consumer})[1:-1]
     return [text for each in deliveries.slices for text in _json_objects(each, names, shows_leases=shows_leases)]
 
 

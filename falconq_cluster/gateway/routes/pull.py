@@ -134,6 +134,13 @@ class DeliveryAnswer(MessageAnswer, frozen=True):
     """A message delivered to the consumer."""
 
     lease: Annotated[LeaseAnswer | None, describe("Lease of the message; null with `autoCommit`.")]
+    ordering: Annotated[
+        Literal["key", "partition"] | msgspec.UnsetType,
+        describe(
+            "The consumer's `ordering`, if it has one. Process the deliveries of one key or partition one after the "
+            "other, and release the rest if one fails."
+        ),
+    ] = msgspec.UNSET
 
 
 class DeliveriesAnswer(msgspec.Struct, frozen=True):
@@ -178,7 +185,7 @@ class TopicsPullBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     ] = msgspec.field(name="leaseMs", default=None)
 
 
-class TopicDeliveryAnswer(DeliveryAnswer, frozen=True):
+class TopicDeliveryAnswer(DeliveryAnswer, frozen=True, kw_only=True):
     """A delivered message, with the topic and consumer under which its lease is settled."""
 
     topic: Annotated[str, describe("The message's topic.")]

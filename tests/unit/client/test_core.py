@@ -90,7 +90,7 @@ def test_a_batch_has_an_end_and_one_message_always_fits() -> None:
 
 
 def test_a_failure_that_nobody_is_told_is_raised_once() -> None:
-    reports = Reports(None)
+    reports = Reports("t", None)
     reports(NewMessage(1), NoLeader("none"))
     reports(NewMessage(2), None)
     with pytest.raises(NoLeader, match="1 message was not delivered"):
@@ -117,7 +117,7 @@ def test_a_stream_that_breaks_anywhere_goes_on_behind_what_was_seen() -> None:
     assert (next(messages).id, next(messages).id) == ("1.0", "2.0")
     # The second one is still in the hands of its reader.
     assert following.connect().headers["Last-Event-ID"] == "1-ab"
-    assert [*following.take_unsettled()] == [["lease1"]]
+    assert [json.loads(call.body) for call in following.last_calls()] == [{"ack": ["lease1"]}]
 
 
 @pytest.mark.parametrize(("reason", "is_over"), [("draining", False), ("replaced", True), ("deleted", True)])

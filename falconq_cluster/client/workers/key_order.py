@@ -1,0 +1,92 @@
+"""Decides when a worker may handle the messages of an ordered key. This module does no I/O.
+
+With `messagesPerKey`, one pull leases several messages of a key. The cluster keeps the key from other workers until
+all are settled, and leaves it to this worker to handle them one after the other. If one is not acknowledged, the worker
+releases the rest. That counts as no failure, and the cluster delivers them again after the one that failed.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import deque
+from collections.abc import Iterable, Sequence
+
+from falconq_cluster.client.answers import Message
+from falconq_cluster.client.workers.leases import lease_of
+
+OrderingKey = tuple[str | None, str | int]
+"""The topic, if the pull had several, and the partition key or the partition."""
+
+
+def ordering_key(message: Message) -> OrderingKey | None:
+    """Returns what the message is ordered by, or None if it may be handled at any time."""
+    if message.ordering == "partition":
+        return message.topic, message.partition
+    if message.ordering is None or message.partition_key is None:
+        return None
+    return message.topic, message.partition_key
+
+
+class KeyOrder:
+    """The ordered keys whose handlers are running, each with the messages that wait for that handler."""
+
+    def __init__(self, lease_ms: int) -> None:
+        self._lease_s = lease_ms / 1000
+        self._waiting: dict[OrderingKey, deque[Message]] = {}
+        self._leased_until: dict[str, float] = {}
+        """For each waiting message, the monotonic time until which its lease is known to last."""
+
+    def admit(self, messages: Sequence[Message]) -> tuple[list[Message], list[Message]]:
+        """Takes the messages of one pull, and returns those to handle now and those to release."""
+        ready: list[Message] = []
+        outdated: list[Message] = []
+        pulled: set[OrderingKey] = set()
+        for message in messages:
+            key = ordering_key(message)
+            if key is None:
+                ready.append(message)
+                continue
+            if key not in self._waiting:
+                self._waiting[key] = deque()
+                ready.append(message)
+            else:
+                if key not in pulled:
+                    # The cluster delivers a key again only after its earlier leases have ended.
+                    outdated += self._take_waiting(key)
+                self._waiting[key].append(message)
+                self._leased_until[lease_of(message)] = time.monotonic() + self._lease_s
+            pulled.add(key)
+        return ready, outdated
+
+    def ended(self, message: Message, *, may_continue: bool) -> tuple[list[Message], list[Message]]:
+        """Records the end of a handler, and returns the message to handle next, if any, and those to release."""
+        key = ordering_key(message)
+        if key is None:
+            return [], []
+        waiting = self._waiting[key]
+        # After an outage, another worker may have the key although no response has said so yet.
+        if may_continue and waiting and time.monotonic() < self._leased_until[lease_of(waiting[0])]:
+            del self._leased_until[lease_of(waiting[0])]
+            return [waiting.popleft()], []
+        rest = self._take_waiting(key)
+        del self._waiting[key]
+        return [], rest
+
+    def extended(self, lease_ids: Iterable[str], *, sent_at: float, lost: Iterable[str]) -> None:
+        """Records the response to a request that was sent at this monotonic time to extend leases."""
+        for lease_id in self._leased_until.keys() & lease_ids:
+            self._leased_until[lease_id] = sent_at + self._lease_s
+        for lease_id in self._leased_until.keys() & lost:
+            self._leased_until[lease_id] = -math.inf
+
+    def take_all_waiting(self) -> list[Message]:
+        """Removes and returns every message whose handler has not begun."""
+        return [message for key in self._waiting for message in self._take_waiting(key)]
+
+    def _take_waiting(self, key: OrderingKey) -> list[Message]:
+        taken = list(self._waiting[key])
+        self._waiting[key].clear()
+        for message in taken:
+            del self._leased_until[lease_of(message)]
+        return taken
