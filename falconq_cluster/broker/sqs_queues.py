@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from falconq_cluster.broker.proposals.futures import AwaitedProposals
 from falconq_cluster.broker.proposals.waiters import accepted
 from falconq_cluster.errors import FalconQError
@@ -20,7 +22,9 @@ from falconq_cluster.machine.commands.sqs import (
     StartMove,
     UseGroups,
 )
+from falconq_cluster.machine.commands.topics import SetTopic, TopicSet
 from falconq_cluster.machine.operations.homes import misplaced, not_beside
+from falconq_cluster.machine.stored_settings import TopicSettings
 from falconq_cluster.machine.views.sqs_queues import QueueCounts, QueueViews
 
 
@@ -53,6 +57,17 @@ class QueueService(AwaitedProposals):
             return None
         accepted(outcome, Done)
         return outcome.index
+
+    async def keep_at_least(self, topic: str, retention_ms: int, *, deadline_ms: int) -> None:
+        """Lengthens the retention of the topic, if it exists and keeps its messages for a shorter time."""
+        while (found := self._proposals.views().state.topics.get(topic)) is not None:
+            if found.is_dead_letters or not 0 < found.config.retention.ms < retention_ms:
+                return
+            given = TopicSettings(retention=replace(found.config.retention, ms=retention_ms))
+            outcome = await self.outcome(SetTopic(NO_DEADLINE, topic, found.version, True, given), deadline_ms)
+            if not isinstance(outcome.result, Refused) or outcome.result.code != "precondition_failed":
+                accepted(outcome, TopicSet)
+                return
 
     async def delete_queue(self, topic: str, *, deadline_ms: int) -> int:
         return await self._apply(DeleteQueue(NO_DEADLINE, topic), deadline_ms)

@@ -2,7 +2,8 @@
 
 Rules:
 - Events say only what changed.
-- They are the same on every node that applies the entry.
+- They are the same on every node that applies the entry, except that a restarted node may have further ones of
+  `InFlightChanged` and `Scheduled`. Those only wake somebody, and nothing that is stored may depend on them.
 """
 
 from __future__ import annotations

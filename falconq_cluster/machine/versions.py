@@ -57,6 +57,12 @@ LEGACY_DATA_VERSION = 8
 """Data of builds before 0.1.0 is converted to this version, whose redrive respects their consumer `_redrive`."""
 SORTED_CHANGES_VERSION = 9
 """An entry writes and hashes its changes in key order."""
+FIFO_DELAYS_VERSION = 9
+"""The machine decides when a send to a FIFO queue is due."""
+QUEUE_ENDS_VERSION = 9
+"""A topic remembers where its deleted SQS queue ended, and the next queue starts there."""
+CHECKED_MOVES_VERSION = 9
+"""A move task returns only real dead letters to their source, and a restart can't change when it ends."""
 
 
 def require_readable(version: int, reads: int = LATEST_VERSION) -> None:

@@ -6,6 +6,7 @@ from uuid import uuid4
 
 from falconq_cluster.aws.errors import AwsError, invalid
 from falconq_cluster.broker.sqs_queues import QueueService
+from falconq_cluster.gateway.http.moves import check_may_move, check_may_return
 from falconq_cluster.machine.format.rows import MoveStatus, MoveTask
 from falconq_cluster.machine.operations.sqs.moves import RATE_MAX, TASKS_MAX
 from falconq_cluster.machine.state.sqs_queues import is_fifo, queue_name, topic_of
@@ -13,7 +14,7 @@ from falconq_cluster.sqs import requests
 from falconq_cluster.sqs.call import Call, Result
 from falconq_cluster.sqs.errors import NO_SUCH_QUEUE, NO_SUCH_RESOURCE
 from falconq_cluster.sqs.names import TaskHandle, arn_of, queue_of_arn, read_task_handle
-from falconq_cluster.sqs.queue_actions import check_may_fill, latest_queue
+from falconq_cluster.sqs.queue_actions import latest_queue
 
 _FAILURES = {
     MoveStatus.NO_DESTINATION: NO_SUCH_QUEUE.code,
@@ -36,16 +37,20 @@ class MoveActions:
         rate = requests.in_range("MaxNumberOfMessagesPerSecond", given_rate, 1, RATE_MAX, default=0)
         destination = queue_of_arn(request.destination_arn, "DestinationArn") if request.destination_arn else ""
         await self._tasks(call)
-        if next(self._queues.views.sources(call.topic, ""), None) is None:
+        sources = list(self._queues.views.sources(call.topic, ""))
+        if not sources:
             raise invalid("Source queue must be configured as a Dead Letter Queue.")
         if destination:
-            check_may_fill(call, topic_of(destination))
+            check_may_move(call.caller, call.topic, topic_of(destination))
             self._queues.check_beside(call.topic, topic_of(destination))
             await latest_queue(self._queues, destination, "DestinationArn")
             if destination == call.queue_name:
                 raise invalid("Source queue arn and destination queue arn cannot be the same.")
             if is_fifo(destination) != is_fifo(call.queue_name):
                 raise invalid("The source queue and destination queue must be of the same queue type.")
+        else:
+            for source in sources:
+                check_may_return(call.caller, call.topic, topic_of(source))
         task_id = str(uuid4())
         call.index = await self._queues.start_move(
             call.topic, task_id, topic_of(destination), rate, deadline_ms=call.deadline_ms

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from itertools import islice, takewhile
 
 from falconq_cluster.auth.roles import Role
@@ -11,6 +11,7 @@ from falconq_cluster.broker.reads.freshness import unconfirmed
 from falconq_cluster.broker.sqs_queues import QueueService
 from falconq_cluster.errors import FalconQError, quoted
 from falconq_cluster.gateway.http.access import forbidden
+from falconq_cluster.gateway.http.moves import check_may_move
 from falconq_cluster.machine.commands.sqs import NO_QUEUE, QueueConfig
 from falconq_cluster.machine.state.sqs_queues import is_fifo, queue_name, topic_of
 from falconq_cluster.machine.views.sqs_queues import QueueView
@@ -41,12 +42,6 @@ def _unconfirmed(name: str) -> FalconQError:
     return unconfirmed(FalconQError("topic_not_found", f"this node does not know the queue {quoted(name)}"))
 
 
-def check_may_fill(call: Call, topic: str) -> None:
-    """Raises: forbidden unless the caller may have messages moved into that topic."""
-    if not call.caller.may(Role.MANAGE, topic) and not call.caller.may(Role.PUBLISH, topic):
-        raise forbidden(call.caller, Role.PUBLISH, topic)
-
-
 class QueueActions:
     """Handles the actions on queues."""
 
@@ -71,17 +66,32 @@ class QueueActions:
                 raise forbidden(call.caller, Role.MANAGE, call.topic) if is_sure else _unconfirmed(name)
             config = settings.config_of(attributes, tags)
             self._check_target(call, config, is_sure=is_sure)
+            await self._apply_retention(call, given, config)
             if await self._replace(call, NO_QUEUE, config):
                 break
         return {"QueueUrl": call.url_of(name)}
 
-    async def _change(self, call: Call, changed: Callable[[QueueConfig], QueueConfig]) -> None:
-        """Applies the change to the latest settings, and again whenever another change came between."""
+    async def _apply_retention(self, call: Call, given: Collection[str], config: QueueConfig) -> None:
+        """Makes an existing topic keep its messages for at least the period that the client names.
+
+        A topic that was there before its queue may have other consumers, so its retention is never shortened.
+        """
+        if settings.RETENTION in given:
+            await self._queues.keep_at_least(call.topic, config.retention_ms, deadline_ms=call.deadline_ms)
+
+    async def _change(
+        self, call: Call, changed: Callable[[QueueConfig], QueueConfig], given: Collection[str] = ()
+    ) -> None:
+        """Applies the change to the latest settings, and again whenever another change came between.
+
+        `given` names the attributes that the client sets.
+        """
         while True:
             row = (await latest_queue(self._queues, call.queue_name)).row
             config = changed(row.config)
             if config.dead_letter_topic != row.config.dead_letter_topic:
                 self._check_target(call, config, is_sure=True)
+            await self._apply_retention(call, given, config)
             if await self._replace(call, row.version, config):
                 return
 
@@ -93,7 +103,7 @@ class QueueActions:
     def _check_target(self, call: Call, config: QueueConfig, *, is_sure: bool) -> None:
         if not config.dead_letter_topic:
             return
-        check_may_fill(call, config.dead_letter_topic)
+        check_may_move(call.caller, call.topic, config.dead_letter_topic)
         self._queues.check_beside(call.topic, config.dead_letter_topic)
         name, target = queue_name(config.dead_letter_topic), self._queues.views.queue(config.dead_letter_topic)
         if name == call.queue_name:
@@ -138,8 +148,8 @@ class QueueActions:
         return _page(call, self._queues.views.sources(call.topic, after), request.max_results, "queueUrls")
 
     async def get_attributes(self, call: Call, request: requests.GetQueueAttributes) -> Result:
-        row = (await latest_queue(self._queues, call.queue_name)).row
-        counts = self._queues.counts(call.topic)
+        queue = await latest_queue(self._queues, call.queue_name)
+        row, counts = queue.row, self._queues.counts(call.topic)
         attributes = {
             "QueueArn": arn_of(call.queue_name, call.region),
             "ApproximateNumberOfMessages": str(counts.visible),
@@ -147,7 +157,7 @@ class QueueActions:
             "ApproximateNumberOfMessagesDelayed": str(counts.delayed),
             "CreatedTimestamp": str(row.created_ms // 1000),
             "LastModifiedTimestamp": str(row.modified_ms // 1000),
-            **row.config.attributes,
+            **_in_force(queue),
         }
         wanted = request.attribute_names or []
         for name in wanted:
@@ -160,12 +170,12 @@ class QueueActions:
         given = request.attributes
         if not given:
             raise missing("Attributes")
-        await self._change_attributes(call, lambda current: settings.with_attributes(current, given))
+        await self._change_attributes(call, lambda current: settings.with_attributes(current, given), given)
 
     async def _change_attributes(
-        self, call: Call, changed: Callable[[settings.Attributes], settings.Attributes]
+        self, call: Call, changed: Callable[[settings.Attributes], settings.Attributes], given: Collection[str] = ()
     ) -> None:
-        await self._change(call, lambda config: settings.config_of(changed(config.attributes), config.tags))
+        await self._change(call, lambda config: settings.config_of(changed(config.attributes), config.tags), given)
 
     async def tag(self, call: Call, request: requests.TagQueue) -> None:
         given = request.tags
@@ -203,9 +213,17 @@ class QueueActions:
         await self._change_attributes(call, lambda old: settings.without_permission(old, label))
 
 
+def _in_force(queue: QueueView) -> settings.Attributes:
+    """Returns the queue's attributes, with its topic's retention. One without an end shows as the longest of SQS."""
+    seconds = queue.retention_ms // 1000 or settings.RETENTION_S_MAX
+    return {**queue.row.config.attributes, settings.RETENTION: str(seconds)}
+
+
 def _check_is_same(queue: QueueView, attributes: settings.Attributes, tags: dict[str, str]) -> None:
     """Raises: AwsError unless the existing queue has the attributes and tags that CreateQueue names."""
     config = queue.row.config
+    if attributes.get(settings.RETENTION) == _in_force(queue)[settings.RETENTION]:
+        attributes = {name: value for name, value in attributes.items() if name != settings.RETENTION}
     different = settings.first_difference(config.attributes, settings.with_attributes(config.attributes, attributes))
     text = "A queue already exists with the same name and"
     if different is not None:

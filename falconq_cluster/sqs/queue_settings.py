@@ -18,6 +18,7 @@ from falconq_cluster.sqs.names import NAME, name_in_arn, queue_of_arn
 
 MESSAGE_BYTES_MAX = 1_048_576
 DELAY_S_MAX, VISIBILITY_S_MAX, WAIT_S_MAX = 900, 43_200, 20
+RETENTION, RETENTION_S_MAX = "MessageRetentionPeriod", 1_209_600
 RECEIVES_MAX = 1000
 ALLOWED_SOURCES_MAX = 10
 VALUE_CHARS_MAX = 20_480
@@ -29,7 +30,7 @@ _KMS_KEY, _KMS_PERIOD, _MANAGED = "KmsMasterKeyId", "KmsDataKeyReusePeriodSecond
 _DEFAULTS = {
     "VisibilityTimeout": "30",
     "MaximumMessageSize": str(MESSAGE_BYTES_MAX),
-    "MessageRetentionPeriod": "345600",
+    RETENTION: "345600",
     "DelaySeconds": "0",
     "ReceiveMessageWaitTimeSeconds": "0",
     _MANAGED: "true",
@@ -43,7 +44,7 @@ _FIFO_DEFAULTS = {
 _RANGES = {
     "VisibilityTimeout": (0, VISIBILITY_S_MAX),
     "MaximumMessageSize": (1024, MESSAGE_BYTES_MAX),
-    "MessageRetentionPeriod": (60, 1_209_600),
+    RETENTION: (60, RETENTION_S_MAX),
     "DelaySeconds": (0, DELAY_S_MAX),
     "ReceiveMessageWaitTimeSeconds": (0, WAIT_S_MAX),
     _KMS_PERIOD: (60, 86_400),
@@ -110,7 +111,7 @@ def config_of(attributes: Attributes, tags: Mapping[str, str]) -> QueueConfig:
     return QueueConfig(
         visibility_ms=int(attributes["VisibilityTimeout"]) * 1000,
         delay_ms=int(attributes["DelaySeconds"]) * 1000,
-        retention_ms=int(attributes["MessageRetentionPeriod"]) * 1000,
+        retention_ms=int(attributes[RETENTION]) * 1000,
         dead_letter_topic=topic_of(target),
         receives_max=receives_max,
         attributes=dict(attributes),

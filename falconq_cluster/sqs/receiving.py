@@ -190,7 +190,7 @@ def _system_attributes(
         "SequenceNumber": sequence_number(message.id) if queue.is_fifo else "",
     }
     if headers:
-        source = headers.get(dead_letters.TOPIC)
+        source = dead_letters.source_queue_topic(headers)
         stored_texts = {
             "SenderId": headers.get(stored.SENDER, ACCOUNT),
             "MessageDeduplicationId": headers.get(stored.DEDUPLICATION_ID, ""),

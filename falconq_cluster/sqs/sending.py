@@ -17,6 +17,7 @@ from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.routing import PublishedBatch
 from falconq_cluster.gateway.ports import Service
 from falconq_cluster.machine.format import sqs_messages as stored
+from falconq_cluster.machine.operations.sqs.fifo_delays import FIFO_KEY_PREFIX
 from falconq_cluster.machine.views.sqs_queues import QueueView
 from falconq_cluster.sqs import message_attributes as attributes
 from falconq_cluster.sqs.batches import Outcome, batch_result, checked_entries
@@ -29,8 +30,6 @@ from falconq_cluster.sqs.requests import SendMessage, SendMessageBatch, in_range
 PRIORITY = "falconq.priority"
 TRACE_HEADER = "AWSTraceHeader"
 TRACE_CHARS_MAX = 4096
-RELEASE_MS = 1000
-"""Delayed messages may enter their queue this long after they were due."""
 
 _CHARACTERS = "#x9 | #xA | #xD | #x20 to #xD7FF | #xE000 to #xFFFD | #x10000 to #x10FFFF"
 _WRONG_QUEUE_TYPE = "The request include parameter that is not valid for this queue type."
@@ -201,16 +200,13 @@ class _Draft:
         headers[stored.DEDUPLICATION_ID] = identifier
         if row.config.attributes["DeduplicationScope"] == "messageGroup":
             identifier = sha256(f"{group} {identifier}".encode()).hexdigest()
+        # From cluster version 9 on, the machine corrects these times (machine/operations/sqs/fifo_delays.py).
         delay_ms, due_ms = row.config.delay_ms, 0
-        if row.held_until_ms:
-            # After the queue's delay was shortened, new messages must not overtake those with the longer one.
-            left_ms = row.held_until_ms - self._queues.now_ms()
-            if left_ms > delay_ms:
-                delay_ms, due_ms = 0, row.held_until_ms
-            elif left_ms > -RELEASE_MS:
-                delay_ms = max(delay_ms, 1)
-        # The leading space keeps the key apart from those of native clients.
-        return Options(delay_ms=delay_ms, due_ms=due_ms, idempotency_key=f" sqs:{identifier}", ignores_content=True)
+        if row.held_until_ms and self.queue.has_delayed:
+            is_held = row.held_until_ms - self._queues.now_ms() > delay_ms
+            delay_ms, due_ms = (0, row.held_until_ms) if is_held else (max(delay_ms, 1), 0)
+        key = FIFO_KEY_PREFIX + identifier
+        return Options(delay_ms=delay_ms, due_ms=due_ms, idempotency_key=key, ignores_content=True)
 
 
 def _trace_in(system: attributes.Attributes) -> str:

@@ -9,15 +9,18 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from hashlib import sha256
 from urllib.error import HTTPError
-from urllib.request import urlopen
+from urllib.request import Request, urlopen
 
 import pytest
 import trustme
 
 from falconq_cluster.client import Client
+from falconq_cluster.client.errors import Forbidden
+from falconq_cluster.gateway.declarations import COMPACT
+from falconq_cluster.machine.format.records import pack_record
 from tests.cluster.processes import Node, free_ports, node_environment
 from tests.cluster.sqs import Queue, refused, sqs_address, sqs_client
-from tests.cluster.waiting import DEADLINE_SECONDS
+from tests.cluster.waiting import DEADLINE_SECONDS, until
 
 ADMIN = "an-admin-token-only-for-these-tests"
 
@@ -137,6 +140,86 @@ def test_roles_decide_which_actions_pass(secured, owner):
         (event["request"], event["topic"], event["caller"]) for event in secured.events("administrative_request")
     ]
     assert ("sqsCreateQueue", "mine-too", "manager") in audited
+
+
+def test_no_move_lets_a_token_read_or_fill_a_topic_beyond_its_roles(secured, owner):
+    secured.admin.publish("payroll", "secret")
+    reader = secured.client_of("ci-reader", "manage", "consume:ci-*")
+    writer = secured.client_of("ci-writer", "manage", "publish:ci-*")
+    payroll, out = Queue(reader, "payroll"), Queue(reader, "ci-out")
+    Queue(reader, "helper", RedrivePolicy=payroll.as_target())
+    Queue(writer, "ci-in", RedrivePolicy=out.as_target())
+    for action in (
+        lambda: reader.start_message_move_task(SourceArn=payroll.arn, DestinationArn=out.arn),
+        lambda: payroll.set(RedrivePolicy=out.as_target()),
+        lambda: writer.start_message_move_task(SourceArn=out.arn, DestinationArn=payroll.arn),
+        lambda: Queue(writer, "ci-new", RedrivePolicy=payroll.as_target()),
+    ):
+        with refused("AccessDenied", 403):
+            action()
+    assert (out.bodies(), Queue(owner, "payroll").bodies()) == ([], ["secret"])
+
+
+def test_a_token_with_roles_for_both_ends_moves_messages(secured, owner):
+    client = secured.client_of("shop", "manage:shop-*", "consume:shop-*", "publish:shop-*", "publish:elsewhere")
+    dead = Queue(client, "shop-dead")
+    queue = Queue(client, "shop-jobs", RedrivePolicy=dead.as_target(), VisibilityTimeout=0)
+    queue.send("failing")
+    assert (queue.bodies(), queue.bodies()) == (["failing"], [])
+    secured.client_of("shop-operator", "manage:shop-dead").start_message_move_task(SourceArn=dead.arn)
+    assert queue.bodies(WaitTimeSeconds=20) == ["failing"]
+
+
+async def test_a_publisher_of_dead_letters_reaches_no_source_queue(secured, owner):
+    dead = Queue(owner, "billing-dead")
+    billing = Queue(owner, "billing", RedrivePolicy=dead.as_target())
+    forger = secured.admin.create_token("forger", [f"{role}:billing-dead" for role in ("publish", "manage")])
+    with Client(secured.url, token=forger.token, ca_file=secured.ca_file) as native:
+        native.publish(dead.name, "forged", headers={"falconq-dead-topic": "billing", "sqs:id": "1"})
+    with refused("AccessDenied", 403):
+        secured.client((forger.keys.access_key_id, forger.keys.secret_access_key)).start_message_move_task(
+            SourceArn=dead.arn
+        )
+    owner.start_message_move_task(SourceArn=dead.arn)
+
+    async def final_status():
+        status = owner.list_message_move_tasks(SourceArn=dead.arn)["Results"][0]["Status"]
+        return status != "RUNNING" and status
+
+    assert (await until("the task has ended", final_status), billing.counts()) == ("FAILED", (0, 0, 0))
+    (message,) = dead.receive()
+    assert "DeadLetterQueueSourceArn" not in message["Attributes"]
+
+
+def test_a_publisher_of_native_dead_letters_cannot_redrive_them(secured):
+    secured.admin.publish("orders", "failing")
+    secured.admin.pull("orders", "c")[0].reject("broken")
+    forger = secured.admin.create_token("native-forger", ["manage:orders", "publish:orders.dead"])
+    with Client(secured.url, token=forger.token, ca_file=secured.ca_file) as native, pytest.raises(Forbidden):
+        native.redrive("orders")
+    worker = secured.admin.create_token("native-worker", ["manage:orders", "publish:invoices"])
+    with Client(secured.url, token=worker.token, ca_file=secured.ca_file) as native:
+        native.redrive("orders")
+    assert [each.message for each in secured.admin.pull("orders", "c", wait_ms=20_000)] == ["failing"]
+
+
+def test_a_native_publisher_sets_no_system_attribute(secured, owner):
+    queue, headers = Queue(owner), b'{"\\u0073qs:sender":"boss","sqs:id":"mine","sqs:receives":"7","own":"kept"}'
+    one = b'{"message":"m","headers":%b}' % headers
+    context = ssl.create_default_context(cafile=secured.ca_file)
+    for route, content_type, body in (
+        ("messages", "application/json", one),
+        ("messages:batch", "application/json", b"[%b]" % one),
+        ("messages:batch", "application/x-ndjson", one),
+        ("messages:batch", COMPACT, pack_record(b'"m"', "key", headers)),
+    ):
+        sent = {"Authorization": f"Bearer {ADMIN}", "Content-Type": content_type}
+        urlopen(Request(f"{secured.url}/v1/topics/{queue.name}/{route}", body, sent), context=context).close()
+        (message,) = queue.receive()
+        system = message["Attributes"]
+        assert (system["SenderId"], system["ApproximateReceiveCount"]) == ("000000000000", "1")
+        assert message["MessageId"] != "mine"
+        assert (message["Body"], list(message["MessageAttributes"])) == ("m", ["own"])
 
 
 def test_a_quota_throttles(secured, owner):

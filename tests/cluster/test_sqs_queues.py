@@ -350,3 +350,39 @@ def test_the_page_rules_probes_and_metrics_of_the_native_port_apply(node):
     assert raw(f"{sqs_url(node)}/readyz")[0] == 200
     assert raw(f"{sqs_url(node)}/v1/cluster")[0] == 404
     assert b'route="sqs:CreateQueue"' in raw(f"{node.url}/metrics")[2]
+
+
+def test_a_queue_that_is_created_again_on_its_topic_has_none_of_the_earlier_messages(node, native):
+    boto = sqs_client(sqs_url(node))
+    native.put_topic("again", {"partitions": 2})
+    queue = Queue(boto, "again")
+    for body in "abc":
+        queue.send(body)
+    for message in queue.receive():
+        queue.delete(message)
+    queue.delete_queue()
+    native.publish("again", "between")
+    assert Queue(boto, "again").bodies() == ["between"]
+    assert len(native.pull("again", "audit", count=10)) == 4
+
+
+def test_a_queue_on_an_existing_topic_has_the_retention_that_it_reports(node, native):
+    def retention_s(queue):
+        return int(queue.attributes()["MessageRetentionPeriod"]), native.topic(queue.name).settings["retention"][
+            "ms"
+        ] // 1000
+
+    boto = sqs_client(sqs_url(node))
+    for name in ("brief", "asked"):
+        native.put_topic(name, {"retention": {"ms": 3000, "messages": 500}})
+    assert retention_s(Queue(boto, "brief")) == (3, 3)
+    queue = Queue(boto, "asked", MessageRetentionPeriod=1209600)
+    assert retention_s(queue) == (1209600, 1209600)
+    assert native.topic("asked").settings["retention"]["messages"] == 500
+    queue.set(MessageRetentionPeriod=60)
+    assert retention_s(queue) == (1209600, 1209600)
+    for seconds in (60, 1209600):
+        assert Queue(boto, "asked", MessageRetentionPeriod=seconds).url == queue.url
+    owned = Queue(boto)
+    native.put_topic(owned.name, {"retention": {"ms": 7_200_000}})
+    assert retention_s(owned) == (7200, 7200)

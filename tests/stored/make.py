@@ -89,6 +89,7 @@ from falconq_cluster.machine.format.rows import ConsumerRow, TopicRow, encode_ro
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.machine import NO_OP, Machine
 from falconq_cluster.machine.operations.dedupe import digest_of
+from falconq_cluster.machine.operations.sqs.fifo_delays import FIFO_KEY_PREFIX
 from falconq_cluster.machine.stored_settings import (
     AGED,
     WEIGHTED,
@@ -221,6 +222,9 @@ def commands(disk_id: str) -> list[list[AnyOperation]]:
         [queue("sqs-deleted"), DeleteQueue(0, "sqs-deleted")],
         *_directory(),
         [RaiseVersion(9)],
+        [append("adopted", "90"), queue("adopted"), DeleteQueue(0, "adopted"), append("adopted", "91")],
+        [queue("adopted"), lease("adopted", "sqs", 2)],
+        [queue("held.fifo", delay_ms=900_000), append_each("held.fifo", FIFO_KEY_PREFIX + "a")],
     ]
 
 
@@ -240,9 +244,9 @@ def _directory() -> list[list[AnyOperation]]:
     ]
 
 
-def queue(name: str, target: str = "") -> SetQueue:
+def queue(name: str, target: str = "", delay_ms: int = 0) -> SetQueue:
     attributes = default_attributes(is_fifo=name.endswith(".fifo"))
-    config = replace(config_of(attributes, {"team": "a"}), dead_letter_topic=target, receives_max=1)
+    config = replace(config_of(attributes, {"team": "a"}), dead_letter_topic=target, receives_max=1, delay_ms=delay_ms)
     return SetQueue(0, name, 0, config)
 
 

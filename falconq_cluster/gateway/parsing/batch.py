@@ -16,7 +16,7 @@ import msgspec
 from falconq_cluster.broker.api.publish import PublishBatch
 from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.gateway.parsing.json_bounds import check_large, depth_exceeds, split_array, split_lines
-from falconq_cluster.gateway.parsing.publish import PublishBody, check_headers, read_options
+from falconq_cluster.gateway.parsing.publish import PublishBody, read_options, stored_headers
 from falconq_cluster.machine.format.records import pack_bare, pack_record
 
 AT_ONCE_BYTES_MAX = 1024 * 1024
@@ -73,8 +73,8 @@ def _fill(batch: PublishBatch, body: bytes, bodies: list[PublishBody], depth_max
         surplus -= bytes(each.producer).count(b'"')
     if surplus or b"null" in distinct or depth_exceeds(texts, depth_max - 1):
         return False
-    for text in distinct:
-        check_headers(text)
+    if any(stored_headers(text) is not text for text in distinct):
+        return False
     batch.options = {n: options for n, each in special.items() if (options := read_options(each, batch)) is not None}
     batch.records = list(map(pack_record, messages, keys, headers)) if key_count or given else pack_bare(messages)
     batch.priorities, batch.partition_keys = priorities, keys

@@ -15,7 +15,7 @@ from falconq_cluster.broker.api.publish import Priority, PublishBatch
 from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.gateway.parsing.batch import check_count
 from falconq_cluster.gateway.parsing.json_bounds import check_large, depth_exceeds
-from falconq_cluster.gateway.parsing.publish import PARTITION_KEY_CHARS_MAX, check_headers
+from falconq_cluster.gateway.parsing.publish import PARTITION_KEY_CHARS_MAX, stored_headers
 from falconq_cluster.machine.format.records import LENGTHS, NO_HEADERS, NO_KEY
 
 RECORDS_PER_ITERATION, BYTES_PER_ITERATION = 1_000, 262_144
@@ -96,8 +96,9 @@ class _Records:
                         text.decode()
                     texts.append(text)
                 if key_length != NO_KEY or headers_length != NO_HEADERS:
-                    end = self._read_key_and_headers(end, key_length, headers_length)
-                records.append(body[position:end])
+                    end = self._read_with_key_and_headers(position, length, key_length, headers_length)
+                else:
+                    records.append(body[position:end])
                 position = end
         except struct.error as error:
             raise _cut_off() from error
@@ -108,16 +109,19 @@ class _Records:
         self.json_count += len(texts)
         return texts
 
-    def _read_key_and_headers(self, start: int, key_length: int, headers_length: int) -> int:
-        """Checks key and headers, which begin at this byte; returns the record's end."""
+    def _read_with_key_and_headers(self, position: int, length: int, key_length: int, headers_length: int) -> int:
+        """Checks the key and headers of the record at this byte, adds the record, and returns its end."""
+        start = position + LENGTHS.size + length
         middle = start + (0 if key_length == NO_KEY else key_length)
         end = middle + (0 if headers_length == NO_HEADERS else headers_length)
         if end > len(self._body):
             raise _cut_off()
         if key_length != NO_KEY:
             self.keys[len(self.records)] = _read_key(self._body[start:middle])
-        if headers_length != NO_HEADERS:
-            _check_headers(self._body[middle:end])
+        record = self._body[position:end]
+        if headers_length != NO_HEADERS and (stored := _stored_headers(given := self._body[middle:end])) is not given:
+            record = LENGTHS.pack(length, key_length, len(stored)) + record[LENGTHS.size : -headers_length] + stored
+        self.records.append(record)
         return end
 
 
@@ -132,12 +136,12 @@ def _read_key(data: bytes) -> str:
     return key
 
 
-def _check_headers(data: bytes) -> None:
+def _stored_headers(data: bytes) -> bytes:
     text = f"headers are a JSON object of strings; without any, their length is {NO_HEADERS:#x}"
     if data[:1] != b"{" or data[-1:] != b"}":
         raise bad_field("headers", text)
     try:
-        check_headers(data)
+        return stored_headers(data)
     except _UNREADABLE as error:
         raise bad_field("headers", text) from error
 

@@ -19,6 +19,7 @@ from falconq_cluster.gateway.parsing.bodies import decode_struct, decode_whole_f
 from falconq_cluster.gateway.parsing.fields import read_name
 from falconq_cluster.gateway.parsing.json_bounds import depth_exceeds
 from falconq_cluster.gateway.parsing.raw import read_times
+from falconq_cluster.machine.format.sqs_messages import SYSTEM_HEADERS
 from falconq_cluster.machine.operations.delayed.scheduled import DELAY_MS_MAX
 
 PARTITION_KEY_CHARS_MAX = 256
@@ -226,8 +227,8 @@ def read_publish(data: bytes, *, depth_max: int) -> PublishBody:
     if depth_exceeds(data, depth_max):
         raise too_deep(depth_max)
     _refuse_repeated_fields(data, body)
-    if body.headers:
-        check_headers(bytes(body.headers))
+    if body.headers and (stored := stored_headers(given := bytes(body.headers))) is not given:
+        return msgspec.structs.replace(body, headers=msgspec.Raw(stored))
     return body
 
 
@@ -320,10 +321,13 @@ def repeated_name(data: bytes, values: Mapping[str, bytes]) -> str | None:
     return None
 
 
-def check_headers(raw: bytes) -> None:
-    """Raises: bad_request, unless this valid JSON is null, or an object of strings within the limits."""
+def stored_headers(raw: bytes) -> bytes:
+    """Returns `raw` itself, or a copy without the headers that only the broker may set for SQS clients.
+
+    Raises: bad_request, unless this valid JSON is null, or an object of strings within the limits.
+    """
     if raw in (b"", b"null"):
-        return
+        return raw
     quote_count = raw.replace(b"\\\\", b"").replace(b'\\"', b"").count(b'"')
     if quote_count > HEADER_COUNT_MAX * _PAIR_QUOTES:  # First: decoding 300,000 names would block the loop for 0.2 s.
         count = -(-quote_count // _PAIR_QUOTES)
@@ -341,6 +345,9 @@ def check_headers(raw: bytes) -> None:
                 f"header {quoted(name)} is too long; a name has 1 to {HEADER_NAME_CHARS_MAX} characters, "
                 f"a value up to {HEADER_VALUE_CHARS_MAX}",
             )
+    if SYSTEM_HEADERS.isdisjoint(headers):
+        return raw
+    return msgspec.json.encode({name: value for name, value in headers.items() if name not in SYSTEM_HEADERS})
 
 
 TRACEPARENT = Text(

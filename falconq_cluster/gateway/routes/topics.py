@@ -31,6 +31,7 @@ from falconq_cluster.gateway.declarations import (
 )
 from falconq_cluster.gateway.http.access import forbidden
 from falconq_cluster.gateway.http.gate import LoadGate
+from falconq_cluster.gateway.http.moves import check_may_move
 from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
 from falconq_cluster.gateway.parsing.query import Query
@@ -222,18 +223,20 @@ class TopicRoutes:
     async def _may_name(self, call: Request, topic: str, name: str) -> bool:
         """Checks that the caller may send the topic's dead letters to `name`. Raises: forbidden.
 
-        Messages then move between the two topics, so each role that the token has anywhere must hold for both. Returns
-        False if the caller lacks a role but the dead letters already go there.
+        Messages then move in both directions. Returns False if the caller lacks a role but the dead letters already go
+        there.
         """
-        caller = call.caller
-        roles = [role for role in (Role.MANAGE, Role.CONSUME, Role.PUBLISH) if caller.topics(role)]
-        lacking = [(role, each) for role in roles for each in (name, topic) if not caller.may(role, each)]
-        if not lacking or name == topic + DEAD_SUFFIX:
+        if name == topic + DEAD_SUFFIX:
             return True
-        with suppress(FalconQError):
-            if (await self._service.topic(topic)).config.dead_letter_topic == name:
-                return False
-        raise forbidden(caller, *lacking[0])
+        try:
+            check_may_move(call.caller, name, topic, is_shared=True)
+            check_may_move(call.caller, topic, name, is_shared=True)
+        except FalconQError:
+            with suppress(FalconQError):
+                if (await self._service.topic(topic)).config.dead_letter_topic == name:
+                    return False
+            raise
+        return True
 
     async def _changes(self, call: Request, topic: str, quotas: Quotas) -> bool:
         """Returns whether the quotas differ from the topic's. Sending back what a GET shows needs no extra role.

@@ -172,7 +172,7 @@ class QueueRow(Row, frozen=True):
 
 
 class TopicRow(Row, frozen=True):
-    later_count: ClassVar[int] = 6
+    later_count: ClassVar[int] = 7
     number: int
     created_ms: int
     config: TopicConfig
@@ -194,6 +194,8 @@ class TopicRow(Row, frozen=True):
     edited_ms: int = 0
     """Log time at which a message was last taken out of its level while a consumer had key queues."""
     sqs: QueueRow | None = None
+    queue_ends: tuple[int, ...] = ()
+    """The end of each partition when the topic's last SQS queue was deleted. The next queue starts there."""
 
 
 class DeletionRow(Row, frozen=True):

@@ -1,7 +1,8 @@
 """How the system attributes of an SQS message are stored among its headers.
 
 The names contain a colon, which no message attribute may. A header is present only if the record itself can't tell the
-value, so a plain message has none. Native publishers can set any header, so every reader tolerates any text.
+value, so a plain message has none. Those of native publishers are dropped. Release 0.2.0 stored them, so every reader
+tolerates any text.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ TRACE = PREFIX + "trace"
 RECEIVES = PREFIX + "receives"
 """The number of receives in the queues that the message has left as a dead letter."""
 FIRST_RECEIVE_MS = PREFIX + "first-receive"
+SYSTEM_HEADERS = frozenset((MESSAGE_ID, SENT_MS, SENDER, DEDUPLICATION_ID, TRACE, RECEIVES, FIRST_RECEIVE_MS))
 
 _DIGITS_MAX = 18
 _VARIANTS = "89ab"

@@ -51,6 +51,7 @@ from falconq_cluster.machine.operations.dedupe import (
 )
 from falconq_cluster.machine.operations.delayed.scheduled import delay, due_ms_of, refusal_of_delays
 from falconq_cluster.machine.operations.retention import is_over_size, refusal_of_full
+from falconq_cluster.machine.operations.sqs.fifo_delays import fifo_due_ms
 from falconq_cluster.machine.operations.topics import create_topic, new_config, no_room, refusal_of_reserved
 from falconq_cluster.machine.state.names import is_name
 from falconq_cluster.machine.state.state import TopicState
@@ -73,6 +74,10 @@ def append(tx: Transaction, operation: Append) -> Appended | Duplicate | Refused
     answer = answer or _refusal_of_part(operation, operation.topic, config)
     if answer is None and dedupe_id is not None:
         answer = first_result(tx, operation, dedupe_id, topic)
+    delayed = None
+    if answer is None and dedupe_id is not None and (due_ms := fifo_due_ms(tx, topic, (dedupe_id.name,))):
+        delayed = Part(operation.partition, operation.level, operation.count, operation.records, due_ms=due_ms)
+        answer = refusal_of_delays(tx, [delayed], topic)
     if answer is None and topic is not None and _has_size_limit(topic):
         answer = refusal_of_full(topic, [operation], tx.log_time_ms)
     if answer is not None:
@@ -80,7 +85,8 @@ def append(tx: Transaction, operation: Append) -> Appended | Duplicate | Refused
     if topic is None:
         topic = create_topic(tx, operation.topic, new_config(tx))
     first_id = tx.message_count
-    appended = _appended(tx, topic, store(tx, topic, operation), first_id)
+    place = store(tx, topic, operation) if delayed is None else delay(tx, topic, delayed)
+    appended = _appended(tx, topic, place, first_id)
     if dedupe_id is not None:
         remember(tx, operation, dedupe_id, topic, appended)
     return appended
@@ -104,6 +110,8 @@ def append_keyed(tx: Transaction, operation: AppendKeyed | AppendEach) -> Append
     names, digests, records = _messages_of(operation)
     others = {} if topic is None else results_of_repeats(tx, operation, names, digests, topic)
     new = [number for number in range(operation.count) if number not in others]
+    if isinstance(operation, AppendEach) and (due_ms := fifo_due_ms(tx, topic, names)) is not None:
+        operation = replace(operation, timing=(0, 0, due_ms, 0))
     if new and isinstance(operation, AppendEach) and any(operation.timing):
         refusal = refusal_of_delays(tx, [_of_records(operation, [records[number] for number in new])], topic)
         if refusal is not None:
@@ -162,6 +170,8 @@ def append_many(
     topic = tx.state.topics.get(operation.topic)
     if tx.is_expired(operation.not_after_ms):
         return _expired(tx, operation.not_after_ms)
+    if operation.dedupe_id and (due_ms := fifo_due_ms(tx, topic, (operation.dedupe_id.name,))) is not None:
+        operation = replace(operation, parts=[replace(part, delay_ms=0, due_ms=due_ms) for part in operation.parts])
     answer = (
         _refusal(tx, operation, topic)
         or _refusal_of_parts(tx, operation, topic)

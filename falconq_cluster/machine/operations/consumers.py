@@ -43,6 +43,7 @@ from falconq_cluster.machine.state.levels import Cursor, LevelState, PartitionSt
 from falconq_cluster.machine.state.state import ConsumerState, Deletion, TopicState
 from falconq_cluster.machine.stored_settings import LEASE_MS_MAX, LEASE_MS_MIN
 from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.machine.versions import QUEUE_ENDS_VERSION
 
 EXPIRE_AFTER_MS_MIN = 600_000
 EXPIRE_AFTER_MS_MAX = 315_360_000_000
@@ -88,6 +89,8 @@ def delete_consumer(tx: Transaction, topic: TopicState, consumer: ConsumerState)
     if topic.is_queue(consumer.name):
         tx.state.set_queue(topic, None)
         topic.redrive_left = 0
+        if tx.state.cluster.version >= QUEUE_ENDS_VERSION:
+            topic.queue_ends = tuple(partition.next_offset for partition in topic.partitions)
         tx.put(keys.topic_key(topic.name), topic.row())
     _unlink(tx, topic, consumer)
     del topic.consumers[consumer.name]

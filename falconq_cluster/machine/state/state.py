@@ -158,7 +158,8 @@ class TopicState:
     tombstone_count: int = 0
     fairness: Fairness = NO_FAIRNESS
     edited_ms: int = 0
-    """These nine are as in `rows.TopicRow`."""
+    queue_ends: tuple[int, ...] = ()
+    """These ten are as in `rows.TopicRow`."""
     sqs: QueueRow | None = None
     """If this is set, the topic has the consumer `SQS_CONSUMER`."""
     retained_count: int = 0
@@ -202,6 +203,7 @@ class TopicState:
             self.fairness,
             self.edited_ms,
             self.sqs,
+            self.queue_ends,
         )
 
     def configure(self, config: TopicConfig, version: int) -> None:
@@ -363,7 +365,7 @@ def add_topic(state: State, name: str, row: TopicRow) -> TopicState:
     topic.version = row.version or row.number
     topic.is_dead_letters = row.is_dead_letters
     topic.redrive_left, topic.redrive_to, topic.redrive = row.redrive_left, row.redrive_to, row.redrive
-    topic.quotas, topic.purged_to = row.quotas, row.purged_to
+    topic.quotas, topic.purged_to, topic.queue_ends = row.quotas, row.purged_to, row.queue_ends
     topic.tombstone_count, topic.fairness, topic.edited_ms = row.tombstone_count, row.fairness, row.edited_ms
     state.set_queue(topic, row.sqs)
     state.topics[name] = topic

@@ -23,6 +23,9 @@ class QueueView(msgspec.Struct, frozen=True, gc=False):
     number: int
     levels: tuple[str, ...]
     is_fifo: bool
+    has_delayed: bool
+    retention_ms: int
+    """The topic's retention, or 0 if it has no limit of time."""
 
     def message_id(self, native_id: str) -> str:
         return message_id(self.row.id_seed, native_id)
@@ -50,7 +53,10 @@ class QueueViews:
         found = self._state.topics.get(topic)
         if found is None or found.sqs is None:
             return None
-        return QueueView(found.sqs, found.number, found.config.levels, is_fifo(topic))
+        config = found.config
+        return QueueView(
+            found.sqs, found.number, config.levels, is_fifo(topic), found.delayed_count > 0, config.retention.ms
+        )
 
     def names(self, after: str, *, least: str = "") -> Iterator[str]:
         """Yields the names of the queues in order, from the first that is after `after` and not before `least`."""

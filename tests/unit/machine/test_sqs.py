@@ -6,10 +6,19 @@ from collections import Counter
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
-from falconq_cluster.machine.commands.append import Append
+from falconq_cluster.machine.commands.append import (
+    Append,
+    AppendDeduped,
+    AppendEach,
+    AppendMany,
+    DedupeId,
+    Part,
+    ReleaseScheduled,
+)
 from falconq_cluster.machine.commands.base import Done, Refused
-from falconq_cluster.machine.commands.consumers import DeleteConsumer, Expire
+from falconq_cluster.machine.commands.consumers import DeleteConsumer, Expire, PauseConsumer
 from falconq_cluster.machine.commands.deliver import DEAD_PER_ENTRY_MAX, ZERO_LEASE, LeasePull
 from falconq_cluster.machine.commands.sqs import QueueConfig, Receipt, SetQueue, SettleReceipts, StartMove
 from falconq_cluster.machine.commands.topics import SetTopic
@@ -19,12 +28,13 @@ from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.machine import DEFAULT_LIMITS
 from falconq_cluster.machine.operations.leases import pull_and_settle as lease
 from falconq_cluster.machine.operations.sqs import receipts
+from falconq_cluster.machine.operations.sqs.fifo_delays import FIFO_KEY_PREFIX
 from falconq_cluster.machine.stored_settings import LEASE_MS_MAX, TopicSettings
 from falconq_cluster.machine.views.retention_scan import trim_now
 from tests.sim.clients.sqs import TARGETS, Workload
 from tests.sim.models.sqs import SqsModel
 from tests.sim.world.time import Violation
-from tests.unit.machine.helpers import Node, node_of_version, problems_of
+from tests.unit.machine.helpers import Node, append, node_of_version, problems_of
 
 KEYS_MAX = 1000
 
@@ -172,3 +182,43 @@ def test_a_queue_ends_with_its_consumer():
     node.reload()
     assert (list(node.views.sqs.names("")), list(node.views.sqs.sources("dead", ""))) == (["dead"], [])
     assert node.views.topic("q") is not None
+
+
+@pytest.mark.parametrize("form", ["alone", "merged", "timed"])
+def test_a_fifo_send_waits_behind_overdue_messages_whatever_its_proposer_knew(form):
+    def fifo_send(body):
+        plain, key = append(f'"{body}"', topic="q.fifo"), DedupeId(FIFO_KEY_PREFIX + body, 0, bytes(16))
+        if form == "alone":
+            return AppendDeduped.of(plain, key)
+        if form == "timed":
+            return AppendMany(0, "q.fifo", [Part(0, 0, 1, plain.records, delay_ms=5)], may_create=False, dedupe_id=key)
+        each = {"keys": [key.name], "digests": [key.digest], "sizes": [len(plain.records)], "timing": (0, 0, 0, 0)}
+        return AppendEach(0, "q.fifo", 0, 0, 1, plain.records, may_create=False, **each)
+
+    node = node_of_version(limits=MachineLimits(release_keys_max=5))
+    config = QueueConfig(1000, 20_000, 60_000, "", 0, {}, {})
+    node.command(SetQueue(0, "q.fifo", 0, config), fifo_send("a"), fifo_send("b"))
+    node.command(SetQueue(0, "q.fifo", node.views.sqs.queue("q.fifo").row.version, replace(config, delay_ms=0)))
+    node.command(fifo_send("c"))
+    node.now_ms += 30_000
+    node.command(ReleaseScheduled())
+    node.command(fifo_send("d"))
+    node.now_ms += 1
+    for _ in range(3):
+        node.command(ReleaseScheduled())
+    node.command(fifo_send("e"))
+    assert "".join(node.consume(topic="q.fifo")) == '"a""b""c""d""e"'
+
+
+def test_a_restart_does_not_change_when_a_move_task_ends():
+    running, restarted = nodes = with_dead_letter_queue(), with_dead_letter_queue()
+    for node in nodes:
+        send(node, "dead", 1)
+        node.result(receive("dead", 1, 100))
+        node.now_ms += 200
+        node.command(StartMove(0, "dead", "task", "q", 0), PauseConsumer(0, "dead", "sqs", True))
+        node.command(Expire([("dead", "sqs")], []))
+    restarted.reload()
+    for node in nodes:
+        node.command(Expire([], ["dead"]))
+    assert restarted.everything() == running.everything()

@@ -23,6 +23,7 @@ from falconq_cluster.gateway.declarations import (
     describe,
 )
 from falconq_cluster.gateway.http.gate import LoadGate
+from falconq_cluster.gateway.http.moves import check_may_return
 from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.bodies import read_body
 from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
@@ -33,6 +34,7 @@ from falconq_cluster.gateway.rendering.times import rfc3339
 from falconq_cluster.gateway.routes.consistency import CONSISTENCY, large_read, next_page, wait_min_index
 from falconq_cluster.gateway.routes.messages import read_message_id
 from falconq_cluster.machine.operations.dead_letters.redrive import RATE_MAX
+from falconq_cluster.machine.stored_settings import dead_letter_topic
 
 READ = ("GET", "HEAD")
 COUNT_DEFAULT = 100
@@ -199,6 +201,7 @@ class DeadLetterRoutes:
             check_content_type(call.header("Content-Type"), call.header("Content-Encoding"))
             body = read_body(data, RedriveBody, depth_max=self._json_depth_max, example=_REDRIVE_EXAMPLE)
         await wait_min_index(self._service, call)
+        await self._check_may_redrive(call, topic)
         info = await self._service.redrive(
             RedriveRequest(topic=topic, count_max=body.count, rate=body.rate or 0, deadline_ms=call.deadline_ms)
         )
@@ -212,9 +215,15 @@ class DeadLetterRoutes:
         if await call.body():
             raise bad_field("body", "one dead letter is redriven without a body; send an empty one")
         await wait_min_index(self._service, call)
+        await self._check_may_redrive(call, topic)
         info = await self._service.redrive_message(topic, message, deadline_ms=call.deadline_ms)
         answer = RedrivenAnswer(REDRIVEN, info.topic, info.dead_letter_topic, info.count)
         return Response(encode(answer), index=info.index)
+
+    async def _check_may_redrive(self, call: Request, topic: str) -> None:
+        """Raises: forbidden if the caller could have published the dead letters, but may not publish to the topic."""
+        if call.caller.topics(Role.PUBLISH) and not call.caller.may(Role.PUBLISH, topic):
+            check_may_return(call.caller, dead_letter_topic(topic, (await self._service.topic(topic)).config), topic)
 
 
 def _read_after(value: str | None) -> tuple[int, int]:

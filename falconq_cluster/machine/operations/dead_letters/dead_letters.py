@@ -106,6 +106,14 @@ def dead_letter_queue(state: State, topic: TopicState, consumer: ConsumerState) 
     return None if target is None or target.sqs is None else target
 
 
+def source_queue_topic(headers: dict[str, str]) -> str | None:
+    """Returns the topic of the queue that a dead letter has left, or None if the message is not one of a queue.
+
+    A publisher can set the header with the topic, but not that with the id.
+    """
+    return headers.get(TOPIC) if sqs.MESSAGE_ID in headers else None
+
+
 def _keep_history(headers: dict[str, str], seed: str, stored: MovedMessage, receives: int, first_ms: int) -> None:
     """Adds what an SQS message keeps in a dead-letter queue. In a chain of them, the first id and times stay."""
     headers.setdefault(sqs.MESSAGE_ID, sqs.message_id(seed, stored.id))

@@ -21,15 +21,17 @@ from falconq_cluster.machine.operations.dead_letters.dead_letters import (
     TOPIC,
     Mover,
     read_headers,
+    source_queue_topic,
     without_marks,
     write_headers,
 )
 from falconq_cluster.machine.operations.dead_letters.redrive import redrive_on
-from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES, lease_pull
+from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES, advance, lease_pull
 from falconq_cluster.machine.operations.quota_refusals import refusal_of_moved
 from falconq_cluster.machine.state.leases_in_flight import InFlightMessage
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.machine.versions import CHECKED_MOVES_VERSION
 
 RATE_MAX = 500
 TASKS_MAX = 10
@@ -95,7 +97,10 @@ def _move_visible(tx: Transaction, topic: TopicState, count_max: int) -> tuple[i
     count_max = min(count_max, tx.move_count_left // _MOVES_EACH)
     if count_max < 1 or tx.move_bytes_left < 1:
         return 0, True
-    events_count, consumer = len(tx.events), topic.consumers[SQS_CONSUMER]
+    consumer = topic.consumers[SQS_CONSUMER]
+    if tx.state.cluster.version >= CHECKED_MOVES_VERSION:
+        advance(tx, topic, consumer)  # A restarted node announces ready messages again, which is no progress.
+    events_count = len(tx.events)
     pull = LeasePull(NO_DEADLINE, topic.name, SQS_CONSUMER, count_max, tx.move_bytes_left, 0, 0, bytes(NONCE_BYTES), 0)
     leased = lease_pull(tx, pull)
     if isinstance(leased, Refused):
@@ -130,13 +135,15 @@ def _move(tx: Transaction, topic: TopicState, held: InFlightMessage, mover: Move
         return MoveStatus.RUNNING
     record = mover.read(level, held.row.batch_offset, held.offset).record
     headers, named = read_headers(record.headers), topic.sqs.tasks[0].destination
-    if not named and TOPIC not in headers:
+    is_checked = tx.state.cluster.version >= CHECKED_MOVES_VERSION
+    source = source_queue_topic(headers) if is_checked else headers.get(TOPIC)
+    if not named and source is None:
         return MoveStatus.NO_SOURCE
-    destination = tx.state.topics.get(named or headers[TOPIC])
+    destination = tx.state.topics.get(named or source or "")
     if destination is None or destination.sqs is None:
         return MoveStatus.NO_DESTINATION
     if not named and destination.sqs.config.dead_letter_topic != topic.name:
-        return MoveStatus.NO_SOURCE  # A native publisher can set that header, and must not reach any queue with it.
+        return MoveStatus.NO_SOURCE
     kept = {name: value for name, value in without_marks(headers).items() if name not in _HISTORY}
     packed = pack_record(record.message, record.key, write_headers(kept))
     if refusal_of_moved(tx, destination, mover.bytes_for(destination) + len(packed)) is not None:

@@ -105,7 +105,9 @@ def _set(tx: Transaction, topic: TopicState | None, operation: SetQueue) -> Done
         return Refused("bad_request", "a setting of the queue is out of range")
     if topic is not None and topic.is_dead_letters:
         return Refused("bad_request", f"topic {topic.name!r} holds the dead letters of topics, so it can't be a queue")
-    is_new_topic = topic is None
+    is_new_topic, follows_deleted = topic is None, before is None and topic is not None and any(topic.queue_ends)
+    if follows_deleted and (refusal := refusal_of_deletion(tx)) is not None:
+        return refusal
     if topic is None:
         created = _set_topic(tx, operation.topic, Retention(ms=config.retention_ms, acked=True))
         if isinstance(created, Refused):
@@ -123,6 +125,9 @@ def _set(tx: Transaction, topic: TopicState | None, operation: SetQueue) -> Done
     result = set_consumer(tx, topic, change)
     if isinstance(result, Refused):
         return result
+    if follows_deleted:
+        # The topic may still hold the messages of its earlier queue, also those that SQS clients have deleted.
+        manage_consumer(tx, Seek(NO_DEADLINE, topic.name, SQS_CONSUMER, Start(StartKind.TIME), topic.queue_ends))
     now_ms, version = tx.log_time_ms, tx.next_number()
     if before is None:
         row = QueueRow(config, version, now_ms, now_ms, is_new_topic, f"{tx.state.cluster.cluster_id} {version}")

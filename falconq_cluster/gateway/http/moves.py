@@ -1,0 +1,36 @@
+"""The rule for moving messages between topics, on every port: a move must not widen a token's roles.
+
+It covers naming a dead-letter topic or queue, redrives, and SQS move tasks. Each function raises `forbidden`.
+"""
+
+from __future__ import annotations
+
+from falconq_cluster.auth.caller import Caller
+from falconq_cluster.auth.roles import Role
+from falconq_cluster.gateway.http.access import forbidden
+
+
+def check_may_move(caller: Caller, source: str, destination: str, *, is_shared: bool = False) -> None:
+    """Checks a move to a destination of the caller's choice.
+
+    `is_shared` means that one end is a dead-letter topic. Other topics may share it, and their roles cover it, so a
+    role for any topic counts as reaching it.
+    """
+    if not caller.may(Role.MANAGE, source):
+        raise forbidden(caller, Role.MANAGE, source)
+    if not caller.may(Role.MANAGE, destination) and not caller.may(Role.PUBLISH, destination):
+        raise forbidden(caller, Role.PUBLISH, destination)
+    _require(caller, Role.CONSUME, source, because_of=None if is_shared else destination)
+    _require(caller, Role.PUBLISH, destination, because_of=None if is_shared else source)
+
+
+def check_may_return(caller: Caller, dead_letters: str, origin: str) -> None:
+    """Checks a move of dead letters back to their origin, which gives its consumers only what they have had before."""
+    _require(caller, Role.PUBLISH, origin, because_of=dead_letters)
+
+
+def _require(caller: Caller, role: Role, topic: str, *, because_of: str | None) -> None:
+    """Requires the role for the topic if the caller has it for the other end, which is any topic if it is None."""
+    has_other_end = bool(caller.topics(role)) if because_of is None else caller.may(role, because_of)
+    if has_other_end and not caller.may(role, topic):
+        raise forbidden(caller, role, topic)
