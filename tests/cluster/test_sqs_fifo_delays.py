@@ -7,18 +7,19 @@ import time
 
 from botocore.exceptions import EndpointConnectionError
 
-from falconq_cluster.client import Client
+from falconq_cluster.client import Client, NewMessage
 from tests.cluster.single import single_node
 from tests.cluster.sqs import Queue, sqs_address, sqs_client, sqs_url
 from tests.cluster.waiting import until
 
-DELAY_S, COUNT = 4, 600
-"""The release of this many messages takes six log entries."""
+DELAY_S, COUNT, BACKLOG = 4, 20, 10_000
+"""The backlog of another topic is due first, and its release takes a hundred log entries."""
 
 
 async def test_a_message_waits_for_overdue_ones_after_the_delay_was_shortened(tmp_path):
     with single_node(tmp_path, sqs_address=sqs_address()) as node, Client(node.url) as native:
         queue = Queue(sqs_client(sqs_url(node)), fifo=True, DelaySeconds=DELAY_S)
+        native.publish_batch("other", [NewMessage(0, delay_ms=3000 + number % 400) for number in range(BACKLOG)])
         queue.send("0", "g")
         queue.set(DelaySeconds=0)
         overdue_at = time.monotonic() + DELAY_S + 1.5
