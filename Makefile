@@ -75,11 +75,11 @@ shard-faults: $(VENV)/.installed ## ROUNDS (default 3) of kills, partitions and 
 sqs-tofu: $(VENV)/.installed ## OpenTofu applies examples/sqs, then plans no change; PLUGINS=DIR has its AWS provider
 	$(BIN)/python -m tests.clients.tofu $(PLUGINS)
 
-prove: $(VENV)/.installed ## The simulation for SECONDS (default an hour): the kept seeds, then those from FROM on
-	$(BIN)/python -m tests.sim --kept --seeds $(or $(FROM),5000000)-$$(( $(or $(FROM),5000000) + 1000000 )) --jobs 2 --seconds $(or $(SECONDS),3600)
+prove: $(VENV)/.installed ## The simulation for SECONDS (default an hour): the kept seeds, then those from FROM on; fails if a feature never ran
+	$(BIN)/python -m tests.sim --complete --kept all --seeds $(or $(FROM),5000000)-$$(( $(or $(FROM),5000000) + 1000000 )) --seconds $(or $(SECONDS),3600)
 
 prove-fixed: $(VENV)/.installed ## The simulation with the same seeds every time, in about three minutes
-	$(BIN)/python -m tests.sim --kept --seeds 10000000-10000119 --jobs 2
+	$(BIN)/python -m tests.sim --complete --kept all --seeds 1-70
 
 fuzz: $(VENV)/.installed ## CASES of damaged bytes (default a million) for each reader, requests for SECONDS (600), by SEED, and the properties
 	$(BIN)/python -m tests.fuzz.bytes --cases $(or $(CASES),1000000) --seed $(or $(SEED),1)

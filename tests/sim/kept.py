@@ -1,20 +1,35 @@
-"""Seeds that once found something, with what was wrong.
+"""Seeds that once found a defect, each with the profile that it had then.
 
-Any change of timing shifts what a seed does, so a defect also needs a unit test or a story. What lasts of a seed is its
-profile: the mix of faults, clients and speeds that led to the defect.
+Any change of timing shifts what a seed does, so a defect also needs a unit test or a story. What lasts is the profile:
+the mix of faults, clients and speeds that led to the defect. `kept.json` holds it in full, so that changes to the table
+of kinds do not affect it. To keep a seed, add `dataclasses.asdict(draw_profile(seed))` there.
 """
 
 from __future__ import annotations
 
+from functools import cache
+from pathlib import Path
 from typing import NamedTuple
+
+import msgspec
+
+from tests.sim.profiles import Profile
+
+
+@cache
+def _profiles() -> dict[int, Profile]:
+    return msgspec.json.decode(Path(__file__).with_suffix(".json").read_bytes(), type=dict[int, Profile])
 
 
 class Kept(NamedTuple):
     seed: int
     found: str
     needs: str = ""
-    """The fault or the field of the profile without which the seed could not have found it."""
-    node_count: int = 3
+    """The kind without which the seed could not have found it. `make prove` fails unless that kind has an effect."""
+
+    @property
+    def profile(self) -> Profile:
+        return _profiles()[self.seed]
 
 
 IN_TESTS = [
@@ -37,7 +52,7 @@ IN_TESTS = [
     Kept(
         90457,
         "a cursor behind what is trimmed stood elsewhere after a restart, if the batch there was split meanwhile",
-        "has_keepers",
+        "retention",
     ),
     Kept(
         200330,
@@ -52,7 +67,7 @@ IN_TESTS = [
     Kept(
         600448,
         "with an order, `aged` took a message that was not overdue in place of one whose key had just been taken",
-        "has_orders",
+        "ordering",
     ),
     Kept(
         802000,
@@ -62,21 +77,20 @@ IN_TESTS = [
     Kept(
         3003061,
         "a leader stepped down while its only peer waited for a snapshot, and never campaigned again",
-        "has_absence",
+        "absent_member",
     ),
     Kept(
         3007854,
         "a new node lost its only peer before it had applied its addition, and stopped for its list of members",
         "new_member",
     ),
-    Kept(3018379, "two nodes granted each other's pre-vote and split the vote five times in a row", "has_absence"),
+    Kept(3018379, "two nodes granted each other's pre-vote and split the vote five times in a row", "absent_member"),
     Kept(71, "a new leader's log time was behind stamps in its own log: everything was refused as expired"),
     Kept(600939, "a leader with a disk off the record never served", "wipe"),
     Kept(
         4040,
         "a node with an empty disk that was told three members of five joined, counted majorities of three, and led",
         "other_members",
-        node_count=5,
     ),
 ]
 """Defects of the product; `make test` has a short run of each."""
@@ -88,9 +102,9 @@ IN_PROOFS = [
     Kept(
         500641,
         "a pull ended when it had blocked 100 urgent messages, before a redelivery: a limit that the model lacked",
-        "has_orders",
+        "ordering",
     ),
-    Kept(3018649, "as 500641, with `aged`: most of the 100 were overdue, not more urgent", "has_orders"),
+    Kept(3018649, "as 500641, with `aged`: most of the 100 were overdue, not more urgent", "ordering"),
     Kept(800165, "the operator repeated the addition of a node after its removal, and never started it", "new_member"),
     Kept(1150, "the operator took away a member because the only running node, a new one, listed none", "new_member"),
     Kept(2005033, "a wiped node was removed while it caught up, and can't know that it should end", "member_removed"),
@@ -102,15 +116,17 @@ IN_PROOFS = [
         "member_removed",
     ),
     Kept(1134, "a node died within a request of a client that it was answering, and went on answering"),
-    Kept(900398, "a removed node on an empty disk can't know that it should end", "member_removed", node_count=5),
-    Kept(4003392, "a send window of 2 KiB carried less than was written, also after healing", node_count=5),
-    Kept(410029, "keys expired in the last half second, and the end did not wait for their erasure", node_count=5),
+    Kept(900398, "a removed node on an empty disk can't know that it should end", "member_removed"),
+    Kept(4003392, "a send window of 2 KiB carried less than was written, also after healing"),
+    Kept(410029, "keys expired in the last half second, and the end did not wait for their erasure"),
     Kept(
         3031,
         "log time stepped over a lease after a restart of all under one wrong clock: of 10 s, broken at 8.6",
         "wrong_clock",
     ),
     Kept(3050, "log time stepped over a lease of 5 s, which was granted again after 2", "wrong_clock"),
-    Kept(4017, "as 4040", "other_members", node_count=5),
+    Kept(4017, "as 4040", "other_members"),
 ]
 """Mistakes of the simulation itself, and slow seeds whose defect has a story; only `make prove` runs these."""
+
+KEPT = {kept.seed: kept for kept in IN_TESTS + IN_PROOFS}

@@ -1,58 +1,52 @@
-"""One seed from start to verdict.
+"""Runs one seed: injects faults while clients work, heals the cluster, lets it converge, and checks the outcome.
 
-What lives here: the run: chaos, healing, convergence, the checks at the end.
-Rules: everything comes from the seed. After healing there is one leader within 5 virtual seconds, every node serves
-and has applied the same within 30, and every node takes a message.
+A run depends only on its seed and its profile. After healing there must be one leader within 5 simulated seconds, all
+nodes must serve and agree within 30, and each node must accept a message.
 """
 
 from __future__ import annotations
 
 import gc
+from collections import Counter
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
-from dataclasses import dataclass, field, replace
+from contextlib import ExitStack
+from dataclasses import dataclass, field
 from random import Random
 
+from falconq_cluster.config.shards import FIRST_SHARD
 from falconq_cluster.machine.commands.capacity import RETENTION_DEFAULT_MS
 from falconq_cluster.machine.commands.codec import ClientOperation
-from falconq_cluster.machine.commands.deliver import Leased
 from falconq_cluster.machine.commands.topics import ApplyRetentionWithGaps
-from falconq_cluster.machine.machine import Machine
+from falconq_cluster.machine.machine import NO_OP, Machine
 from falconq_cluster.machine.stored_settings import Retention
 from falconq_cluster.machine.views.retention_scan import trim_now
-from tests.sim.clients.batches import Batches
-from tests.sim.clients.dedupe_windows import Windows
-from tests.sim.clients.keyed_batches import KeyedBatches
-from tests.sim.clients.ordered import Ordered, has_left, short_expiry
-from tests.sim.clients.pipelines import Pipelines
-from tests.sim.clients.pollers import Pollers
-from tests.sim.clients.producers import Producers
-from tests.sim.clients.publishers import DONE, REFUSED, UNKNOWN, Asked, Clients
-from tests.sim.clients.reads import SHOWN, Read, Reads
-from tests.sim.clients.retention import KEPT_TOPICS, Keepers
-from tests.sim.clients.sqs import SqsClients
-from tests.sim.clients.tenants import TENANTS, Tenants
-from tests.sim.clients.timed import Timed
-from tests.sim.clients.workers import Workers
-from tests.sim.faults.absence import bring_back, choose_dispensable, handicap, keep_away
+from tests.sim.clients.ordered import has_expiring_consumers, short_expiry
+from tests.sim.clients.publishers import DONE, REFUSED, UNKNOWN, Clients, Request
+from tests.sim.clients.reads import SHOWN, Read
+from tests.sim.faults.absence import bring_back, choose_dispensable, impair, keep_away
+from tests.sim.faults.member_changes import MemberChanges
 from tests.sim.faults.nemesis import HEALED_BYTES_PER_S, Nemesis
 from tests.sim.faults.releases import two_releases
-from tests.sim.faults.shares import chance_of, profile_of
-from tests.sim.faults.swarm import Profile
-from tests.sim.faults.turnover import Turnover
 from tests.sim.faults.windows import widening_windows
+from tests.sim.kinds import KINDS
 from tests.sim.models.invariants import Committed, Invariants
 from tests.sim.models.reference import Reference
 from tests.sim.models.retention_end import check_kept
+from tests.sim.profiles import Profile
+from tests.sim.replay import operations_of, replay
+from tests.sim.shards.groups import Group, Groups, controlled_gateway
+from tests.sim.shards.workload import added_shard_profile
 from tests.sim.world.cluster import RESTART_US_MAX, Host, SimCluster
-from tests.sim.world.disk import tokens_in
+from tests.sim.world.disk import markers_in
+from tests.sim.world.loop import AsyncWorld
 from tests.sim.world.nodes import MACHINE_LIMITS, RunningNode, build_node, controlled_library, small_limits
 from tests.sim.world.store import SimStore
-from tests.sim.world.time import US_PER_MS, US_PER_S, Process, Violation, World
+from tests.sim.world.time import US_PER_MS, US_PER_S, Process, Violation
 
 LEADER_WITHIN_US = 5 * US_PER_S
 CONVERGED_WITHIN_US = 30 * US_PER_S
-HANDICAPPED_WITHIN_US = 15 * US_PER_S
+FINISHED_WITHIN_US = 90 * US_PER_S
+IMPAIRED_WITHIN_US = 15 * US_PER_S
 NARROW_BYTES_PER_S = 100_000
 QUIET_US = 500 * US_PER_MS
 NOT_CONVERGED = "not converged"
@@ -60,175 +54,132 @@ NOT_CONVERGED = "not converged"
 
 @dataclass(slots=True)
 class Report:
-    """What became of a seed."""
+    """The outcome of a run."""
 
     seed: int
-    node_count: int
+    profile: Profile
     violation: str = ""
     digest: str = ""
-    virtual_s: float = 0.0
-    event_count: int = 0
-    frame_count: int = 0
-    acknowledged: int = 0
-    reads: int = 0
-    leases: int = 0
-    produced: int = 0
-    """Messages that were acknowledged through a publisher."""
-    polled: int = 0
-    """Messages that were delivered through a dispatcher."""
-    batches: int = 0
-    forwarded: int = 0
-    """Messages that were acknowledged together with their results."""
-    keyed: int = 0
-    """Acknowledged messages of batches with a key."""
-    turns: int = 0
-    """Deliveries of the fair topic."""
-    received: int = 0
-    """Deliveries of SQS queues."""
-    trimmed: int = 0
-    expired: int = 0
-    """Consumers."""
-    refused: int = 0
-    unknown: int = 0
-    committed: int = 0
-    elections: int = 0
-    crashes: int = 0
-    power_losses: int = 0
-    disk_stops: int = 0
-    wipes: int = 0
-    refusals_to_start: int = 0
-    snapshots: int = 0
-    faults: dict[str, int] = field(default_factory=dict)
+    """The hash of the run's trace."""
+    totals: Counter[str] = field(default_factory=Counter)
+    kinds: Counter[str] = field(default_factory=Counter)
+    """How often each kind had an effect: a fault was injected, or a client's request succeeded."""
+    shared: Counter[str] = field(default_factory=Counter)
+    """How often each feature was used on the shared topics."""
+    operations: Counter[str] = field(default_factory=Counter)
+    """How often each operation of the state machine was applied."""
     transcript: list[str] = field(default_factory=list)
 
     @property
     def is_liveness(self) -> bool:
-        """Whether what failed is liveness, not safety."""
+        """Whether the violation is one of liveness, and not of safety."""
         return self.violation.startswith(NOT_CONVERGED)
 
 
 class Run:
-    """A seed's world with everything in it."""
+    """A simulated cluster with its clients, faults and checks."""
 
-    def __init__(self, seed: int, node_count: int, profile: Profile | None = None) -> None:
-        self.world = World(chance_of(seed, node_count))
-        self.profile = profile or profile_of(seed, self.world.random, node_count=node_count)
-        self.cluster = SimCluster(self.world, self.profile, build_node)
-        self.begin_anew(Committed())
-        self.world.after_event = self._after_event
-        self.clients = Clients(self.cluster, self._acknowledged, has_admin=seed % 2 == 0)
-        self.reads = Reads(self.cluster, Random(f"{seed}/{node_count}/reads"))
-        self.workers = Workers(self.cluster, self.clients, Random(f"{seed}/{node_count}/workers"))
-        self.pollers = Pollers(self.cluster, self.clients, Random(f"{seed}/{node_count}/pollers"))
-        self.producers = Producers(self.cluster, self.clients, Random(f"{seed}/{node_count}/producers"))
-        self.batches = Batches(self.cluster, Random(f"{seed}/{node_count}/batches"))
-        self.windows = Windows(self.cluster, self.clients, Random(f"{seed}/{node_count}/windows"))
-        self.keepers = Keepers(self.cluster, self.clients, Random(f"{seed}/{node_count}/keepers"))
-        self.timed = Timed(self.cluster, self.clients, Random(f"{seed}/{node_count}/timed"))
-        self.ordered = Ordered(self.cluster, self.clients, Random(f"{seed}/{node_count}/ordered"))
-        self.tenants = Tenants(self.cluster, self.clients, Random(f"{seed}/{node_count}/tenants"))
-        self.pipelines = Pipelines(self.cluster, self.clients, Random(f"{seed}/{node_count}/pipelines"))
-        self.keyed_batches = KeyedBatches(self.cluster, self.clients, Random(f"{seed}/{node_count}/keyed batches"))
-        self.sqs = SqsClients(self.cluster, self.clients, Random(f"{seed}/{node_count}/sqs"))
-        self.nemesis = Nemesis(self.cluster, self.leader, _is_ready, Turnover(self.cluster, self._ask_for_members))
-        self.report = Report(seed, node_count)
-        self.snapshot_count = 0
+    def __init__(self, seed: int, profile: Profile) -> None:
+        self.world = AsyncWorld(f"{seed}/{len(profile.nodes)}")
+        self.profile = profile
+        if profile.has("shards"):
+            self.cluster: SimCluster = Groups(self.world, added_shard_profile(profile)).add(FIRST_SHARD, profile)
+        else:
+            self.cluster = SimCluster(self.world, profile, build_node)
+            self.cluster.on_end = lambda _host: self.world.at(0, self.world.bury)
+            self.world.after_event = self._after_event
+        self.reset_invariants(Committed())
+        self.clients = Clients(self.cluster, self._check_durable)
+        self.workloads = {
+            name: workload(self.cluster, self.clients, Random(f"{seed}/{name}/clients"))
+            for name in profile.kinds
+            if (workload := KINDS[name].workload) is not None
+        }
+        self.clients.families += [family for each in self.workloads.values() for family in each.families]
+        self.nemesis = Nemesis(
+            self.cluster, self.leader, _is_ready, MemberChanges(self.cluster, self._submit_member_change)
+        )
+        self.report = Report(seed, profile)
 
-    def begin_anew(self, committed: Committed) -> None:
-        """What was seen of the cluster so far says nothing of what comes."""
+    def reset_invariants(self, committed: Committed) -> None:
+        """Forgets what the invariants have seen, because the cluster is new or restored."""
         self.invariants = Invariants(self.world, committed, self.configurations)
         self.cluster.on_start = self.invariants.started
+        if isinstance(self.cluster, Group):
+            self.cluster.invariants = self.invariants
 
     def go(self) -> Report:
-        """Run all of it; a violation is in the report."""
+        """Runs the seed to its end. A violation is returned in the report."""
         report = self.report
-        expiry = short_expiry() if self.profile.has_orders else nullcontext()
-        releases = two_releases(self.cluster) if self.profile.has_upgrades else nullcontext()
-        windows = widening_windows(lambda: self.nemesis.has_healed)
-        with controlled_library(self.world), small_limits(), expiry, releases, windows:
+        with ExitStack() as stack:
+            stack.enter_context(controlled_library(self.world))
+            stack.enter_context(controlled_gateway(self.world))
+            stack.enter_context(small_limits())
+            stack.enter_context(short_expiry())
+            stack.enter_context(widening_windows(lambda: self.nemesis.has_healed))
+            if self.profile.has("next_release"):
+                stack.enter_context(two_releases(self.cluster))
+            stack.callback(self.world.close)
             try:
                 self._go()
             except Violation as violation:
                 report.violation = str(violation)
                 self.world.note("checker", "VIOLATION", violation)
                 report.transcript = self.world.trace.transcript(400)
-        self._fill(report)
+            self._fill(report)
         return report
 
     def _go(self) -> None:
         self.world.note("checker", "profile", self.profile)
         self.cluster.start_all()
         self.clients.start()
-        self.reads.start(self.profile.readers)
-        if self.profile.has_workers:
-            self.workers.start()
-        if self.profile.has_producers:
-            self.producers.start()
-        if self.profile.has_pollers:
-            self.pollers.start()
-        if self.profile.has_keepers:
-            self.keepers.start()
-        if self.profile.has_orders:
-            self.ordered.start()
-        if self.profile.has_tenants:
-            self.tenants.start()
-        if self.profile.wrong_clock:
-            self.timed.start()
-        self.batches.start(self.profile.batch_publishers)
-        if self.profile.has_windows:
-            self.windows.start()
-        if self.profile.has_pipelines:
-            self.pipelines.start()
-        if self.profile.has_keyed_batches:
-            self.keyed_batches.start()
-        if self.profile.has_sqs:
-            self.sqs.start()
+        for workload in self.workloads.values():
+            workload.start()
         self.nemesis.start()
         self.world.run(self.profile.chaos_ms * US_PER_MS)
         self.finish()
 
     def finish(self) -> None:
-        """Heal everything and check all that must be true after any run. Raises: Violation."""
+        """Heals all faults, and checks what must be true after any run. Raises: Violation."""
         self.nemesis.heal()
+        for workload in self.workloads.values():
+            workload.heal()
         damaged = {host.name for host in self.cluster.hosts.values() if host.is_damaged}
-        if self.profile.has_absence and (absent := choose_dispensable(self.cluster, self.leader())) is not None:
+        if (
+            self.profile.has("absent_member")
+            and (absent := choose_dispensable(self.cluster, self.leader())) is not None
+        ):
             keep_away(self.cluster, absent)
             self._expect(f"a commit without {absent.name}", self._has_one_leader, LEADER_WITHIN_US)
             bring_back(self.cluster, absent)
-        if self.profile.has_handicap and (ill := choose_dispensable(self.cluster, self.leader())) is not None:
-            self._expect_publish_beside(ill)
+        if (
+            self.profile.has("impaired_member")
+            and (impaired := choose_dispensable(self.cluster, self.leader())) is not None
+        ):
+            self._expect_publish_beside(impaired)
         self._expect("one leader", self._has_one_leader, LEADER_WITHIN_US)
-        if self.nemesis.turnover.has_begun:
+        if self.nemesis.member_changes.has_begun:
             self._expect("members are who they shall be", self._are_members_settled, CONVERGED_WITHIN_US)
         self._expect("all serve", self._all_serve, CONVERGED_WITHIN_US)
         self.clients.stop()
-        self.reads.stop()
-        self.workers.stop()
-        self.producers.stop()
-        self.pollers.stop()
-        self.keepers.stop()
-        self.ordered.stop()
-        self.tenants.stop()
-        self.timed.stop()
-        self.batches.stop()
-        self.windows.stop()
-        self.pipelines.stop()
-        self.keyed_batches.stop()
-        self.sqs.stop()
+        for workload in self.workloads.values():
+            workload.stop()
         for host in self.cluster.hosts.values():
-            # A flipped bit that is found only now costs a wipe and the time until somebody starts the node again.
+            # A flipped bit that is detected only now costs a wipe and a restart.
             within_us = LEADER_WITHIN_US + (RESTART_US_MAX if host.name in damaged else 0)
             self._expect_publish(host, within_us)
             self._expect_read(host, within_us)
-        if self.profile.has_narrow_links:
+        if self.profile.has("narrow_link"):
             self.cluster.network.set_bandwidth(NARROW_BYTES_PER_S)
             for host in self.cluster.hosts.values():
                 self._expect_publish(host, CONVERGED_WITHIN_US, deadline_ms=10_000)
             self.cluster.network.set_bandwidth(HEALED_BYTES_PER_S)
+        for name, workload in self.workloads.items():
+            self._expect(f"the clients of {name} finish", workload.is_finished, FINISHED_WITHIN_US)
         self._expect("deleted topics are trimmed", self._all_trimmed, CONVERGED_WITHIN_US)
         self._expect("all applied the same", self._all_equal, CONVERGED_WITHIN_US)
         self.world.run(self.world.now_us + QUIET_US)
-        # Keys of a deduplication window that ended meanwhile are erased by one more entry.
+        # If a deduplication window has ended meanwhile, one more entry erases its keys.
         self._expect(
             "all applied the same, at rest", lambda: self._all_equal() and self._all_trimmed(), CONVERGED_WITHIN_US
         )
@@ -239,48 +190,49 @@ class Run:
             raise Violation(f"{NOT_CONVERGED}: {what}, within {within_us / US_PER_S:.0f} s of healing: {self.states()}")
 
     def _expect_publish(self, host: Host, within_us: int, *, deadline_ms: int = 2000) -> None:
-        """The node takes a message; clients repeat, as the first try may meet an opening or a change of leader."""
-        answers: list[Asked] = []
+        """Expects the node to accept a message. The client retries, because its first try may meet a change of
+        leader."""
+        answers: list[Request] = []
 
-        def again(asked: Asked) -> None:
-            answers.append(asked)
-            if asked.state != DONE:
+        def again(request: Request) -> None:
+            answers.append(request)
+            if request.state != DONE:
                 self.world.at(100 * US_PER_MS, lambda: self.clients.publish(host, again, deadline_ms=deadline_ms))
 
         self.clients.publish(host, again, deadline_ms=deadline_ms)
         self._expect(f"{host.name} takes a message", lambda: bool(answers) and answers[-1].state == DONE, within_us)
 
-    def _expect_publish_beside(self, ill: Host) -> None:
-        """One of the other nodes takes a message while this member keeps a fault."""
-        end_handicap = handicap(self.cluster, ill)
-        answers: list[Asked] = []
+    def _expect_publish_beside(self, impaired: Host) -> None:
+        """Expects another node to accept a message while this member is impaired."""
+        end_impairment = impair(self.cluster, impaired)
+        answers: list[Request] = []
 
         def is_acknowledged() -> bool:
-            return any(asked.state == DONE for asked in answers)
+            return any(request.state == DONE for request in answers)
 
         def publish() -> None:
             if not is_acknowledged():
-                host = self.world.random.choice([host for host in self.cluster.hosts.values() if host is not ill])
+                host = self.world.random.choice([host for host in self.cluster.hosts.values() if host is not impaired])
                 self.clients.publish(host, answers.append, deadline_ms=2000)
                 self.world.at(300 * US_PER_MS, publish)
 
         publish()
-        self._expect(f"a message is taken without {ill.name}", is_acknowledged, HANDICAPPED_WITHIN_US)
-        end_handicap()
+        self._expect(f"a message is taken without {impaired.name}", is_acknowledged, IMPAIRED_WITHIN_US)
+        end_impairment()
 
     def _expect_read(self, host: Host, within_us: int) -> None:
-        """The node answers a linearizable read."""
+        """Expects the node to serve a linearizable read."""
         reads: list[Read] = []
 
         def again(read: Read) -> None:
             reads.append(read)
             if read.state != SHOWN:
-                self.world.at(100 * US_PER_MS, ask)
+                self.world.at(100 * US_PER_MS, read_again)
 
-        def ask() -> None:
-            self.reads.read(host, 2000, again)
+        def read_again() -> None:
+            self.clients.reads.read(host, 2000, again)
 
-        ask()
+        read_again()
         self._expect(f"{host.name} answers a read", lambda: bool(reads) and reads[-1].state == SHOWN, within_us)
 
     def _check_end(self) -> None:
@@ -292,28 +244,26 @@ class Run:
             reference.check_store(host.name, node.node.store.pairs())
         reference.check_ledger(self.clients.ledger, self.invariants.committed)
         reference.check_deliveries()
-        self.report.produced = self.producers.check(reference.machine, reference.store)
-        self.report.polled = self.pollers.check(self.invariants.committed)
-        self.batches.check(reference.machine, reference.store)
-        self.report.forwarded = self.pipelines.check(reference.machine, reference.store)
-        self.report.keyed = self.keyed_batches.check(reference.machine, reference.store)
-        if self.profile.has_sqs:
-            self.report.received = self.sqs.check(self.invariants.committed)
         reference.check_topics(self.clients.ledger)
-        check_kept(reference.kept, reference.machine, reference.store, self.clients.ledger.asked)
-        self.report.trimmed = reference.kept.trimmed_count
-        self.report.expired = reference.orders.expired_count
-        self.report.turns = reference.tenants.delivered_count
+        check_kept(reference.kept, reference.machine, reference.store, self.clients.ledger.requests)
+        report, workloads = self.report, list(self.workloads.values())
+        random = Random(f"{report.seed}/replay")
+        report.operations += replay(self.invariants.committed, self.invariants.digests, workloads, random)
+        for workload in workloads:
+            workload.check(reference.machine, reference.store)
+        report.totals["trimmed messages"] = reference.kept.trimmed_count
+        report.totals["expired consumers"] = reference.orders.expired_count
+        report.totals["fair deliveries"] = reference.tenants.delivered_count
 
-    # What is seen of the cluster.
+    # Observations of the cluster.
 
     def leader(self) -> Host | None:
-        """The host that leads the highest term, as far as anybody says so."""
+        """Returns the host that claims to lead the highest term."""
         leading = [(node.term, host) for host in self.cluster.hosts.values() if (node := _node(host)) and node.leads]
         return max(leading, key=lambda pair: pair[0])[1] if leading else None
 
     def states(self) -> str:
-        """Each node in a few words."""
+        """Describes each node, for the message of a violation."""
         words = []
         for host in self.cluster.hosts.values():
             node = _node(host)
@@ -328,7 +278,7 @@ class Run:
         return " | ".join(words)
 
     def _are_members_settled(self) -> bool:
-        return not self.nemesis.turnover.is_pending()
+        return not self.nemesis.member_changes.is_pending()
 
     def _has_one_leader(self) -> bool:
         nodes = [_node(host) for host in self.cluster.hosts.values()]
@@ -346,14 +296,14 @@ class Run:
         """Whether all nodes serve and have applied all that is committed."""
         return self._all_equal()
 
-    def check_tokens(self, asked: Sequence[Asked]) -> None:
-        """All stores are equal and hold what was acknowledged, for a cluster whose log does not begin at 1."""
+    def check_markers(self, request: Sequence[Request]) -> None:
+        """Checks that all stores are equal and hold what was acknowledged. This needs no log that begins at index 1."""
         stores = [node.node.store for host in self.cluster.hosts.values() if (node := _node(host)) is not None]
         pairs = [store.pairs() for store in stores if isinstance(store, SimStore)]
         if any(each != pairs[0] for each in pairs):
             raise Violation("the stores differ")
-        held = {token for value in pairs[0].values() for token in tokens_in(value)}
-        lost = [one.token for one in asked if one.state == DONE and one.token and one.token not in held]
+        held = {marker for value in pairs[0].values() for marker in markers_in(value)}
+        lost = [one.marker for one in request if one.state == DONE and one.marker and one.marker not in held]
         if lost:
             raise Violation(f"{len(lost)} acknowledged messages are in no store, first {lost[0].decode()}")
 
@@ -363,8 +313,8 @@ class Run:
         return len(applied) == 1 and applied == {self.invariants.committed.last_index} and self._all_serve()
 
     def configurations(self) -> list[set[str]]:
-        """The members of which a majority must hold what is acknowledged: by the leader's record, or by its log."""
-        if not self.nemesis.turnover.has_begun:
+        """Returns the member sets of the leader's state and log. A majority of one must hold what is acknowledged."""
+        if not self.nemesis.member_changes.has_begun:
             return [set(self.cluster.hosts)]
         leader = self.leader()
         nodes = [node for host in ([leader] if leader else self.cluster.live_hosts()) if (node := _node(host))]
@@ -372,20 +322,14 @@ class Run:
         found += [set(node.node.driver.core.membership.voters) for node in nodes]
         return found or [set(self.profile.nodes)]
 
-    def _ask_for_members(self, host: Host, operation: ClientOperation, answered: Callable[[bool], None]) -> None:
-        self.clients.ask(host, operation, b"", 3000, lambda asked: answered(asked.state == DONE))
+    def _submit_member_change(self, host: Host, operation: ClientOperation, answered: Callable[[bool], None]) -> None:
+        self.clients.submit(host, operation, b"", 3000, lambda request: answered(request.state == DONE))
 
-    def _acknowledged(self, asked: Asked) -> None:
-        """In the middle of the event that gives the answer: first see what the event has done so far."""
-        # What a topic may drop, a reader need not see.
-        is_kept = getattr(asked.operation, "topic", "") not in (*KEPT_TOPICS, TENANTS)
-        self.reads.acknowledged(asked.index, asked.result, asked.token if is_kept else b"")
-        if not asked.token:
-            return
-        host = self.cluster.hosts.get(asked.node)
-        if host is not None and host.process is not None:
+    def _check_durable(self, marker: bytes, index: int, host: Host) -> None:
+        """This may be called in the middle of a node's event, so the invariants first see what that has done so far."""
+        if host.process is not None:
             self._after_event(host.process)
-        self.invariants.acknowledged(self.cluster.hosts, asked.token, asked.index, asked.node)
+        self.invariants.acknowledged(self.cluster.hosts, marker, index, host.name)
 
     def _after_event(self, process: Process) -> None:
         host = self.cluster.host_of(process)
@@ -397,36 +341,42 @@ class Run:
     def _fill(self, report: Report) -> None:
         counts, ledger = self.cluster.counts, self.clients.ledger
         report.digest = self.world.trace.digest()
-        report.virtual_s = self.world.now_us / US_PER_S
-        report.event_count = self.world.trace.event_count
-        report.frame_count = self.cluster.network.frame_count
-        report.acknowledged = ledger.count(DONE)
-        report.reads = self.reads.count(SHOWN)
-        report.leases = sum(len(asked.messages) for asked in ledger.asked if isinstance(asked.result, Leased))
-        report.batches = self.batches.acknowledged_count
-        report.refused, report.unknown = ledger.count(REFUSED), ledger.count(UNKNOWN)
-        report.committed = self.invariants.committed.last_index
-        report.elections = self.invariants.election_count
-        report.crashes, report.power_losses = counts.crashes, counts.power_losses
-        report.disk_stops, report.wipes = counts.disk_stops, counts.wipes
-        report.refusals_to_start = counts.refusals_to_start
-        report.faults = counts.faults
+        report.totals.update(
+            {
+                "simulated seconds": self.world.now_us // US_PER_S,
+                "acknowledged": ledger.count(DONE),
+                "refused": ledger.count(REFUSED),
+                "unknown outcomes": ledger.count(UNKNOWN),
+                "committed entries": self.invariants.committed.last_index,
+                "elections": self.invariants.election_count,
+                "crashes": counts.crashes,
+                "power losses": counts.power_losses,
+                "stops for disk errors": counts.disk_stops,
+                "refusals to start": counts.refusals_to_start,
+            }
+        )
+        for name in self.profile.kinds:
+            effects = [self.workloads[name].done_count] if name in self.workloads else []
+            effects += [counts.faults[name]] if name in self.profile.faults or name in counts.faults else []
+            report.kinds[name] = min(effects, default=int(KINDS[name].is_setting))
+        for workload in self.workloads.values():
+            report.shared += workload.feature_counts
+        report.kinds["edits"] = report.operations["CancelMessage"] + report.operations["ChangeMessage"]
+        # An added shard may begin with a backup, so its log cannot be replayed. Its operations are only counted.
+        for group in self.cluster.groups.groups.values() if isinstance(self.cluster, Group) else ():
+            for entry in () if group is self.cluster else group.invariants.committed.entries:
+                if len(entry) > len(NO_OP):
+                    report.operations.update(type(operation).__name__ for operation in operations_of(entry))
 
 
-def run_seed(seed: int, node_count: int, *, chaos_ms: int = 0, collects: bool = True) -> Report:
-    """Run one seed, with its faults cut short after `chaos_ms` if that is given.
-
-    Only the report stays in memory. Without `collects`, the end of the process frees the rest.
-    """
+def run_seed(seed: int, profile: Profile, *, collects: bool = True) -> Report:
+    """Runs one seed. Without `collects`, its garbage is left for the end of the process."""
     was_enabled = gc.isenabled()
     gc.disable()
-    # What was there before need not be looked through for what the seed leaves.
+    # Objects from before the seed are excluded from the collection after it.
     gc.freeze()
     try:
-        run = Run(seed, node_count)
-        if chaos_ms:
-            run.profile = replace(run.profile, chaos_ms=chaos_ms)
-        return run.go()
+        return Run(seed, profile).go()
     finally:
         if collects:
             gc.collect()
@@ -446,11 +396,11 @@ def _is_due(machine: Machine, topic: str, is_leader: bool) -> bool:
 
 
 def _is_trimmed(machine: Machine, is_leader: bool) -> bool:
-    """Whether nothing is to be trimmed, erased or expired, now or by time alone."""
+    """Whether nothing is left to trim, erase or expire, now or after more time has passed."""
     state = machine.state
-    if state.deletions or has_left(state):
+    if state.deletions or has_expiring_consumers(state):
         return False
-    # What is kept for as long as by default outlasts every run.
+    # The default retention outlasts every run.
     unlimited = Retention(), Retention(ms=RETENTION_DEFAULT_MS), Retention(ms=RETENTION_DEFAULT_MS, acked=True)
     return not any(
         _is_due(machine, topic.name, is_leader)
@@ -462,7 +412,7 @@ def _is_trimmed(machine: Machine, is_leader: bool) -> bool:
 
 
 def _is_ready(host: Host) -> bool:
-    """What /readyz says: only then may an operator go on to the next disk (P4)."""
+    """Whether /readyz would succeed. Only then may an operator replace the next disk (P4)."""
     node = _node(host)
     return node is not None and not node.node.raft.readiness()
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.sim.ablations.ablations import ABLATIONS, UNREACHED, guard_disabled
 from tests.sim.ablations.search import SEEDED, catches, recorded
-from tests.sim.stories.player import Stage, stories
+from tests.sim.stories.player import StoryPlayer, stories
 from tests.sim.world.time import Violation
 
 GUARDS = [
@@ -31,7 +31,7 @@ def test_a_disabled_guard_fails_a_seed(name: str) -> None:
 def test_a_disabled_guard_fails_its_story(name: str) -> None:
     text = stories()[ABLATIONS[name].story]
     with guard_disabled(name), pytest.raises(Violation):
-        Stage.of(text).play(text)
+        StoryPlayer.of(text).play(text)
 
 
 def test_every_guard_has_an_ablation_or_a_reason_for_none() -> None:

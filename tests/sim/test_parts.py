@@ -97,7 +97,7 @@ def test_a_file_without_a_synced_name_may_vanish_in_a_power_loss():
         file = files.open_file("/data/a", create=True)
         file.write_at(0, b"~m1~")
         file.sync()
-        assert not disk.durable_tokens
+        assert not disk.durable_markers
         disk.lose_power()
         found.add(files.read_file("/data/a"))
     assert found == {None, b"~m1~"}
@@ -245,8 +245,8 @@ def test_a_dead_process_is_noticed_and_its_last_frames_may_still_come():
 def test_a_joining_node_is_no_reason_to_lose_another_disk_while_all_nodes_are_down():
     """Seed 1150 once wiped two of four members, since the fifth seemed to have joined."""
     with QuietCluster.formed() as cluster:
-        turnover = cluster.run_.nemesis.turnover
+        member_changes = cluster.run_.nemesis.member_changes
         for host in cluster.hosts.values():
             cluster.run_.cluster.crash(host, restart=False)
-        turnover.make_host("n4")
-        assert turnover.lasting_count() == 3
+        member_changes.make_host("n4")
+        assert member_changes.lasting_count() == 3

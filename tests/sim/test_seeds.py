@@ -1,6 +1,6 @@
-"""The part of the simulation that `make test` runs: kept seeds, a few short new ones, and reproducibility.
+"""The part of the simulation that `make test` runs: short runs of the kept seeds and of each kind.
 
-`make prove` runs seeds in bulk. FALCONQ_SIM_BASE moves the range of the new seeds.
+`make prove-fixed` and `make prove` run whole seeds in bulk.
 """
 
 from __future__ import annotations
@@ -9,105 +9,123 @@ import os
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Iterable
-from itertools import count, islice
+from dataclasses import replace
+from itertools import combinations
 from pathlib import Path
 
 import pytest
 
 from falconq_cluster.raft.membership.membership import Membership
-from tests.sim.faults.shares import (
-    ABSENCE_FROM,
-    HARD_DAYS_FROM,
-    POLLER_SEEDS,
-    PRODUCER_SEEDS,
-    SQS_SEEDS,
-    TENANT_SEEDS,
-    profile_at_start,
-)
-from tests.sim.kept import IN_PROOFS, IN_TESTS, Kept
+from tests.sim.coverage_report import OPERATIONS, Coverage
+from tests.sim.kept import IN_TESTS, KEPT, Kept
+from tests.sim.kinds import KINDS, Kind, draw_kinds, draw_profile
+from tests.sim.profiles import QUIET
 from tests.sim.run import Report, run_seed
 
 ROOT = Path(__file__).parents[2]
-BASE = int(os.environ.get("FALCONQ_SIM_BASE", "1000"))
-SHORT_MS = 8000
+SHORT_MS = 6000
 """The faults of a short run last this long."""
+FEATURES = ["leases", "fairness", "ordering", "edits", "delays", "retention", "sqs", "tokens", "forwarding"]
 
 
-def _short_runs(seeds: Iterable[int], node_count: int = 3, chaos_ms: int = SHORT_MS) -> list[Report]:
-    """Run the seeds and check them."""
-    reports = [run_seed(seed, node_count, chaos_ms=chaos_ms) for seed in seeds]
-    failed = [f"seed {report.seed}: {report.violation}" for report in reports if report.violation]
-    replay = f"python -m tests.sim --nodes {node_count} --chaos-ms {chaos_ms} --lines 400 --seeds SEED"
-    assert not failed, "\n".join([*failed, replay])
-    return reports
+def short_run(seed: int, kinds: list[str] | None = None, chaos_ms: int = SHORT_MS) -> Report:
+    report = run_seed(seed, replace(draw_profile(seed, kinds), chaos_ms=chaos_ms))
+    only = "" if kinds is None else f" --only {','.join(kinds)}"
+    assert not report.violation, f"python -m tests.sim --seeds {seed} --chaos-ms {chaos_ms} --lines 400{only}"
+    return report
+
+
+def test_every_pair_of_kinds_meets_unless_the_table_excludes_it() -> None:
+    met = {pair for seed in range(500) for pair in combinations(draw_profile(seed).kinds, 2)}
+    excluded = {frozenset((name, other)) for name, kind in KINDS.items() for other in kind.excludes}
+    assert {frozenset(pair) for pair in combinations(KINDS, 2) if pair not in met} == excluded
+
+
+def test_a_new_kind_does_not_change_what_else_a_seed_draws(monkeypatch: pytest.MonkeyPatch) -> None:
+    before = [[*draw_kinds(seed), "new"] for seed in range(20)]
+    monkeypatch.setitem(KINDS, "new", Kind(1.0, "it is always drawn"))
+    assert [draw_kinds(seed) for seed in range(20)] == before
+
+
+def test_coverage_names_each_kind_and_operation_that_never_ran() -> None:
+    coverage = Coverage()
+    assert coverage.missing() == [*KINDS, *OPERATIONS]
+    kinds, operations = Counter(list(KINDS)), Counter(OPERATIONS)
+    kinds["sqs"] = operations["CancelMessage"] = 0
+    coverage.add(Report(1, QUIET, kinds=kinds, operations=operations))
+    assert coverage.missing() == ["sqs", "CancelMessage"]
 
 
 @pytest.mark.parametrize("kept", IN_TESTS, ids=lambda kept: kept.seed)
-def test_a_seed_that_found_something_holds(kept: Kept) -> None:
-    """This is a short run of the seed's profile; `make prove` runs it in full."""
-    _short_runs([kept.seed], kept.node_count)
+def test_a_kept_seed_passes_a_short_run(kept: Kept) -> None:
+    report = run_seed(kept.seed, replace(kept.profile, chaos_ms=8000))
+    assert not report.violation, f"python -m tests.sim --kept {kept.seed} --chaos-ms 8000 --lines 400"
 
 
-def test_kept_seeds_still_have_the_faults_and_clients_that_their_findings_need() -> None:
-    def has_what_it_needs(kept: Kept) -> bool:
-        profile = profile_at_start(kept.seed, kept.node_count)
-        return not kept.needs or kept.needs in profile.faults or bool(getattr(profile, kept.needs, False))
-
-    assert [kept for kept in IN_TESTS + IN_PROOFS if not has_what_it_needs(kept)] == []
+def test_kept_seeds_have_the_kinds_that_their_findings_need() -> None:
+    for kept in KEPT.values():
+        assert {kept.needs, *kept.profile.faults} - {""} <= set(kept.profile.kinds) <= set(KINDS), kept
 
 
-@pytest.mark.parametrize(("node_count", "first", "seed_count"), [(3, 0, 8), (5, 0, 2)])
-def test_nothing_acknowledged_is_lost_in_new_seeds(node_count: int, first: int, seed_count: int) -> None:
-    reports = _short_runs(range(BASE + first, BASE + first + seed_count), node_count)
-    assert sum(report.acknowledged for report in reports) > 10 * seed_count, "too little was acknowledged"
+def test_drawn_seeds_pass_a_short_run() -> None:
+    assert sum(short_run(seed).totals["acknowledged"] for seed in range(2, 6)) > 100
 
 
-def test_a_majority_commits_while_a_member_stays_away_or_keeps_a_fault_and_links_are_narrow() -> None:
-    reports = _short_runs(range(HARD_DAYS_FROM, HARD_DAYS_FROM + 12), chaos_ms=4000)
-    assert {"absence", "handicap", "narrow_link"} <= {fault for report in reports for fault in report.faults}
+@pytest.mark.parametrize(
+    ("kinds", "wanted"),
+    [
+        (["five_nodes", "delays", "keyed_batches"], {"delays": 20, "keyed_batches": 20}),
+        (["retention", "edits", "tokens"], {"trimmed messages": 30, "edits": 5, "tokens": 5}),
+        (["producers", "long_polls"], {"producers": 300, "long_polls": 100}),
+        (["fairness", "sqs", "rolling_upgrade"], {"fair deliveries": 100, "sqs": 50, "rolling_upgrade": 3}),
+        (["ordering", "streams"], {"ordering": 200, "streams": 50, "expired consumers": 1}),
+        (["next_release"], {"forwarding": 5, "next_release": 3}),
+        (["shards", "shared_topics"], {"shards": 5, "shared_topics": 100}),
+        (["narrow_link", "absent_member", "impaired_member"], {"absent_member": 1, "impaired_member": 1}),
+    ],
+    ids=lambda value: "+".join(value) if isinstance(value, list) else "",
+)
+def test_these_kinds_get_their_work_done(kinds: list[str], wanted: dict[str, int]) -> None:
+    """Clients that were always refused would check nothing. How many seeds it takes shifts with every change."""
+    done = Counter[str]()
+    for seed in range(1, 50):
+        report = short_run(seed, [*kinds, "crash", "leader_isolated"])
+        done += report.kinds + report.totals
+        if done >= Counter(wanted):
+            return
+    pytest.fail(f"the seeds did only {dict(done)}")
 
 
-def test_elections_that_need_every_member_are_found_by_such_a_seed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_features_are_used_on_the_shared_topics(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in FEATURES:
+        monkeypatch.setitem(KINDS, name, replace(KINDS[name], workload=None))  # Their own topics would take long.
+    used: set[str] = set()
+    for seed in range(1, 20):
+        used |= set(short_run(seed, ["shared_topics", *FEATURES, "crash"], chaos_ms=15_000).shared)
+        if used == set(FEATURES):
+            return
+    pytest.fail(f"only {sorted(used)} were used")
+
+
+def test_an_absent_member_reveals_elections_that_need_every_vote(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Membership, "grants_needed", lambda self: len(self.voters))
-    reports = (run_seed(seed, 3, chaos_ms=4000) for seed in range(ABSENCE_FROM, ABSENCE_FROM + 20))
+    reports = (run_seed(seed, replace(draw_profile(seed, ["absent_member"]), chaos_ms=2000)) for seed in range(20))
     assert any("a commit without" in report.violation for report in reports)
 
 
 def test_a_seed_gives_the_same_trace_twice_and_under_another_hash_seed() -> None:
-    digests = {run_seed(BASE, 3, chaos_ms=SHORT_MS).digest}
+    kinds = ["shards", "shared_topics", "fairness", "edits", "tokens", "crash_inside", "partition"]
+    options = ["--seeds", "1", "--only", ",".join(kinds), "--chaos-ms", "3000", "--trace"]
+    digests = {short_run(1, kinds, chaos_ms=3000).digest}
     for hash_seed in ("1", "77"):
         done = subprocess.run(
-            [sys.executable, "-m", "tests.sim", "--seeds", str(BASE), "--chaos-ms", str(SHORT_MS), "--trace"],
+            [sys.executable, "-m", "tests.sim", *options],
             env={**os.environ, "PYTHONHASHSEED": hash_seed, "COLUMNS": "200"},
             cwd=ROOT,
             capture_output=True,
             text=True,
             check=True,
         )
-        digests |= {line.split()[-1] for line in done.stdout.splitlines() if line.startswith("seed ")}
+        [line] = [line for line in done.stdout.splitlines() if line.startswith("seed ")]
+        digests.add(line.split()[-1])
     assert len(digests) == 1
-
-
-@pytest.mark.parametrize(
-    ("clients", "first", "wanted"),
-    [
-        ("batch_publishers", 1000, {"batches": 20}),
-        ("has_keepers", 1015, {"trimmed": 30}),
-        ("has_producers", PRODUCER_SEEDS.start, {"produced": 500}),
-        ("has_pollers", POLLER_SEEDS.start, {"polled": 100}),
-        ("has_tenants", TENANT_SEEDS.start, {"turns": 100}),
-        ("has_sqs", SQS_SEEDS.start, {"received": 50}),
-        ("has_upgrades", 1414, {"forwarded": 5, "other_release": 6}),
-        ("has_orders", 1031, {"leases": 200, "expired": 2}),
-    ],
-)
-def test_seeds_with_these_clients_get_their_work_done(clients: str, first: int, wanted: dict[str, int]) -> None:
-    """Clients that were always refused would check nothing. How many seeds it takes shifts with every change."""
-    done: Counter[str] = Counter()
-    for seed in islice((seed for seed in count(first) if getattr(profile_at_start(seed), clients)), 100):
-        [report] = _short_runs([seed])
-        done.update({name: report.faults.get(name) or getattr(report, name, 0) for name in wanted})
-        if all(done[name] > least for name, least in wanted.items()):
-            return
-    pytest.fail(f"100 seeds did only {dict(done)}")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Coroutine
 from typing import Any
 
@@ -17,13 +16,13 @@ from falconq_cluster.gateway.shards.pulls import ShardedPull
 from falconq_cluster.machine import machine
 from falconq_cluster.machine.operations import directory
 from falconq_cluster.machine.state import state
+from tests.sim.profiles import QUIET
 from tests.sim.shards import stories
 from tests.sim.shards.groups import Groups
-from tests.sim.shards.seeds import run_seed
+from tests.sim.world.loop import AsyncWorld
 from tests.sim.world.time import Violation
 
 Story = Callable[[Groups], Coroutine[Any, Any, None]]
-SEEDS = range(int(os.environ.get("SHARD_SEEDS", "2")))
 _take_from = ShardedPull._take_from
 
 
@@ -51,7 +50,7 @@ GUARDS: list[tuple[Story, object, str, object, str]] = [
 
 
 def play(story: Story) -> None:
-    groups = Groups(1, requests_max=40)
+    groups = Groups(AsyncWorld("shards/1"), QUIET, requests_max=40)
     groups.run(story(groups))
 
 
@@ -65,9 +64,3 @@ def test_an_invariant_holds_with_its_guard_and_fails_without(
     monkeypatch.setattr(owner, guard, stand_in)
     with pytest.raises(Violation, match=violation):
         play(story)
-
-
-@pytest.mark.parametrize("seed", SEEDS)
-def test_a_random_run_keeps_every_invariant(seed: int) -> None:
-    replies = run_seed(seed).ledger.replies.values()
-    assert len({reply.shard for reply in replies if reply.is_done} - {""}) > 1

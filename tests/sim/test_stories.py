@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sim.stories.player import Stage, stories
+from tests.sim.stories.player import StoryPlayer, stories
 
 STORIES = stories()
 
 
 @pytest.mark.parametrize("name", STORIES)
 def test_the_story_ends_as_it_must(name: str) -> None:
-    Stage.of(STORIES[name]).play(STORIES[name])
+    StoryPlayer.of(STORIES[name]).play(STORIES[name])

@@ -10,22 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from operator import attrgetter
 from unittest.mock import patch
 
-from tests.sim.ablations import disk, elections, keys, log, machine, members, ordering, releases, snapshots
-from tests.sim.ablations import retention as keeping
+from tests.sim.ablations import disk, elections, keys, log, machine, members, ordering, releases, retention, snapshots
 from tests.sim.ablations.patches import Patches
-from tests.sim.faults.swarm import Profile
-
-
-def _fault(name: str) -> Callable[[Profile], bool]:
-    return lambda profile: name in profile.faults
-
-
-REPEATS, WORKERS, KEEPERS = attrgetter("once_publishers"), attrgetter("has_workers"), attrgetter("has_keepers")
-ORDERS, PIPELINES, UPGRADES = attrgetter("has_orders"), attrgetter("has_pipelines"), attrgetter("has_upgrades")
-KEYED_BATCHES, TENANTS = attrgetter("has_keyed_batches"), attrgetter("has_tenants")
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,14 +21,14 @@ class Ablation:
     """One disabled guard."""
 
     what: str
-    """What is taken away."""
+    """What goes wrong without the guard."""
     patches: Callable[[], Patches]
     seeds_max: int
-    """It is usually caught within this many seeds of three nodes `among` those that count; 0 if a story catches it."""
+    """It is usually caught within this many seeds. It is 0 if a story catches it."""
     story: str = ""
     """The story that fails while the guard is disabled."""
-    among: Callable[[Profile], object] = lambda _profile: True
-    """Which seeds count: those with the clients that would see it, or with the fault that it takes."""
+    kinds: tuple[str, ...] = ()
+    """The clients that would notice, and the faults that it takes. A trial has these and its seed's usual faults."""
 
 
 ABLATIONS: dict[str, Ablation] = {
@@ -52,7 +40,7 @@ ABLATIONS: dict[str, Ablation] = {
     ),
     "S2": Ablation("entries that the log holds are sent again (L1) and truncated", log.truncates_what_matches, 20),
     "S3": Ablation("the journal is written and never synced", disk.never_syncs, 5),
-    "S3-promise": Ablation("answers and votes leave before the sync that covers them", disk.promises_at_once, 10),
+    "S3-promise": Ablation("acknowledgements and votes are sent before their sync", disk.promises_at_once, 10),
     "S3-recovery": Ablation(
         "what a crash left in the page cache counts as synced",
         disk.trusts_the_page_cache,
@@ -60,7 +48,7 @@ ABLATIONS: dict[str, Ablation] = {
         "a_crash_between_a_write_and_its_sync",
     ),
     "S3-names": Ablation(
-        "directories are made and their names not synced",
+        "new directories are not synced",
         disk.leaves_names_unsynced,
         0,
         "all_lose_power_with_nothing_flushed",
@@ -81,9 +69,7 @@ ABLATIONS: dict[str, Ablation] = {
         0,
         "a_deposed_leader_serves_no_reads",
     ),
-    "S20": Ablation(
-        "a wiped disk votes and acknowledges at once (P4)", members.counts_any_disk, 40, among=_fault("wipe")
-    ),
+    "S20": Ablation("a wiped disk votes and acknowledges at once (P4)", members.counts_any_disk, 40, kinds=("wipe",)),
     "S22": Ablation(
         "a late snapshot is installed all the same (P8)",
         log.installs_late,
@@ -99,13 +85,13 @@ ABLATIONS: dict[str, Ablation] = {
         "a_wiped_voter_counts_only_after_it_is_on_record",
     ),
     "P4-log": Ablation(
-        "who counts is what is applied, not what the log says",
+        "quorums follow the applied members instead of those in the log",
         members.counts_by_the_applied_record,
         0,
         "a_replaced_disk_comes_back",
     ),
     "P5-members": Ablation(
-        "a node that is told other members takes part",
+        "a node with a wrong member list takes part",
         members.takes_in_other_members,
         0,
         "a_new_disk_is_told_other_members",
@@ -146,74 +132,113 @@ ABLATIONS: dict[str, Ablation] = {
     "P7": Ablation(
         "a disk that stalled once is suspect for ever", elections.suspects_for_ever, 0, "all_disks_hang_once"
     ),
-    "once": Ablation("a repeat of an append is not known as one", machine.knows_no_repeats, 8, among=REPEATS),
+    "once": Ablation("a retried append is not deduplicated", machine.knows_no_repeats, 8, kinds=("deduplication",)),
     "once-batch": Ablation(
-        "a repeat of a batch with a key is not known as one", machine.knows_no_repeated_batches, 3, among=KEYED_BATCHES
+        "a retried batch with a key is not deduplicated",
+        machine.knows_no_repeated_batches,
+        3,
+        kinds=("keyed_batches",),
     ),
     "lease-nonce": Ablation(
-        "whoever names a message settles it, under whichever lease it is", machine.settles_any_lease, 8, among=WORKERS
+        "a message can be settled without its lease's nonce",
+        machine.settles_any_lease,
+        8,
+        kinds=("leases",),
     ),
     "lease-run": Ablation(
-        "a lease run is acknowledged after its lease has ended", machine.acknowledges_any_run, 16, among=WORKERS
+        "a lease run is acknowledged after its lease has ended", machine.acknowledges_any_run, 16, kinds=("leases",)
     ),
     "forward": Ablation(
-        "results are published although a lease is lost", machine.publishes_results_of_lost_leases, 10, among=PIPELINES
+        "results are published although a lease is lost",
+        machine.publishes_results_of_lost_leases,
+        10,
+        kinds=("forwarding",),
     ),
     "lease-time": Ablation(
-        "a node ends leases by its own clock", machine.ends_leases_by_its_own_clock, 8, among=WORKERS
+        "a node ends leases by its own clock", machine.ends_leases_by_its_own_clock, 8, kinds=("leases",)
     ),
-    "dead-letters": Ablation("what is buried stays in hand", machine.keeps_what_it_buries, 8, among=WORKERS),
+    "dead-letters": Ablation("a dead letter stays in flight", machine.keeps_what_it_buries, 8, kinds=("leases",)),
     "weighted": Ablation(
-        "a topic with weights is served strictly", machine.gives_weighted_topics_strictly, 8, among=WORKERS
+        "a topic with weights is served strictly", machine.gives_weighted_topics_strictly, 8, kinds=("leases",)
     ),
-    "aged": Ablation("what waited too long does not go first", machine.forgets_what_is_overdue, 8, among=WORKERS),
-    "P14": Ablation("a delayed message enters no level when it is due", machine.loses_what_is_due, 12, among=KEEPERS),
-    "ttl": Ablation("what is expired is given", keeping.gives_what_is_expired, 12, among=KEEPERS),
-    "ttl-hand": Ablation("what expired in hand is given again", keeping.gives_again_what_is_expired, 12, among=KEEPERS),
+    "aged": Ablation("overdue messages do not go first", machine.forgets_what_is_overdue, 8, kinds=("leases",)),
+    "P14": Ablation(
+        "a delayed message is lost when it is due", machine.loses_what_is_due, 12, kinds=("retention", "edits")
+    ),
+    "ttl": Ablation(
+        "expired messages are delivered", retention.gives_what_is_expired, 12, kinds=("retention", "edits")
+    ),
+    "ttl-hand": Ablation(
+        "a message that expired in flight is redelivered",
+        retention.gives_again_what_is_expired,
+        12,
+        kinds=("retention", "edits"),
+    ),
     "acked": Ablation(
-        "what one consumer has not settled counts as settled by all",
-        keeping.asks_all_consumers_but_one,
+        "retention ignores one consumer's unsettled messages",
+        retention.asks_all_consumers_but_one,
         12,
-        among=KEEPERS,
+        kinds=("retention", "edits"),
     ),
-    "drop-lowest": Ablation("what is most urgent gives way first", keeping.drops_the_most_urgent, 12, among=KEEPERS),
-    "topic-full": Ablation("a full topic refuses nothing", keeping.takes_in_what_is_too_much, 12, among=KEEPERS),
+    "drop-lowest": Ablation(
+        "the most urgent messages are dropped first", retention.drops_the_most_urgent, 12, kinds=("retention", "edits")
+    ),
+    "topic-full": Ablation(
+        "a full topic refuses nothing", retention.takes_in_what_is_too_much, 12, kinds=("retention", "edits")
+    ),
     "P13": Ablation(
-        "what a remembered attempt names is erased with the rest",
-        keeping.erases_what_an_attempt_names,
+        "the messages of a remembered attempt are erased",
+        retention.erases_what_an_attempt_names,
         12,
-        among=KEEPERS,
+        kinds=("retention", "edits"),
     ),
-    "P15": Ablation("what is trimmed stays in hand", keeping.leaves_leases_of_what_is_trimmed, 12, among=KEEPERS),
-    "erase": Ablation("what is erased stays in the store", keeping.leaves_keys_of_what_is_erased, 12, among=KEEPERS),
-    "cancel": Ablation("what is cancelled is left where it is", keeping.leaves_what_it_cancels, 12, among=KEEPERS),
-    "change": Ablation("what is changed is left as it was, too", keeping.leaves_what_it_changes, 12, among=KEEPERS),
-    "expected": Ablation("an expected last offset is not compared", keeping.expects_nothing, 12, among=KEEPERS),
-    "P16": Ablation("a barrier of an addition is not held", ordering.holds_no_barrier, 25, among=ORDERS),
+    "P15": Ablation(
+        "trimmed messages stay in flight", retention.leaves_leases_of_what_is_trimmed, 12, kinds=("retention", "edits")
+    ),
+    "erase": Ablation(
+        "erased messages stay in the store", retention.leaves_keys_of_what_is_erased, 12, kinds=("retention", "edits")
+    ),
+    "cancel": Ablation(
+        "a cancelled message stays stored", retention.leaves_what_it_cancels, 12, kinds=("retention", "edits")
+    ),
+    "change": Ablation(
+        "a changed message also stays at its old position",
+        retention.leaves_what_it_changes,
+        12,
+        kinds=("retention", "edits"),
+    ),
+    "expected": Ablation(
+        "an expected last offset is not compared", retention.expects_nothing, 12, kinds=("retention", "edits")
+    ),
+    "P16": Ablation("a barrier of an addition is not held", ordering.holds_no_barrier, 25, kinds=("ordering",)),
     "P16-routing": Ablation(
         "a message stays where it was routed before partitions were added",
         ordering.stores_where_it_was_routed,
         25,
-        among=ORDERS,
+        kinds=("ordering",),
     ),
-    "lane": Ablation("a lane lets a second lease of its key through", ordering.gives_a_lane_twice, 8, among=ORDERS),
-    "lane-nack": Ablation("a nack does not hold up its key", ordering.frees_a_lane_by_a_nack, 8, among=ORDERS),
-    "key-turn": Ablation("a key keeps its turn", keys.keeps_its_turn, 5, among=TENANTS),
-    "key-limit": Ablation("a key exceeds its limit in flight", keys.ignores_the_limit, 10, among=TENANTS),
-    "key-wake": Ablation("a settled message leaves its key parked", keys.leaves_a_key_parked, 5, among=TENANTS),
-    "key-order": Ablation("a key's messages return out of order", keys.holds_nothing_back, 5, among=TENANTS),
-    "key-taken": Ablation("a cursor delivers what a turn has taken", keys.repeats_taken_messages, 10, among=TENANTS),
-    "key-edit": Ablation("a message that a turn took is edited", keys.edits_taken_messages, 15, among=TENANTS),
-    "key-cancel": Ablation("a turn delivers a cancelled message", keys.trusts_a_run_after_an_edit, 5, among=TENANTS),
-    "key-lost": Ablation("taken messages count as lost", keys.counts_taken_messages_as_lost, 20, among=TENANTS),
-    "pause": Ablation("a paused consumer is given messages", ordering.gives_to_the_paused, 15, among=ORDERS),
-    "seek": Ablation("a seek keeps the leases", ordering.seeks_with_its_leases, 15, among=ORDERS),
-    "expiry": Ablation("a consumer expires after half of its time", ordering.expires_early, 15, among=ORDERS),
+    "lane": Ablation("an ordered key is leased twice at once", ordering.gives_a_lane_twice, 8, kinds=("ordering",)),
+    "lane-nack": Ablation("a nack does not hold up its key", ordering.frees_a_lane_by_a_nack, 8, kinds=("ordering",)),
+    "key-turn": Ablation("a key keeps its turn", keys.keeps_its_turn, 5, kinds=("fairness",)),
+    "key-limit": Ablation("a key exceeds its limit in flight", keys.ignores_the_limit, 10, kinds=("fairness",)),
+    "key-wake": Ablation("a settled message leaves its key parked", keys.leaves_a_key_parked, 5, kinds=("fairness",)),
+    "key-order": Ablation("a key's messages return out of order", keys.holds_nothing_back, 5, kinds=("fairness",)),
+    "key-taken": Ablation(
+        "a cursor delivers what a turn has taken", keys.repeats_taken_messages, 10, kinds=("fairness",)
+    ),
+    "key-edit": Ablation("a message that a turn took is edited", keys.edits_taken_messages, 15, kinds=("fairness",)),
+    "key-cancel": Ablation(
+        "a turn delivers a cancelled message", keys.trusts_a_run_after_an_edit, 5, kinds=("fairness",)
+    ),
+    "key-lost": Ablation("taken messages count as lost", keys.counts_taken_messages_as_lost, 20, kinds=("fairness",)),
+    "pause": Ablation("a paused consumer gets messages", ordering.gives_to_the_paused, 15, kinds=("ordering",)),
+    "seek": Ablation("a seek keeps the leases", ordering.seeks_with_its_leases, 15, kinds=("ordering",)),
+    "expiry": Ablation("a consumer expires after half of its time", ordering.expires_early, 15, kinds=("ordering",)),
     "P18": Ablation(
-        "what is new is proposed before all members know it",
+        "a new operation is proposed before all members know it",
         releases.proposes_what_others_do_not_know,
         20,
-        among=UPGRADES,
+        kinds=("next_release",),
     ),
     "P18-rise": Ablation(
         "the cluster's version rises while a member is away",
@@ -231,17 +256,20 @@ ABLATIONS: dict[str, Ablation] = {
         "a node goes on with a release that is too old", releases.goes_on_with_an_old_release, 0, "a_rolling_upgrade"
     ),
     "P20": Ablation(
-        "a stream that goes on acknowledges one too many", ordering.acknowledges_one_too_many, 15, among=ORDERS
+        "a resumed stream acknowledges one delivery too many",
+        ordering.acknowledges_one_too_many,
+        15,
+        kinds=("streams",),
     ),
-    "P20-alone": Ablation("a stream that was replaced goes on", ordering.goes_on_when_replaced, 15, among=ORDERS),
+    "P20-alone": Ablation("a replaced stream keeps delivering", ordering.goes_on_when_replaced, 15, kinds=("streams",)),
     "P20-numbers": Ablation(
-        "numbers of deliveries begin anew after a seek", ordering.counts_anew_after_a_seek, 15, among=ORDERS
+        "delivery numbers restart after a seek", ordering.counts_anew_after_a_seek, 15, kinds=("streams",)
     ),
     "P8-queue": Ablation(
-        "a store that nobody wants is closed beside the work that waits for it",
+        "an abandoned snapshot's store is closed while writes to it are queued",
         snapshots.closes_beside_the_queue,
         60,
-        among=_fault("flap"),
+        kinds=("flap",),
     ),
     "P8-lost": Ablation(
         "a puller waits for a source whose connection is gone",
@@ -282,20 +310,20 @@ UNREACHED: dict[str, str] = {
     "S14": "the real machine never raises; tests/unit/raft/test_holes.py names its test",
     "S15": "as S14; a second apply of an index is refused by the machine and ends the run",
     "S16": "one opaque command; golden bytes in tests/unit/machine",
-    "L1": "costs frames, not safety; it is open together with S2",
-    "L2": "costs elections, not safety; it is open together with S9",
+    "L1": "costs frames, not safety; it is disabled together with S2",
+    "L2": "costs elections, not safety; it is disabled together with S9",
     "L3": "costs frames; tests/unit/raft/test_holes.py names its test",
     "L4": "commands stay below the size that it needs; tests/unit/raft/test_holes.py names its test",
     "P3": "as S10; a damaged or torn group is what tests/unit/raft/test_journal_damage.py is about",
-    "P9": "open as S17; the origin's side is held by tests/unit/broker/test_outbox.py and test_histories.py",
+    "P9": "disabled by S17; the origin's side is held by tests/unit/broker/test_outbox.py and test_histories.py",
     "P10": "a client that was told 504 expects either; tests/cluster/test_partitions.py looks",
     "P12": "costs time, not safety; bounds of each command are held by the tests of its module in tests/unit/machine",
-    "P17": "open as S18",
+    "P17": "disabled by S18",
     "P18-hashes": "replicas of one deterministic machine never differ; tests/unit/raft/test_divergence.py makes them",
     "P19": "costs entries, not safety; tests/unit/broker/test_pulls.py counts them",
     "P8": "a node that pulls gets no entries, so there is no tail but under S22; tests/unit/raft/test_installing.py",
 }
-"""Guard -> why no seed or story can show its absence, and which test does."""
+"""For each other guard, why no seed or story can show its absence, and which test does."""
 
 
 @contextmanager
@@ -305,6 +333,6 @@ def guard_disabled(name: str) -> Iterator[None]:
         yield
         return
     with ExitStack() as stack:
-        for owner, attribute, opened in ABLATIONS[name].patches():
-            stack.enter_context(patch.object(owner, attribute, opened))
+        for owner, attribute, unguarded in ABLATIONS[name].patches():
+            stack.enter_context(patch.object(owner, attribute, unguarded))
         yield

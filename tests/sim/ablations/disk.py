@@ -1,8 +1,4 @@
-"""Holes in what a disk and its journal promise, for `ablations.py`.
-
-What lives here: what stands in the place of a guard while a hole is open.
-Rules: those of ablations.py.
-"""
+"""Replacements that disable the durability guards of the disk and the journal."""
 
 from __future__ import annotations
 
@@ -32,10 +28,10 @@ def counts_a_running_sync() -> Patches:
 
 
 def trusts_the_page_cache() -> Patches:
-    def opened(files: SimFileSystem, *args: Any, **names: Any) -> Any:
+    def unguarded(files: SimFileSystem, *args: Any, **names: Any) -> Any:
         return recover(_Unsynced(files), *args, **names)
 
-    return [(journal_module, "recover", opened)]
+    return [(journal_module, "recover", unguarded)]
 
 
 class _Unsynced:
@@ -52,7 +48,7 @@ class _Unsynced:
         return _Unsynced(self._real.open_file(path, create=create))
 
     def sync(self) -> None:
-        """Nothing."""
+        """Does nothing."""
 
 
 def cuts_before_the_flush() -> Patches:
@@ -60,21 +56,21 @@ def cuts_before_the_flush() -> Patches:
 
 
 def commits_the_whole_log_at_start() -> Patches:
-    opened_by = RaftLibrary.__init__
+    initialize = RaftLibrary.__init__
 
-    def opened(self: RaftLibrary, **names: Any) -> None:
-        opened_by(self, **names)
+    def unguarded(self: RaftLibrary, **names: Any) -> None:
+        initialize(self, **names)
         if names["journal"].synced_index:
             self.commit_index = names["journal"].synced_index
 
-    return [(RaftLibrary, "__init__", opened)]
+    return [(RaftLibrary, "__init__", unguarded)]
 
 
 def leaves_names_unsynced() -> Patches:
     make = SimFileSystem.make_directory
 
-    def opened(self: SimFileSystem, path: str) -> None:
+    def unguarded(self: SimFileSystem, path: str) -> None:
         with patch.object(self.disk, "sync_directory", lambda directory: None):
             make(self, path)
 
-    return [(SimFileSystem, "make_directory", opened)]
+    return [(SimFileSystem, "make_directory", unguarded)]

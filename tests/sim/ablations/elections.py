@@ -1,8 +1,4 @@
-"""Holes in elections, log time and reads, for `ablations.py`.
-
-What lives here: what stands in the place of a guard while a hole is open.
-Rules: those of ablations.py.
-"""
+"""Replacements that disable the guards of elections, log time and reads."""
 
 from __future__ import annotations
 
@@ -24,13 +20,13 @@ from tests.sim.ablations.patches import Patches
 
 def forgets_its_vote() -> Patches:
     """With L2: a pre-vote lets few candidates meet in one term."""
-    opened_by = Journal.__init__
+    initialize = Journal.__init__
 
-    def opened(self: Journal, *args: Any) -> None:
-        opened_by(self, *args)
+    def unguarded(self: Journal, *args: Any) -> None:
+        initialize(self, *args)
         self._vote = ""
 
-    return [(Journal, "__init__", opened), *no_pre_vote()]
+    return [(Journal, "__init__", unguarded), *no_pre_vote()]
 
 
 def no_pre_vote() -> Patches:
@@ -41,22 +37,22 @@ def no_pre_vote() -> Patches:
 
 
 def ignores_higher_terms() -> Patches:
-    def opened(self: Voting, peer: str, frame: StaleTerm) -> None:
+    def unguarded(self: Voting, peer: str, frame: StaleTerm) -> None:
         return
 
-    return [(Voting, "stale_term_received", opened)]
+    return [(Voting, "stale_term_received", unguarded)]
 
 
 def suspects_for_ever() -> Patches:
     finished = DiskHealth.sync_finished
 
-    def opened(self: DiskHealth) -> int:
+    def unguarded(self: DiskHealth) -> int:
         was_suspect = self.is_suspect
         took_ms = finished(self)
         self.is_suspect = self.is_suspect or was_suspect
         return took_ms
 
-    return [(DiskHealth, "sync_finished", opened)]
+    return [(DiskHealth, "sync_finished", unguarded)]
 
 
 def leaves_log_time_behind() -> Patches:
@@ -72,15 +68,15 @@ def measures_promises_in_log_time() -> Patches:
 
 
 def learns_no_readings() -> Patches:
-    """With the other one of P11: without it nothing that was promised ends early all the same."""
+    """This also disables the other guard of P11, which alone would keep every promise."""
     return [(LogTime, "learned", lambda *_: None), *measures_promises_in_log_time()]
 
 
 def reads_unconfirmed() -> Patches:
-    def opened(self: LeaderDuties, told: Told) -> None:
+    def unguarded(self: LeaderDuties, told: Told) -> None:
         told(self._core.library.commit_index if self._core.library.leads else None)
 
-    return [(LeaderDuties, "ask_read_index", opened)]
+    return [(LeaderDuties, "ask_read_index", unguarded)]
 
 
 def ignores_parts() -> Patches:

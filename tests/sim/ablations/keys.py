@@ -17,20 +17,20 @@ from tests.sim.ablations.patches import Patches
 def keeps_its_turn() -> Patches:
     end_turn = KeyQueues.end_turn
 
-    def opened(self: KeyQueues, entry: Any, queue: Any) -> None:
+    def unguarded(self: KeyQueues, entry: Any, queue: Any) -> None:
         if not queue.count or not self.room(entry, queue):
             end_turn(self, entry, queue)
 
-    return [(KeyQueues, "end_turn", opened)]
+    return [(KeyQueues, "end_turn", unguarded)]
 
 
 def ignores_the_limit() -> Patches:
     room = KeyQueues.room
 
-    def opened(self: KeyQueues, entry: Any, queue: Any) -> int:
+    def unguarded(self: KeyQueues, entry: Any, queue: Any) -> int:
         return room(self, entry, queue) if self.is_ordered(entry.key) else UNLIMITED
 
-    return [(KeyQueues, "room", opened)]
+    return [(KeyQueues, "room", unguarded)]
 
 
 def leaves_a_key_parked() -> Patches:
@@ -52,23 +52,23 @@ def edits_taken_messages() -> Patches:
 def trusts_a_run_after_an_edit() -> Patches:
     take_from_level = edit.take_from_level
 
-    def opened(tx: Any, topic: Any, *rest: Any) -> bytes:
+    def unguarded(tx: Any, topic: Any, *rest: Any) -> bytes:
         record = take_from_level(tx, topic, *rest)
         topic.edited_ms = 0
         return record
 
-    return [(edit, "take_from_level", opened)]
+    return [(edit, "take_from_level", unguarded)]
 
 
 def counts_taken_messages_as_lost() -> Patches:
     pass_trimmed = taken._pass_trimmed
 
-    def opened(tx: Any, consumer: Any, level: Any, cursor: Any, bits: Any) -> None:
+    def unguarded(tx: Any, consumer: Any, level: Any, cursor: Any, bits: Any) -> None:
         before = cursor.taken_count
         pass_trimmed(tx, consumer, level, cursor, bits)
         cursor.lost_count = min(cursor.lost_count + before - cursor.taken_count, cursor.delivered_count)
 
-    return [(taken, "_pass_trimmed", opened)]
+    return [(taken, "_pass_trimmed", unguarded)]
 
 
 def keeps_a_stale_index() -> Patches:

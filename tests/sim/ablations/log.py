@@ -1,8 +1,4 @@
-"""Holes in the guards of the log, of snapshots and of commands, for `ablations.py`.
-
-What lives here: what stands in the place of a guard while a hole is open.
-Rules: those of ablations.py.
-"""
+"""Replacements that disable the guards of the log, of snapshots and of commands."""
 
 from __future__ import annotations
 
@@ -22,7 +18,7 @@ from tests.sim.ablations.patches import Patches
 def believes_its_tail() -> Patches:
     strip, offered = guards.strip_matching, SnapshotInstall._offered
 
-    def opened(frame: AppendEntries, log: guards.LogView) -> guards.StrippedAppend:
+    def unguarded(frame: AppendEntries, log: guards.LogView) -> guards.StrippedAppend:
         stripped = strip(frame, log)
         verified_index = max(stripped.verified_index, log.last_index)
         return replace(stripped, verified_index=verified_index) if stripped.joins else stripped
@@ -32,14 +28,14 @@ def believes_its_tail() -> Patches:
         library, journal = self._core.library, self._core.journal
         library.commit_index = max(library.commit_index, min(frame.index, journal.synced_index))
 
-    return [(guards, "strip_matching", opened), (SnapshotInstall, "_offered", with_commit)]
+    return [(guards, "strip_matching", unguarded), (SnapshotInstall, "_offered", with_commit)]
 
 
 def truncates_what_matches() -> Patches:
     """With L1: only a leader that rewinds sends entries again."""
     strip, received = guards.strip_matching, Replication.reply_received
 
-    def opened(frame: AppendEntries, log: guards.LogView) -> guards.StrippedAppend:
+    def unguarded(frame: AppendEntries, log: guards.LogView) -> guards.StrippedAppend:
         stripped = strip(frame, log)
         if not stripped.joins or log.term_at(frame.previous_index) != frame.previous_term:
             return stripped
@@ -55,7 +51,7 @@ def truncates_what_matches() -> Patches:
         if self._core.library.leads and frame.success:
             self._core.library.set_next_index(peer, frame.next_index)
 
-    return [(guards, "strip_matching", opened), (Replication, "reply_received", rewind)]
+    return [(guards, "strip_matching", unguarded), (Replication, "reply_received", rewind)]
 
 
 def installs_late() -> Patches:
@@ -65,14 +61,14 @@ def installs_late() -> Patches:
 def applies_repeats() -> Patches:
     is_next = Machine._is_next
 
-    def opened(self: Machine, turn: Any, command: Any) -> bool:
+    def unguarded(self: Machine, tx: Any, command: Any) -> bool:
         origin = self._state.origins.get(command.origin)
         if origin is not None and origin.epoch == command.epoch and command.sequence <= origin.last_sequence:
             return True
-        return is_next(self, turn, command)
+        return is_next(self, tx, command)
 
     def accept(self: ProposalQueue, origin: str, epoch: int, sequence: int, command: bytes) -> None:
         if self._origin(origin, epoch) is not None:
             self._queue.append(command)
 
-    return [(Machine, "_is_next", opened), (ProposalQueue, "offer", accept)]
+    return [(Machine, "_is_next", unguarded), (ProposalQueue, "offer", accept)]

@@ -1,8 +1,6 @@
-"""Holes in the rules of the machine, for `ablations.py`.
+"""Replacements that disable the rules of the state machine.
 
-What lives here: what stands in the place of a rule while a hole is open.
-Rules: those of ablations.py. All nodes and the replay of the log run with the open hole, so that it is a model of its
-own that sees it.
+All nodes and the replay of the log run with the same replacement, so only an independent model can notice it.
 """
 
 from __future__ import annotations
@@ -16,8 +14,8 @@ from falconq_cluster.machine import machine as machine_module
 from falconq_cluster.machine.commands.deliver import Settle
 from falconq_cluster.machine.delivery import scheduler as scheduling
 from falconq_cluster.machine.operations import append as appending
-from falconq_cluster.machine.operations.dead_letters import dead_letters as burying
-from falconq_cluster.machine.operations.delayed import scheduled_release as ripening
+from falconq_cluster.machine.operations.dead_letters import dead_letters as dead_lettering
+from falconq_cluster.machine.operations.delayed import scheduled_release as releasing
 from falconq_cluster.machine.operations.leases import ack_and_append, ack_ranges
 from falconq_cluster.machine.operations.leases import pull_and_settle as leasing
 from falconq_cluster.machine.state.leases_in_flight import InFlight
@@ -31,16 +29,16 @@ def knows_no_repeats() -> Patches:
 def settles_any_lease() -> Patches:
     settle = leasing.settle
 
-    def opened(turn: Any, operation: Settle) -> Any:
-        topic = turn.state.topics.get(operation.topic)
+    def unguarded(tx: Any, operation: Settle) -> Any:
+        topic = tx.state.topics.get(operation.topic)
         consumer = None if topic is None else topic.consumers.get(operation.consumer)
         items = []
         for item in operation.items:
             held = None if consumer is None else consumer.in_flight.get(item.partition, item.offset)
             items.append(item if held is None else msgspec.structs.replace(item, nonce=held.row.nonce))
-        return settle(turn, msgspec.structs.replace(operation, items=items))
+        return settle(tx, msgspec.structs.replace(operation, items=items))
 
-    return [(machine_module, "settle", opened)]
+    return [(machine_module, "settle", unguarded)]
 
 
 def acknowledges_any_run() -> Patches:
@@ -54,18 +52,18 @@ def publishes_results_of_lost_leases() -> Patches:
 def ends_leases_by_its_own_clock() -> Patches:
     advance = InFlight.advance
 
-    def opened(self: InFlight, now_ms: int) -> bool:
+    def unguarded(self: InFlight, now_ms: int) -> bool:
         try:
             own_ms = int(pysyncobj.syncobj.monotonicTime() * 1000)
         except AssertionError:  # outside of any node
             own_ms = now_ms
         return advance(self, now_ms - now_ms % 1000 + own_ms % 1000)
 
-    return [(InFlight, "advance", opened)]
+    return [(InFlight, "advance", unguarded)]
 
 
 def keeps_what_it_buries() -> Patches:
-    return [(burying, "drop_in_flight", lambda tx, topic, consumer, held: None)]
+    return [(dead_lettering, "drop_in_flight", lambda tx, topic, consumer, held: None)]
 
 
 def gives_weighted_topics_strictly() -> Patches:
@@ -81,4 +79,4 @@ def forgets_what_is_overdue() -> Patches:
 
 
 def loses_what_is_due() -> Patches:
-    return [(ripening, "store", lambda tx, topic, part, first_id: None)]
+    return [(releasing, "store", lambda tx, topic, part, first_id: None)]

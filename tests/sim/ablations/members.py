@@ -1,8 +1,4 @@
-"""Holes in the rules of who counts, for `ablations.py`.
-
-What lives here: what stands in the place of a guard while a hole is open.
-Rules: those of ablations.py.
-"""
+"""Replacements that disable the guards of membership: which nodes and disks count toward a majority."""
 
 from __future__ import annotations
 
@@ -59,11 +55,11 @@ def takes_in_other_members() -> Patches:
 def names_each_cluster_alike() -> Patches:
     form = LeaderDuties._form
 
-    def opened(self: LeaderDuties) -> Any:
+    def unguarded(self: LeaderDuties) -> Any:
         with patch.object(self._core, "rng", Random(1)):
             return form(self)
 
-    return [(LeaderDuties, "_form", opened)]
+    return [(LeaderDuties, "_form", unguarded)]
 
 
 def changes_two_members_at_once() -> Patches:

@@ -1,8 +1,4 @@
-"""Holes in the rules of consumers with an order, of consumers as resources, and of event streams, for `ablations.py`.
-
-What lives here: what stands in the place of a rule while a hole is open.
-Rules: those of machine_holes.py.
-"""
+"""Replacements that disable the rules of ordered consumers, of consumer management and of event streams."""
 
 from __future__ import annotations
 
@@ -17,7 +13,7 @@ from falconq_cluster.machine.delivery import key_index
 from falconq_cluster.machine.delivery.consumers import add_in_flight
 from falconq_cluster.machine.delivery.key_queues import KeyQueues
 from falconq_cluster.machine.delivery.ordering import OrderingGate
-from falconq_cluster.machine.operations import cleanup as reaping
+from falconq_cluster.machine.operations import cleanup as expiring
 from falconq_cluster.machine.operations import consumers as managing
 from falconq_cluster.machine.operations.append import append
 from falconq_cluster.machine.operations.consumers import manage_consumer
@@ -35,7 +31,7 @@ def gives_a_lane_twice() -> Patches:
 def frees_a_lane_by_a_nack() -> Patches:
     enter = OrderingKeys.enter
 
-    def opened(self: OrderingKeys, place: Any, row: Any) -> None:
+    def unguarded(self: OrderingKeys, place: Any, row: Any) -> None:
         if row.is_blocked or row.nonce:
             enter(self, place, row)
         else:
@@ -47,7 +43,7 @@ def frees_a_lane_by_a_nack() -> Patches:
         return 1 if held and all(each and not each.row.nonce for each in held) else room(self, entry, queue)
 
     room = KeyQueues.room
-    return [(OrderingKeys, "enter", opened), (KeyQueues, "room", holders)]
+    return [(OrderingKeys, "enter", unguarded), (KeyQueues, "room", holders)]
 
 
 def holds_no_barrier() -> Patches:
@@ -59,71 +55,71 @@ def holds_no_barrier() -> Patches:
 
 
 def stores_where_it_was_routed() -> Patches:
-    def opened(turn: Any, operation: Any) -> Any:
-        return append(turn, msgspec.structs.replace(operation, routed_by=0))
+    def unguarded(tx: Any, operation: Any) -> Any:
+        return append(tx, msgspec.structs.replace(operation, routed_by=0))
 
-    return [(machine_module, "append", opened)]
+    return [(machine_module, "append", unguarded)]
 
 
 def gives_to_the_paused() -> Patches:
-    def opened(turn: Any, operation: Any) -> Any:
+    def unguarded(tx: Any, operation: Any) -> Any:
         if isinstance(operation, PauseConsumer):
             operation = msgspec.structs.replace(operation, is_paused=False)
-        return manage_consumer(turn, operation)
+        return manage_consumer(tx, operation)
 
-    return [(machine_module, "manage_consumer", opened)]
+    return [(machine_module, "manage_consumer", unguarded)]
 
 
 def seeks_with_its_leases() -> Patches:
     seek = managing._seek
 
-    def opened(turn: Any, topic: Any, consumer: ConsumerState, operation: Any) -> Any:
+    def unguarded(tx: Any, topic: Any, consumer: ConsumerState, operation: Any) -> Any:
         kept = [(held.partition, held.offset, held.row) for held in consumer.in_flight if held.row.nonce]
-        result = seek(turn, topic, consumer, operation)
+        result = seek(tx, topic, consumer, operation)
         moved = topic.consumers[consumer.name]
         if moved is not consumer:
             for partition, offset, row in kept:
-                add_in_flight(turn, topic, moved, (partition, offset), row)
+                add_in_flight(tx, topic, moved, (partition, offset), row)
         return result
 
-    return [(managing, "_seek", opened)]
+    return [(managing, "_seek", unguarded)]
 
 
 def expires_early() -> Patches:
-    def opened(consumer: ConsumerState, now_ms: int) -> bool:
+    def unguarded(consumer: ConsumerState, now_ms: int) -> bool:
         after_ms = consumer.config.expire_after_ms // 2
         return 0 < after_ms <= now_ms - consumer.used_ms and not consumer.in_flight.is_leased_at(now_ms)
 
-    return [(reaping, "is_abandoned", opened)]
+    return [(expiring, "is_abandoned", unguarded)]
 
 
 def acknowledges_one_too_many() -> Patches:
-    def opened(turn: Any, operation: Any) -> Any:
-        topic = turn.state.topics.get(operation.topic)
+    def unguarded(tx: Any, operation: Any) -> Any:
+        topic = tx.state.topics.get(operation.topic)
         consumer = None if topic is None else topic.consumers.get(operation.consumer)
         number = operation.acked_number
         if number and consumer is not None and number < consumer.delivery_number:
             operation = msgspec.structs.replace(operation, acked_number=number + 1)
-        return open_stream(turn, operation)
+        return open_stream(tx, operation)
 
-    return [(machine_module, "open_stream", opened)]
+    return [(machine_module, "open_stream", unguarded)]
 
 
 def goes_on_when_replaced() -> Patches:
-    def opened(turn: Any, operation: Any) -> Any:
+    def unguarded(tx: Any, operation: Any) -> Any:
         if operation.stream is StreamKind.ALONE:
             operation = msgspec.structs.replace(operation, stream=StreamKind.SHARED)
-        return lease_pull(turn, operation)
+        return lease_pull(tx, operation)
 
-    return [(machine_module, "lease_pull", opened)]
+    return [(machine_module, "lease_pull", unguarded)]
 
 
 def counts_anew_after_a_seek() -> Patches:
     seek = managing._seek
 
-    def opened(turn: Any, topic: Any, consumer: ConsumerState, operation: Any) -> Any:
-        result = seek(turn, topic, consumer, operation)
+    def unguarded(tx: Any, topic: Any, consumer: ConsumerState, operation: Any) -> Any:
+        result = seek(tx, topic, consumer, operation)
         topic.consumers[consumer.name].delivery_number = 0
         return result
 
-    return [(managing, "_seek", opened)]
+    return [(managing, "_seek", unguarded)]

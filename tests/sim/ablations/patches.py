@@ -1,8 +1,8 @@
-"""What a hole is made of."""
+"""The type of an ablation's replacements."""
 
 from __future__ import annotations
 
 from typing import Any
 
 Patches = list[tuple[Any, str, Any]]
-"""(owner, attribute, what stands there while the hole is open)."""
+"""Each is an owner, the name of its attribute, and the value that replaces it."""

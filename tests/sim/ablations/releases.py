@@ -1,8 +1,4 @@
-"""Holes in the rules of mixed releases, for `ablations.py`.
-
-What lives here: what stands in the place of a guard while a hole is open.
-Rules: those of ablations.py.
-"""
+"""Replacements that disable the guards of mixed releases."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""Holes in the rules of what a topic keeps, for `ablations.py`.
-
-What lives here: what stands in the place of a rule of time to live, retention or expectation while a hole is open.
-Rules: those of machine_holes.py.
-"""
+"""Replacements that disable the rules of times to live, retention, edits and expected offsets."""
 
 from __future__ import annotations
 
@@ -21,7 +17,7 @@ from falconq_cluster.machine.format.keys import RecordBatch, Waiting, batch_key,
 from falconq_cluster.machine.format.records import read_batch
 from falconq_cluster.machine.format.rows import DelayedRow, decode_row
 from falconq_cluster.machine.operations import append as appending
-from falconq_cluster.machine.operations import edit as amending
+from falconq_cluster.machine.operations import edit as editing
 from falconq_cluster.machine.operations import retention
 from falconq_cluster.machine.operations.leases import pull_and_settle as leasing
 from falconq_cluster.machine.state.levels import LevelState, PartitionState
@@ -36,24 +32,24 @@ def gives_what_is_expired() -> Patches:
 
 
 def gives_again_what_is_expired() -> Patches:
-    return [(scheduling, "drop_if_expired", lambda turn, topic, consumer, held: False)]
+    return [(scheduling, "drop_if_expired", lambda tx, topic, consumer, held: False)]
 
 
 def asks_all_consumers_but_one() -> Patches:
     see = RetentionScanner._see_cursors
 
-    def opened(self: RetentionScanner, consumer: ConsumerState) -> Iterator[int]:
+    def unguarded(self: RetentionScanner, consumer: ConsumerState) -> Iterator[int]:
         if consumer.name != min(self.topic.consumers):
             yield from see(self, consumer)
 
-    return [(RetentionScanner, "_see_cursors", opened)]
+    return [(RetentionScanner, "_see_cursors", unguarded)]
 
 
 def drops_the_most_urgent() -> Patches:
-    def opened(self: Any, place: tuple[int, int], level: LevelState) -> tuple[int, int]:
+    def unguarded(self: Any, place: tuple[int, int], level: LevelState) -> tuple[int, int]:
         return -place[1], level.first_ms
 
-    return [(retention.Trimming, "_rank", opened)]
+    return [(retention.Trimming, "_rank", unguarded)]
 
 
 def takes_in_what_is_too_much() -> Patches:
@@ -61,10 +57,10 @@ def takes_in_what_is_too_much() -> Patches:
 
 
 def leaves_leases_of_what_is_trimmed() -> Patches:
-    def opened(*_: object) -> bool:
+    def unguarded(*_: object) -> bool:
         return False
 
-    return [(owner, "drop_if_trimmed", opened) for owner in (leasing, retention, scheduling)]
+    return [(owner, "drop_if_trimmed", unguarded) for owner in (leasing, retention, scheduling)]
 
 
 def erases_what_an_attempt_names() -> Patches:
@@ -72,41 +68,41 @@ def erases_what_an_attempt_names() -> Patches:
 
 
 def leaves_keys_of_what_is_erased() -> Patches:
-    def opened(*arguments: Any) -> int:
+    def unguarded(*arguments: Any) -> int:
         level, spans, work = arguments[-3:]
         start, stop = spans[0][0], spans[-1][1]
         work.ranges.append((batches_from(level.prefix, start), batches_from(level.prefix, stop)))
         return stop
 
-    return [(retention, "_erase_level", opened)]
+    return [(retention, "_erase_level", unguarded)]
 
 
 def leaves_what_it_cancels() -> Patches:
-    return [(machine_module, "cancel_message", partial(_leaving, amending.cancel_message))]
+    return [(machine_module, "cancel_message", partial(_leaving, editing.cancel_message))]
 
 
 def leaves_what_it_changes() -> Patches:
-    return [(machine_module, "change_message", partial(_leaving, amending.change_message))]
+    return [(machine_module, "change_message", partial(_leaving, editing.change_message))]
 
 
-def _leaving(amend: Callable[[Transaction, Any], Result], turn: Transaction, operation: EditOperation) -> Result:
-    """The operation, which takes nothing out of what waits or is stored."""
+def _leaving(amend: Callable[[Transaction, Any], Result], tx: Transaction, operation: EditOperation) -> Result:
+    """Applies the edit without removing the message from where it was."""
 
-    def copy_out(turn: Transaction, _topic: TopicState, waiting: Waiting, number: int) -> DelayedRow:
-        row = decode_row(turn.stored(delayed_key(waiting)), DelayedRow)
+    def copy_out(tx: Transaction, _topic: TopicState, waiting: Waiting, number: int) -> DelayedRow:
+        row = decode_row(tx.stored(delayed_key(waiting)), DelayedRow)
         size = len(row.records) // waiting.record_count
         place = number - waiting.first_id
         return replace(row, records=row.records[place * size : (place + 1) * size])
 
     def copy_from_level(
-        turn: Transaction, _topic: TopicState, partition: PartitionState, number: int, batch: RecordBatch, offset: int
+        tx: Transaction, _topic: TopicState, partition: PartitionState, number: int, batch: RecordBatch, offset: int
     ) -> bytes:
-        _, records = read_batch(turn.stored(batch_key(partition.levels[number].prefix, batch)))
+        _, records = read_batch(tx.stored(batch_key(partition.levels[number].prefix, batch)))
         size, place = len(records) // batch.record_count, offset - batch.base
         return records[place * size : (place + 1) * size]
 
-    with patch.object(amending, "take_out", copy_out), patch.object(amending, "take_from_level", copy_from_level):
-        return amend(turn, operation)
+    with patch.object(editing, "take_out", copy_out), patch.object(editing, "take_from_level", copy_from_level):
+        return amend(tx, operation)
 
 
 def expects_nothing() -> Patches:

@@ -7,18 +7,17 @@ shift what a seed does. Then a bounded search follows, so the test gets slower b
 
 from __future__ import annotations
 
-import itertools
 import json
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
 from tests.sim.ablations.ablations import ABLATIONS, guard_disabled
-from tests.sim.faults.shares import OF_ABLATIONS, profile_at_start
+from tests.sim.kinds import KINDS, USUAL, draw_kinds, draw_profile
 from tests.sim.run import run_seed
 
 RECORD = Path(__file__).with_name("recorded.json")
-NODE_COUNT = 3
 SHORT_CHAOS_MS = 3000
 PATIENCE = 3
 """The search tries this many times the seeds that an ablation usually takes."""
@@ -26,18 +25,27 @@ SEEDED = [name for name, ablation in ABLATIONS.items() if not ablation.story]
 
 
 class Trial(NamedTuple):
-    """A seed, and how long its faults last; 0 leaves that to the seed."""
+    """A seed with the kinds of its profile."""
 
     seed: int
     chaos_ms: int
+    """How long faults are injected; 0 leaves that to the seed."""
+    kinds: list[str]
 
     def violation(self, disabled: str = "") -> str:
+        profile = draw_profile(self.seed, self.kinds)
         with guard_disabled(disabled):
-            return run_seed(self.seed, NODE_COUNT, chaos_ms=self.chaos_ms).violation
+            return run_seed(self.seed, replace(profile, chaos_ms=self.chaos_ms or profile.chaos_ms)).violation
 
 
 def recorded() -> dict[str, Trial]:
     return {name: Trial(**trial) for name, trial in json.loads(RECORD.read_text()).items()}
+
+
+def _trial(name: str, seed: int, chaos_ms: int) -> Trial:
+    """Leaves out the clients that the ablation does not need, which would only slow the run down."""
+    faults = [kind for kind in draw_kinds(seed) if KINDS[kind].interval_ms == USUAL]
+    return Trial(seed, chaos_ms, [*ABLATIONS[name].kinds, *faults])
 
 
 def catches(name: str) -> Iterator[tuple[Trial, str]]:
@@ -45,11 +53,8 @@ def catches(name: str) -> Iterator[tuple[Trial, str]]:
     ablation, known = ABLATIONS[name], recorded().get(name)
     if known and (violation := known.violation(name)):
         yield known, violation
-    counted = (
-        seed for seed in itertools.count(OF_ABLATIONS.start + 1) if ablation.among(profile_at_start(seed, NODE_COUNT))
-    )
-    seeds = list(itertools.islice(counted, PATIENCE * ablation.seeds_max))
-    trials = [Trial(seed, SHORT_CHAOS_MS) for seed in seeds[: ablation.seeds_max]] + [Trial(seed, 0) for seed in seeds]
+    seeds = range(1, PATIENCE * ablation.seeds_max + 1)
+    trials = [_trial(name, seed, chaos_ms) for chaos_ms in (SHORT_CHAOS_MS, 0) for seed in seeds]
     if known and not known.chaos_ms:  # Short runs failed to catch it last time.
         trials.sort(key=lambda trial: trial.chaos_ms)
     for trial in trials:

@@ -1,8 +1,4 @@
-"""Holes in how a snapshot comes in, for `ablations.py`.
-
-What lives here: what stands in the place of a guard while a hole is open.
-Rules: those of ablations.py.
-"""
+"""Replacements that disable the guards of the transfer of a snapshot."""
 
 from __future__ import annotations
 
@@ -14,11 +10,11 @@ from tests.sim.ablations.patches import Patches
 
 
 def closes_beside_the_queue() -> Patches:
-    def opened(self: IncomingStore, work: Callable[[], None]) -> None:
+    def unguarded(self: IncomingStore, work: Callable[[], None]) -> None:
         if self._store is not None:
             work()
 
-    return [(IncomingStore, "_end", opened)]
+    return [(IncomingStore, "_end", unguarded)]
 
 
 def waits_for_a_lost_source() -> Patches:

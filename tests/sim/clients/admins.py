@@ -1,20 +1,20 @@
-"""Simulated people who make, change, purge and delete topics, and say what they keep.
+"""An administrator who creates, changes, purges and deletes topics, sometimes on condition of an outdated version.
 
-What lives here: one administrator, with topics of its own, in every run of an even seed.
-Rules: it gives back versions that it has seen, also old ones; it knows only what a node told it. What it publishes has
-no token, so nobody looks for it after its topic is deleted.
+Its messages have no marker, so no check looks for them after their topic is deleted.
 """
 
 from __future__ import annotations
+
+from random import Random
 
 from falconq_cluster.machine.commands.append import Append
 from falconq_cluster.machine.commands.codec import ClientOperation
 from falconq_cluster.machine.commands.topics import ANY_VERSION, DeleteTopic, Purge, SetTopic, TopicSet
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.stored_settings import OVERFLOWS, Retention, TopicSettings
-from tests.sim.clients.crowd import Answered, Asks
+from tests.sim.clients.publishers import Clients, Request
+from tests.sim.clients.workload import Workload
 from tests.sim.world.cluster import SimCluster
-from tests.sim.world.time import US_PER_MS
 
 ADMIN_TOPICS = ("made", "remade")
 LEVELS = ("idle", "low", "normal", "high", "now")
@@ -22,37 +22,23 @@ PARTITIONS_MAX = 6
 RECORDS_MAX = 4
 INTERVAL_MS = 250
 SEEN_MAX = 3
-"""Of these versions the last one may be the present one."""
+"""A condition names one of this many latest versions, of which only the last can be current."""
 
 
-class Admin:
-    """Asks for one change of a topic after the other."""
+class TopicAdmin(Workload):
+    """Sends one change after another."""
 
-    def __init__(self, cluster: SimCluster, clients: Asks) -> None:
-        self._cluster = cluster
-        self._world = cluster.world
-        self._clients = clients
+    families = ADMIN_TOPICS
+
+    def __init__(self, cluster: SimCluster, clients: Clients, random: Random) -> None:
+        super().__init__(cluster, clients, random)
         self._seen: dict[str, list[TopicSet]] = {topic: [] for topic in ADMIN_TOPICS}
-        self._is_over = False
 
     def start(self) -> None:
-        self._soon()
-
-    def stop(self) -> None:
-        self._is_over = True
-
-    def _soon(self) -> None:
-        self._world.at(int(self._world.random.expovariate(1 / INTERVAL_MS) * US_PER_MS), self._ask)
-
-    def _ask(self) -> None:
-        if self._is_over:
-            return
-        random = self._world.random
-        host = random.choice(list(self._cluster.hosts.values()))
-        self._clients.ask(host, self._operation(), b"", random.choice((300, 1000, 3000)), self._answered)
+        self._soon(lambda: self._submit(self._operation(), self._answered), INTERVAL_MS)
 
     def _operation(self) -> ClientOperation:
-        random = self._world.random
+        random = self._random
         topic = random.choice(ADMIN_TOPICS)
         kind = random.random()
         if kind < 0.6:
@@ -80,7 +66,7 @@ class Admin:
             ),
         )
 
-    def _answered(self, asked: Answered) -> None:
-        if isinstance(asked.result, TopicSet):
-            self._seen[asked.result.topic].append(asked.result)
-        self._soon()
+    def _answered(self, request: Request) -> None:
+        if isinstance(request.result, TopicSet):
+            self._seen[request.result.topic].append(request.result)
+        self.start()

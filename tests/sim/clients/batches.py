@@ -1,9 +1,7 @@
-"""Simulated publishers of atomic and delayed batches, and what must be true of each batch.
+"""Publishers of atomic batches with delayed messages.
 
-What lives here: publishers that repeat a batch with its key until they know, and the judgement of all batches.
-Rules: of a batch all is stored or still waits for its time, or nothing is there; nothing is stored twice or before its
-time; what was acknowledged is there, at the places that every answer names. Publishers draw from a random of their own
-and have a topic of their own.
+A batch is stored entirely or not at all. No message is stored twice or before it is due, and each acknowledged message
+is at the position that every response has named.
 """
 
 from __future__ import annotations
@@ -23,6 +21,8 @@ from falconq_cluster.machine.operations.dedupe import digest_of
 from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.storage.store import Reader
+from tests.sim.clients.publishers import Clients
+from tests.sim.clients.workload import Workload
 from tests.sim.world.cluster import Host, SimCluster
 from tests.sim.world.nodes import RunningNode
 from tests.sim.world.time import US_PER_MS, Violation
@@ -31,60 +31,48 @@ TOPIC = "batches"
 INTERVAL_MS = 150
 DEADLINE_MS = 1500
 TRIES_MAX = 6
-"""Then a publisher gives a batch up, without knowing."""
+"""After this many tries a publisher gives up without knowing the outcome."""
 DELAYS_MS = (0, 0, 50, 2000)
 
 
 @dataclass(slots=True)
-class Bundle:
+class Batch:
     """One batch as its publisher knows it."""
 
     operation: AppendMany
     messages: list[bytes]
     answer: tuple[AppendedMany, int] | None = None
-    """What it was told, and the log index of that."""
+    """The first successful result, with its log index."""
 
 
-class Batches:
-    """All such publishers of a run."""
+class DelayedBatches(Workload):
+    """Publishers that retry each batch with its key until they know its outcome."""
 
-    def __init__(self, cluster: SimCluster, random: Random) -> None:
-        self._cluster = cluster
-        self._world = cluster.world
-        self._random = random
-        self._is_over = False
-        self.made: list[Bundle] = []
+    families = (TOPIC,)
 
-    def start(self, count: int) -> None:
-        """Let so many publishers publish until they are stopped."""
-        for _ in range(count):
-            self._soon()
+    def __init__(self, cluster: SimCluster, clients: Clients, random: Random) -> None:
+        super().__init__(cluster, clients, random)
+        self.made: list[Batch] = []
 
-    def stop(self) -> None:
-        self._is_over = True
-
-    @property
-    def acknowledged_count(self) -> int:
-        return sum(1 for bundle in self.made if bundle.answer is not None)
-
-    def _soon(self) -> None:
-        self._world.at(int(self._random.expovariate(1 / INTERVAL_MS) * US_PER_MS), self._begin)
+    def start(self) -> None:
+        for _ in range(self._random.randint(1, 3)):
+            self._soon(self._begin, INTERVAL_MS)
 
     def _begin(self) -> None:
         if not self._is_over:
-            self._try(self._bundle(), 1)
+            self._try(self._batch(), 1)
 
-    def _bundle(self) -> Bundle:
+    def _batch(self) -> Batch:
         number, random = len(self.made), self._random
         messages = [f'"-b{number}.{place}-"'.encode() for place in range(random.randrange(2, 6))]
         records = [pack_record(message) for message in messages]
         parts = [Part(0, random.randrange(2), 1, record, random.choice(DELAYS_MS)) for record in records]
         dedupe_id = DedupeId(f"b{number}", digest=digest_of(*((0, record) for record in records)))
-        bundle = Bundle(AppendMany(0, TOPIC, parts, may_create=True, dedupe_id=dedupe_id), messages)
-        self.made.append(bundle)
-        return bundle
+        batch = Batch(AppendMany(0, TOPIC, parts, may_create=True, dedupe_id=dedupe_id), messages)
+        self.made.append(batch)
+        return batch
 
-    def _try(self, bundle: Bundle, number: int) -> None:
+    def _try(self, batch: Batch, number: int) -> None:
         host = self._random.choice(list(self._cluster.hosts.values()))
         is_open = True
 
@@ -94,42 +82,42 @@ class Batches:
                 return
             is_open = False
             if is_known or number >= TRIES_MAX or self._is_over:
-                self._soon()
+                self._soon(self._begin, INTERVAL_MS)
             else:
-                self._world.at(50 * US_PER_MS, lambda: self._try(bundle, number + 1))
+                self._world.at(50 * US_PER_MS, lambda: self._try(batch, number + 1))
 
         def done(outcome: Outcome) -> None:
-            end(self._take(host, bundle, outcome))
+            end(self._take(host, batch, outcome))
 
-        def ask() -> None:
+        def submit() -> None:
             node = host.node
             assert isinstance(node, RunningNode)
             broker = node.node.proposals
             try:
-                broker.submit(bundle.operation, deadline_ms=broker.clock.monotonic_ms() + DEADLINE_MS, done=done)
+                broker.submit(batch.operation, deadline_ms=broker.clock.monotonic_ms() + DEADLINE_MS, done=done)
             except FalconQError:
                 self._world.at(0, lambda: end(is_known=False))
 
-        if not self._cluster.run_as(host, ask):
+        if not self._cluster.run_as(host, submit):
             self._world.at(US_PER_MS, lambda: end(is_known=False))
         self._world.at(2 * DEADLINE_MS * US_PER_MS, lambda: end(is_known=False))
 
-    def _take(self, host: Host, bundle: Bundle, outcome: Outcome) -> bool:
-        """Whether the publisher knows by now. Raises: Violation."""
+    def _take(self, host: Host, batch: Batch, outcome: Outcome) -> bool:
+        """Returns whether the publisher now knows the outcome. Raises: Violation."""
         answer, index = outcome.result, outcome.index
         if isinstance(answer, FalconQError) or (isinstance(answer, Refused) and answer.code == "expired"):
             return False
         result = answer.first if isinstance(answer, Duplicate) else answer
         index = answer.first_index if isinstance(answer, Duplicate) else index
         if not isinstance(result, AppendedMany):
-            raise Violation(f"a batch of {len(bundle.messages)} messages is answered by {host.name} with {result}")
-        if bundle.answer not in (None, (result, index)):
-            raise Violation(f"a batch is answered with {result} of {index}, and was with {bundle.answer}")
-        bundle.answer = result, index
+            raise Violation(f"a batch of {len(batch.messages)} messages is answered by {host.name} with {result}")
+        if batch.answer not in (None, (result, index)):
+            raise Violation(f"a batch is answered with {result} of {index}, and was with {batch.answer}")
+        batch.answer = result, index
+        self.done_count += 1
         return True
 
     def check(self, machine: Machine, reader: Reader) -> None:
-        """Hold all batches against a store. Raises: Violation."""
         views = Views(machine, reader)
         stored: dict[bytes, DeliveredMessage] = {}
         for message in views.peek(TOPIC, partition=0, offset=0, count=1_000_000, bytes_max=1 << 40):
@@ -139,27 +127,27 @@ class Batches:
             decode_row(value, DelayedRow).records: keys.read_delayed_key(key)
             for key, value in reader.scan(keys.DELAYED, keys.prefix_end(keys.DELAYED))
         }
-        for bundle in self.made:
-            self._check_bundle(bundle, stored, waiting)
+        for batch in self.made:
+            self._check_batch(batch, stored, waiting)
         due = [at.due_ms for at in waiting.values() if at.due_ms + DEADLINE_MS < machine.log_time_ms]
         if due:
             raise Violation(f"{len(due)} messages wait since {min(due)}, it is {machine.log_time_ms}")
 
-    def _check_bundle(
-        self, bundle: Bundle, stored: dict[bytes, DeliveredMessage], waiting: dict[bytes, keys.Waiting]
+    def _check_batch(
+        self, batch: Batch, stored: dict[bytes, DeliveredMessage], waiting: dict[bytes, keys.Waiting]
     ) -> None:
         there = [
             message in stored or part.records in waiting
-            for message, part in zip(bundle.messages, bundle.operation.parts, strict=True)
+            for message, part in zip(batch.messages, batch.operation.parts, strict=True)
         ]
         if any(there) and not all(there):
-            raise Violation(f"of {bundle.messages} there is {there}")
-        if bundle.answer is None:
+            raise Violation(f"of {batch.messages} there is {there}")
+        if batch.answer is None:
             return
-        result, index = bundle.answer
+        result, index = batch.answer
         if not all(there):
-            raise Violation(f"{bundle.messages} is acknowledged as {result} of {index}, and not there")
-        for number, (message, place) in enumerate(zip(bundle.messages, result.places, strict=True)):
+            raise Violation(f"{batch.messages} is acknowledged as {result} of {index}, and not there")
+        for number, (message, place) in enumerate(zip(batch.messages, result.places, strict=True)):
             found = stored.get(message)
             if found is None:
                 continue

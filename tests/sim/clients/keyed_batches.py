@@ -1,8 +1,5 @@
-"""Simulated publishers of batches with a key, and what must be true of each message.
-
-What lives here: publishers that repeat a batch through any node until they know, whole, in part, or message by message.
-Rules: each message is stored once, and every answer names its one place.
-"""
+"""Publishers of batches with an idempotency key. Each message must be stored once, and every response must name its
+id."""
 
 from __future__ import annotations
 
@@ -23,25 +20,28 @@ from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.storage.store import Reader
 from tests.keyed_messages import appends_of, keyed, results_of
-from tests.sim.clients.crowd import Answered, Asks, Crowd
+from tests.sim.clients.publishers import Clients, Request
+from tests.sim.clients.workload import Workload
 from tests.sim.world.cluster import SimCluster
 from tests.sim.world.time import Violation
 
 TOPIC = "imports"
 PUBLISHERS = 2
 TRIES_MAX = 12
-REPEATS_IN_VAIN = 0.3
-"""How often a batch is sent again that was answered."""
+RETRIES_AFTER_SUCCESS = 0.3
+"""The probability that a batch is retried after it has succeeded."""
 
 
-class KeyedBatches(Crowd):
-    """All of them, of one run."""
+class KeyedBatches(Workload):
+    """Publishers that retry a batch through any node: whole, in part, or one message alone."""
 
-    def __init__(self, cluster: SimCluster, clients: Asks, random: Random) -> None:
+    families = (TOPIC,)
+
+    def __init__(self, cluster: SimCluster, clients: Clients, random: Random) -> None:
         super().__init__(cluster, clients, random)
         self._made_count = 0
         self._ids: dict[tuple[str, int], str] = {}
-        """(key, place) -> the message's id, as it was answered first."""
+        """The id in the first response for each message, by key and position in the batch."""
 
     def start(self) -> None:
         for _ in range(PUBLISHERS):
@@ -56,32 +56,32 @@ class KeyedBatches(Crowd):
         self._try(keyed(append, key, places, records), 1)
 
     def _try(self, whole: AppendKeyed, number: int) -> None:
-        """Mostly all of the batch; some clients send a part, or go another way."""
+        """Usually sends the whole batch, and sometimes a prefix or only its last message."""
         operation, chance = whole, self._random.random()
         if chance < 0.2:
             operation = _first_of(whole, self._random.randrange(1, whole.count + 1))
         if chance > 0.9:
-            self._ask(appends_of(whole)[-1], partial(self._take_alone, whole))
+            self._submit(appends_of(whole)[-1], partial(self._take_alone, whole))
 
-        def then(asked: Answered) -> None:
-            is_known = isinstance(asked.result, AppendedKeyed)
-            if isinstance(asked.result, AppendedKeyed):
-                results = results_of(asked.result, operation.count)
+        def then(request: Request) -> None:
+            is_known = isinstance(request.result, AppendedKeyed)
+            if isinstance(request.result, AppendedKeyed):
+                results = results_of(request.result, operation.count)
                 for place, result in zip(operation.places, results, strict=True):
-                    self._take(operation.key, place, result, asked.index)
-            if number < TRIES_MAX and (not is_known or self._random.random() < REPEATS_IN_VAIN):
+                    self._take(operation.key, place, result, request.index)
+            if number < TRIES_MAX and (not is_known or self._random.random() < RETRIES_AFTER_SUCCESS):
                 self._soon(partial(self._try, whole, number + 1), 50)
             else:
                 self._soon(self._publish, self._pace_ms)
 
-        self._ask(operation, then)
+        self._submit(operation, then)
 
-    def _take_alone(self, whole: AppendKeyed, asked: Answered) -> None:
-        if asked.result is not None:
-            self._take(whole.key, whole.places[-1], asked.result, asked.index)
+    def _take_alone(self, whole: AppendKeyed, request: Request) -> None:
+        if request.result is not None:
+            self._take(whole.key, whole.places[-1], request.result, request.index)
 
     def _take(self, key: str, place: int, result: object, index: int) -> None:
-        """Every answer names the message's one id."""
+        """Checks that every response names the same id for the message."""
         appended = result
         if isinstance(result, Duplicate):
             appended, index = result.first, result.first_index
@@ -92,8 +92,7 @@ class KeyedBatches(Crowd):
         if first != message_id:
             raise Violation(f"message {place} of batch {key} is {message_id}, and was {first}")
 
-    def check(self, machine: Machine, reader: Reader) -> int:
-        """How many messages were acknowledged. Raises: Violation."""
+    def check(self, machine: Machine, reader: Reader) -> None:
         stored: dict[bytes, str] = {}
         for message in Views(machine, reader).peek(TOPIC, partition=0, offset=0, count=1_000_000, bytes_max=1 << 40):
             if stored.setdefault(message.message, message.id) != message.id:
@@ -102,7 +101,6 @@ class KeyedBatches(Crowd):
             found = stored.get(f'"{key} {place}"'.encode())
             if found != message_id:
                 raise Violation(f"message {place} of batch {key} was acknowledged as {message_id}, and is {found}")
-        return len(self._ids)
 
 
 def _first_of(whole: AppendKeyed, count: int) -> AppendKeyed:

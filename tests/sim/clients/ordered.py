@@ -1,9 +1,7 @@
-"""Simulated workers on consumers with an order, those who move such consumers, and consumers that are left behind.
+"""Workers of ordered consumers, an operator who moves these consumers, and consumers that expire when idle.
 
-What lives here: three topics to which partitions are added, publishers of messages with keys, the consumers of two of
-the topics and their workers, an operator, and passers-by whose consumers expire. The third topic is `feeds.py`'s.
-Rules: those of workers.py: a random of their own. A key's partition is what the node that is asked believes, as in the
-product. Whoever is told that a consumer is there, or is gone, may be told so too late.
+Partitions are added during the run. As in the product, a key's partition follows from the possibly stale state of the
+node that gets the publish. The clients of the third topic are in streams.py.
 """
 
 from __future__ import annotations
@@ -45,48 +43,49 @@ from falconq_cluster.machine.stored_settings import (
     Scheduler,
     TopicSettings,
 )
-from tests.sim.clients.crowd import Answered, Asks, Crowd, ignore
+from tests.sim.clients.publishers import Clients, Request
 from tests.sim.clients.streams import CROWD, FEED, Streams
 from tests.sim.clients.workers import AT_ONCE, NONCE_BYTES, SETTLED_AS, settlements
+from tests.sim.clients.workload import Workload, ignore
 from tests.sim.world.cluster import Host, SimCluster
 from tests.sim.world.nodes import RunningNode
 from tests.sim.world.time import US_PER_MS
 
 LANES, MOVES, FEEDS = "lanes", "moves", "feeds"
 ORDERED_TOPICS = (LANES, MOVES, FEEDS)
-"""Of consumers that are halted or sent back, of those that are also changed and deleted, and of event streams."""
-TOPICS_PER_SEED = 2
+"""The first has consumers that are paused and rewound, the second also changes and deletes them, the third has
+streams."""
 LEVELS = ("low", "normal", "high")
 KEYS = ("ash", "elm", "fir", "hop", "ivy", "nut", "oak", "pea", "rye", "yew")
 PARTITIONS_MAX = 5
 KEYED, PARTED = "keyed", "parted"
-"""Consumers of LANES, by their order."""
+"""The consumers of LANES, which are ordered by key and by partition."""
 MOVED, TAKEN = "moved", "taken"
-"""Consumers of MOVES: with workers, and one of which messages are taken without leases."""
+"""The consumers of MOVES. The first has workers, and the second takes messages without leases."""
 
 PACE_MS_MIN = 200
-"""There are a dozen of them, and a seed has others besides."""
+"""There are a dozen of these clients, so each is slow."""
 GROW_MS = 4000
-"""Mean pause between two additions of a partition to a topic."""
+"""The mean pause between two additions of a partition to a topic."""
 BURST_COUNT = 8
-"""Messages right before and right after an addition: only a consumer that is behind can overtake across it."""
+"""The number of messages just before and after an addition. Only a consumer with a backlog can reorder across it."""
 MOVE_MS = 1200
-"""The same of an operator's acts."""
+"""The mean pause between two actions of the operator."""
 LEAVE_MS = 1500
-"""The same of passers-by."""
+"""The mean pause between two creations of a consumer that will expire."""
 EXPIRE_MS = 2000
 USED_GRAIN_MS = 200
-"""Both as in the product, but so short that a run sees it."""
+"""These two replace the product's constants, so that consumers expire within a run."""
 
 RETURNED_AS: dict[SettleKind, int] = {
     kind: share for kind, share in SETTLED_AS.items() if kind is not SettleKind.REJECT
 }
-"""How messages are settled that may come once more, of which there are no dead letters."""
+"""The settlements for topics without dead letters."""
 
 
 @contextmanager
 def short_expiry() -> Iterator[None]:
-    """Consumers may expire within a run."""
+    """Lets consumers expire within a run."""
     with (
         patch.object(managing, "EXPIRE_AFTER_MS_MIN", EXPIRE_MS),
         patch.object(consumers, "USED_GRAIN_MS", USED_GRAIN_MS),
@@ -94,8 +93,8 @@ def short_expiry() -> Iterator[None]:
         yield
 
 
-def has_left(state: State) -> bool:
-    """Whether some consumer is still to expire."""
+def has_expiring_consumers(state: State) -> bool:
+    """Whether any consumer has yet to expire."""
     return any(
         0 < consumer.config.expire_after_ms <= 2 * EXPIRE_MS
         for topic in state.topics.values()
@@ -103,21 +102,22 @@ def has_left(state: State) -> bool:
     )
 
 
-class Ordered(Crowd):
-    """All of them, of one run."""
+class OrderedConsumers(Workload):
+    """The publishers, workers and operator of ordered consumers."""
 
+    families = (LANES, MOVES)
     pace_factor = 2
     pace_ms_min = PACE_MS_MIN
 
-    def __init__(self, cluster: SimCluster, clients: Asks, random: Random) -> None:
+    def __init__(self, cluster: SimCluster, clients: Clients, random: Random) -> None:
         super().__init__(cluster, clients, random)
         self._partitions: dict[str, int] = {}
         self._has_policy_for_orders: dict[str, bool] = {}
         self._has_dead_letters: dict[str, bool] = {}
-        """A consumer that goes back would have a message in them twice."""
+        """Consumers of these topics are never rewound, because a message would then become a dead letter twice."""
 
     def start(self) -> None:
-        for topic in self._random.sample(ORDERED_TOPICS, TOPICS_PER_SEED):
+        for topic in self.families:
             self._soon(partial(self._make, topic), 10)
 
     # Topics.
@@ -128,14 +128,14 @@ class Ordered(Crowd):
 
         self._has_dead_letters[topic] = bool(given.deliveries_max)
 
-        def then(asked: Answered) -> None:
-            if isinstance(asked.result, TopicSet):
-                self._partitions[topic] = asked.result.config.partitions
+        def then(request: Request) -> None:
+            if isinstance(request.result, TopicSet):
+                self._partitions[topic] = request.result.config.partitions
                 self._open(topic)
             else:
                 self._soon(partial(self._make, topic), 100)
 
-        self._ask(SetTopic(0, topic, ANY_VERSION, is_change=False, given=given), then)
+        self._submit(SetTopic(0, topic, ANY_VERSION, is_change=False, given=given), then)
 
     def _settings(self, topic: str) -> TopicSettings:
         random = self._random
@@ -171,7 +171,7 @@ class Ordered(Crowd):
             self._soon(partial(self._leave, topic), LEAVE_MS)
         else:
             self._begin(topic, CROWD, self._random_order(topic), worker_count=0)
-            Streams(self._soon, self._ask_at, self._clients, self._cluster, self._random).start(topic)
+            Streams(self._soon, self._submit_to, self._clients, self._cluster, self._random).start(topic)
             self._soon(partial(self._move, topic, (FEED, CROWD), 3), 3 * MOVE_MS)
 
     def _grow(self, topic: str) -> None:
@@ -179,25 +179,25 @@ class Ordered(Crowd):
         if count > PARTITIONS_MAX:
             return
 
-        def then(asked: Answered) -> None:
-            if isinstance(asked.result, TopicSet):
-                self._partitions[topic] = asked.result.config.partitions
+        def then(request: Request) -> None:
+            if isinstance(request.result, TopicSet):
+                self._partitions[topic] = request.result.config.partitions
                 self._burst(topic)
             self._soon(partial(self._grow, topic), GROW_MS)
 
         self._burst(topic)
-        self._ask(SetTopic(0, topic, ANY_VERSION, is_change=True, given=TopicSettings(partitions=count)), then)
+        self._submit(SetTopic(0, topic, ANY_VERSION, is_change=True, given=TopicSettings(partitions=count)), then)
 
     def _burst(self, topic: str) -> None:
         for _ in range(BURST_COUNT if topic == LANES else 0):
             self._publish_one(topic, ignore)
 
     def _publish(self, topic: str) -> None:
-        self._publish_one(topic, lambda _asked: self._soon(partial(self._publish, topic), self._pace_ms))
+        self._publish_one(topic, lambda _request: self._soon(partial(self._publish, topic), self._pace_ms))
 
-    def _publish_one(self, topic: str, then: Callable[[Answered], None]) -> None:
+    def _publish_one(self, topic: str, then: Callable[[Request], None]) -> None:
         random = self._random
-        token = self._clients.next_token("m")
+        marker = self._clients.next_marker("m")
         key = random.choice((*KEYS, None))
         host = self._any_host()
         partitions = self._partitions_at(host, topic)
@@ -207,14 +207,14 @@ class Ordered(Crowd):
             partition=random.randrange(partitions) if key is None else partition_of_key(key, partitions),
             level=random.choice((0, 0, 1, 2)),
             count=1,
-            records=pack_record(b'"' + token + b'"', key),
+            records=pack_record(b'"' + marker + b'"', key),
             may_create=False,
             routed_by=partitions,
         )
-        self._ask_at(host, operation, then, token)
+        self._submit_to(host, operation, then, marker)
 
     def _partitions_at(self, host: Host, topic: str) -> int:
-        """As many as the node knows of."""
+        """Returns the number of partitions that the node knows of."""
         node = host.node
         state = node.node.machine.state.topics.get(topic) if isinstance(node, RunningNode) else None
         return 1 if state is None else state.config.partitions
@@ -224,21 +224,21 @@ class Ordered(Crowd):
     def _begin(self, topic: str, consumer: str, ordering: Ordering, *, worker_count: int) -> None:
         operation = SetConsumer(0, topic, consumer, ConsumerSettings(ordering=ordering))
 
-        def then(asked: Answered) -> None:
-            if not isinstance(asked.result, ConsumerSet):
+        def then(request: Request) -> None:
+            if not isinstance(request.result, ConsumerSet):
                 self._soon(partial(self._begin, topic, consumer, ordering, worker_count=worker_count), 100)
                 return
             for _ in range(worker_count):
                 self._soon(partial(self._work, topic, consumer), 10)
 
-        self._ask(operation, then)
+        self._submit(operation, then)
 
     def _work(self, topic: str, consumer: str) -> None:
         self._lease(topic, consumer, lambda: self._soon(partial(self._work, topic, consumer), self._pace_ms))
 
     def _lease(self, topic: str, consumer: str, then_again: Callable[[], None]) -> None:
         random = self._random
-        token = self._clients.next_token("l")
+        marker = self._clients.next_marker("l")
         lease_ms = random.choice((200, 1000, 3000))
         operation = LeasePull(
             not_after_ms=0,
@@ -248,59 +248,59 @@ class Ordered(Crowd):
             bytes_max=random.choice((60, 1_000_000, 1_000_000)),
             lease_ms=lease_ms,
             level_min=random.choice((0, 0, 0, 1)),
-            nonce=token.ljust(NONCE_BYTES, b"."),
+            nonce=marker.ljust(NONCE_BYTES, b"."),
             in_flight_max=random.choice((4, 20)),
         )
 
-        def then(asked: Answered) -> None:
-            if isinstance(asked.result, Leased):
+        def then(request: Request) -> None:
+            if isinstance(request.result, Leased):
                 settled_as = SETTLED_AS if self._has_dead_letters[topic] else RETURNED_AS
-                for after_ms, settle in settlements(random, asked.result, lease_ms, settled_as):
+                for after_ms, settle in settlements(random, request.result, lease_ms, settled_as):
                     self._world.at(int(after_ms * US_PER_MS), partial(self._settle, settle))
             then_again()
 
-        self._ask(operation, then, token)
+        self._submit(operation, then, marker)
 
     def _settle(self, operation: Settle) -> None:
-        self._ask(operation, ignore)
+        self._submit(operation, ignore)
 
     def _take(self, topic: str) -> None:
-        """Without leases, by both kinds of pulls."""
+        """Takes messages without leases, by a consume or by a pull with auto-commit."""
         random = self._random
-        token = self._clients.next_token("l")
+        marker = self._clients.next_marker("l")
         count, bytes_max, level = random.randrange(1, 12), random.choice((60, 1_000_000)), random.choice((0, 0, 1))
-        nonce = token.ljust(NONCE_BYTES, b".")
+        nonce = marker.ljust(NONCE_BYTES, b".")
         operation: ClientOperation = LeasePull(0, topic, TAKEN, count, bytes_max, 0, level, nonce, 0, auto_commit=True)
         if random.random() < 0.5:
-            operation = Pull(0, topic, TAKEN, random.choice((-1, 0)), count, bytes_max, token.decode())
-        self._ask(operation, lambda _asked: self._soon(partial(self._take, topic), 2 * self._pace_ms), token)
+            operation = Pull(0, topic, TAKEN, random.choice((-1, 0)), count, bytes_max, marker.decode())
+        self._submit(operation, lambda _request: self._soon(partial(self._take, topic), 2 * self._pace_ms), marker)
 
-    # Consumers as resources.
+    # Management of consumers.
 
     def _move(self, topic: str, names: tuple[str, ...], slowness: int) -> None:
-        """One act of an operator; who pauses a consumer lets it go on soon."""
+        """Makes one change to a consumer. A paused consumer is resumed soon."""
         consumer, host = self._random.choice(names), self._any_host()
         operation = self._act(host, topic, consumer)
         again = partial(self._move, topic, names, slowness)
 
-        def then(_asked: Answered) -> None:
+        def then(_request: Request) -> None:
             if isinstance(operation, PauseConsumer) and operation.is_paused:
                 self._soon(partial(self._go_on, topic, consumer), MOVE_MS // 2)
             self._soon(again, slowness * MOVE_MS)
 
-        self._ask_at(host, operation, then)
+        self._submit_to(host, operation, then)
 
     def _halt(self, topic: str, consumer: str) -> None:
-        """So that much is to come when partitions are added: it stands still, or goes back."""
+        """Pauses or rewinds the consumer, so that it has a backlog when partitions are added."""
         operation: ConsumerOperation = PauseConsumer(0, topic, consumer, is_paused=True)
         if not self._has_dead_letters[topic] and self._random.random() < 0.6:
             operation = Seek(0, topic, consumer, Start())
 
-        def then(_asked: Answered) -> None:
+        def then(_request: Request) -> None:
             self._soon(partial(self._go_on, topic, consumer), MOVE_MS)
             self._soon(partial(self._halt, topic, consumer), 3 * MOVE_MS)
 
-        self._ask(operation, then)
+        self._submit(operation, then)
 
     def _act(self, host: Host, topic: str, consumer: str) -> ConsumerOperation:
         random = self._random
@@ -321,7 +321,7 @@ class Ordered(Crowd):
         return SetConsumer(0, topic, consumer, config, offsets)
 
     def _go_on(self, topic: str, consumer: str) -> None:
-        self._ask(PauseConsumer(0, topic, consumer, is_paused=False), ignore)
+        self._submit(PauseConsumer(0, topic, consumer, is_paused=False), ignore)
 
     def _start_at(self, host: Host, topic: str) -> tuple[Start, tuple[int, ...]]:
         random = self._random
@@ -347,18 +347,24 @@ class Ordered(Crowd):
         return self._random.choice((*Ordering, Ordering.KEY)) if self._has_policy_for_orders[topic] else Ordering.NONE
 
     def _leave(self, topic: str) -> None:
-        """Somebody has a consumer for a while and never comes back, or comes back much later, to the name."""
+        """Creates a consumer that is used briefly and then left to expire. Its name may be used again later."""
         random = self._random
         name = f"left{random.randrange(4)}"
         config = ConsumerSettings(expire_after_ms=random.choice((EXPIRE_MS, 2 * EXPIRE_MS)))
         again = partial(self._leave, topic)
 
-        def then(_asked: Answered) -> None:
+        def then(_request: Request) -> None:
             for _ in range(random.randrange(4)):
                 self._soon(partial(self._lease, topic, name, _nothing), EXPIRE_MS)
             self._soon(again, LEAVE_MS)
 
-        self._ask(SetConsumer(0, topic, name, config), then)
+        self._submit(SetConsumer(0, topic, name, config), then)
+
+
+class StreamConsumers(OrderedConsumers):
+    """The same publishers and operator on a topic whose consumers are read by event streams."""
+
+    families = (FEEDS,)
 
 
 def _nothing() -> None:

@@ -1,8 +1,7 @@
-"""Simulated pipelines: workers that take messages from one topic and forward what comes of them to another.
+"""Workers that lease messages from one topic, and atomically acknowledge them and publish results to another.
 
-What lives here: the two topics, their publishers and workers, and what must be true of them at the end.
-Rules: a worker is slow, crashes, or repeats its request through any node until it is answered. Whatever happens, each
-message has exactly one result, or is still to be processed.
+A worker may be late or crash, and retries through any node. In the end each message has exactly one result, or is still
+unsettled.
 """
 
 from __future__ import annotations
@@ -18,20 +17,23 @@ from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.operations.dedupe import digest_of
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.storage.store import Reader
-from tests.sim.clients.crowd import Answered, Crowd
+from tests.sim.clients.publishers import Request
 from tests.sim.clients.workers import NONCE_BYTES
+from tests.sim.clients.workload import Workload
 from tests.sim.world.time import US_PER_MS, Violation
 
 RAW, MADE, CONSUMER = "drafts", "prints", "pipes"
 WORKERS = 3
 LEASES_MS = (200, 1000, 4000)
-FORGETS, IS_LATE, REPEATS_IN_VAIN = 0.1, 0.2, 0.15
-"""How often a worker leaves a message to its lease's end, forwards it too late, and repeats what was answered."""
+FORGETS, IS_LATE, RETRIES_AFTER_SUCCESS = 0.1, 0.2, 0.15
+"""The probabilities that a worker abandons a lease, forwards too late, and retries a request that succeeded."""
 TRIES_MAX = 30
 
 
-class Pipelines(Crowd):
-    """All of them, of one run."""
+class Pipelines(Workload):
+    """One publisher, and the workers that forward its messages."""
+
+    families = (RAW, MADE)
 
     def start(self) -> None:
         self._soon(self._publish, 10)
@@ -39,27 +41,27 @@ class Pipelines(Crowd):
             self._soon(self._work, 10)
 
     def _publish(self) -> None:
-        token = self._clients.next_token("m")
-        operation = Append(0, RAW, 0, self._random.randrange(2), 1, pack_record(b'"' + token + b'"'), True)
-        self._ask(operation, lambda _asked: self._soon(self._publish, self._pace_ms), token)
+        marker = self._clients.next_marker("m")
+        operation = Append(0, RAW, 0, self._random.randrange(2), 1, pack_record(b'"' + marker + b'"'), True)
+        self._submit(operation, lambda _request: self._soon(self._publish, self._pace_ms), marker)
 
     def _work(self) -> None:
         random = self._random
-        token = self._clients.next_token("l")
+        marker = self._clients.next_marker("l")
         lease_ms = random.choice(LEASES_MS)
         operation = LeasePull(
-            0, RAW, CONSUMER, random.choice((1, 3)), 1_000_000, lease_ms, 0, token.ljust(NONCE_BYTES, b"."), 100
+            0, RAW, CONSUMER, random.choice((1, 3)), 1_000_000, lease_ms, 0, marker.ljust(NONCE_BYTES, b"."), 100
         )
 
-        def then(asked: Answered) -> None:
-            leased = asked.result
+        def then(request: Request) -> None:
+            leased = request.result
             if isinstance(leased, Leased) and leased.ranges and random.random() >= FORGETS:
                 slowness = random.uniform(0.9, 1.5) if random.random() < IS_LATE else random.random() * 0.5
                 forward = self._forwarding(leased)
                 self._world.at(int(slowness * lease_ms * US_PER_MS), partial(self._forward, forward, 1))
             self._soon(self._work, self._pace_ms)
 
-        self._ask(operation, then, token)
+        self._submit(operation, then, marker)
 
     def _forwarding(self, leased: Leased) -> AckAndAppend:
         leases = [
@@ -73,18 +75,17 @@ class Pipelines(Crowd):
         return AckAndAppend(0, RAW, CONSUMER, leases, AppendMany(0, MADE, parts, True, dedupe_id=dedupe_id))
 
     def _forward(self, operation: AckAndAppend, number: int) -> None:
-        def then(asked: Answered) -> None:
-            is_answered = asked.result is not None or asked.code == "lease_lost"
-            if number < TRIES_MAX and (not is_answered or self._random.random() < REPEATS_IN_VAIN):
+        def then(request: Request) -> None:
+            is_answered = request.result is not None or request.code == "lease_lost"
+            if number < TRIES_MAX and (not is_answered or self._random.random() < RETRIES_AFTER_SUCCESS):
                 self._soon(partial(self._forward, operation, number + 1), 50)
 
-        self._ask(operation, then)
+        self._submit(operation, then)
 
-    def check(self, machine: Machine, reader: Reader) -> int:
-        """How many messages have a result. Raises: Violation."""
+    def check(self, machine: Machine, reader: Reader) -> None:
         topic = machine.state.topics.get(RAW)
         if topic is None or CONSUMER not in topic.consumers:
-            return 0
+            return
         views = Views(machine, reader)
         made = views.peek(MADE, partition=None, offset=0, count=1_000_000, bytes_max=1 << 40)
         results = Counter(message.message for message in made)
@@ -94,4 +95,4 @@ class Pipelines(Crowd):
         acked_count -= len(topic.consumers[CONSUMER].in_flight)
         if len(results) != acked_count:
             raise Violation(f"{acked_count} messages are acknowledged, and {len(results)} have a result")
-        return acked_count
+        self.done_count = acked_count

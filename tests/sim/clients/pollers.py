@@ -7,9 +7,10 @@ end every response can be compared with what the log did for that request.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import product
 from random import Random
 
 from msgspec.structs import replace
@@ -20,12 +21,10 @@ from falconq_cluster.broker.delivery.polls import ranges_of
 from falconq_cluster.broker.delivery.topic_pulls import TopicsPull
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import Append
-from falconq_cluster.machine.commands.codec import AnyOperation, Result, decode_command, decode_entry
+from falconq_cluster.machine.commands.codec import AnyOperation
 from falconq_cluster.machine.commands.consumers import DeleteConsumer
 from falconq_cluster.machine.commands.deliver import (
     Leased,
-    LeasedEach,
-    LeaseEach,
     LeasePull,
     Pull,
     Pulled,
@@ -34,14 +33,15 @@ from falconq_cluster.machine.commands.deliver import (
     SettleKind,
 )
 from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.machine import Machine
+from falconq_cluster.machine.machine import Applied, Machine
 from falconq_cluster.machine.versions import EXISTING_CONSUMER_VERSION
 from falconq_cluster.machine.views.topics import Views
-from tests.memory_store import MemoryStore
-from tests.sim.clients.crowd import DEADLINES_MS, Asks, Crowd, ignore
-from tests.sim.models.invariants import Committed
+from falconq_cluster.storage.store import Reader
+from tests.sim.clients.publishers import Clients
+from tests.sim.clients.workload import DEADLINES_MS, Workload, ignore
+from tests.sim.replay import unmerged
 from tests.sim.world.cluster import Host, SimCluster
-from tests.sim.world.nodes import MACHINE_LIMITS, RunningNode
+from tests.sim.world.nodes import RunningNode
 from tests.sim.world.time import US_PER_MS, Violation
 
 POLLED = ("polled-a", "polled-b")
@@ -73,16 +73,19 @@ class _Request:
     """The consumers from which it has pulled."""
 
 
-class Pollers(Crowd):
+class Pollers(Workload):
     """All such workers of one run."""
 
     pace_ms_min = 30
+    families = POLLED
 
-    def __init__(self, cluster: SimCluster, clients: Asks, random: Random) -> None:
+    def __init__(self, cluster: SimCluster, clients: Clients, random: Random) -> None:
         super().__init__(cluster, clients, random)
         self._dispatchers: dict[RunningNode, Dispatcher] = {}
         self._requests: dict[int, _Request] = {}
         self._by_nonce: dict[bytes, _Request] = {}
+        self._existing: set[tuple[str, str]] = set()
+        """The consumers that exist before the next entry of the replay."""
 
     def start(self) -> None:
         for topic in POLLED:
@@ -92,13 +95,13 @@ class Pollers(Crowd):
         self._soon(self._delete, DELETE_MS)
 
     def _publish(self, topic: str) -> None:
-        token = self._clients.next_token("m")
-        operation = Append(0, topic, 0, self._random.randrange(2), 1, pack_record(b'"%b"' % token), may_create=True)
-        self._ask(operation, lambda _asked: self._soon(partial(self._publish, topic), 4 * self._pace_ms), token)
+        marker = self._clients.next_marker("m")
+        operation = Append(0, topic, 0, self._random.randrange(2), 1, pack_record(b'"%b"' % marker), may_create=True)
+        self._submit(operation, lambda _request: self._soon(partial(self._publish, topic), 4 * self._pace_ms), marker)
 
     def _delete(self) -> None:
         operation = DeleteConsumer(0, self._random.choice(POLLED), self._random.choice((READER, WORKER)))
-        self._ask(operation, lambda _asked: self._soon(self._delete, DELETE_MS))
+        self._submit(operation, lambda _request: self._soon(self._delete, DELETE_MS))
 
     def _poll(self, kind: str) -> None:
         if self._is_over:
@@ -126,9 +129,8 @@ class Pollers(Crowd):
         proposals = node.node.proposals
         if node not in self._dispatchers:
             self._dispatchers[node] = Dispatcher(proposals)
-            self._dispatchers[node].responses.bytes_max = random.choice(
-                (1, 1 << 28, 1 << 28)
-            )  # 1 lets one pull run at a time.
+            # A budget of one byte lets only one pull run at a time.
+            self._dispatchers[node].responses.bytes_max = random.choice((1, 1 << 28, 1 << 28))
         dispatcher, is_consume = self._dispatchers[node], request.kind == CONSUME
         options = PullRequest(
             topic=random.choice(POLLED),
@@ -180,12 +182,10 @@ class Pollers(Crowd):
             for index in range(each.stored.count if each.expires_ms else 0)
         ]
         if items:
-            self._soon(partial(self._ask, Settle(0, part.topic, WORKER, items), ignore), 20)
+            self._soon(partial(self._submit, Settle(0, part.topic, WORKER, items), ignore), 20)
 
-    def check(self, committed: Committed) -> int:
-        """Compares every response with the log, and returns the number of delivered messages. Raises: Violation."""
-        if self._requests:
-            self._replay(committed)
+    def check(self, machine: Machine, reader: Reader) -> None:
+        """Compares every response with the log. Raises: Violation."""
         for request in self._requests.values():
             taken, logged = request.taken, request.logged
             # The outcome for one of several topics may be unknown, while the messages of another one are returned.
@@ -197,46 +197,27 @@ class Pollers(Crowd):
                 held = dispatcher.responses.reserved_bytes, dispatcher.responses.unread_bytes, dispatcher._read_count
                 if any(held):
                     raise Violation(f"{host.name} has no pull outstanding, and still holds room: {held}")
-        return sum(len(request.taken or ()) for request in self._requests.values())
+        self.done_count = sum(len(request.taken or ()) for request in self._requests.values())
 
-    def _replay(self, committed: Committed) -> None:
-        store = MemoryStore()
-        machine = Machine.load(store, MACHINE_LIMITS)
-        views = Views(machine, store)
-        for index, (entry, term) in enumerate(zip(committed.entries, committed.terms, strict=True), start=1):
-            existing = {
-                (topic, name) for topic in POLLED for name in (READER, WORKER) if views.consumer_exists(topic, name)
-            }
-            applied = machine.apply(index, term, entry)
-            store.write(applied.changes)
-            operations = decode_command(decode_entry(entry)[2]).operations if applied.results else []
-            for operation, result in _unmerged(operations, applied.results):
-                if not isinstance(operation, Pull | LeasePull) or operation.topic not in POLLED:
-                    continue
-                request = self._request_of(operation)
-                consumer = operation.topic, operation.consumer
-                if type(operation) in (Pull, LeasePull) and consumer not in existing and consumer in request.consumers:
-                    raise Violation(f"entry {index} creates {consumer} again for {request.kind} {request.number}")
-                if isinstance(result, Pulled | Leased):
-                    messages = views.read_ranges(operation.topic, ranges_of(result))
-                    request.logged += [(operation.topic, each.id, each.message) for each in messages]
-                    if views.version >= EXISTING_CONSUMER_VERSION:
-                        request.consumers.add(consumer)
+    def replayed(self, applied: Applied, operations: Sequence[AnyOperation], views: Views) -> None:
+        for operation, result in unmerged(operations, applied.results):
+            if not isinstance(operation, Pull | LeasePull) or operation.topic not in POLLED:
+                continue
+            request = self._request_of(operation)
+            consumer = operation.topic, operation.consumer
+            if type(operation) in (Pull, LeasePull) and consumer in request.consumers - self._existing:
+                raise Violation(f"entry {applied.index} creates {consumer} again for {request.kind} {request.number}")
+            if isinstance(result, Pulled | Leased):
+                messages = views.read_ranges(operation.topic, ranges_of(result))
+                request.logged += [(operation.topic, each.id, each.message) for each in messages]
+                if views.version >= EXISTING_CONSUMER_VERSION:
+                    request.consumers.add(consumer)
+        self._existing = {each for each in product(POLLED, (READER, WORKER)) if views.consumer_exists(*each)}
 
     def _request_of(self, operation: Pull | LeasePull) -> _Request:
         if isinstance(operation, Pull):
             return self._requests[operation.bytes_max]
         return self._by_nonce.get(operation.nonce) or self._requests[operation.lease_ms]
-
-
-def _unmerged(operations: Sequence[AnyOperation], results: Sequence[Result]) -> Iterator[tuple[AnyOperation, Result]]:
-    """Yields each operation with its result, and each `LeaseEach` as the pulls that it stands for."""
-    for operation, result in zip(operations, results, strict=True):
-        if isinstance(operation, LeaseEach) and isinstance(result, LeasedEach):
-            for nonce, own in zip(operation.nonces, result.results, strict=True):
-                yield replace(operation.as_pull(1), nonce=nonce), own
-        else:
-            yield operation, result
 
 
 def _check_not_overlooked(dispatcher: Dispatcher, empty: Deliveries) -> None:

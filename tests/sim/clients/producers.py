@@ -27,7 +27,8 @@ from falconq_cluster.machine.stored_settings import TopicSettings
 from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.storage.store import Reader
-from tests.sim.clients.crowd import DEADLINES_MS, Asks, Crowd
+from tests.sim.clients.publishers import Clients
+from tests.sim.clients.workload import DEADLINES_MS, Workload
 from tests.sim.world.cluster import Host, SimCluster
 from tests.sim.world.nodes import RunningNode
 from tests.sim.world.time import US_PER_MS, Violation
@@ -36,7 +37,7 @@ PRODUCED = "produced"
 LEVELS = ("low", "high")
 PRODUCER_COUNT, BURST_MAX, BATCH_MAX = 2, 6, 12
 TRIES_MAX = 5
-GIVES_UP, RETRIES_IN_VAIN = 0.1, 0.25
+GIVES_UP, RETRIES_AFTER_SUCCESS = 0.1, 0.25
 GROW_MS, PARTITIONS_MAX = 1000, 8
 RETRY_MS = 300
 
@@ -53,12 +54,13 @@ class _Request:
     """The outcome of each message, for each try that got a response."""
 
 
-class Producers(Crowd):
+class Producers(Workload):
     """All such producers of one run."""
 
     pace_ms_min = 150
+    families = (PRODUCED,)
 
-    def __init__(self, cluster: SimCluster, clients: Asks, random: Random) -> None:
+    def __init__(self, cluster: SimCluster, clients: Clients, random: Random) -> None:
         super().__init__(cluster, clients, random)
         self._publishers: dict[RunningNode, Publisher] = {}
         self._requests: list[_Request] = []
@@ -71,7 +73,7 @@ class Producers(Crowd):
     def _grow(self, count: int) -> None:
         if count <= PARTITIONS_MAX:
             operation = SetTopic(0, PRODUCED, 0, is_change=True, given=TopicSettings(partitions=count))
-            self._ask(operation, lambda _asked: self._soon(partial(self._grow, count + 1), GROW_MS))
+            self._submit(operation, lambda _request: self._soon(partial(self._grow, count + 1), GROW_MS))
 
     def _burst(self) -> None:
         if not self._is_over:
@@ -102,7 +104,7 @@ class Producers(Crowd):
 
     def _is_retried(self, request: _Request) -> bool:
         is_stored = any(all(isinstance(each, Published) for each in outcome) for outcome in request.outcomes)
-        is_wanted = not is_stored or self._random.random() < RETRIES_IN_VAIN
+        is_wanted = not is_stored or self._random.random() < RETRIES_AFTER_SUCCESS
         return request.has_key and request.try_count < TRIES_MAX and is_wanted
 
     def _begin(self, host: Host, requests: list[_Request], within_ms: int) -> None:
@@ -126,8 +128,7 @@ class Producers(Crowd):
             if random.random() < GIVES_UP:
                 self._world.at(random.choice((0, 1, 50)) * US_PER_MS, pending.cancel, host.process)
 
-    def check(self, machine: Machine, reader: Reader) -> int:
-        """Returns the number of acknowledged messages. Raises: Violation."""
+    def check(self, machine: Machine, reader: Reader) -> None:
         stored = _stored_messages(machine, reader)
         for request in self._requests:
             is_there = [body in stored for body in request.bodies]
@@ -135,7 +136,9 @@ class Producers(Crowd):
                 raise Violation(f"only a part of the atomic batch {request.bodies} is stored: {is_there}")
             if not request.has_key or request.batch.is_atomic:
                 _check_order(request, stored)
-        return sum(_check_message(each, index, stored) for each in self._requests for index in range(len(each.bodies)))
+        self.done_count = sum(
+            _check_message(each, index, stored) for each in self._requests for index in range(len(each.bodies))
+        )
 
 
 _Stored = dict[bytes, DeliveredMessage | None]

@@ -1,8 +1,8 @@
-"""Simulated clients: they publish, consume, retry, give up, and remember every answer.
+"""The ledger of all operations that clients submit, and the basic publishers and consumers that every seed has.
 
-What lives here: publishers, consumers, and the ledger of what was asked and answered.
-Rules: a client knows only what a node told it; a node's death is silence. An answer of status 504 or silence leaves
-the outcome open, any other error says that nothing was applied, and the ledger holds the node to that.
+A client knows only what a node has told it. Status 504 or a timeout leaves the outcome unknown. Any other error
+promises that nothing was applied, and the checks hold the node to that. Messages carry unique markers, by which they
+are found on disks and in the log.
 """
 
 from __future__ import annotations
@@ -11,19 +11,15 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
-from msgspec.structs import replace
-
 from falconq_cluster.broker.api.messages import ActionKind, LeaseAction, SettleRequest
 from falconq_cluster.broker.delivery.lease_ids import as_ranges, lease_id
 from falconq_cluster.broker.proposals.waiters import Outcome
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import (
     Append,
-    AppendDeduped,
     Appended,
     AppendedKeyed,
     AppendedMany,
-    DedupeId,
     Duplicate,
 )
 from falconq_cluster.machine.commands.base import Done, Refused
@@ -34,23 +30,21 @@ from falconq_cluster.machine.commands.edit import MessageChanged
 from falconq_cluster.machine.commands.topics import Purged, TopicSet
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.views.reading import DeliveredMessage
-from tests.sim.clients.admins import Admin
+from tests.sim.clients.reads import Reads
 from tests.sim.world.cluster import Host, SimCluster
 from tests.sim.world.nodes import RunningNode
 from tests.sim.world.time import US_PER_MS, Violation
 
 TOPICS = ("orders", "jobs")
+TRIMMED_TOPICS = ("fading", "capped", "done", "tenants")
+"""The topics of other workloads that may drop messages, so that a read need not show them."""
 GIVE_UP_US = 500 * US_PER_MS
-"""A client waits so much longer than its deadline for a sign of life."""
-
-GIVES_UP, REPEATS_IN_VAIN, SENDS_TWICE = 0.03, 0.15, 0.15
-"""How often a publisher that repeats leaves a message, repeats what was answered, and asks two nodes at once."""
+"""A client waits this much longer than its deadline before it gives up."""
 
 NUMBERS_FROM = 10**15
-"""So that their digits stand nowhere else."""
+"""Numeric markers are this large so that their digits occur nowhere else."""
 OPEN, DONE, REFUSED, UNKNOWN = "open", "done", "refused", "unknown"
-Acknowledged = Callable[["Asked"], None]
-Answer = (
+Success = (
     Appended
     | AppendedMany
     | AppendedKeyed
@@ -64,108 +58,105 @@ Answer = (
     | MessageChanged
     | Done
 )
-"""What an operation of a client did, if it did something."""
+"""The results of an operation that succeeded."""
 
 
 @dataclass(slots=True)
-class Asked:
+class Request:
     """One operation as its client knows it."""
 
-    token: bytes
-    """Unique bytes inside the operation; empty for a pull without an attempt."""
+    marker: bytes
+    """Unique bytes inside the operation, or empty if it has none."""
     operation: ClientOperation
     node: str
     state: str = OPEN
-    result: Answer | None = None
+    result: Success | None = None
     index: int = 0
     code: str = ""
-    """Why the machine refused it."""
+    """The error code, if the machine refused the operation."""
     messages: list[DeliveredMessage] = field(default_factory=list)
-    """What a pull delivered."""
+    """The messages that a pull delivered."""
 
 
 class Ledger:
     """All operations of all clients."""
 
     def __init__(self) -> None:
-        self.asked: list[Asked] = []
-        self.token_count = 0
+        self.requests: list[Request] = []
+        self.marker_count = 0
 
-    def next_token(self, kind: str) -> bytes:
-        self.token_count += 1
-        return f"~{kind}{self.token_count}~".encode()
+    def next_marker(self, kind: str) -> bytes:
+        self.marker_count += 1
+        return f"~{kind}{self.marker_count}~".encode()
 
     def next_number(self) -> bytes:
-        self.token_count += 1
-        return f"{NUMBERS_FROM + self.token_count}".encode()
+        self.marker_count += 1
+        return f"{NUMBERS_FROM + self.marker_count}".encode()
 
     def count(self, state: str) -> int:
-        return sum(1 for asked in self.asked if asked.state == state)
+        return sum(1 for request in self.requests if request.state == state)
 
 
 class Clients:
-    """All clients of a run."""
+    """Submits the operations of all workloads, and runs the basic publishers and consumers."""
 
-    def __init__(self, cluster: SimCluster, acknowledged: Acknowledged, *, has_admin: bool = True) -> None:
+    def __init__(self, cluster: SimCluster, durable: Callable[[bytes, int, Host], None]) -> None:
+        """`durable` checks that a majority of disks has the marker that a host has acknowledged at a log index."""
         self.ledger = Ledger()
+        self.reads = Reads(cluster)
+        self.durable = durable
+        self.families = list(TOPICS)
+        """The families of all topics that are used through shard 0 alone."""
         self._cluster = cluster
         self._world = cluster.world
-        self._acknowledged = acknowledged
         self._is_over = False
-        self._has_admin = has_admin
-        self._admin = Admin(cluster, self)
 
     def start(self) -> None:
-        """Begin to ask."""
         for number in range(self._cluster.profile.publishers):
             self._soon(lambda: self._publish_again(self._any_host()), 10 * (number + 1))
-        for number in range(self._cluster.profile.once_publishers):
-            self._soon(partial(self._publish_once, f"p{number}", 0 if number % 2 else 1), 10 * (number + 1))
         for number in range(self._cluster.profile.consumers):
             self._soon(partial(self._consume_again, f"c{number}"), 10 * (number + 1))
-        if self._has_admin:
-            self._admin.start()
 
     def stop(self) -> None:
-        """Ask nothing more."""
         self._is_over = True
-        self._admin.stop()
 
-    def next_token(self, kind: str) -> bytes:
-        """Bytes that stand in one operation alone, or in its repeats."""
-        return self.ledger.next_token(kind)
+    def next_marker(self, kind: str) -> bytes:
+        """Returns bytes that occur only in one operation and its retries."""
+        return self.ledger.next_marker(kind)
 
     def next_number(self) -> bytes:
-        """The same, digits of a number that is larger than all before."""
+        """Returns a marker that is a number, and larger than all earlier ones."""
         return self.ledger.next_number()
 
-    def ask(
-        self, host: Host, operation: ClientOperation, token: bytes, deadline_ms: int, then: Callable[[Asked], None]
+    def submit(
+        self, host: Host, operation: ClientOperation, marker: bytes, deadline_ms: int, then: Callable[[Request], None]
     ) -> None:
-        """Hand an operation to a node; `then` is called once, with an answer or when the client gave up."""
-        asked = Asked(token, operation, host.name)
-        self.ledger.asked.append(asked)
+        """Submits an operation to a node. `then` is called once, after the response or the timeout."""
+        request = Request(marker, operation, host.name)
+        self.ledger.requests.append(request)
 
         def end(state: str) -> None:
-            if asked.state == OPEN:
-                asked.state = state
-                self._world.note("client", state, f"{_name(asked)} at {asked.node} {asked.index or ''}")
-                then(asked)
+            if request.state == OPEN:
+                request.state = state
+                self._world.note("client", state, f"{_name(request)} at {request.node} {request.index or ''}")
+                then(request)
 
         def done(outcome: Outcome) -> None:
-            if asked.state != OPEN:
+            if request.state != OPEN:
                 return
             try:
-                state = self._take(host, asked, outcome)
+                state = self._take(host, request, outcome)
             except Exception as error:
-                message = f"{_name(asked)} at {asked.node} failed with {error!r} when it was answered with {outcome}"
+                message = (
+                    f"{_name(request)} at {request.node} failed with {error!r} when it was answered with {outcome}"
+                )
                 raise Violation(message) from error
             end(state)
 
         def submit() -> None:
             node = host.node
             assert isinstance(node, RunningNode)
-            self._world.note("client", "asks", f"{_name(asked)} at {host.name}")
+            self._world.note("client", "asks", f"{_name(request)} at {host.name}")
             try:
                 deadline = node.node.proposals.clock.monotonic_ms() + deadline_ms
                 sent = _shortened(operation, node.node.proposals.views().version)
@@ -175,26 +166,30 @@ class Clients:
                 self._world.at(0, lambda: end(REFUSED))
 
         if not self._cluster.run_as(host, submit):
-            # A node that does not answer a connection has taken nothing.
+            # A node that refuses the connection has applied nothing.
             self._world.at(US_PER_MS, lambda: end(REFUSED))
         self._world.at(deadline_ms * US_PER_MS + GIVE_UP_US, lambda: end(UNKNOWN))
 
-    def _take(self, host: Host, asked: Asked, outcome: Outcome) -> str:
-        """What an outcome says, in the turn in which it is given."""
+    def _take(self, host: Host, request: Request, outcome: Outcome) -> str:
+        """Records the outcome in the loop iteration in which the node reports it, and returns the request's state."""
         result = outcome.result
         if isinstance(result, FalconQError):
             return UNKNOWN if result.code.status == 504 else REFUSED
         if isinstance(result, Refused):
-            asked.code = result.code
+            request.code = result.code
             return REFUSED
-        if not isinstance(result, Answer):
-            raise Violation(f"{_name(asked)} is answered with {result}")
-        asked.result, asked.index = result, outcome.index
+        if not isinstance(result, Success):
+            raise Violation(f"{_name(request)} is answered with {result}")
+        request.result, request.index = result, outcome.index
         if isinstance(result, Pulled | Leased):
             node = host.node
             assert isinstance(node, RunningNode)
-            asked.messages = node.node.proposals.views().read_ranges(result.topic, ranges_of(result))
-        self._acknowledged(asked)
+            request.messages = node.node.proposals.views().read_ranges(result.topic, ranges_of(result))
+        self.reads.acknowledged(
+            request.index, result, b"" if request.operation.topic in TRIMMED_TOPICS else request.marker
+        )
+        if request.marker:
+            self.durable(request.marker, request.index, host)
         return DONE
 
     # Publishers.
@@ -205,18 +200,19 @@ class Clients:
         if self._world.happens(0.2):
             host = self._any_host()
 
-        def then(asked: Asked) -> None:
-            next_host = host if asked.state == DONE else self._any_host()
+        def then(request: Request) -> None:
+            next_host = host if request.state == DONE else self._any_host()
             self._soon(lambda: self._publish_again(next_host), self._cluster.profile.publish_interval_ms)
 
         self.publish(host, then)
 
-    def publish(self, host: Host, then: Callable[[Asked], None], *, deadline_ms: int | None = None) -> None:
-        """Publish one message through the node."""
-        token = self.ledger.next_token("m")
-        self.ask(host, self._append(token), token, deadline_ms or self._deadline_ms(), then)
+    def publish(self, host: Host, then: Callable[[Request], None], *, deadline_ms: int | None = None) -> None:
+        """Publishes one message through the node."""
+        marker = self.ledger.next_marker("m")
+        self.submit(host, self.new_append(marker), marker, deadline_ms or self._deadline_ms(), then)
 
-    def _append(self, token: bytes) -> Append:
+    def new_append(self, marker: bytes) -> Append:
+        """Returns the append of one message to a basic topic."""
         random = self._world.random
         filler = b"x" * random.randrange(self._cluster.profile.message_bytes_max)
         return Append(
@@ -225,64 +221,29 @@ class Clients:
             partition=0,
             level=random.randrange(2),
             count=1,
-            records=pack_record(b'"' + token + filler + b'"'),
+            records=pack_record(b'"' + marker + filler + b'"'),
             may_create=True,
         )
-
-    # Publishers that repeat until they know.
-
-    def _publish_once(self, name: str, sequence: int) -> None:
-        """Begin a message: with a key of its own (sequence 0), or as the next one of a producer."""
-        if self._is_over:
-            return
-        token = self.ledger.next_token("m")
-        dedupe_id = DedupeId(name if sequence else token.decode(), sequence)
-        operation = self._append(token)
-        if sequence:
-            # A producer counts in one topic.
-            operation = replace(operation, topic=TOPICS[0])
-        self._try_once(name, token, AppendDeduped.of(operation, dedupe_id))
-
-    def _try_once(self, name: str, token: bytes, operation: AppendDeduped) -> None:
-        if self._is_over:
-            return
-        sequence = operation.dedupe_id.sequence
-
-        def then(asked: Asked) -> None:
-            if asked.code in ("key_reused", "dedupe_full"):
-                raise Violation(f"{_name(asked)} with {operation.dedupe_id} is refused as {asked.code}")
-            pause_ms = self._cluster.profile.publish_interval_ms
-            if asked.code == "sequence_gap" or self._world.happens(GIVES_UP):
-                # A producer that leaves a sequence out goes on under another name.
-                self._soon(lambda: self._publish_once(f"{name}+", min(sequence, 1)), pause_ms)
-            elif asked.state != DONE or self._world.happens(REPEATS_IN_VAIN):
-                self._soon(lambda: self._try_once(name, token, operation), pause_ms)
-            else:
-                self._soon(lambda: self._publish_once(name, sequence + 1 if sequence else 0), pause_ms)
-
-        if self._world.happens(SENDS_TWICE):
-            self.ask(self._any_host(), operation, token, self._deadline_ms(), _ignore)
-        self.ask(self._any_host(), operation, token, self._deadline_ms(), then)
 
     # Consumers.
 
     def _consume_again(self, name: str) -> None:
         if self._is_over:
             return
-        attempt = self.ledger.next_token("a") if self._world.happens(0.5) else b""
+        attempt = self.ledger.next_marker("a") if self._world.happens(0.5) else b""
         self._consume(name, self._world.random.choice(TOPICS), attempt, tries=self._world.random.randrange(1, 6))
 
     def _consume(self, name: str, topic: str, attempt: bytes, *, tries: int) -> None:
-        def then(asked: Asked) -> None:
-            if attempt and asked.state != DONE and tries > 1 and not self._is_over:
+        def then(request: Request) -> None:
+            if attempt and request.state != DONE and tries > 1 and not self._is_over:
                 self._soon(lambda: self._consume(name, topic, attempt, tries=tries - 1), 100)
             else:
                 self._soon(lambda: self._consume_again(name), 2 * self._cluster.profile.publish_interval_ms)
 
         self.consume(self._any_host(), name, topic, attempt, then)
 
-    def consume(self, host: Host, name: str, topic: str, attempt: bytes, then: Callable[[Asked], None]) -> None:
-        """Pull through the node."""
+    def consume(self, host: Host, name: str, topic: str, attempt: bytes, then: Callable[[Request], None]) -> None:
+        """Pulls through the node, without leases."""
         operation = Pull(
             not_after_ms=0,
             topic=topic,
@@ -292,9 +253,9 @@ class Clients:
             bytes_max=1_000_000,
             attempt=attempt.decode(),
         )
-        self.ask(host, operation, attempt, self._deadline_ms(), then)
+        self.submit(host, operation, attempt, self._deadline_ms(), then)
 
-    # Choosing.
+    # Random choices.
 
     def _soon(self, call: Callable[[], None], mean_ms: int) -> None:
         self._world.at(int(self._world.random.expovariate(1 / mean_ms) * US_PER_MS), call)
@@ -307,12 +268,12 @@ class Clients:
 
 
 def ranges_of(result: Pulled | Leased) -> list[Range]:
-    """What was delivered, in its order."""
+    """Returns the delivered ranges in order."""
     return result.ranges if isinstance(result, Pulled) else [found.messages for found in result.ranges]
 
 
 def _shortened(operation: ClientOperation, version: int) -> ClientOperation:
-    """Acknowledgements as ranges, where a broker would send them so."""
+    """Converts acknowledgements to ranges where the broker would do so."""
     if not isinstance(operation, Settle) or version < AckRanges.since:
         return operation
     actions = [
@@ -328,14 +289,10 @@ def _check_refusal(error: FalconQError) -> None:
         raise Violation(f"a refusal at the door leaves the outcome open: {error.message}")
 
 
-def _ignore(_asked: Asked) -> None:
-    return
-
-
-def _name(asked: Asked) -> str:
-    operation = asked.operation
+def _name(request: Request) -> str:
+    operation = request.operation
     if isinstance(operation, Append):
-        return f"publish {asked.token.decode()}"
+        return f"publish {request.marker.decode()}"
     if not isinstance(operation, Pull):
-        return f"{type(operation).__name__} {operation.topic} {asked.token.decode()}"
-    return f"pull {operation.consumer} of {operation.topic} {asked.token.decode()}"
+        return f"{type(operation).__name__} {operation.topic} {request.marker.decode()}"
+    return f"pull {operation.consumer} of {operation.topic} {request.marker.decode()}"

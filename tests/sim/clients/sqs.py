@@ -22,14 +22,12 @@ from falconq_cluster.machine.commands.sqs import (
     UseGroups,
 )
 from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.state.state import State
 from falconq_cluster.machine.stored_settings import LEASE_MS_MAX
 from falconq_cluster.machine.transaction import index_of
-from tests.memory_store import MemoryStore
-from tests.sim.clients.crowd import Crowd
+from tests.sim.clients import workload
 from tests.sim.models.sqs import SqsModel
-from tests.sim.world.nodes import MACHINE_LIMITS, RunningNode
+from tests.sim.world.nodes import RunningNode
 
 TARGETS = {"sqs-a": "sqs-b", "sqs-b": "sqs-c", "sqs-c": "", "sqs-a.fifo": "sqs-b.fifo", "sqs-b.fifo": ""}
 """Each queue, and the dead-letter queue that it may have."""
@@ -90,10 +88,11 @@ class Workload:
                     self._receipts[leased.topic] += [(number, 0, offset, leased.nonce) for offset in offsets]
 
 
-class SqsClients(Crowd):
+class SqsClients(workload.Workload):
     """The SQS clients of one run."""
 
     pace_ms_min = 30
+    families = ("sqs-a", "sqs-b", "sqs-c")
 
     def start(self):
         self._workload = Workload(self._random)
@@ -101,8 +100,8 @@ class SqsClients(Crowd):
             self._soon(self._act, 10)
 
     def _act(self):
-        def then(asked):
-            self._workload.learn(asked.result, asked.index)
+        def then(request):
+            self._workload.learn(request.result, request.index)
             self._soon(self._act, min(self._pace_ms, 60))
 
         host = self._any_host()
@@ -110,14 +109,11 @@ class SqsClients(Crowd):
         operation = self._workload.operation(state)
         if isinstance(operation, LeaseEach):
             operation = operation.as_pull(1)  # Only a node's outbox makes one of those.
-        self._ask_at(host, operation, then)
+        self._submit_to(host, operation, then)
 
-    @staticmethod
-    def check(committed):
-        """Replays the log before the model, and returns the number of receives. Raises: Violation."""
-        store, model = MemoryStore(), SqsModel()
-        machine = Machine.load(store, MACHINE_LIMITS)
-        with model.watching():
-            for index, (entry, term) in enumerate(zip(committed.entries, committed.terms, strict=True), 1):
-                store.write(machine.apply(index, term, entry).changes)
-        return model.counts["received"]
+    def watching_replay(self):
+        self._model = SqsModel(TARGETS)
+        return self._model.watching()
+
+    def check(self, machine, reader):
+        self.done_count = self._model.counts["received"]

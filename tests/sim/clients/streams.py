@@ -1,8 +1,7 @@
-"""Simulated clients of event streams: they connect through any node, read, die, and connect elsewhere.
+"""Clients of event streams, which connect through any node, read, disconnect, and resume elsewhere.
 
-What lives here: the clients of two consumers of one topic: streams that replace each other, and streams that share.
-Rules: those of ordered.py. A client knows the numbers that it was handed; it goes on from the last one that it has
-seen, from an older one, or without any.
+One consumer has exclusive streams that replace each other, and the other has shared streams. A client resumes from the
+last delivery that it has seen, from an earlier one, or from none.
 """
 
 from __future__ import annotations
@@ -25,26 +24,26 @@ from falconq_cluster.machine.commands.deliver import (
     StreamOpened,
 )
 from falconq_cluster.machine.operations.stream import LINE_BYTES
-from tests.sim.clients.crowd import Answered, Asks
+from tests.sim.clients.publishers import Clients, Request
 from tests.sim.clients.workers import NONCE_BYTES
 from tests.sim.world.cluster import Host, SimCluster
 
 FEED, CROWD = "feed", "crowd"
-"""The consumer of streams that are alone, and that of streams that share it."""
+"""The consumer of exclusive streams, and that of shared streams."""
 CLIENTS = 2
-"""Of each."""
+"""The number of clients of each consumer."""
 LEASE_MS = 1500
 DIES, IS_BLIND, IS_BEHIND = 0.12, 0.15, 0.15
-"""How often a client dies after a pull, comes back without a number, and with an older one than its last."""
+"""The probabilities that a client disconnects after a pull, and resumes from no delivery or from an earlier one."""
 AWAY_MS = 600
 EXTENDS, ACKS = 0.25, 0.1
 
 
-class AskAt(Protocol):
-    """Hands an operation to a node."""
+class SubmitTo(Protocol):
+    """Submits an operation to a node."""
 
     def __call__(
-        self, host: Host, operation: ClientOperation, then: Callable[[Answered], None], token: bytes = b""
+        self, host: Host, operation: ClientOperation, then: Callable[[Request], None], marker: bytes = b""
     ) -> None: ...
 
 
@@ -54,29 +53,29 @@ class _Client:
     consumer: str
     kind: StreamKind
     host: Host
-    token: bytes = b""
+    marker: bytes = b""
     nonce: bytes = b""
-    """Of the stream; holds the token."""
+    """The stream's nonce, which contains the marker."""
     seen_nonce: bytes = b""
-    """Of the stream that gave `seen`."""
+    """The nonce of the stream that delivered `seen`."""
     line: bytes = b""
-    """ALONE: how the nonces of the streams begin that went on from each other."""
+    """The common prefix of the nonces of exclusive streams that have resumed each other."""
     seen: int = 0
     """The number of the last delivery that it has seen."""
 
 
 class Streams:
-    """All such clients of one topic."""
+    """The stream clients of one topic."""
 
     def __init__(
         self,
         soon: Callable[[Callable[[], None], int], None],
-        ask_at: AskAt,
-        tokens: Asks,
+        submit_to: SubmitTo,
+        markers: Clients,
         cluster: SimCluster,
         random: Random,
     ) -> None:
-        self._soon, self._ask_at, self._tokens = soon, ask_at, tokens
+        self._soon, self._submit_to, self._markers = soon, submit_to, markers
         self._cluster, self._random = cluster, random
 
     def start(self, topic: str) -> None:
@@ -91,7 +90,7 @@ class Streams:
     def _connect(self, client: _Client) -> None:
         random = self._random
         client.host = self._any_host()
-        client.token = self._tokens.next_token("s")
+        client.marker = self._markers.next_marker("s")
         number = client.seen
         if random.random() < IS_BLIND:
             number, client.line = 0, b""
@@ -100,8 +99,8 @@ class Streams:
         acked_nonce = client.seen_nonce if number else b""
         if client.kind is StreamKind.ALONE:
             acked_nonce = client.line
-            client.line = client.line or client.token.rjust(LINE_BYTES, b".")[-LINE_BYTES:]
-        client.nonce = client.line + client.token.ljust(NONCE_BYTES - len(client.line), b".")
+            client.line = client.line or client.marker.rjust(LINE_BYTES, b".")[-LINE_BYTES:]
+        client.nonce = client.line + client.marker.ljust(NONCE_BYTES - len(client.line), b".")
         operation = OpenStream(
             not_after_ms=0,
             topic=client.topic,
@@ -112,16 +111,16 @@ class Streams:
             acked_nonce=acked_nonce,
         )
 
-        def then(asked: Answered) -> None:
-            if isinstance(asked.result, StreamOpened) and not asked.result.is_replaced:
+        def then(request: Request) -> None:
+            if isinstance(request.result, StreamOpened) and not request.result.is_replaced:
                 self._pull(client)
             else:
-                # It may be open all the same; the number is of no use any more if the consumer was made anew.
-                if asked.code == "bad_request" or isinstance(asked.result, StreamOpened):
+                # The stream may be open anyway. If the consumer was created again, the delivery number is useless.
+                if request.code == "bad_request" or isinstance(request.result, StreamOpened):
                     client.seen, client.line = 0, b""
                 self._soon(partial(self._connect, client), AWAY_MS // 2)
 
-        self._ask_at(client.host, operation, then, client.token)
+        self._submit_to(client.host, operation, then, client.marker)
 
     def _pull(self, client: _Client) -> None:
         random = self._random
@@ -138,8 +137,8 @@ class Streams:
             stream=client.kind,
         )
 
-        def then(asked: Answered) -> None:
-            leased = asked.result
+        def then(request: Request) -> None:
+            leased = request.result
             if isinstance(leased, Leased) and leased.ranges:
                 self._read(client, leased)
             if isinstance(leased, Leased) and random.random() >= DIES:
@@ -147,10 +146,10 @@ class Streams:
             else:
                 self._soon(partial(self._connect, client), AWAY_MS)
 
-        self._ask_at(client.host, operation, then, client.token)
+        self._submit_to(client.host, operation, then, client.marker)
 
     def _read(self, client: _Client, leased: Leased) -> None:
-        """Some of it may not arrive."""
+        """Receives a random prefix of the deliveries, and sometimes extends or acknowledges their leases."""
         random = self._random
         places = [
             (found.messages.partition, found.messages.offset + number)
@@ -165,8 +164,8 @@ class Streams:
             items = [SettleItem(SettleKind.ACK, *places[0], leased.nonce)]
         else:
             return
-        self._ask_at(self._any_host(), Settle(0, client.topic, client.consumer, items), _ignore)
+        self._submit_to(self._any_host(), Settle(0, client.topic, client.consumer, items), _ignore)
 
 
-def _ignore(_asked: Answered) -> None:
-    """The model sees what came of it."""
+def _ignore(_request: Request) -> None:
+    """Discards a response. The model checks the outcome in the log."""

@@ -26,9 +26,10 @@ from falconq_cluster.machine.commands.topics import ANY_VERSION, Purge, SetFairT
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES
 from falconq_cluster.machine.stored_settings import Retention, Retry, TopicSettings
-from tests.sim.clients.crowd import Answered, Crowd, ignore
 from tests.sim.clients.ordered import RETURNED_AS
+from tests.sim.clients.publishers import Request
 from tests.sim.clients.workers import settlements
+from tests.sim.clients.workload import Workload, ignore
 from tests.sim.world.time import US_PER_MS
 
 TENANTS = "tenants"
@@ -41,10 +42,10 @@ PARTITIONS_MAX = 4
 OPERATOR_MS = 1200
 
 
-class Tenants(Crowd):
+class Tenants(Workload):
     """The clients of the fair topic in one run."""
 
-    pace_factor = 1
+    families = (TENANTS,)
     pace_ms_min = 100
     _partitions = 1
 
@@ -60,11 +61,11 @@ class Tenants(Crowd):
     def _set_up(self, *operations: ClientOperation) -> None:
         if operations:
 
-            def then(asked: Answered) -> None:
-                is_done = isinstance(asked.result, TopicSet | ConsumerSet)
+            def then(request: Request) -> None:
+                is_done = isinstance(request.result, TopicSet | ConsumerSet)
                 self._soon(partial(self._set_up, *operations[is_done:]), 50)
 
-            self._ask(operations[0], then)
+            self._submit(operations[0], then)
             return
         for begin in (self._publish, self._publish, self._operate, self._take):
             self._soon(begin, 10)
@@ -72,46 +73,46 @@ class Tenants(Crowd):
             self._soon(partial(self._work, consumer), 10)
 
     def _publish(self) -> None:
-        random, token = self._random, self._clients.next_token("t")
+        random, marker = self._random, self._clients.next_marker("t")
         key, partitions = random.choice(KEYS), self._partitions
         count, level = random.randrange(1, 12 if key == FLOOD else 3), random.choice((0, 0, 0, 1))
         partition = random.randrange(partitions) if key is None else partition_of_key(key, partitions)
         neighbours = [each for each in KEYS if each is None or partition_of_key(each, partitions) == partition]
         keys = [key if random.random() < 0.7 else random.choice(neighbours) for _ in range(count)]
-        records = b"".join(pack_record(b'"' + token + b'"', each) for each in keys)
+        records = b"".join(pack_record(b'"' + marker + b'"', each) for each in keys)
 
-        def then(asked: Answered) -> None:
-            if isinstance(asked.result, Appended) and random.random() < 0.4:
+        def then(request: Request) -> None:
+            if isinstance(request.result, Appended) and random.random() < 0.4:
                 number = random.randrange(count)
-                named = 0, TENANTS, asked.index, asked.result.first_id + number, partition
-                offset = asked.result.base_offset + number
+                named = 0, TENANTS, request.index, request.result.first_id + number, partition
+                offset = request.result.base_offset + number
                 edit = random.choice((CancelMessage(*named, offset), ChangeMessage(*named, offset, level=1 - level)))
-                self._soon(partial(self._ask, edit, ignore), 300)
+                self._soon(partial(self._submit, edit, ignore), 300)
             self._soon(self._publish, self._pace_ms)
 
-        self._ask(Append(0, TENANTS, partition, level, count, records, False, routed_by=partitions), then, token)
+        self._submit(Append(0, TENANTS, partition, level, count, records, False, routed_by=partitions), then, marker)
 
     def _lease(self, consumer: str, *, auto_commit: bool = False) -> LeasePull:
-        nonce = self._clients.next_token("l").ljust(NONCE_BYTES, b".")
+        nonce = self._clients.next_marker("l").ljust(NONCE_BYTES, b".")
         count, lease_ms = self._random.choice((1, 3, 6)), self._random.choice((300, 1000))
         return LeasePull(0, TENANTS, consumer, count, 1_000_000, lease_ms, 0, nonce, 0, auto_commit)
 
     def _work(self, consumer: str) -> None:
         operation = self._lease(consumer)
 
-        def then(asked: Answered) -> None:
-            if isinstance(asked.result, Leased):
-                for after_ms, settle in settlements(self._random, asked.result, operation.lease_ms, RETURNED_AS):
-                    self._world.at(int(after_ms * US_PER_MS), partial(self._ask, settle, ignore))
+        def then(request: Request) -> None:
+            if isinstance(request.result, Leased):
+                for after_ms, settle in settlements(self._random, request.result, operation.lease_ms, RETURNED_AS):
+                    self._world.at(int(after_ms * US_PER_MS), partial(self._submit, settle, ignore))
             self._soon(partial(self._work, consumer), self._pace_ms)
 
-        self._ask(operation, then)
+        self._submit(operation, then)
 
     def _take(self) -> None:
         operation = self._random.choice(
             (self._lease(MIXED, auto_commit=True), Pull(0, TENANTS, MIXED, -1, 4, 1000, ""))
         )
-        self._ask(operation, lambda _asked: self._soon(self._take, self._pace_ms))
+        self._submit(operation, lambda _request: self._soon(self._take, self._pace_ms))
 
     def _operate(self) -> None:
         random = self._random
@@ -124,9 +125,9 @@ class Tenants(Crowd):
             Purge(0, TENANTS),
         ]
 
-        def then(asked: Answered) -> None:
-            if isinstance(asked.result, TopicSet):
-                self._partitions = asked.result.config.partitions
+        def then(request: Request) -> None:
+            if isinstance(request.result, TopicSet):
+                self._partitions = request.result.config.partitions
             self._soon(self._operate, OPERATOR_MS)
 
-        self._ask(random.choices(operations, (3, 4, 3, 2, 1))[0], then)
+        self._submit(random.choices(operations, (3, 4, 3, 2, 1))[0], then)

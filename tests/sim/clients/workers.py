@@ -1,8 +1,6 @@
-"""Simulated workers on topics with several levels and partitions: they lease, settle, are late, and give up.
+"""Workers on topics with several priorities and partitions.
 
-What lives here: the topics that they make, publishers to those, consumers that take, and workers that share one.
-Rules: they draw from a random of their own, so that whatever they do, the others of a seed draw the same. A worker
-knows only the lease that it was given; it may settle it late, twice, through another node, or not at all.
+A worker knows only the lease that it was given. It may settle it late, twice, through another node, or not at all.
 """
 
 from __future__ import annotations
@@ -16,11 +14,12 @@ from falconq_cluster.machine.commands.deliver import Leased, LeasePull, Pull, Se
 from falconq_cluster.machine.commands.topics import ANY_VERSION, SetTopic, TopicSet
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.stored_settings import AGED, STRICT, WEIGHTED, Retry, Scheduler, TopicSettings
-from tests.sim.clients.crowd import DEADLINES_MS, Answered, Crowd, ignore
+from tests.sim.clients.publishers import Request
+from tests.sim.clients.workload import DEADLINES_MS, Workload, ignore
 from tests.sim.world.time import US_PER_MS
 
 QUEUES = ("tasks", "shares", "ages")
-"""By policy: strict, weighted, aged."""
+"""These have the scheduling policies strict, weighted and aged."""
 LEVELS = ("low", "normal", "high")
 PARTITIONS = 2
 NONCE_BYTES = 16
@@ -34,24 +33,26 @@ SETTLED_AS = {
     SettleKind.RELEASE: 5,
     SettleKind.REJECT: 5,
 }
-"""In percent; who extends a lease acknowledges later."""
+"""The share of each settlement in percent. A worker that extends a lease acknowledges it later."""
 ALL_DONE = {SettleKind.ACK: 100}
-"""Such a settlement travels as ranges."""
+"""A request with only acknowledgements is sent as ranges."""
 
 BURST_COUNTS = (1, 1, 1, 4)
 
 AT_ONCE = Retry(min_ms=0)
-"""What fails comes again at once, so that a short run sees it often."""
+"""Failed messages are redelivered at once, so that a short run sees many redeliveries."""
 REDRIVE_MS = 5000
-"""Mean pause between two redrives of a topic's dead letters."""
+"""The mean pause between two redrives of a topic's dead letters."""
 REDRIVE_RATES = {"tasks": 0, "shares": 10, "ages": 40}
-"""Messages a second at most; 0 for no limit."""
+"""The most messages a second, or 0 for no limit."""
 FORGETS, SETTLES_TWICE, IS_LATE = 0.1, 0.15, 0.2
-"""How often a worker leaves a message to its lease's end, sends its settlement twice, and takes longer than it has."""
+"""The probabilities that a worker abandons a lease, sends its settlement twice, and settles too late."""
 
 
-class Workers(Crowd):
-    """All of them, of one run."""
+class Workers(Workload):
+    """The publishers and workers of one topic for each scheduling policy."""
+
+    families = QUEUES
 
     def start(self) -> None:
         for topic in QUEUES:
@@ -62,8 +63,8 @@ class Workers(Crowd):
     def _make(self, topic: str) -> None:
         operation = SetTopic(0, topic, ANY_VERSION, is_change=False, given=self._settings(topic))
 
-        def then(asked: Answered) -> None:
-            if not isinstance(asked.result, TopicSet):
+        def then(request: Request) -> None:
+            if not isinstance(request.result, TopicSet):
                 self._soon(partial(self._make, topic), 100)
                 return
             for _ in range(2):
@@ -73,7 +74,7 @@ class Workers(Crowd):
             for _ in range(self._random.choice((2, 3))):
                 self._soon(partial(self._work, topic), 10)
 
-        self._ask(operation, then)
+        self._submit(operation, then)
 
     def _settings(self, topic: str) -> TopicSettings:
         random = self._random
@@ -91,35 +92,35 @@ class Workers(Crowd):
         )
 
     def _publish(self, topic: str) -> None:
-        """Messages of a burst share a record batch, so that a pull leases them as a run."""
+        """Publishes a burst. Its messages share a record batch, so that a pull leases them as a run."""
         if self._is_over:
             return
         random = self._random
         host, deadline_ms, count = self._any_host(), random.choice(DEADLINES_MS), random.choice(BURST_COUNTS)
         partition, level = random.randrange(PARTITIONS), random.randrange(len(LEVELS))
 
-        def go_on(_asked: Answered) -> None:
+        def go_on(_request: Request) -> None:
             self._soon(partial(self._publish, topic), count * self._pace_ms)
 
         for number in range(count):
-            token = self._clients.next_token("m")
-            operation = Append(0, topic, partition, level, 1, pack_record(b'"' + token + b'"'), may_create=False)
-            self._clients.ask(host, operation, token, deadline_ms, ignore if number else go_on)
+            marker = self._clients.next_marker("m")
+            operation = Append(0, topic, partition, level, 1, pack_record(b'"' + marker + b'"'), may_create=False)
+            self._clients.submit(host, operation, marker, deadline_ms, ignore if number else go_on)
 
     # Consumers without leases.
 
     def _take(self, topic: str) -> None:
         random = self._random
-        attempt = self._clients.next_token("a") if random.random() < 0.5 else b""
+        attempt = self._clients.next_marker("a") if random.random() < 0.5 else b""
         partition = random.choice((-1, -1, 0))
         operation = Pull(0, topic, "takers", partition, random.randrange(1, 12), 1_000_000, attempt.decode())
-        self._ask(operation, lambda _asked: self._soon(partial(self._take, topic), 2 * self._pace_ms), attempt)
+        self._submit(operation, lambda _request: self._soon(partial(self._take, topic), 2 * self._pace_ms), attempt)
 
     # Workers.
 
     def _work(self, topic: str) -> None:
         random = self._random
-        token = self._clients.next_token("l")
+        marker = self._clients.next_marker("l")
         operation = LeasePull(
             not_after_ms=0,
             topic=topic,
@@ -128,17 +129,17 @@ class Workers(Crowd):
             bytes_max=1_000_000,
             lease_ms=random.choice((200, 1000, 4000)),
             level_min=random.choice((0, 0, 0, 1)),
-            nonce=token.ljust(NONCE_BYTES, b"."),
+            nonce=marker.ljust(NONCE_BYTES, b"."),
             in_flight_max=random.choice((5, 40)),
         )
 
-        def then(asked: Answered) -> None:
-            leased = asked.result
+        def then(request: Request) -> None:
+            leased = request.result
             if isinstance(leased, Leased) and leased.ranges:
                 self._settle_later(leased, operation.lease_ms)
             self._soon(partial(self._work, topic), self._pace_ms)
 
-        self._ask(operation, then, token)
+        self._submit(operation, then, marker)
 
     def _settle_later(self, leased: Leased, lease_ms: int) -> None:
         settled_as = self._random.choice((SETTLED_AS, SETTLED_AS, ALL_DONE))
@@ -146,17 +147,17 @@ class Workers(Crowd):
             self._world.at(int(after_ms * US_PER_MS), partial(self._settle, operation))
 
     def _settle(self, operation: Settle) -> None:
-        self._ask(operation, ignore)
+        self._submit(operation, ignore)
 
     def _redrive(self, topic: str) -> None:
         operation = Redrive(0, topic, self._random.choice((0, 1, 3)), rate=REDRIVE_RATES[topic])
-        self._ask(operation, lambda _asked: self._soon(partial(self._redrive, topic), REDRIVE_MS))
+        self._submit(operation, lambda _request: self._soon(partial(self._redrive, topic), REDRIVE_MS))
 
 
 def settlements(
     random: Random, leased: Leased, lease_ms: int, settled_as: dict[SettleKind, int]
 ) -> list[tuple[float, Settle]]:
-    """What a worker sends for what it was given, each with the time after which it does."""
+    """Returns the settlements that a worker sends for these leases, each with its delay in milliseconds."""
     items = [
         _item(random, found.messages.partition, found.messages.offset + number, leased.nonce, settled_as)
         for found in leased.ranges

@@ -14,7 +14,7 @@ from tests.sim.world.time import US_PER_S
 
 
 def choose_dispensable(cluster: SimCluster, leader: Host | None) -> Host | None:
-    """Choose a member, mostly the leader; None if the others would not be enough."""
+    """Chooses a member, usually the leader. Returns None if the others would not be enough."""
     world = cluster.world
     absent = leader if leader is not None and world.happens(0.7) else world.random.choice(list(cluster.hosts.values()))
     nodes = {
@@ -34,7 +34,7 @@ def choose_dispensable(cluster: SimCluster, leader: Host | None) -> Host | None:
 def keep_away(cluster: SimCluster, absent: Host) -> None:
     absent.is_held_down = True
     cluster.crash(absent, restart=False)
-    cluster.counts.faults["absence"] = 1
+    cluster.counts.faults["absent_member"] = 1
 
 
 def bring_back(cluster: SimCluster, absent: Host) -> None:
@@ -43,12 +43,12 @@ def bring_back(cluster: SimCluster, absent: Host) -> None:
         cluster.start(absent)
 
 
-def handicap(cluster: SimCluster, host: Host) -> Callable[[], None]:
-    """Give a running member a fault that does not end by itself, and return the function that ends it."""
+def impair(cluster: SimCluster, host: Host) -> Callable[[], None]:
+    """Gives a running member a fault that does not end by itself, and returns the function that ends it."""
     world, network, speed = cluster.world, cluster.network, host.speed
     kind = world.random.choice(("hung disk", "hung disk", "slow disk", "deaf", "mute", "frozen"))
-    world.note(host.name, "has a handicap", kind)
-    cluster.counts.faults["handicap"] = 1
+    world.note(host.name, "is impaired", kind)
+    cluster.counts.faults["impaired_member"] = 1
     others = [name for name in cluster.hosts if name != host.name] if kind in ("deaf", "mute") else []
     blocked = [(other, host.name) if kind == "deaf" else (host.name, other) for other in others]
     for pair in blocked:

@@ -1,8 +1,7 @@
-"""Backups of a simulated cluster, and clusters that are restored from them.
+"""Takes a backup of a simulated node, and restores a cluster from it.
 
-What lives here: taking a backup of a node, and giving all nodes its data instead of theirs.
-Rules: a restored cluster is another one, whose history begins where the backup ends: the run watches it anew. The disks
-that it replaces stay on the shelf.
+The restored cluster is a new one, whose log begins where the backup ends. The replaced disks are kept, so that a story
+can put one back.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from tests.sim.world.time import Process, ProcessClock
 
 
 class Backups:
-    """The backup that was taken last."""
+    """Holds the latest backup."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
@@ -25,10 +24,10 @@ class Backups:
         self.is_restored = False
         self.index = 0
         self.term = 0
-        """Of the last entry in it."""
+        """The index and term of the backup's last entry."""
 
     def take(self, host: Host) -> None:
-        """Of the node's present state."""
+        """Takes a backup of the node's current state."""
         node = host.node
         assert isinstance(node, RunningNode)
         machine, store = node.node.replica.machine, node.node.replica.store
@@ -36,7 +35,7 @@ class Backups:
         self._data = b"".join(write_backup(store.snapshot(), node=host.name, cluster_id=machine.cluster_id))
 
     def restore_all(self) -> None:
-        """Stop all nodes, and give each an empty disk with what the backup holds."""
+        """Stops all nodes, and restores the backup on an empty disk for each."""
         self.is_restored = True
         for host in self._cluster.hosts.values():
             self._cluster.crash(host, restart=False)

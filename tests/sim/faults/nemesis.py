@@ -1,61 +1,65 @@
-"""The nemesis: what goes wrong, when, and how it is put right.
+"""The nemesis injects the recurring faults of a profile at random times, and finally heals them all.
 
-What lives here: every kind of fault of `swarm.FAULTS`, their schedule, and the healing of all.
-Rules: at most a minority has lost or damaged disks at a time (more than that no quorum survives, and nothing is
-promised); every fault ends by itself or by `heal`. What a fault draws comes from the world's random.
+Each fault in `kinds.KINDS` is a method of the same name, here or in a helper. A method returns False if the fault is
+impossible at the moment. At most a minority of disks is lost or damaged at a time, because the product promises nothing
+beyond that.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from random import Random
 
-from tests.sim.faults.mistakes import Mistakes
+from tests.sim.faults.member_changes import MemberChanges
+from tests.sim.faults.mistakes import OperatorMistakes
 from tests.sim.faults.releases import Releases
-from tests.sim.faults.turnover import Turnover
 from tests.sim.world.cluster import Host, SimCluster
 from tests.sim.world.time import US_PER_MS, US_PER_S
 
 DISK_TROUBLE_MARGIN_US = 15 * US_PER_S
-"""A sync that fails may be asked for long after the fault was set."""
+"""A node may hit a disk error this long after the fault was injected."""
 HEALED_BYTES_PER_S = 100_000_000
 FOREVER_US = 3600 * US_PER_S
+LASTING_SHARE = 0.3
 
 
 class Nemesis:
-    """Makes trouble by a profile's rates until it is told to heal."""
+    """Injects faults into one cluster until `heal` is called."""
 
     def __init__(
         self,
         cluster: SimCluster,
         leader: Callable[[], Host | None],
         counts_again: Callable[[Host], bool],
-        turnover: Turnover,
+        member_changes: MemberChanges,
     ) -> None:
-        self.turnover = turnover
+        self.member_changes = member_changes
         self._cluster = cluster
         self._world = cluster.world
         self._leader = leader
         self._counts_again = counts_again
         self._is_over = False
-        self._mistakes = Mistakes(cluster, self._may_lose, self._any)
+        self._mistakes = OperatorMistakes(cluster, self._may_lose, self._any)
         self._releases = Releases(cluster)
 
     def start(self) -> None:
-        """Schedule the first fault of each kind; a clock that is wrong is so from the beginning."""
+        """Schedules the first fault of each kind. A wrong clock is wrong from the beginning."""
         if self._cluster.profile.wrong_clock:
-            self.strike("wrong_clock")
+            self.inject("wrong_clock")
         for fault, mean_ms in self._cluster.profile.faults.items():
-            self._again(fault, mean_ms)
+            # Each fault has its own generator, so that a change of the product's timing does not move its times.
+            self._again(fault, mean_ms, Random(self._world.random.getrandbits(64)))
 
     @property
     def has_healed(self) -> bool:
         return self._is_over
 
     def heal(self) -> None:
-        """End every fault and start every node."""
+        """Ends every fault and starts every node."""
         self._is_over = True
         self._mistakes.heal()
-        self.turnover.heal()
+        self.member_changes.heal()
+        self._releases.heal()
         cluster = self._cluster
         for source in cluster.hosts:
             for target in cluster.hosts:
@@ -63,7 +67,7 @@ class Nemesis:
                     cluster.network.unblock(source, target)
                     link = cluster.network.link(source, target)
                     link.stalled_until_us, link.slow_share = 0, 0.0
-        if cluster.profile.has_narrow_links:
+        if cluster.profile.has("narrow_link"):
             cluster.network.set_bandwidth(HEALED_BYTES_PER_S)
         for host in cluster.hosts.values():
             host.speed.hung_until_us = 0
@@ -71,34 +75,33 @@ class Nemesis:
             host.disk.failing_syncs = 0
             host.disk.bytes_max = 1 << 40
             host.is_held_down = False
-            cluster.mend_release(host)
+            cluster.upgrade_if_outdated(host)
             if host.process is not None:
                 host.process.crash_after_touches = 0
                 self._world.resume(host.process)
             cluster.start(host)
         self._world.note("nemesis", "heals", "")
 
-    def _again(self, fault: str, mean_ms: int) -> None:
-        delay_us = int(self._world.random.expovariate(1 / mean_ms) * US_PER_MS)
+    def _again(self, fault: str, mean_ms: int, times: Random) -> None:
+        delay_us = int(times.expovariate(1 / mean_ms) * US_PER_MS)
 
-        def strike() -> None:
+        def inject() -> None:
             if self._is_over:
                 return
-            self.strike(fault)
-            self._again(fault, mean_ms)
+            self.inject(fault)
+            self._again(fault, mean_ms, times)
 
-        self._world.at(delay_us, strike)
+        self._world.at(delay_us, inject)
 
-    def strike(self, fault: str) -> None:
-        """Do one fault of this kind now, if it can be done."""
-        places = (self._mistakes, self._releases, self.turnover)
+    def inject(self, fault: str) -> None:
+        """Injects one fault of this kind now, if that is possible."""
+        places = (self._mistakes, self._releases, self.member_changes)
         action: Callable[[], object] = getattr(self, f"_{fault}", None) or next(
             getattr(place, fault) for place in places if hasattr(place, fault)
         )
         if action() is not False:
-            counts = self._cluster.counts.faults
-            counts[fault] = counts.get(fault, 0) + 1
-            self._world.note("nemesis", "strikes", fault)
+            self._cluster.counts.faults[fault] += 1
+            self._world.note("nemesis", "injects", fault)
 
     # Processes.
 
@@ -171,7 +174,7 @@ class Nemesis:
         return True
 
     def _handover(self) -> bool:
-        """A graceful end of a node, then a start."""
+        """Shuts a node down gracefully, and restarts it."""
         host = self._leader() if self._world.happens(0.7) else self._any_live()
         if host is None or host.node is None:
             return False
@@ -187,7 +190,7 @@ class Nemesis:
         def leave() -> None:
             node.leave(schedule_end)
 
-        # Should it be killed, stand still or fail on the way, the machine does not wait for ever.
+        # Like a supervisor, this kills the node if its shutdown takes too long.
         self._world.at(4 * US_PER_S, end)
         return self._cluster.run_as(host, leave)
 
@@ -228,13 +231,13 @@ class Nemesis:
             network.block(*pair)
         self._world.note("nemesis", "blocks", " ".join(f"{source}>{target}" for source, target in pairs))
 
-        def mend() -> None:
+        def repair() -> None:
             for pair in pairs:
                 network.unblock(*pair)
             self._world.note("nemesis", "unblocks", " ".join(f"{source}>{target}" for source, target in pairs))
 
         longest_us = self._world.random.choice((1, 5, 12)) * US_PER_S
-        self._later(self._duration_us(100 * US_PER_MS, longest_us), mend)
+        self._later(self._duration_us(100 * US_PER_MS, longest_us), repair)
 
     def _cut(self) -> None:
         first, second, *_ = self._shuffled()
@@ -251,10 +254,10 @@ class Nemesis:
         link.bytes_per_s = self._world.random.choice((5_000, 30_000, 100_000))
         self._world.note("nemesis", "narrows", f"{source}>{target} to {link.bytes_per_s} bytes a second")
 
-        def mend() -> None:
+        def repair() -> None:
             link.bytes_per_s = self._cluster.profile.bytes_per_s
 
-        self._later(self._duration_us(US_PER_S, 12 * US_PER_S), mend)
+        self._later(self._duration_us(US_PER_S, 12 * US_PER_S), repair)
 
     # Disks.
 
@@ -263,10 +266,10 @@ class Nemesis:
         before = host.speed.slow_share, host.speed.slow_us
         host.speed.slow_share, host.speed.slow_us = 0.7, self._world.random.choice((50, 300, 1500)) * US_PER_MS
 
-        def mend() -> None:
+        def repair() -> None:
             host.speed.slow_share, host.speed.slow_us = before
 
-        self._later(self._duration_us(US_PER_S, 8 * US_PER_S), mend)
+        self._later(self._duration_us(US_PER_S, 8 * US_PER_S), repair)
 
     def _hung_disk(self) -> None:
         host = self._leader() if self._world.happens(0.5) else self._any()
@@ -279,10 +282,10 @@ class Nemesis:
         host.disk.failing_syncs = self._world.random.choice((1, 1, 2, 5))
         host.disk_trouble_until_us = self._world.now_us + DISK_TROUBLE_MARGIN_US
 
-        def mend() -> None:
+        def repair() -> None:
             host.disk.failing_syncs = 0
 
-        self._later(self._world.random.randrange(US_PER_S, 6 * US_PER_S), mend)
+        self._later(self._world.random.randrange(US_PER_S, 6 * US_PER_S), repair)
         self._world.note(host.name, "syncs fail", host.disk.failing_syncs)
 
     def _full_disk(self) -> None:
@@ -291,10 +294,10 @@ class Nemesis:
         host.disk.bytes_max = host.disk.used_bytes + self._world.random.choice((0, 500, 5000))
         host.disk_trouble_until_us = self._world.now_us + DISK_TROUBLE_MARGIN_US
 
-        def mend() -> None:
+        def repair() -> None:
             host.disk.bytes_max = 1 << 40
 
-        self._later(self._world.random.randrange(US_PER_S, 8 * US_PER_S), mend)
+        self._later(self._world.random.randrange(US_PER_S, 8 * US_PER_S), repair)
         self._world.note(host.name, "disk is full", "")
 
     def _wipe(self) -> bool:
@@ -324,13 +327,13 @@ class Nemesis:
         return True
 
     def _may_lose(self, host: Host) -> bool:
-        """Whether this disk may be lost: with it, only a minority must be without its data."""
+        """Whether only a minority would be without its data if this disk were lost as well."""
         hosts = self._cluster.hosts.values()
         for other in hosts:
             if other.is_lossy and not other.is_damaged and self._counts_again(other):
                 other.is_lossy = False
         lossy = sum(1 for other in hosts if other.is_lossy and other is not host)
-        return lossy + 1 <= (self.turnover.lasting_count() - 1) // 2
+        return lossy + 1 <= (self.member_changes.lasting_count() - 1) // 2
 
     # Clocks.
 
@@ -350,11 +353,13 @@ class Nemesis:
         if host.process is not None:
             host.process.clock.rate = host.rate
 
-    # Choosing.
+    # Random choices.
 
     def _duration_us(self, least_us: int, most_us: int) -> int:
-        share = self._cluster.profile.lasting_share
-        return FOREVER_US if share and self._world.happens(share) else self._world.random.randrange(least_us, most_us)
+        if self._cluster.profile.has("lasting_faults") and self._world.happens(LASTING_SHARE):
+            self._cluster.counts.faults["lasting_faults"] += 1
+            return FOREVER_US
+        return self._world.random.randrange(least_us, most_us)
 
     def _later(self, delay_us: int, action: Callable[[], None]) -> None:
         def act() -> None:

@@ -1,6 +1,6 @@
-"""A narrow send window is a fault: it may carry less than the clients write. So healing ends it.
+"""A narrow send window is a fault, because it may carry less than the clients write. So healing widens it.
 
-Rules: a window widens only when a frame is sent. One that is stuck stays stuck, and fails its seed.
+A window widens only when a frame is sent. One that is stuck therefore stays stuck, and fails its seed.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ WIDE_BYTES = RaftTimes().send_window_bytes
 
 
 def widening_windows(has_healed: Callable[[], bool]) -> AbstractContextManager[object]:
-    """Within it, windows have their usual size once `has_healed` says so."""
+    """Within this context, send windows have their default size once `has_healed` returns true."""
     sent = SendWindow.sent
 
     def sent_and_widen(self: SendWindow, last_index: int, size_bytes: int) -> None:

@@ -18,7 +18,8 @@ from falconq_cluster.machine.machine import Applied
 from falconq_cluster.machine.stored_settings import DEDUPE_WINDOW_MS
 from tests.keyed_messages import appends_of, results_of
 from tests.sim.clients.producers import PRODUCED
-from tests.sim.world.disk import tokens_in
+from tests.sim.models.shared import SHARED
+from tests.sim.world.disk import markers_in
 from tests.sim.world.time import Violation
 
 
@@ -38,18 +39,18 @@ class OnceModel:
         self._windows: dict[str, int] = {}
         """The deduplication window of each topic that was configured explicitly."""
         self._appends: dict[tuple[bytes, int], tuple[int, int]] = {}
-        """Maps (token, log time) of an append to its elapsed time and the end of its deduplication window."""
+        """Maps (marker, log time) of an append to its elapsed time and the end of its deduplication window."""
 
-    def may_be_again(self, token: bytes, first_ms: int, again_ms: int) -> bool:
+    def may_be_again(self, marker: bytes, first_ms: int, again_ms: int) -> bool:
         """Returns whether a message may be stored twice, because its deduplication window had ended in between."""
-        first, again = self._appends.get((token, first_ms)), self._appends.get((token, again_ms))
+        first, again = self._appends.get((marker, first_ms)), self._appends.get((marker, again_ms))
         return first is not None and again is not None and again[0] >= first[1]
 
     def applied(self, applied: Applied, operations: Sequence[AnyOperation]) -> None:
         """Checks each result of the entry. Raises Violation."""
         for operation, result in zip(operations, applied.results, strict=True):
-            if getattr(operation, "topic", "") == PRODUCED:
-                continue  # This topic uses every kind of append, and `Producers.check` checks its keys.
+            if getattr(operation, "topic", "").partition(".")[0] in (PRODUCED, SHARED):
+                continue  # These topics use every kind of append, and their clients check the keys.
             if isinstance(operation, AppendDeduped):
                 self._check(operation, result, applied)
             elif isinstance(operation, AppendKeyed) and isinstance(result, AppendedKeyed):
@@ -76,8 +77,8 @@ class OnceModel:
                 if known is not None:
                     until_ms = max(until_ms, known.until_ms)
                 self._known[name] = _LastAppend(until_ms, dedupe_id.sequence, applied.index, result)
-                for token in tokens_in(operation.records):
-                    self._appends[token, applied.stamp_ms] = applied.elapsed_ms, until_ms
+                for marker in markers_in(operation.records):
+                    self._appends[marker, applied.stamp_ms] = applied.elapsed_ms, until_ms
             case Duplicate(first=None):
                 is_right = 0 < dedupe_id.sequence < last
             case Duplicate():

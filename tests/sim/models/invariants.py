@@ -89,7 +89,7 @@ class Invariants:
         """The checksum of each entry, by index and term."""
         self._held: dict[str, int] = {}
         """For each host, the index up to which its log was seen to match the committed log."""
-        self._digests: dict[int, bytes] = {}
+        self.digests: dict[int, bytes] = {}
         self.committed = committed
         self.election_count = 0
         self.acknowledged_count = 0
@@ -206,22 +206,22 @@ class Invariants:
         if applied_index > self.committed.last_index:
             raise Violation(f"{host.name} applied {applied_index}, but the commit index is {self.committed.last_index}")
         digest = probe.digest
-        known = self._digests.setdefault(applied_index, digest)
+        known = self.digests.setdefault(applied_index, digest)
         if known != digest:
             raise Violation(f"the state of {host.name} differs from another node's at entry {applied_index}")
 
-    def acknowledged(self, hosts: dict[str, Host], token: bytes, index: int, asked: str) -> None:
-        """Checks that an operation that the node `asked` has acknowledged is committed, and synced on a majority."""
+    def acknowledged(self, hosts: dict[str, Host], marker: bytes, index: int, node: str) -> None:
+        """Checks that an operation that `node` has acknowledged is committed, and synced on a majority."""
         self.acknowledged_count += 1
-        holders = [name for name, host in hosts.items() if token in host.disk.durable_tokens]
+        holders = [name for name, host in hosts.items() if marker in host.disk.durable_markers]
         if not any(2 * len(members & set(holders)) > len(members) for members in self._configurations()):
             raise Violation(
-                f"{token.decode()} (entry {index}) is acknowledged by {asked}, "
+                f"{marker.decode()} (entry {index}) is acknowledged by {node}, "
                 f"but durable only on {', '.join(holders) or 'no disk'} of {len(hosts)}"
             )
         if index > self.committed.last_index:
             raise Violation(
-                f"{token.decode()} is acknowledged at {index}, but the commit index is {self.committed.last_index}"
+                f"{marker.decode()} is acknowledged at {index}, but the commit index is {self.committed.last_index}"
             )
-        if token not in self.committed.entries[index - 1]:
-            raise Violation(f"{token.decode()} is acknowledged at entry {index}, which does not contain it")
+        if marker not in self.committed.entries[index - 1]:
+            raise Violation(f"{marker.decode()} is acknowledged at entry {index}, which does not contain it")

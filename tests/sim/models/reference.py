@@ -32,7 +32,7 @@ from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.machine.views.topics import Views
 from tests.memory_store import MemoryStore
 from tests.sim.clients.ordered import ORDERED_TOPICS
-from tests.sim.clients.publishers import DONE, REFUSED, TOPICS, Asked, Ledger, ranges_of
+from tests.sim.clients.publishers import DONE, REFUSED, TOPICS, Ledger, Request, ranges_of
 from tests.sim.clients.workers import QUEUES
 from tests.sim.models.dedupe import OnceModel
 from tests.sim.models.invariants import Committed
@@ -40,7 +40,7 @@ from tests.sim.models.leases import QueueModel
 from tests.sim.models.ordering import OrderModel
 from tests.sim.models.retention import KeepModel
 from tests.sim.models.tenants import TenantModel
-from tests.sim.world.disk import tokens_in
+from tests.sim.world.disk import markers_in
 from tests.sim.world.time import Violation
 
 MESSAGES_MAX = 1_000_000
@@ -110,7 +110,7 @@ class Reference:
             self.tenants.applied(applied, operations, state)
 
     def _read_messages(self) -> dict[bytes, list[Place]]:
-        """Returns where each token is stored, and checks for gaps in the offsets and for duplicates.
+        """Returns where each marker is stored, and checks for gaps in the offsets and for duplicates.
 
         A message may be stored again only by a redrive, or after its deduplication window has ended.
         """
@@ -122,15 +122,15 @@ class Reference:
             for offset, message in enumerate(messages):
                 if message.offset != offset:
                     raise Violation(f"{topic} has offset {message.offset} where {offset} is expected")
-                token = _token(message)
-                places = found.setdefault(token, [])
+                marker = _marker(message)
+                places = found.setdefault(marker, [])
                 is_redriven = burying.CONSUMER.encode() in (message.headers or b"")
                 if (
                     places
                     and not is_redriven
-                    and not self._dedupe.may_be_again(token, places[-1][1].timestamp_ms, message.timestamp_ms)
+                    and not self._dedupe.may_be_again(marker, places[-1][1].timestamp_ms, message.timestamp_ms)
                 ):
-                    raise Violation(f"{token.decode()} is stored twice: {places[-1]} and {topic} {message}")
+                    raise Violation(f"{marker.decode()} is stored twice: {places[-1]} and {topic} {message}")
                 places.append((topic, message))
         return found
 
@@ -146,56 +146,62 @@ class Reference:
 
     def check_ledger(self, ledger: Ledger, committed: Committed) -> None:
         """Checks every response that a client received against the replay."""
-        present = _tokens_with_effect(committed)
+        present = _markers_with_effect(committed)
         # A message that was sent several times may have been stored by any of the attempts.
-        tried_again = {asked.token for asked in ledger.asked if asked.state != REFUSED}
-        for asked in ledger.asked:
-            if asked.state == REFUSED and asked.token in self.messages and asked.token not in tried_again:
-                raise Violation(f"{asked.token.decode()} was refused by {asked.node}, but is stored")
-            if asked.state != DONE:
+        tried_again = {request.marker for request in ledger.requests if request.state != REFUSED}
+        for request in ledger.requests:
+            if request.state == REFUSED and request.marker in self.messages and request.marker not in tried_again:
+                raise Violation(f"{request.marker.decode()} was refused by {request.node}, but is stored")
+            if request.state != DONE:
                 continue
-            if isinstance(asked.result, TopicSet) and asked.result not in self._topic_sets.get(asked.index, []):
-                raise Violation(f"{asked.node} returned {asked.result}, which is not a result of entry {asked.index}")
-            if isinstance(asked.result, LeaseSettled) and asked.result not in self._settled.get(asked.index, []):
-                raise Violation(f"{asked.node} returned {asked.result}, which is not a result of entry {asked.index}")
-            if isinstance(asked.result, Appended) and asked.result.topic in ALL_TOPICS:
-                self._check_appended(asked.token, asked.result, asked.index)
-            elif isinstance(asked.result, Duplicate):
-                first = asked.result.first
+            if isinstance(request.result, TopicSet) and request.result not in self._topic_sets.get(request.index, []):
+                raise Violation(
+                    f"{request.node} returned {request.result}, which is not a result of entry {request.index}"
+                )
+            if isinstance(request.result, LeaseSettled) and request.result not in self._settled.get(request.index, []):
+                raise Violation(
+                    f"{request.node} returned {request.result}, which is not a result of entry {request.index}"
+                )
+            if isinstance(request.result, Appended) and request.result.topic in ALL_TOPICS:
+                self._check_appended(request.marker, request.result, request.index)
+            elif isinstance(request.result, Duplicate):
+                first = request.result.first
                 if isinstance(first, Appended) and first.topic in ALL_TOPICS:
-                    self._check_appended(asked.token, first, asked.result.first_index)
-                elif first is None and asked.token not in self.messages:
+                    self._check_appended(request.marker, first, request.result.first_index)
+                elif first is None and request.marker not in self.messages:
                     raise Violation(
-                        f"{asked.token.decode()} is a duplicate according to {asked.node}, but is not stored"
+                        f"{request.marker.decode()} is a duplicate according to {request.node}, but is not stored"
                     )
-            elif isinstance(asked.result, Pulled | Leased):
-                known = self._pulls.get(asked.index, [])
-                if not any(result == asked.result and messages == asked.messages for result, messages in known):
+            elif isinstance(request.result, Pulled | Leased):
+                known = self._pulls.get(request.index, [])
+                if not any(result == request.result and messages == request.messages for result, messages in known):
                     raise Violation(
-                        f"{asked.node} returned {asked.result} for a pull, but entry {asked.index} has {known}"
+                        f"{request.node} returned {request.result} for a pull, but entry {request.index} has {known}"
                     )
-        for token in self.messages:
-            if token not in present:
-                raise Violation(f"{token.decode()} is stored, but was never published")
+        for marker in self.messages:
+            if marker not in present:
+                raise Violation(f"{marker.decode()} is stored, but was never published")
 
-    def _check_appended(self, token: bytes, result: Appended, index: int) -> None:
-        if token not in self.messages:
-            raise Violation(f"{token.decode()} was acknowledged at entry {index} and is missing")
+    def _check_appended(self, marker: bytes, result: Appended, index: int) -> None:
+        if marker not in self.messages:
+            raise Violation(f"{marker.decode()} was acknowledged at entry {index} and is missing")
         offsets = range(result.base_offset, result.base_offset + result.count)
         if not any(
             (topic, message.partition, message.level, message.id.partition(".")[0])
             == (result.topic, result.partition, result.level, str(index))
             and message.offset in offsets
-            for topic, message in self.messages[token]
+            for topic, message in self.messages[marker]
         ):
-            raise Violation(f"{token.decode()} was acknowledged as {result} at {index}, but is {self.messages[token]}")
+            raise Violation(
+                f"{marker.decode()} was acknowledged as {result} at {index}, but is {self.messages[marker]}"
+            )
 
     def check_topics(self, ledger: Ledger) -> None:
         """Checks that conditional updates have one winner per version, and that no deleted data is left."""
-        winners: dict[int, Asked] = {}
+        winners: dict[int, Request] = {}
         shapes: dict[int, tuple[int, tuple[str, ...]]] = {}
-        for asked in sorted((a for a in ledger.asked if a.state == DONE), key=lambda a: a.index):
-            operation, result = asked.operation, asked.result
+        for request in sorted((a for a in ledger.requests if a.state == DONE), key=lambda a: a.index):
+            operation, result = request.operation, request.result
             if isinstance(result, TopicSet):
                 shape = (result.config.partitions, result.config.levels)
                 if shapes.setdefault(result.version, shape) != shape:
@@ -204,9 +210,11 @@ class Reference:
                 continue
             if isinstance(result, TopicSet) and result.version == operation.if_version:
                 continue
-            other = winners.setdefault(operation.if_version, asked)
-            if other is not asked:
-                raise Violation(f"entries {other.index} and {asked.index} both changed version {operation.if_version}")
+            other = winners.setdefault(operation.if_version, request)
+            if other is not request:
+                raise Violation(
+                    f"entries {other.index} and {request.index} both changed version {operation.if_version}"
+                )
         state = self.machine.state
         if state.deletions:
             raise Violation(f"{len(state.deletions)} deleted topics are not trimmed")
@@ -258,15 +266,15 @@ def _touched(state: State, applied: Applied, operations: Sequence[AnyOperation])
     return [topic for topic in state.topics.values() if topic.number in numbers or topic.name in names]
 
 
-def _token(message: DeliveredMessage) -> bytes:
-    tokens = tokens_in(message.message)
-    if len(tokens) != 1:
-        raise Violation(f"a message with {len(tokens)} tokens is stored: {message}")
-    return tokens[0]
+def _marker(message: DeliveredMessage) -> bytes:
+    markers = markers_in(message.message)
+    if len(markers) != 1:
+        raise Violation(f"a message with {len(markers)} markers is stored: {message}")
+    return markers[0]
 
 
-def _tokens_with_effect(committed: Committed) -> set[bytes]:
-    tokens: set[bytes] = set()
+def _markers_with_effect(committed: Committed) -> set[bytes]:
+    markers: set[bytes] = set()
     for entry in committed.entries:
         try:
             command = decode_command(decode_entry(entry)[2])
@@ -274,5 +282,5 @@ def _tokens_with_effect(committed: Committed) -> set[bytes]:
             continue
         for operation in command.operations:
             if isinstance(operation, Append):
-                tokens.update(tokens_in(operation.records))
-    return tokens
+                markers.update(markers_in(operation.records))
+    return markers

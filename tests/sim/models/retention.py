@@ -26,7 +26,7 @@ from falconq_cluster.machine.machine import Applied
 from falconq_cluster.machine.stored_settings import DROP_LOWEST, DROP_OLDEST, REJECT
 from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.machine.views.topics import Views
-from tests.sim.clients.retention import KEPT_TOPICS, PARTITIONS
+from tests.sim.clients.retention import PARTITIONS, RETENTION_TOPICS
 from tests.sim.models.dead_letters import is_buried
 from tests.sim.models.edits import amended
 from tests.sim.models.retention_consumers import Consumer, Message, leased, pulled, refused_attempt, settled
@@ -66,7 +66,7 @@ class KeepModel:
             for topic in self.topics.values():
                 self._released(topic, views)
             return
-        if isinstance(result, TopicSet) and result.topic in KEPT_TOPICS:
+        if isinstance(result, TopicSet) and result.topic in RETENTION_TOPICS:
             new = KeptTopic(result.config, [[] for _ in range(PARTITIONS)], {}, result.topic)
             self.topics.setdefault(result.topic, new).config = result.config
             return

@@ -20,8 +20,8 @@ from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.stored_settings import REJECT
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.storage.store import Reader
-from tests.sim.clients.publishers import DONE, Asked
-from tests.sim.clients.retention import KEPT_TOPICS
+from tests.sim.clients.publishers import DONE, Request
+from tests.sim.clients.retention import RETENTION_TOPICS
 from tests.sim.models.dead_letters import check_graves, check_hand
 from tests.sim.models.retention import PEEKED_MAX, KeepModel, check_same
 from tests.sim.models.retention_consumers import Place, is_forgotten
@@ -33,7 +33,7 @@ LATE_MS = 3000
 """The allowed lateness. The leader looks for due and outdated messages about once a second."""
 
 
-def check_kept(model: KeepModel, machine: Machine, reader: Reader, asked: Sequence[Asked]) -> None:
+def check_kept(model: KeepModel, machine: Machine, reader: Reader, request: Sequence[Request]) -> None:
     """Runs all checks of this module. Raises Violation."""
     views, now = Views(machine, reader), Moment.of(machine)
     for name, topic in model.topics.items():
@@ -48,7 +48,7 @@ def check_kept(model: KeepModel, machine: Machine, reader: Reader, asked: Sequen
             if view is None or not consumer.lost_least <= sum(view.lost) <= consumer.lost_most:
                 text = f"{consumer.lost_least} to {consumer.lost_most}"
                 raise Violation(f"{consumer_name} of {name} should have lost {text} messages, but reports {view}")
-    _check_responses(model, asked)
+    _check_responses(model, request)
 
 
 def _check_messages(views: Views, topic: KeptTopic) -> None:
@@ -113,23 +113,23 @@ def _check_store(reader: Reader, topic: KeptTopic, state: TopicState, elapsed_ms
             raise Violation(f"{topic.at(place)} of {topic.name} was trimmed, but still has a lease")
 
 
-def _check_responses(model: KeepModel, asked: Sequence[Asked]) -> None:
+def _check_responses(model: KeepModel, request: Sequence[Request]) -> None:
     """Checks the clients' responses against the log, and that each expected offset had at most one winner."""
     winners: dict[tuple[str, tuple[int, int]], bytes] = {}
-    for one in asked:
+    for one in request:
         operation = one.operation
-        if one.state != DONE or getattr(operation, "topic", "") not in KEPT_TOPICS:
+        if one.state != DONE or getattr(operation, "topic", "") not in RETENTION_TOPICS:
             continue
         if one.index in model.results and one.result not in model.results[one.index]:
             raise Violation(f"{one.node} returned {one.result} for {operation}, but entry {one.index} did not")
         if not isinstance(operation, AppendMany):
             continue
         known = model.topics[operation.topic].known
-        if isinstance(one.result, Duplicate) and one.token.decode() not in known:
-            raise Violation(f"{one.token.decode()} is a duplicate according to {one.node}, but was never stored")
+        if isinstance(one.result, Duplicate) and one.marker.decode() not in known:
+            raise Violation(f"{one.marker.decode()} is a duplicate according to {one.node}, but was never stored")
         for expected in operation.expected:
             if all(part.delay_ms or part.partition != expected[0] for part in operation.parts):
                 # A delayed message does not change the partition's last offset.
                 continue
-            if winners.setdefault((operation.topic, expected), one.token) != one.token:
+            if winners.setdefault((operation.topic, expected), one.marker) != one.marker:
                 raise Violation(f"two appends to {operation.topic} succeeded with the expected offset {expected}")

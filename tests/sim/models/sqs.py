@@ -55,6 +55,8 @@ class Message:
     """The id of the receive attempt that returned it. It is cleared when the message's visibility changes."""
     may_be_dead: bool = False
     """Whether a receive could have found that it has reached the queue's `maxReceiveCount`."""
+    may_be_taken: bool = False
+    """Whether a move task could have taken it and put it back since its last receive, which counts as a change."""
 
 
 @dataclass
@@ -87,7 +89,9 @@ def _is_unchanged(queue, attempt):
 class SqsModel:
     """Follows all SQS queues, by the names of their topics. Every message must have a unique body."""
 
-    def __init__(self):
+    def __init__(self, names=None):
+        """With `names`, the model follows only these queues."""
+        self._names = names
         self.queues: dict[str, Queue] = {}
         self.counts = Counter()
         """Counts each kind of event, so that a test can tell whether its workload reached all of them."""
@@ -110,13 +114,20 @@ class SqsModel:
     def _check(self, tx, operation, result, arrivals, is_finished):
         queue = self.queues.get(getattr(operation, "topic", ""))
         if isinstance(operation, SetQueue):
-            self._set(tx, queue, operation, result)
+            if self._names is None or operation.topic in self._names:
+                self._set(tx, queue, operation, result)
         elif isinstance(operation, Expire):
             for each in self.queues.values():
                 self._note_exhausted(tx, each)  # A move task takes messages as a receive does.
+            for name in self.queues.keys() & operation.redrives:
+                for message in self.queues[name].messages.values():
+                    message.may_be_taken |= message.until_ms <= tx.elapsed_ms
             self._moved(tx, arrivals)
         elif queue is not None and isinstance(result, Refused) and result.code == "key_reused":
-            expect(not _is_unchanged(queue, operation.attempt), f"{operation} could have been repeated")
+            is_certain = _is_unchanged(queue, operation.attempt) and not any(
+                queue.messages[offset].may_be_taken for offset in queue.attempts.get(operation.attempt, ())
+            )
+            expect(not is_certain, f"{operation} could have been repeated")
             self.counts["changed"] += 1
         elif queue is None or isinstance(result, Refused):
             return
@@ -200,7 +211,7 @@ class SqsModel:
                 f"{found} does not match {message}",
             )
             message.until_ms, message.received_ms = tx.elapsed_ms + lease_ms, tx.elapsed_ms
-            message.nonce, message.attempt = nonce, attempt
+            message.nonce, message.attempt, message.may_be_taken = nonce, attempt, False
             self.counts["received"] += 1
         self._note_exhausted(tx, queue)
         self._moved(tx, arrivals)

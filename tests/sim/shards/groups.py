@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Awaitable, Callable, Coroutine
+import secrets
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import cache
 from itertools import count
+from random import Random
 from typing import Any
+from unittest.mock import patch
 
 from prometheus_client import CollectorRegistry
 
@@ -20,6 +24,7 @@ from falconq_cluster.config.settings import Settings
 from falconq_cluster.config.shards import FIRST_SHARD
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.server import Gateway
+from falconq_cluster.gateway.shards import pulls
 from falconq_cluster.gateway.shards.shards import Shards, ShardSettings
 from falconq_cluster.machine.commands.directory import Member
 from falconq_cluster.machine.events import DirectoryChanged
@@ -27,11 +32,10 @@ from falconq_cluster.machine.state.state import State
 from falconq_cluster.machine.versions import SHARDS_VERSION
 from falconq_cluster.telemetry import Metrics
 from tests.sim.faults.backups import Backups
-from tests.sim.faults.swarm import Profile
 from tests.sim.models.invariants import Committed, Invariants
-from tests.sim.shards.loop import AsyncWorld
-from tests.sim.stories.player import QUIET
+from tests.sim.profiles import Profile
 from tests.sim.world.cluster import Host, SimCluster
+from tests.sim.world.loop import AsyncWorld
 from tests.sim.world.nodes import RunningNode, build_node, controlled_library
 from tests.sim.world.time import US_PER_S, Process, ProcessClock, Violation
 from tests.unit.gateway.node_status import SetStatus
@@ -62,11 +66,16 @@ class Group(SimCluster):
     """The hosts of one shard, watched by the invariants of a single cluster."""
 
     def __init__(self, groups: Groups, name: str, profile: Profile) -> None:
+        self.groups = groups
         super().__init__(groups.world, profile, groups.build)
         self.name = name
         self.invariants = Invariants(self.world, Committed(), lambda: [set(self.hosts)])
         self.on_start = self.invariants.started
         self.on_end = lambda _host: self.world.at(0, groups.world.bury)
+
+    def _make_host(self, name: str) -> Host:
+        self.groups.register(name, self)
+        return super()._make_host(name)
 
     def leader(self) -> Host | None:
         leading = [host for host in self.live_hosts() if node_of(host).leads]
@@ -109,8 +118,9 @@ def _defaults() -> Settings:
 class Groups:
     """The shards of one run, and the process in which its clients and operator live."""
 
-    def __init__(self, seed: int, profile: Profile = QUIET, **limits: int) -> None:
-        self.world = AsyncWorld(f"shards/{seed}")
+    def __init__(self, world: AsyncWorld, profile: Profile, **limits: int) -> None:
+        """`profile` is that of the groups that `start` makes, apart from their members."""
+        self.world = world
         self.groups: dict[str, Group] = {}
         self._profile = profile
         self._limits = {name: getattr(_defaults(), name) for name in GatewayLimits.__dataclass_fields__} | limits
@@ -118,7 +128,7 @@ class Groups:
         self._ports: dict[str, int] = {}
         """The HTTP port of each host. Its shard address has the next one."""
         self._numbers = count(1)
-        self._people = Process(self.world, "people", ProcessClock(self.world, rate=1.0, wall_offset_us=0))
+        self.outside = Process(self.world, "people", ProcessClock(self.world, rate=1.0, wall_offset_us=0))
 
     def __getitem__(self, name: str) -> Group:
         return self.groups[name]
@@ -126,29 +136,21 @@ class Groups:
     def run(self, story: Coroutine[Any, Any, None]) -> None:
         """Plays a story to its end. Raises: Violation."""
         world = self.world
-        task = world.loop_of(self._people).create_task(story)
+        task = world.loop_of(self.outside).create_task(story)
         try:
-            with controlled_library(world):
+            with controlled_library(world), controlled_gateway(world):
                 world.run(RUN_S_MAX * US_PER_S, stop=lambda: task.done() or bool(world.errors))
                 if world.errors or not task.done():
                     raise Violation("; ".join(world.errors) or "the story does not end")
                 task.result()
         finally:
-            for process in world.loops:
-                process.is_alive = False
-            world.bury()
+            world.close()
 
     def start(self, name: str, members: int, *, backup_of: Host | None = None) -> Group:
         """Starts a group, with an empty disk or the present state of a host. An earlier one of this name is stopped."""
         self.stop(name)
         prefix = f"g{next(self._numbers)}n"
-        profile = replace(self._profile, nodes=tuple(f"{prefix}{number}" for number in range(members)))
-        group = self.groups[name] = Group(self, name, profile)
-        for host in group.hosts:
-            self._group_of[host], self._ports[host] = group, 2 * len(self._ports) + 2
-        self.world.on_crash = lambda process: self._group_of[process.name]._process_crashed(process)
-        self.world.on_error = self._failed
-        self.world.after_event = self._after_event
+        group = self.add(name, replace(self._profile, nodes=tuple(f"{prefix}{number}" for number in range(members))))
         if backup_of is not None:
             backups = Backups(group)
             backups.take(backup_of)
@@ -157,6 +159,17 @@ class Groups:
         group.start_all()
         return group
 
+    def add(self, name: str, profile: Profile) -> Group:
+        """Adds a group whose nodes are not started yet."""
+        group = self.groups[name] = Group(self, name, profile)
+        self.world.on_crash = lambda process: self._group_of[process.name]._process_crashed(process)
+        self.world.on_error = self._failed
+        self.world.after_event = self._after_event
+        return group
+
+    def register(self, host: str, group: Group) -> None:
+        self._group_of[host], self._ports[host] = group, 2 * len(self._ports) + 2
+
     def stop(self, name: str) -> None:
         group = self.groups.pop(name, None)
         for host in () if group is None else group.hosts.values():
@@ -164,7 +177,7 @@ class Groups:
             self._group_of[host.name].crash(host, restart=False)
 
     def _failed(self, process: Process, error: BaseException) -> None:
-        if process is self._people:
+        if process is self.outside:
             raise error
         self._group_of[process.name]._process_failed(process, error)
 
@@ -226,8 +239,8 @@ class Groups:
 
     async def insist(self, method: str, path: str, body: object = None, *, shard: str = FIRST_SHARD) -> Reply:
         """Retries a request through the shard's members until it succeeds."""
-        hosts = list(self[shard].hosts.values())
         for attempt in range(60):
+            hosts = list(self[shard].hosts.values())
             reply = await self.request(hosts[attempt % len(hosts)], method, path, body)
             if reply.is_done:
                 return reply
@@ -242,6 +255,14 @@ class Groups:
         for name in list(self.groups)[1:]:
             await self.insist("POST", "/v1/shards", {"name": name, "open": is_open})
         await asyncio.sleep(1.5)  # Every member reports its address.
+
+
+@contextmanager
+def controlled_gateway(world: AsyncWorld) -> Iterator[None]:
+    """Takes the gateway's random choices and secrets from the seed, so that a run replays exactly."""
+    random = Random(world.random.getrandbits(64))
+    with patch.object(pulls, "random", random), patch.object(secrets, "token_bytes", random.randbytes):
+        yield
 
 
 class _Reading(asyncio.Protocol):

@@ -7,7 +7,7 @@ import os
 
 from tests.sim.shards.groups import Groups, begin, node_of, state_of, until
 from tests.sim.shards.ledger import Ledger
-from tests.sim.shards.loop import Socket
+from tests.sim.world.loop import Socket
 from tests.sim.world.time import US_PER_S, Violation
 
 SPLIT = {"from": "shard-0", "families": ["shop"]}

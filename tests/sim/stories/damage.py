@@ -1,7 +1,4 @@
-"""Lines of stories about disks that are always slow, and replicas that write something else.
-
-Rules: those of player.py.
-"""
+"""Story commands for disks that are always slow, and for replicas that diverge."""
 
 from __future__ import annotations
 
@@ -17,8 +14,8 @@ from tests.sim.world.nodes import RunningNode
 from tests.sim.world.time import US_PER_MS, Violation
 
 
-class DamageLines(ABC):
-    """A part of a stage."""
+class DamageCommands(ABC):
+    """A mixin of the story player."""
 
     run: Run
 
@@ -34,7 +31,7 @@ class DamageLines(ABC):
             host.speed.step_us = int(step_ms) * US_PER_MS
 
     def _expect_unsynced(self, name: str, seconds: str) -> None:
-        """Stop when the node has written to its journal and has not synced yet."""
+        """Stops when the node has written to its journal and has not synced yet."""
         disk = self._host(name).disk
 
         def is_true() -> bool:
@@ -44,7 +41,7 @@ class DamageLines(ABC):
             raise Violation(self.run.states())
 
     def _diverge(self, name: str) -> None:
-        """The node's rolling hash is another one from now on; the invariants ignore it until it is wiped."""
+        """Corrupts the node's rolling hash. The invariants ignore the node until it is wiped."""
         host = self._host(name)
         assert isinstance(host.node, RunningNode)
         machine = host.node.node.machine

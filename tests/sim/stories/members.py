@@ -1,7 +1,4 @@
-"""Lines of stories about members that come and go while the cluster serves.
-
-Rules: those of player.py.
-"""
+"""Story commands for membership changes."""
 
 from __future__ import annotations
 
@@ -12,15 +9,15 @@ from functools import partial
 from falconq_cluster.machine.commands.cluster import DropMember
 from falconq_cluster.machine.commands.codec import decode_command, decode_entry
 from falconq_cluster.machine.machine import NO_OP
-from tests.sim.faults.turnover import Turnover
+from tests.sim.faults.member_changes import MemberChanges
 from tests.sim.run import Run
 from tests.sim.world.cluster import Host
 from tests.sim.world.nodes import RunningNode
 from tests.sim.world.time import Violation
 
 
-class MemberLines(ABC):
-    """A part of a stage."""
+class MemberCommands(ABC):
+    """A mixin of the story player."""
 
     run: Run
 
@@ -31,32 +28,32 @@ class MemberLines(ABC):
     def _pass(self, seconds: float, stop: Callable[[], bool] | None = None) -> bool: ...
 
     @property
-    def _turnover(self) -> Turnover:
-        return self.run.nemesis.turnover
+    def _member_changes(self) -> MemberChanges:
+        return self.run.nemesis.member_changes
 
     def _add(self, name: str, via: str) -> None:
-        """Ask for a new member, which is not started yet."""
-        self._turnover.add(name, self._host(via))
+        """Requests a new member, without starting it."""
+        self._member_changes.add(name, self._host(via))
 
     def _remove(self, name: str, via: str) -> None:
-        self._turnover.remove(self._host(name), self._host(via))
+        self._member_changes.remove(self._host(name), self._host(via))
 
     def _flush(self, name: str) -> None:
-        """The store is flushed, and the journal cut, now."""
+        """Flushes the store and compacts the journal now."""
         host = self._host(name)
         assert isinstance(host.node, RunningNode)
         self.run.cluster.run_as(host, partial(host.node.node.driver.installing.flush, is_urgent=True))
 
     def _reconnect(self, first: str, second: str) -> None:
-        """A new connection replaces theirs, and what a block has held back is lost."""
+        """Replaces the connection between two nodes, which loses the frames that a block has held back."""
         self.run.cluster.network.reconnect(self._host(first).name, self._host(second).name)
 
     def _expect_members(self, seconds: str, *names: str) -> None:
-        """These are the members for every node that runs, and nobody is leaving; the removed ones have ended."""
+        """Expects every running node to have exactly these members, with no removal pending."""
         wanted = {self._host(name).name for name in names}
 
         def is_true() -> bool:
-            self._turnover.forget_the_gone()
+            self._member_changes.drop_removed_hosts()
             nodes = [host.node for host in self.run.cluster.live_hosts() if host.name in wanted]
             rows = [node.node.machine.cluster for node in nodes if isinstance(node, RunningNode)]
             are_settled = all(not (row.changes and row.changes.leaving) and set(row.members) == wanted for row in rows)
@@ -66,12 +63,12 @@ class MemberLines(ABC):
             raise Violation(self.run.states())
 
     def _expect_same_leader(self, name: str, seconds: str) -> None:
-        """The node leads all the while."""
+        """Expects the node to remain the leader for this long."""
         if self._pass(float(seconds), lambda: self.run.leader() is not self._host(name)):
             raise Violation(self.run.states())
 
     def _expect_counted(self, name: str, seconds: str) -> None:
-        """Stops in the moment in which the leader's log has the entry that makes the node a member."""
+        """Stops as soon as the leader's log has the entry that makes the node a member."""
 
         def is_true() -> bool:
             leader = self.run.leader()
@@ -82,7 +79,7 @@ class MemberLines(ABC):
             raise Violation(self.run.states())
 
     def _expect_dropped(self, name: str, seconds: str) -> None:
-        """Stops in the moment in which the leader's log has the entry that drops the node."""
+        """Stops as soon as the leader's log has the entry that drops the node."""
         dropped = self._host(name).name
 
         def is_true() -> bool:

@@ -1,10 +1,9 @@
-"""Stories: short hand-written transcripts that a simulated cluster plays, with what must come of them.
+"""Plays stories: short scripts of faults and expectations for a simulated cluster.
 
-What lives here: the few commands that a story is written in, and the stage that plays them.
-Rules: a story is one command a line, comments begin with #; time passes only in `wait` and `expect`; the invariants
-hold all the while, and at the end everything is healed, converges, and the log is replayed as after any run. A story
-with five nodes says so in its first line.
-`leader` names whoever leads at that moment, a name given by `call` stays with its node.
+A story has one command on each line, and comments begin with #. The command `kill` is the method `_kill`, and `expect
+leader` is `_expect_leader`. Time passes only in commands that wait, and the invariants are checked throughout. `leader`
+means the current leader, while a name given by `call` stays with its node. A story that begins with "# Five nodes" has
+five nodes instead of three.
 """
 
 from __future__ import annotations
@@ -16,52 +15,32 @@ from pathlib import Path
 from falconq_cluster.machine.commands.cluster import SetDisk
 from falconq_cluster.machine.commands.codec import decode_command, decode_entry
 from falconq_cluster.machine.machine import NO_OP
-from tests.sim.clients.publishers import OPEN, Asked
+from tests.sim.clients.publishers import OPEN, Request
 from tests.sim.clients.reads import OPEN as READ_OPEN
 from tests.sim.clients.reads import Read
 from tests.sim.faults.backups import Backups
-from tests.sim.faults.swarm import Profile
 from tests.sim.models.invariants import Committed
+from tests.sim.profiles import QUIET
 from tests.sim.run import Run
-from tests.sim.stories.damage import DamageLines
-from tests.sim.stories.members import MemberLines
-from tests.sim.stories.promises import PromiseLines
-from tests.sim.stories.releases import ReleaseLines
+from tests.sim.stories.damage import DamageCommands
+from tests.sim.stories.members import MemberCommands
+from tests.sim.stories.promises import PromiseCommands
+from tests.sim.stories.releases import ReleaseCommands
 from tests.sim.world.cluster import Host
-from tests.sim.world.disk_speed import DiskSpeed
 from tests.sim.world.nodes import RunningNode, controlled_library
 from tests.sim.world.time import US_PER_MS, US_PER_S, Violation
 
 HOLD_US = 20 * US_PER_MS
 FOLDER = Path(__file__).parent
-QUIET = Profile(
-    nodes=("n1", "n2", "n3"),
-    chaos_ms=0,
-    faults={},
-    latency_us=500,
-    jitter_us=300,
-    slow_frames_share=0.0,
-    bytes_per_s=10_000_000,
-    disk=DiskSpeed(),
-    publish_interval_ms=100,
-    publishers=0,
-    consumers=0,
-    message_bytes_max=100,
-    flush_entries=20,
-    journal_keep_entries=0,
-    segment_bytes=4096,
-    snapshot_chunk_bytes=4000,
-    is_wall_skewed=False,
-)
 
 
-class Stage(PromiseLines, ReleaseLines, MemberLines, DamageLines):
+class StoryPlayer(PromiseCommands, ReleaseCommands, MemberCommands, DamageCommands):
     """Plays one story."""
 
     def __init__(self, seed: int = 1, *, node_count: int = 3) -> None:
         super().__init__()
         nodes = tuple(f"n{number}" for number in range(1, node_count + 1))
-        self.run = Run(seed, node_count, replace(QUIET, nodes=nodes))
+        self.run = Run(seed, replace(QUIET, nodes=nodes))
         self.world, self.cluster = self.run.world, self.run.cluster
         self._backups = Backups(self.cluster)
         self._names: dict[str, str] = {}
@@ -70,12 +49,12 @@ class Stage(PromiseLines, ReleaseLines, MemberLines, DamageLines):
         self._begun = 0
 
     @classmethod
-    def of(cls, text: str) -> Stage:
-        """The stage that a story asks for."""
+    def of(cls, text: str) -> StoryPlayer:
+        """Returns a player with the number of nodes that the story needs."""
         return cls(node_count=5 if text.startswith("# Five nodes") else 3)
 
     def play(self, text: str) -> None:
-        """Raises: Violation, with the line of the story and the last events."""
+        """Raises: Violation, with the story's line and the latest events."""
         with controlled_library(self.world):
             for number, line in enumerate(text.splitlines(), start=1):
                 words = line.partition("#")[0].split()
@@ -108,7 +87,7 @@ class Stage(PromiseLines, ReleaseLines, MemberLines, DamageLines):
     def _pass(self, seconds: float, stop: Callable[[], bool] | None = None) -> bool:
         return self.world.run(self.world.now_us + int(seconds * US_PER_S), stop=stop)
 
-    # What happens.
+    # Actions.
 
     def _start(self, *names: str) -> None:
         for host in self._hosts(names):
@@ -121,7 +100,7 @@ class Stage(PromiseLines, ReleaseLines, MemberLines, DamageLines):
         self._names[new_name] = self._host(name).name
 
     def _call_followers(self, *new_names: str) -> None:
-        """Give the others names."""
+        """Names the followers."""
         others = [name for name in self.cluster.hosts if name != self._host("leader").name]
         self._names.update(zip(new_names, others, strict=True))
 
@@ -141,29 +120,29 @@ class Stage(PromiseLines, ReleaseLines, MemberLines, DamageLines):
         host.is_stranger = False
 
     def _exchange(self, name: str) -> None:
-        """The disk that was replaced last is in its machine again; after a restore it is another cluster's."""
+        """Puts the node's previous disk back. After a restore, that disk belongs to another cluster."""
         host = self._host(name)
         self.cluster.exchange(host)
         host.is_stranger = self._backups.is_restored
 
     def _tell(self, name: str, *members: str) -> None:
-        """The node's settings name these members from its next start on; none are the cluster's own again."""
+        """Sets the node's member list for its next start. Without members, the list is correct again."""
         self._host(name).told = tuple(sorted(self._host(member).name for member in members))
 
     def _backup(self, name: str) -> None:
         self._backups.take(self._host(name))
 
     def _restore_all(self) -> None:
-        """The backup is restored on all nodes, which then form a new cluster."""
+        """Restores the backup on all nodes, which then form a new cluster."""
         self._backups.restore_all()
-        self.run.begin_anew(Committed(self._backups.index, self._backups.term))
-        self._begun = len(self.run.clients.ledger.asked)
+        self.run.reset_invariants(Committed(self._backups.index, self._backups.term))
+        self._begun = len(self.run.clients.ledger.requests)
 
     def _pause(self, name: str, seconds: str) -> None:
         self.cluster.pause(self._host(name), int(float(seconds) * US_PER_S))
 
     def _hand_over(self, name: str) -> None:
-        """The leader lets a follower with the whole log lead, and lives on."""
+        """Transfers leadership to an up-to-date follower. The node keeps running."""
         host = self._host(name)
         node = host.node
         assert isinstance(node, RunningNode)
@@ -190,11 +169,11 @@ class Stage(PromiseLines, ReleaseLines, MemberLines, DamageLines):
         self.cluster.network.block(self._host(source).name, self._host(target).name)
 
     def _cut(self, first: str, second: str) -> None:
-        """Their connection is reset; they connect anew at once."""
+        """Resets the connection between two nodes, which reconnect at once."""
         self.cluster.network.cut(self._host(first).name, self._host(second).name)
 
     def _split(self, *names: str) -> None:
-        """Nothing crosses between these and the others."""
+        """Partitions these nodes from the others."""
         inside = {self._host(name).name for name in names}
         for source, target in self._links():
             if (source in inside) != (target in inside):
@@ -208,7 +187,7 @@ class Stage(PromiseLines, ReleaseLines, MemberLines, DamageLines):
         return [(source, target) for source in self.cluster.hosts for target in self.cluster.hosts if source != target]
 
     def _slow(self, source: str, target: str, kilobytes_per_s: str) -> None:
-        """So much, and no more, crosses the link in this direction."""
+        """Limits the bandwidth of the link in this direction."""
         link = self.cluster.network.link(self._host(source).name, self._host(target).name)
         link.bytes_per_s = int(kilobytes_per_s) * 1000
 
@@ -231,19 +210,19 @@ class Stage(PromiseLines, ReleaseLines, MemberLines, DamageLines):
             self.run.clients.publish(self._host(via), _ignore, deadline_ms=int(float(deadline_s) * 1000))
 
     def _publish_large(self, kilobytes: str, via: str) -> None:
-        """Publish ten messages of random sizes up to this one."""
+        """Publishes ten messages of random sizes up to this one."""
         self.cluster.profile = replace(self.run.profile, message_bytes_max=int(kilobytes) * 1000)
         self._publish("10", via, "30")
         self.cluster.profile = self.run.profile
 
     def _publish_apart(self, count: str, via: str) -> None:
-        """Each in an entry of its own."""
+        """Publishes each message in an entry of its own."""
         for _ in range(int(count)):
             self._publish("1", via)
             self._pass(0.03)
 
     def _hold(self, name: str, seconds: str) -> None:
-        """A node whose election timer happens to be long: it does not campaign."""
+        """Keeps the node from campaigning, as if its election timeout happened to be long."""
         host, until_us = self._host(name), self.world.now_us + int(float(seconds) * US_PER_S)
 
         def again() -> None:
@@ -256,11 +235,11 @@ class Stage(PromiseLines, ReleaseLines, MemberLines, DamageLines):
         again()
 
     def _read(self, count: str, via: str, deadline_s: str = "5") -> None:
-        """Linearizable reads."""
+        """Makes linearizable reads."""
         for _ in range(int(count)):
-            self.run.reads.read(self._host(via), int(float(deadline_s) * 1000), _ignore)
+            self.run.clients.reads.read(self._host(via), int(float(deadline_s) * 1000), _ignore)
 
-    # What must come of it.
+    # Expectations.
 
     def _expect(self, what: str, *words: str) -> None:
         check: Callable[..., None] = getattr(self, f"_expect_{what}")
@@ -280,12 +259,12 @@ class Stage(PromiseLines, ReleaseLines, MemberLines, DamageLines):
             raise Violation(self.run.states())
 
     def _expect_elected(self, seconds: str) -> None:
-        """Stops in the moment in which somebody leads, before what that node then sends can arrive anywhere."""
+        """Stops as soon as a node is elected, before any of its frames can arrive."""
         if not self._pass(float(seconds), lambda: self.run.leader() is not None):
             raise Violation(self.run.states())
 
     def _expect_candidate(self, seconds: str, new_name: str) -> None:
-        """Stops in the moment in which somebody asks for votes, and gives that node a name."""
+        """Stops as soon as a node requests votes, and names that node."""
 
         def candidates() -> list[str]:
             nodes = {host.name: host.node for host in self.cluster.live_hosts()}
@@ -312,7 +291,7 @@ class Stage(PromiseLines, ReleaseLines, MemberLines, DamageLines):
             raise Violation(self.run.states())
 
     def _expect_new_disk(self, name: str, seconds: str) -> None:
-        """Stops in the moment in which the node's log has an entry that puts a disk on record, not applied yet."""
+        """Stops as soon as the node's log has an unapplied entry that records a disk."""
 
         def is_true() -> bool:
             node = self._host(name).node
@@ -324,7 +303,7 @@ class Stage(PromiseLines, ReleaseLines, MemberLines, DamageLines):
             raise Violation(self.run.states())
 
     def _expect_pull(self, name: str, seconds: str) -> None:
-        """Stops in the moment in which the node pulls a snapshot."""
+        """Stops as soon as the node begins to pull a snapshot."""
 
         def is_true() -> bool:
             node = self._host(name).node
@@ -342,7 +321,7 @@ class Stage(PromiseLines, ReleaseLines, MemberLines, DamageLines):
             raise Violation(self.run.states())
 
     def _expect_serving(self, seconds: str) -> None:
-        """Every node that runs takes writes."""
+        """Expects every running node to accept writes."""
 
         def is_true() -> bool:
             nodes = [host.node for host in self.cluster.live_hosts()]
@@ -352,17 +331,17 @@ class Stage(PromiseLines, ReleaseLines, MemberLines, DamageLines):
             raise Violation(self.run.states())
 
     def _expect_answers(self, *states: str) -> None:
-        """All that was asked since the last such line is answered in one of these ways."""
-        asked = self.run.clients.ledger.asked[self._mark :]
-        self._mark += len(asked)
-        self._pass(10, lambda: all(one.state != OPEN for one in asked))
-        found = {one.state for one in asked}
+        """Expects every request since the last such command to end in one of these states."""
+        request = self.run.clients.ledger.requests[self._mark :]
+        self._mark += len(request)
+        self._pass(10, lambda: all(one.state != OPEN for one in request))
+        found = {one.state for one in request}
         if not found or not found <= set(states):
-            raise Violation(f"{len(asked)} answers: {', '.join(sorted(found))}; {self.run.states()}")
+            raise Violation(f"{len(request)} answers: {', '.join(sorted(found))}; {self.run.states()}")
 
     def _expect_reads(self, *states: str) -> None:
-        """All that was read since the last such line is shown, refused, or met with silence, as these words say."""
-        reads = self.run.reads.made[self._read_mark :]
+        """Expects every read since the last such command to end in one of these states."""
+        reads = self.run.clients.reads.made[self._read_mark :]
         self._read_mark += len(reads)
         self._pass(10, lambda: all(read.state != READ_OPEN for read in reads))
         found = {read.state for read in reads}
@@ -370,18 +349,18 @@ class Stage(PromiseLines, ReleaseLines, MemberLines, DamageLines):
             raise Violation(f"{len(reads)} reads: {', '.join(sorted(found))}; {self.run.states()}")
 
     def _expect_agreement(self, seconds: str) -> None:
-        """All nodes hold the same, with all that was acknowledged since the beginning of this cluster."""
+        """Expects all stores to be equal, and to hold everything that this cluster has acknowledged."""
         if not self.run.agree() and not self._pass(float(seconds), self.run.agree):
             raise Violation(self.run.states())
-        self.run.check_tokens(self.run.clients.ledger.asked[self._begun :])
+        self.run.check_markers(self.run.clients.ledger.requests[self._begun :])
 
     def _expect_convergence(self) -> None:
-        """All heals; then what must be true after any run."""
+        """Heals all faults, and makes the checks that end every run."""
         self.run.finish()
 
 
 def stories() -> dict[str, str]:
-    """name -> text of each story."""
+    """Returns the text of each story by its name."""
     return {path.stem: path.read_text() for path in sorted(FOLDER.glob("*.txt"))}
 
 
@@ -391,5 +370,5 @@ def _puts_a_disk_on_record(entry: bytes) -> bool:
     return any(isinstance(operation, SetDisk) for operation in decode_command(decode_entry(entry)[-1]).operations)
 
 
-def _ignore(asked: Asked | Read) -> None:
-    """It is remembered with the others."""
+def _ignore(request: Request | Read) -> None:
+    """Discards a response, which the ledger has recorded."""

@@ -1,7 +1,4 @@
-"""Lines of stories about upgrades and downgrades: which release a node runs, and what the cluster says of it.
-
-Rules: those of player.py.
-"""
+"""Story commands for upgrades and rollbacks."""
 
 from __future__ import annotations
 
@@ -15,8 +12,8 @@ from tests.sim.world.nodes import RunningNode
 from tests.sim.world.time import Violation
 
 
-class ReleaseLines(ABC):
-    """A part of a stage."""
+class ReleaseCommands(ABC):
+    """A mixin of the story player."""
 
     run: Run
     cluster: SimCluster
@@ -31,12 +28,12 @@ class ReleaseLines(ABC):
     def _pass(self, seconds: float, stop: Callable[[], bool] | None = None) -> bool: ...
 
     def _install(self, version: str, *names: str) -> None:
-        """The release that these nodes run from their next start on reads cluster versions up to this one."""
+        """From their next start on, these nodes run a release that reads cluster versions up to this one."""
         for host in self._hosts(names):
             host.reads_version = _number(version)
 
     def _expect_version(self, version: str, seconds: str) -> None:
-        """Every node that runs has applied this version of the cluster."""
+        """Expects every running node to have applied this cluster version."""
 
         def is_true() -> bool:
             nodes = [host.node for host in self.cluster.live_hosts()]
@@ -47,7 +44,7 @@ class ReleaseLines(ABC):
             raise Violation(self.run.states())
 
     def _expect_refused(self, name: str, seconds: str) -> None:
-        """The node ends for a reason that somebody must mend."""
+        """Expects the node to exit for a reason that an operator must correct."""
         host, before = self._host(name), self.cluster.counts.refusals_to_start
         if not self._pass(float(seconds), lambda: self.cluster.counts.refusals_to_start > before and not host.node):
             raise Violation(self.run.states())

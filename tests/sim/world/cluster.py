@@ -8,6 +8,7 @@ injected fault explains, such as a full disk. Any other exit or exception is a `
 from __future__ import annotations
 
 import traceback
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -17,7 +18,7 @@ from typing import Protocol
 from falconq_cluster.errors import EXIT_CONFIGURATION, EXIT_DISK, ConfigurationError, CorruptionError, StopProcess
 from falconq_cluster.machine.versions import FIRST_VERSION, LATEST_VERSION
 from falconq_cluster.storage.store import StoreClosedError
-from tests.sim.faults.swarm import Profile
+from tests.sim.profiles import Profile
 from tests.sim.world.disk import SimDisk, SimFileSystem
 from tests.sim.world.disk_speed import DiskSpeed
 from tests.sim.world.network import SimNetwork
@@ -78,7 +79,7 @@ class Counts:
     disk_stops: int = 0
     wipes: int = 0
     refusals_to_start: int = 0
-    faults: dict[str, int] = field(default_factory=dict)
+    faults: Counter[str] = field(default_factory=Counter)
 
 
 Build = Callable[["SimCluster", Host, Process], SimNode]
@@ -287,7 +288,7 @@ class SimCluster:
         self._remove_process(host, process, is_power_loss=False)
         if host.is_leaving:
             return
-        if host.told or self.mend_release(host):
+        if host.told or self.upgrade_if_outdated(host):
             self.restart_later(host)
         else:
             self.wipe(host)
@@ -298,7 +299,7 @@ class SimCluster:
     def _is_outdated(self, host: Host) -> bool:
         return host.reads_version < self.version
 
-    def mend_release(self, host: Host) -> bool:
+    def upgrade_if_outdated(self, host: Host) -> bool:
         """Upgrades the host if its release is too old for the cluster, and returns whether it was."""
         is_outdated = self._is_outdated(host)
         if is_outdated:
@@ -334,8 +335,17 @@ class SimCluster:
 
     def _make_host(self, name: str) -> Host:
         random = self.world.random
-        skew_us = random.randrange(-3600, 3600) * US_PER_S if self.profile.is_wall_skewed else random.randrange(50_000)
+        skew_us = (
+            random.randrange(-3600, 3600) * US_PER_S if self.profile.has("clock_skew") else random.randrange(50_000)
+        )
         profile_disk = self.profile.disk
         speed = DiskSpeed(profile_disk.step_us, profile_disk.jitter_us, profile_disk.slow_share, profile_disk.slow_us)
         disk = SimDisk(Random(random.getrandbits(64)))
-        return Host(name, disk, speed, rate=1.0, wall_offset_us=START_OF_TIME_US + skew_us)
+        return Host(
+            name,
+            disk,
+            speed,
+            rate=1.0,
+            wall_offset_us=START_OF_TIME_US + skew_us,
+            reads_version=self.profile.old_version,
+        )

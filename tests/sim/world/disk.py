@@ -4,7 +4,7 @@ The disk tracks what has been synced and what has only been written. A process c
 loss keeps a random subset of the unsynced 512-byte sectors and directory operations. A failed sync loses part of the
 data that it should have written.
 
-Clients put unique markers, called tokens, into their messages. The disk records which tokens have become durable, so
+Clients put unique markers into their messages. The disk records which markers have become durable, so
 that durability can be checked without trusting the nodes.
 """
 
@@ -31,19 +31,19 @@ from tests.sim.world.disk_tree import (
 )
 from tests.sim.world.time import Process
 
-TOKEN_MARK = b"~"
+MARKER_DELIMITER = b"~"
 _NUMBERS_BEGIN = b"100000000"
 _WORD = re.compile(rb"~[a-z]\d+~")
 _NUMBER = re.compile(rb"100000000\d{7}")
-_TOKEN = re.compile(_WORD.pattern + b"|" + _NUMBER.pattern)
+_MARKER = re.compile(_WORD.pattern + b"|" + _NUMBER.pattern)
 
 
-def tokens_in(data: bytes | bytearray) -> list[bytes]:
-    """Returns the tokens in `data`: the unique markers that clients put into their messages."""
+def markers_in(data: bytes | bytearray) -> list[bytes]:
+    """Returns the markers in `data`."""
     # A pattern with a single fixed prefix is searched about ten times as fast as an alternation.
-    if TOKEN_MARK not in data:
+    if MARKER_DELIMITER not in data:
         return _NUMBER.findall(data)
-    return (_TOKEN if _NUMBERS_BEGIN in data else _WORD).findall(data)
+    return (_MARKER if _NUMBERS_BEGIN in data else _WORD).findall(data)
 
 
 @dataclass(slots=True)
@@ -61,8 +61,8 @@ class SimDisk:
         self.random = random
         self.root = DirectoryNode()
         self.operations: list[_Operation] = []
-        self.durable_tokens: set[bytes] = set()
-        """Every token that has ever been durable here, in a file or a store. A wipe does not clear this set."""
+        self.durable_markers: set[bytes] = set()
+        """Every marker that has ever been durable here, in a file or a store. A wipe does not clear this set."""
         self.bytes_max = 1 << 40
         self.used_bytes = 0
         self.failing_syncs = 0
@@ -87,13 +87,13 @@ class SimDisk:
         self._settle(self.root)
         self.used_bytes = used_bytes(self.root)
         for _, node in files_of(self.root, ""):
-            self.durable_tokens.update(tokens_in(node.durable))
+            self.durable_markers.update(markers_in(node.durable))
 
     def lose_stores(self) -> None:
         """Rolls each store back to a random prefix of its unflushed batches, as any crash may (protocol rule P1)."""
         for directory in directories_of(self.root):
             if directory.store is not None:
-                self.durable_tokens |= shorten(directory.store, self.random)
+                self.durable_markers |= shorten(directory.store, self.random)
 
     def wipe(self, *, keeps: bool = False) -> None:
         """Replaces the disk with an empty one. With `keeps`, `bring_back` can restore the old one."""
@@ -148,7 +148,7 @@ class SimDisk:
             write_bytes(node.durable, position, data)
             if data is not None:
                 node.last_synced.append((position, position + len(data)))
-                (self.durable_tokens if node.is_named else node.tokens).update(tokens_in(data))
+                (self.durable_markers if node.is_named else node.markers).update(markers_in(data))
         node.pending.clear()
 
     def sync_directory(self, directory: DirectoryNode) -> None:
@@ -170,8 +170,8 @@ class SimDisk:
             put_name(directory.durable, name, node)
             if isinstance(node, FileNode):
                 node.is_named = True
-                self.durable_tokens |= node.tokens
-                node.tokens.clear()
+                self.durable_markers |= node.markers
+                node.markers.clear()
 
     def _settle(self, directory: DirectoryNode) -> None:
         directory.names = dict(directory.durable)

@@ -14,7 +14,7 @@ SECTOR_BYTES = 512
 class FileNode:
     """A file, with its durable content, its visible content, and the unsynced writes that separate the two."""
 
-    __slots__ = ("content", "durable", "is_named", "last_synced", "pending", "tokens")
+    __slots__ = ("content", "durable", "is_named", "last_synced", "markers", "pending")
 
     def __init__(self) -> None:
         self.content = bytearray()
@@ -25,14 +25,14 @@ class FileNode:
         """The byte ranges (start, stop) that the latest sync wrote."""
         self.is_named = False
         """Whether the file has a durable directory entry. Without one, a power loss can lose even synced bytes."""
-        self.tokens: set[bytes] = set()
-        """The tokens that were synced while the file had no durable directory entry."""
+        self.markers: set[bytes] = set()
+        """The markers that were synced while the file had no durable directory entry."""
 
 
 class StoreImage:
     """A key-value store on the disk: its visible state, and an undo log of the unflushed batches."""
 
-    __slots__ = ("data", "flushed_tokens", "keys", "undo")
+    __slots__ = ("data", "flushed_markers", "keys", "undo")
 
     def __init__(self) -> None:
         self.data: dict[bytes, bytes] = {}
@@ -40,8 +40,8 @@ class StoreImage:
         """The keys of `data`, sorted."""
         self.undo: list[dict[bytes, bytes | None]] = []
         """For each batch since the last flush, the previous value of every key that it changed."""
-        self.flushed_tokens: list[set[bytes]] = []
-        """The tokens in each batch of `undo`. They become durable at the next flush."""
+        self.flushed_markers: list[set[bytes]] = []
+        """The markers in each batch of `undo`. They become durable at the next flush."""
 
 
 @dataclass(slots=True)
@@ -94,7 +94,7 @@ def apply_sectors(node: FileNode, random: Random, keep: float) -> None:
 
 
 def shorten(image: StoreImage, random: Random) -> set[bytes]:
-    """Undoes a random suffix of the unflushed batches, and returns the tokens of the batches that remain."""
+    """Undoes a random suffix of the unflushed batches, and returns the markers of the batches that remain."""
     keep_count = random.choice((0, len(image.undo), random.randrange(len(image.undo) + 1)))
     for before in reversed(image.undo[keep_count:]):
         for key, value in before.items():
@@ -103,9 +103,9 @@ def shorten(image: StoreImage, random: Random) -> set[bytes]:
             else:
                 image.data[key] = value
     image.keys = sorted(image.data)
-    kept = set().union(*image.flushed_tokens[:keep_count])
+    kept = set().union(*image.flushed_markers[:keep_count])
     image.undo.clear()
-    image.flushed_tokens.clear()
+    image.flushed_markers.clear()
     return kept
 
 

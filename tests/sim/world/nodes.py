@@ -22,8 +22,8 @@ from falconq_cluster.node.node import Node, NodeParts, NodeSettings
 from falconq_cluster.raft.core import RaftTimes
 from falconq_cluster.raft.journal.journal import Journal
 from falconq_cluster.raft.ports import PeerEvents
-from tests.sim.faults.swarm import Profile
 from tests.sim.models.invariants import Position
+from tests.sim.profiles import Profile
 from tests.sim.world.cluster import Host, SimCluster
 from tests.sim.world.disk_worker import SimDiskWorker
 from tests.sim.world.network import NodeNetwork
@@ -109,7 +109,8 @@ class RunningNode:
 
 def _capacity(profile: Profile, host: Host) -> Capacity:
     """Returns the node's capacity settings. In some seeds, one node's settings differ from the others'."""
-    return Capacity(dedupe_max=1_000_000) if profile.has_windows and host.name == profile.nodes[-1] else Capacity()
+    differs = profile.has("short_dedupe_windows") and host.name == profile.nodes[-1]
+    return Capacity(dedupe_max=1_000_000) if differs else Capacity()
 
 
 def build_node(cluster: SimCluster, host: Host, process: Process) -> RunningNode:

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from falconq_cluster.storage.store import Change, StoreClosedError
-from tests.sim.world.disk import TOKEN_MARK, SimDisk, SimFileSystem, tokens_in
+from tests.sim.world.disk import MARKER_DELIMITER, SimDisk, SimFileSystem, markers_in
 from tests.sim.world.disk_tree import StoreImage
 from tests.sim.world.time import Process
 
@@ -87,7 +87,7 @@ class SimStore(_Reads):
         self.check_open()
         data, keys = self._data, self._keys
         before: dict[bytes, bytes | None] = {}
-        tokens: set[bytes] = set()
+        markers: set[bytes] = set()
         for key, value in changes:
             old = data.get(key)
             before.setdefault(key, old)
@@ -102,18 +102,18 @@ class SimStore(_Reads):
                 else:
                     insort(keys, key)
             data[key] = value
-            if TOKEN_MARK in value:
-                tokens.update(tokens_in(value))
+            if MARKER_DELIMITER in value:
+                markers.update(markers_in(value))
         self._image.undo.append(before)
-        self._image.flushed_tokens.append(tokens)
+        self._image.flushed_markers.append(markers)
 
     def flush(self) -> None:
         self._process.touch("store flush")
         self._check_not_closed()
         self._image.undo.clear()
-        for tokens in self._image.flushed_tokens:
-            self._disk.durable_tokens |= tokens
-        self._image.flushed_tokens.clear()
+        for markers in self._image.flushed_markers:
+            self._disk.durable_markers |= markers
+        self._image.flushed_markers.clear()
         self._process.touch("store flushed")
 
     def snapshot(self) -> SimSnapshot:

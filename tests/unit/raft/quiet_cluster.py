@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
-from tests.sim.clients.publishers import DONE, Asked
-from tests.sim.faults.swarm import Profile
+from tests.sim.clients.publishers import DONE, Request
+from tests.sim.profiles import Profile
 from tests.sim.run import Run
 from tests.sim.world.cluster import Host
 from tests.sim.world.disk_speed import DiskSpeed
@@ -35,7 +35,6 @@ QUIET = Profile(
     journal_keep_entries=200,
     segment_bytes=16 * 1024,
     snapshot_chunk_bytes=4000,
-    is_wall_skewed=False,
 )
 
 
@@ -60,7 +59,7 @@ class QuietCluster:
     @contextmanager
     def started(cls, **changes: object) -> Iterator[QuietCluster]:
         """A cluster whose nodes were started this moment."""
-        run = Run(1, 3, replace(QUIET, **changes))  # type: ignore[arg-type]
+        run = Run(1, replace(QUIET, **changes))  # type: ignore[arg-type]
         with controlled_library(run.world):
             run.cluster.start_all()
             yield cls(run)
@@ -87,9 +86,9 @@ class QuietCluster:
         has_come = is_true() or self.world.run(self.world.now_us + within_ms * US_PER_MS, stop=is_true)
         assert has_come, self.run_.states()
 
-    def publish(self, host: Host, *, deadline_ms: int = 3000) -> Asked:
+    def publish(self, host: Host, *, deadline_ms: int = 3000) -> Request:
         """Publish through the node and wait for what becomes of it."""
-        answers: list[Asked] = []
+        answers: list[Request] = []
         self.run_.clients.publish(host, answers.append, deadline_ms=deadline_ms)
         self.until(lambda: bool(answers), within_ms=deadline_ms + 1000)
         return answers[0]

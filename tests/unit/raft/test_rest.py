@@ -10,7 +10,7 @@ import pytest
 from falconq_cluster.raft.core import RaftTimes
 from falconq_cluster.raft.driver import RaftDriver
 from falconq_cluster.raft.frames import Frame, Keepalive
-from tests.sim.clients.publishers import DONE, Asked
+from tests.sim.clients.publishers import DONE, Request
 from tests.unit.raft.quiet_cluster import QuietCluster
 
 
@@ -89,7 +89,7 @@ def test_a_publish_that_came_before_the_first_keepalive_goes_on_with_it(monkeypa
         cluster.run(20)
         follower = cluster.followers[0]
         assert cluster.node(follower.name).node.raft.log_time_ms() == 0
-        answers: list[Asked] = []
+        answers: list[Request] = []
         cluster.run_.clients.publish(follower, answers.append, deadline_ms=3000)
         cluster.run(5)
         monkeypatch.undo()
@@ -106,7 +106,7 @@ def test_a_publish_that_found_the_leader_silent_goes_on_when_it_is_heard_before_
     monkeypatch.setattr(driver, "frame_received", lambda peer, frame: held.append((peer, frame)))
     monkeypatch.setattr(driver, "request_step", lambda: None)
     cluster.until(lambda: driver.live_leader is None)
-    answers: list[Asked] = []
+    answers: list[Request] = []
     cluster.run_.clients.publish(follower, answers.append, deadline_ms=3000)
     cluster.run(2)
     monkeypatch.undo()

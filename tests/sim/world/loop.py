@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any
 
-from tests.sim.world.time import US_PER_S, Crashed, Process, World
+from tests.sim.world.time import US_PER_S, Crashed, Process, Violation, World
 
 HOP_US = 300
 
@@ -38,6 +38,12 @@ class AsyncWorld(World):
             super().enter(process, call)
         finally:
             asyncio._set_running_loop(outer)
+
+    def close(self) -> None:
+        """Ends all processes, so that no task is left for the garbage collector."""
+        for process in self.loops:
+            process.is_alive = False
+        self.bury()
 
     def bury(self) -> None:
         """Resets the connections of dead processes, and unwinds their tasks."""
@@ -80,14 +86,24 @@ class SimLoop(asyncio.AbstractEventLoop):
 
     def _run_ready(self) -> None:
         while self._ready:
-            if not self._ready[0].cancelled():
-                self._ready[0]._run()
-            self._ready.popleft()
+            try:
+                self._run(self._ready[0])
+            finally:
+                self._ready.popleft()
+
+    def _run(self, handle: asyncio.Handle) -> None:
+        """Runs a callback, and raises what asyncio has caught in it: the death of the process, or a violation."""
+        if not handle.cancelled():
+            handle._run()
+        if not self.process.is_alive:
+            raise Crashed("in a callback")
+        if self.world.errors:
+            raise Violation("; ".join(self.world.errors))
 
     def call_later(self, delay: float, callback: Callable[..., object], *args: Any, context: Any = None) -> Any:
         handle = asyncio.TimerHandle(self.time() + delay, callback, args, self, context)
         delay_us = int(delay * US_PER_S / self.process.clock.rate) + 1
-        self.world.at(delay_us, lambda: None if handle.cancelled() else handle._run(), self.process)
+        self.world.at(delay_us, lambda: self._run(handle), self.process)
         return handle
 
     def call_at(self, when: float, callback: Callable[..., object], *args: Any, context: Any = None) -> Any:

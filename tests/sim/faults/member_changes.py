@@ -1,9 +1,7 @@
-"""Members that come and go while the cluster serves, as an operator asks for it.
+"""Membership changes: an operator adds and removes members while the cluster serves.
 
-What lives here: the fault, and the lines of stories that do the same by hand.
-Rules: a new node gets a new name and an empty disk, and is told all members that there are. It is started once the
-cluster has heard of it. A removed node must end by itself, unless it has lost its disk or never joined; it is
-taken away then.
+A new node has a new name and an empty disk, and is started once the cluster knows of it. A removed node must exit by
+itself, unless it has lost its disk or never joined. Its host is then taken away.
 """
 
 from __future__ import annotations
@@ -20,27 +18,27 @@ from tests.sim.world.time import US_PER_MS
 MEMBERS_LEAST, MEMBERS_MOST = 3, 5
 AGAIN_US = 300 * US_PER_MS
 DEADLINE_MS = 3000
-Ask = Callable[[Host, ClientOperation, Callable[[bool], None]], None]
-"""Asks a node for an operation, and says whether it was done."""
+Submit = Callable[[Host, ClientOperation, Callable[[bool], None]], None]
+"""Submits an operation to a node, and reports whether it succeeded."""
 
 
-class Turnover:
-    """The fault of one run."""
+class MemberChanges:
+    """Makes the membership changes of one run."""
 
-    def __init__(self, cluster: SimCluster, ask: Ask) -> None:
+    def __init__(self, cluster: SimCluster, submit: Submit) -> None:
         self._cluster = cluster
-        self._ask = ask
+        self._submit = submit
         self._is_over = False
         self._count = 0
         self.has_begun = False
-        """Whether any change was ever asked for."""
+        """Whether any change has been requested."""
 
     def heal(self) -> None:
-        """Begin nothing new; what was asked for is finished."""
+        """Begins no new change. Those that were requested are still finished."""
         self._is_over = True
 
     def new_member(self) -> bool:
-        """A node is added."""
+        """Adds a node."""
         names = self._cluster.hosts
         if len(names) >= MEMBERS_MOST or self.is_pending():
             return False
@@ -50,11 +48,11 @@ class Turnover:
         return True
 
     def member_removed(self) -> bool:
-        """A node is removed, whether it runs or not."""
+        """Removes a node, whether or not it is running."""
         hosts = self._cluster.hosts
         if len(hosts) <= MEMBERS_LEAST or self.is_pending() or any(host.is_lossy for host in hosts.values()):
             return False
-        # The one whose clock is wrong stays, so that no other one is.
+        # The node with the wrong clock stays, because that fault needs it.
         may_go = [host for host in hosts.values() if host.name != self._cluster.profile.wrong_clock]
         host = self._cluster.world.random.choice(may_go)
         self.has_begun = host.is_leaving = True
@@ -62,33 +60,33 @@ class Turnover:
         return True
 
     def _again(self, about: Host, operation: ClientOperation, done: Callable[[], None]) -> None:
-        """An operator repeats it until it is done, but adds no node whose removal they have asked for since."""
+        """Retries the operation until it succeeds, but does not add a node whose removal was requested since."""
         if about.is_leaving and isinstance(operation, AddMember):
             return
         world = self._cluster.world
         live = [host for host in self._cluster.live_hosts() if host is not about]
 
-        def answered(is_done: bool) -> None:  # a callback's only argument
+        def answered(is_done: bool) -> None:
             if is_done:
                 done()
             else:
                 world.at(AGAIN_US, lambda: self._again(about, operation, done))
 
         if live:
-            self._ask(world.random.choice(live), operation, answered)
+            self._submit(world.random.choice(live), operation, answered)
         else:
             answered(False)
 
     def is_pending(self) -> bool:
-        """Whether a change is not finished on every node that runs."""
-        self.forget_the_gone()
+        """Whether a change is unfinished on any running node."""
+        self.drop_removed_hosts()
         hosts = self._cluster.hosts
         nodes = [host.node for host in self._cluster.live_hosts()]
         rows = [node.node.machine.cluster for node in nodes if isinstance(node, RunningNode)]
         return any(host.is_leaving for host in hosts.values()) or any(set(row.members) != set(hosts) for row in rows)
 
     def lasting_count(self) -> int:
-        """How many machines are of members now and after all that was asked for."""
+        """Returns the number of hosts that are members now and will remain so after all requested changes."""
         hosts = self._cluster.hosts
         nodes = [host.node for host in self._cluster.live_hosts()]
         rows = [node.node.machine.cluster for node in nodes if isinstance(node, RunningNode)]
@@ -97,7 +95,7 @@ class Turnover:
         joining = {host.name for host in hosts.values() if host.peers and host.name not in joined}
         return sum(not host.is_leaving and host.name not in joining for host in hosts.values())
 
-    # By hand.
+    # Single steps, for stories.
 
     def make_host(self, name: str) -> Host:
         self.has_begun = True
@@ -107,18 +105,18 @@ class Turnover:
 
     def add(self, name: str, via: Host) -> None:
         host = self.make_host(name)
-        self._ask(via, AddMember(0, host.name, "address"), lambda _is_done: None)
+        self._submit(via, AddMember(0, host.name, "address"), lambda _is_done: None)
 
     def remove(self, host: Host, via: Host) -> None:
         self.has_begun = host.is_leaving = True
-        self._ask(via, RemoveMember(0, host.name), lambda _is_done: None)
+        self._submit(via, RemoveMember(0, host.name), lambda _is_done: None)
 
-    def forget_the_gone(self) -> None:
-        """Take away the machines of removed nodes, once the others have dropped them and they have ended."""
+    def drop_removed_hosts(self) -> None:
+        """Takes away the hosts of removed nodes, once the others have dropped them and they have exited."""
         hosts = self._cluster.hosts
         nodes = [host.node for host in self._cluster.live_hosts() if not host.is_leaving]
         rows = [node.node.machine.cluster for node in nodes if isinstance(node, RunningNode)]
-        rows = [row for row in rows if row.cluster_id]  # An empty disk lists nobody, which says nothing.
+        rows = [row for row in rows if row.cluster_id]  # An empty disk lists no members, which means nothing.
         for host in [host for host in hosts.values() if host.is_leaving]:
             if _will_end(host) and not (self._is_over and _is_a_stranger(host, rows)):
                 continue
@@ -130,14 +128,14 @@ class Turnover:
 
 
 def _is_a_stranger(host: Host, rows: list[ClusterRow]) -> bool:
-    """Whether it has heard of no cluster, and nobody calls it: its addition was given up."""
+    """Whether the node knows no cluster and no member connects to it, because its addition was abandoned."""
     is_called = any(row.changes and host.name in row.changes.addresses for row in rows)
     node = host.node
     return not is_called and isinstance(node, RunningNode) and not node.node.driver.core.membership.record().cluster_id
 
 
 def _will_end(host: Host) -> bool:
-    """Whether it runs and can learn of its removal: with a disk that never counted, it is like a new node."""
+    """Whether the node runs and can learn of its removal, which it cannot if its disk was never recorded."""
     if host.is_lossy and isinstance(host.node, RunningNode):
         membership = host.node.node.driver.core.membership
         return membership.own_record().members.get(host.name) == membership.disk_id

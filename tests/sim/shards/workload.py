@@ -1,4 +1,8 @@
-"""A random run: clients work through all nodes while an operator adds and splits shards, and faults strike."""
+"""HTTP clients that work through all nodes of all shards, while an operator adds and splits shards.
+
+The run's own cluster is shard 0, with all its other clients and faults. Their topics stay there, behind the same fence
+and in the same log as the relayed requests. The added shards get those faults of the seed that suit a small group.
+"""
 
 from __future__ import annotations
 
@@ -8,76 +12,85 @@ from dataclasses import replace
 from itertools import count
 from random import Random
 
+from falconq_cluster.config.shards import FIRST_SHARD
+from falconq_cluster.machine.commands.directory import FIRST, ChangeDirectory, Home
+from falconq_cluster.machine.machine import Machine
+from falconq_cluster.storage.store import Reader
+from tests.sim.clients.publishers import Clients
+from tests.sim.clients.workload import Workload, ignore
+from tests.sim.faults.member_changes import MemberChanges
 from tests.sim.faults.nemesis import Nemesis
-from tests.sim.faults.turnover import Turnover
+from tests.sim.profiles import QUIET, Profile
 from tests.sim.shards.groups import Group, Groups, begin, until
 from tests.sim.shards.ledger import Ledger
-from tests.sim.shards.loop import Socket
-from tests.sim.stories.player import QUIET
 from tests.sim.world.cluster import Host
-from tests.sim.world.time import Violation
+from tests.sim.world.loop import Socket
 
-FAULTS = ("crash", "leader_crash", "power_loss", "pause", "leader_isolated", "one_way", "handover")
-CHAOS_S = 20
+FAULTS = ("crash", "crash_inside", "leader_crash", "power_loss", "pause", "leader_isolated", "handover")
 FAMILIES = 12
 PULL_MAX = 3
 
 
-def run_seed(seed: int) -> Seed:
-    """Raises: Violation."""
-    random = Random(seed)
-    faults = {fault: random.randrange(8000, 40_000) for fault in FAULTS if random.random() < 0.6}
-    run = Seed(Groups(seed, replace(QUIET, faults=faults, flush_entries=100, journal_keep_entries=50)), random)
-    run.groups.run(run.play())
-    return run
+def added_shard_profile(profile: Profile) -> Profile:
+    """Returns the profile of the shards that are added to a cluster with this one."""
+    faults = {name: max(mean_ms, 8000) for name, mean_ms in profile.faults.items() if name in FAULTS}
+    return replace(QUIET, faults=faults, flush_entries=100, journal_keep_entries=50)
 
 
-class Seed:
-    def __init__(self, groups: Groups, random: Random) -> None:
-        self.groups = groups
-        self.ledger = Ledger(groups)
-        self.split_count = 0
-        self._random = random
+class ShardClients(Workload):
+    """Its clients are coroutines. `done_count` is the number of messages that added shards have acknowledged."""
+
+    def __init__(self, cluster: Group, clients: Clients, random: Random) -> None:
+        super().__init__(cluster, clients, random)
+        self.groups: Groups = cluster.groups
+        self.ledger = Ledger(self.groups)
         self._nemeses: list[tuple[Group, Nemesis]] = []
         self._numbers = count()
         self._consumers: list[str] = []
-        self._is_over = False
+        self._is_healed = False
 
-    async def play(self) -> None:
-        groups, random = self.groups, self._random
-        await groups.form(3)
-        self._afflict(groups["shard-0"])
-        self._afflict(groups.start("shard-1", random.choice((1, 3))))
-        groups.world.passes = self._passes
-        actions = (self._publish, self._publish, self._read, self._pull, self._use_token, self._move)
-        people = [
-            begin(self._repeat(action, pause_s))
-            for action, pause_s in zip(actions, (0.2, 0.2, 0.6, 2, 3, 1), strict=True)
-        ]
-        people.append(begin(self._operate()))
-        await asyncio.sleep(CHAOS_S)
-        self._is_over = True
+    def start(self) -> None:
+        self._task = self.groups.world.loop_of(self.groups.outside).create_task(self._play())
+
+    def heal(self) -> None:
+        self._is_healed = True
         for group, nemesis in self._nemeses:
-            if group in groups.groups.values():
+            if group in self.groups.groups.values():
                 nemesis.heal()
-        await asyncio.gather(*people)
+
+    def is_finished(self) -> bool:
+        if self._task.done():
+            self._task.result()
+        return self._task.done()
+
+    def check(self, machine: Machine, reader: Reader) -> None:
+        replies = self.ledger.replies.values()
+        self.done_count = sum(reply.is_done and reply.shard not in ("", FIRST_SHARD) for reply in replies)
+
+    async def _play(self) -> None:
+        self._inject_faults(self.groups.start("shard-1", self._random.choice((1, 3))))
+        self.groups.world.passes = self._passes
+        pauses_s = {self._publish: 0.15, self._read: 0.8, self._pull: 2, self._use_token: 3, self._move: 1}
+        await asyncio.gather(self._operate(), *(self._repeat(action, pause_s) for action, pause_s in pauses_s.items()))
         await until(self._has_settled, 60)
         await self.ledger.check()
         for consumer in self._consumers:
             self.ledger.check_leases(consumer, PULL_MAX)
 
-    def _afflict(self, group: Group) -> None:
-        nemesis = Nemesis(group, group.leader, lambda _host: True, Turnover(group, lambda *_: None))
+    def _inject_faults(self, group: Group) -> None:
+        nemesis = Nemesis(group, group.leader, lambda _host: True, MemberChanges(group, lambda *_: None))
         self._nemeses.append((group, nemesis))
-        if not self._is_over:
+        if not self._is_healed:
             nemesis.start()
 
     def _passes(self, _socket: Socket, data: bytes) -> int | None:
-        is_cut = not self._is_over and self._random.random() < 0.01
+        is_cut = not self._is_healed and self._random.random() < 0.01
         return self._random.randrange(len(data) + 1) if is_cut else None
 
     def _has_settled(self) -> bool:
         """Whether every copy equals the directory, nothing moves, and no topic is in two shards."""
+        if not all(group.live_hosts() for group in self.groups.groups.values()):
+            return False
         states = [group.state() for group in self.groups.groups.values()]
         first, topics = states[0], [name for state in states for name in state.topics]
         is_copied = all(
@@ -111,7 +124,7 @@ class Seed:
 
     async def _pull(self) -> None:
         self._consumers.append(consumer := f"c{next(self._numbers)}")
-        topics = self._random.choice((["f*"], [self._family() for _ in range(3)]))
+        topics = self._random.choice((["f0*", "f1*", "f2*", "f3*", "f4*"], [self._family() for _ in range(3)]))
         body = {"topics": topics, "consumer": consumer, "max": PULL_MAX, "waitMs": 500, "leaseMs": 3_600_000}
         await self.groups.request(self._host(), "POST", "/v1/pull", body)
 
@@ -132,10 +145,30 @@ class Seed:
     async def _operate(self) -> None:
         groups, random = self.groups, self._random
         await asyncio.sleep(random.random() * 3)
-        await groups.insist("POST", "/v1/shards", {"name": "shard-1", "open": True})
+        await self._persist(lambda: self._succeeds("POST", "/v1/shards", {"name": "shard-1"}))
+        await self._persist(self._pin_families)
+        await self._persist(lambda: self._succeeds("PATCH", "/v1/shards/shard-1", {"open": True}))
         while not self._is_over and len(groups.groups) < 4:
             await asyncio.sleep(1 + random.random() * 3)
             await self._split(f"shard-{len(groups.groups)}")
+
+    async def _persist(self, step: Callable[[], Awaitable[bool]]) -> None:
+        """Repeats the step until it succeeds. The run fails if that takes too long after healing."""
+        while not await step():  # noqa: ASYNC110  # This retries a request.
+            await asyncio.sleep(0.25)
+
+    async def _succeeds(self, method: str, path: str, body: object = None) -> bool:
+        return (await self.groups.request(self._any_host(), method, path, body)).is_done
+
+    async def _pin_families(self) -> bool:
+        """Keeps the topics of the other workloads in shard 0, before any other shard is open to new ones."""
+        if not self._cluster.live_hosts():
+            return False
+        directory = self._cluster.state().directory
+        missing = tuple(Home(0, family, FIRST) for family in self._clients.families if directory.home(family) is None)
+        if missing:
+            self._clients.submit(self._any_host(), ChangeDirectory(0, missing), b"", 1000, ignore)
+        return not missing
 
     async def _split(self, name: str) -> None:
         """The backup is of any member of the source, which may not have the fence yet."""
@@ -148,19 +181,13 @@ class Seed:
         begun = await groups.request(self._host(), "POST", f"/v1/shards/{name}/split", body)
         hosts = [host for host in source.live_hosts() if host.node.is_serving]
         if begun.is_done and hosts and random.random() < 0.8:
-            self._afflict(groups.start(name, 1, backup_of=random.choice(hosts)))
+            self._inject_faults(groups.start(name, 1, backup_of=random.choice(hosts)))
             await groups.request(self._host(), "POST", f"/v1/shards/{name}/accept")
-        await self._abort_unless_accepted(name)
+        await self._persist(lambda: self._abort_unless_accepted(name))
 
-    async def _abort_unless_accepted(self, name: str) -> None:
-        for _ in range(100):
-            hosts = list(self.groups["shard-0"].hosts.values())
-            reply = await self.groups.request(self._random.choice(hosts), "DELETE", f"/v1/shards/{name}")
-            if reply.status == 412:
-                self.split_count += 1
-                return
-            if reply.status in (200, 404):
-                self.groups.stop(name)
-                return
-            await asyncio.sleep(0.5)
-        raise Violation(f"not converged: {name} is neither accepted nor removed")
+    async def _abort_unless_accepted(self, name: str) -> bool:
+        """Returns whether the split is known to be accepted or aborted."""
+        reply = await self.groups.request(self._any_host(), "DELETE", f"/v1/shards/{name}")
+        if reply.status in (200, 404):
+            self.groups.stop(name)
+        return reply.status in (200, 404, 412)

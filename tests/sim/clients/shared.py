@@ -1,0 +1,531 @@
+"""Clients that use all the features of a seed on the same two topics, through each node's real `Broker`.
+
+So their publishes pass the publisher and the coalescer, and their pulls the dispatcher. They send bursts of different
+requests to one node at one instant, which puts the operations of several features into one log entry. Topics and
+consumers are created in random order. After the run they drain every consumer. `models/shared.py` checks the outcome.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from random import Random
+from typing import Any
+
+from falconq_cluster.broker.api.consumers import ConsumerRequest, SeekRequest
+from falconq_cluster.broker.api.dead_letters import DeadLettersRequest, RedriveRequest
+from falconq_cluster.broker.api.message import ChangeRequest, MessageId
+from falconq_cluster.broker.api.messages import (
+    ActionKind,
+    Deliveries,
+    LeaseAction,
+    PullRequest,
+    SettleRequest,
+    TopicRequest,
+)
+from falconq_cluster.broker.api.publish import ForwardRequest, Options, PublishBatch, Published, PublishResult
+from falconq_cluster.broker.api.shares import Share, ShareLimits
+from falconq_cluster.broker.broker import Broker
+from falconq_cluster.broker.proposals.futures import AwaitedProposals
+from falconq_cluster.broker.proposals.pipeline import Proposals
+from falconq_cluster.broker.proposals.waiters import accepted
+from falconq_cluster.broker.quotas.token_quotas import Usage
+from falconq_cluster.errors import FalconQError
+from falconq_cluster.machine.commands.base import Done
+from falconq_cluster.machine.commands.capacity import RETENTION_DEFAULT_MS
+from falconq_cluster.machine.commands.codec import AnyOperation
+from falconq_cluster.machine.commands.consumers import ConsumerSettings, Ordering, Start, StartKind
+from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, LeaseSettled
+from falconq_cluster.machine.commands.sqs import DELETE, NO_QUEUE, QueueConfig, Receipt, SetQueue, SettleReceipts
+from falconq_cluster.machine.machine import Applied, Machine
+from falconq_cluster.machine.stored_settings import BY_KEY, UNFAIR, Quotas, Retention, Retry, TopicSettings
+from falconq_cluster.machine.views.topics import Views
+from falconq_cluster.storage.store import Reader
+from tests.sim.clients.publishers import Clients
+from tests.sim.clients.workload import DEADLINES_MS, Workload, ignore
+from tests.sim.models.shared import SHARED, VISITOR, Sent, SharedModel
+from tests.sim.replay import unmerged
+from tests.sim.world.cluster import Host, SimCluster
+from tests.sim.world.nodes import RunningNode
+from tests.sim.world.time import US_PER_MS, Crashed, Violation
+
+TOPICS = (f"{SHARED}.jobs", f"{SHARED}.events.fifo")
+CONSUMERS = ("workers", "audit", "mail")
+READER = "reader"
+"""This consumer takes its messages without leases."""
+LEVELS = ("low", "high")
+KEYS = ("ash", "ash", "ash", "elm", "fir", "oak", None)
+BURST_MAX = 7
+PARTITIONS_MAX = 3
+TRIES_MAX = 4
+SILENCE_MS = 500
+"""A client waits this much longer than its deadline before it gives up."""
+SETTLEMENTS = {ActionKind.ACK: 75, ActionKind.NACK: 10, ActionKind.RELEASE: 5, ActionKind.EXTEND: 5}
+UNKNOWN_OUTCOME = FalconQError("unknown_outcome", "the node did not respond")
+NO_CONNECTION = FalconQError("not_ready", "the node is down")
+
+
+@dataclass(slots=True)
+class _Node:
+    """The broker of one process. It also serves as the account of the clients' access token."""
+
+    broker: Broker
+    proposals: Proposals
+    awaited: AwaitedProposals
+    usage: Usage | None = None
+    share: Share | None = None
+
+
+@dataclass(slots=True)
+class _Topic:
+    name: str
+    consumers: list[str] = field(default_factory=list)
+    """The consumers that are known to exist."""
+    is_ready: bool = False
+    partitions: int = 1
+    recent_ids: deque[str] = field(default_factory=lambda: deque(maxlen=15))
+    held: deque[Deliveries] = field(default_factory=deque)
+    """Responses whose leases no client has settled yet."""
+
+
+BrokerCall = Callable[[_Node, int], Awaitable[Any]]
+"""Makes a request to a node, with a deadline."""
+
+
+class SharedTopics(Workload):
+    """Chooses random actions from those that the seed's kinds allow."""
+
+    pace_ms_min = 120
+    families = (SHARED,)
+
+    def __init__(self, cluster: SimCluster, clients: Clients, random: Random) -> None:
+        super().__init__(cluster, clients, random)
+        self._has = cluster.profile.has
+        self._topics = [_Topic(name) for name in random.sample(TOPICS, len(TOPICS))]
+        self._model = SharedModel(TOPICS)
+        self._nodes: dict[RunningNode, _Node] = {}
+        actions = (
+            # The kind that enables an action, its weight, and the action.
+            ("shared_topics", 22, self._publish),
+            ("shared_topics", 10, self._pull),
+            ("shared_topics", 9, self._pull_all),
+            ("shared_topics", 24, self._settle),
+            ("shared_topics", 4, self._consume),
+            ("shared_topics", 2, self._visit),
+            ("shared_topics", 0.3, self._add_partition),
+            ("edits", 12, self._cancel),
+            ("edits", 5, self._change),
+            ("fairness", 0.7, self._set_fairness),
+            ("ordering", 1, self._set_batching),
+            ("retention", 0.8, self._purge),
+            ("leases", 2, self._redrive),
+            ("forwarding", 4, self._forward),
+            ("sqs", 1, self._set_queue),
+            ("tokens", 2, self._set_quotas),
+        )
+        self._actions = {action: weight for kind, weight, action in actions if self._has(kind)}
+
+    def start(self) -> None:
+        for topic in self._topics:
+            self._create(topic)
+        self._burst()
+
+    def stop(self) -> None:
+        super().stop()
+        self._drain()
+
+    # Requests.
+
+    def _request(
+        self, host: Host, request: BrokerCall, then: Callable[[Any], None] = ignore, *, uses: Sequence[str] = ()
+    ) -> None:
+        """Runs the request as a task of the node. `then` is called once, with its result or its error."""
+        within_ms, is_open = self._random.choice(DEADLINES_MS), True
+
+        def end(result: object) -> None:
+            nonlocal is_open
+            if is_open:
+                is_open = False
+                if isinstance(result, FalconQError) and result.code.status == 500:
+                    raise Violation(f"{host.name} had an internal error: {result.message}")
+                self._world.note("client", "gets", f"{getattr(result, 'code', type(result).__name__)} at {host.name}")
+                self.feature_counts.update(() if isinstance(result, FalconQError) else uses)
+                then(result)
+
+        def ended(task: asyncio.Task[Any]) -> None:
+            error = None if task.cancelled() else task.exception()
+            if task.cancelled() or isinstance(error, Crashed) or not task.get_loop().process.is_alive:
+                return
+            if error is not None and not isinstance(error, FalconQError):
+                self._world.at(0, partial(self._world.on_error, task.get_loop().process, error))
+            else:
+                self._world.at(0, partial(end, error or task.result()))
+
+        async def serve(node: _Node) -> object:
+            # Some requests take several steps to reach the log. This lets them come before the others of a burst too.
+            for _ in range(self._random.choice((0, 10, 10))):
+                await asyncio.sleep(0)
+            return await request(node, node.proposals.clock.monotonic_ms() + within_ms)
+
+        def begin() -> None:
+            asyncio.get_running_loop().create_task(serve(self._node(host))).add_done_callback(ended)
+
+        if self._cluster.run_as(host, begin):
+            self._world.at((within_ms + SILENCE_MS) * US_PER_MS, partial(end, UNKNOWN_OUTCOME))
+        else:
+            self._world.at(US_PER_MS, partial(end, NO_CONNECTION))
+
+    def _node(self, host: Host) -> _Node:
+        running, loop = host.node, asyncio.get_running_loop()
+        assert isinstance(running, RunningNode)
+        if running not in self._nodes:
+            proposals = running.node.proposals
+            node = self._nodes[running] = _Node(Broker(proposals, loop), proposals, AwaitedProposals(proposals, loop))
+            if self._has("tokens"):
+                whose, patterns = "token 'shared'", (f"{SHARED}.*",)
+                node.usage = Usage(whose, proposals.clock.monotonic_ms, node.broker.stored_bytes)
+                node.usage.limit(Quotas(publishes_per_second=60), patterns)
+                limits = {"keys_max": 300, "in_flight_max": 80, "polls_max": 3}
+                node.share = node.broker.share(
+                    ShareLimits(whose=whose, publish_patterns=patterns, consume_patterns=patterns, **limits)
+                )
+        return self._nodes[running]
+
+    def _insist(self, request: BrokerCall, then: Callable[[], None]) -> None:
+        """Retries the request through any node until it succeeds."""
+
+        def answered(result: object) -> None:
+            self._soon(partial(self._insist, request, then) if isinstance(result, FalconQError) else then, 20)
+
+        self._request(self._any_host(), request, answered)
+
+    def _burst(self) -> None:
+        if self._is_over:
+            return
+        random, host = self._random, self._any_host()
+        if ready := [topic for topic in self._topics if topic.is_ready]:
+            topic, count = random.choice(ready), random.randint(1, BURST_MAX)
+            for action in random.choices(list(self._actions), list(self._actions.values()), k=count):
+                action(host, topic if random.random() < 0.9 else random.choice(ready))
+        self._soon(self._burst, min(self._pace_ms, 200))
+
+    # Topics and consumers.
+
+    def _create(self, topic: _Topic) -> None:
+        random = self._random
+        limits = Retention(messages=40), Retention(acked=True), Retention(acked=True, messages=100)
+        given = TopicSettings(
+            deliveries_max=2 if self._has("leases") else 0,
+            retry=Retry(0, 0),
+            retention=random.choice(limits) if self._has("retention") else None,
+        )
+        names = [*random.sample(CONSUMERS, random.randint(2, 3)), READER]
+        random.shuffle(names)
+        self._insist(_set_topic(topic, is_change=False, given=given), partial(self._create_consumers, topic, names))
+
+    def _create_consumers(self, topic: _Topic, names: list[str]) -> None:
+        if not names:
+            topic.is_ready = True
+            # The first tries come at once. An old cluster refuses them, and later bursts try again.
+            for action in (self._set_fairness, self._set_queue):
+                if action in self._actions:
+                    action(self._any_host(), topic)
+            return
+        is_ordered = self._has("ordering") and names[0] != READER and self._random.random() < 0.6
+        given = ConsumerSettings(ordering=Ordering.KEY if is_ordered else Ordering.NONE)
+
+        def created() -> None:
+            topic.consumers.append(names[0])
+            self._create_consumers(topic, names[1:])
+
+        self._insist(_set_consumer(topic, names[0], given), created)
+
+    def _add_partition(self, host: Host, topic: _Topic) -> None:
+        topic.partitions = min(topic.partitions + 1, PARTITIONS_MAX)
+        self._request(host, _set_topic(topic, given=TopicSettings(partitions=topic.partitions)))
+
+    def _set_fairness(self, host: Host, topic: _Topic) -> None:
+        fairness, limit = self._random.choice((BY_KEY,) * 7 + (UNFAIR,)), self._random.choice((0, 0, 2))
+        self._request(host, _set_topic(topic, fairness=fairness, in_flight_per_key_max=limit), uses=["fairness"])
+
+    def _set_quotas(self, host: Host, topic: _Topic) -> None:
+        quotas = self._random.choice((Quotas(), Quotas(publishes_per_second=40), Quotas(stored_bytes=20_000)))
+        self._request(host, _set_topic(topic, quotas=quotas), uses=["tokens"])
+
+    def _set_batching(self, host: Host, topic: _Topic) -> None:
+        name, count = self._random.choice(CONSUMERS), self._random.choice((1, 3))
+        request = _set_consumer(topic, name, ConsumerSettings(), messages_per_key=count, is_change=True)
+        self._request(host, request, uses=["ordering"])
+
+    def _set_queue(self, host: Host, topic: _Topic) -> None:
+        """Makes the topic an SQS queue as well, or changes the queue's visibility timeout."""
+        config = QueueConfig(self._random.choice((300, 900)), 0, RETENTION_DEFAULT_MS, "", 0, {}, {})
+
+        async def request(node: _Node, deadline_ms: int) -> object:
+            queue = getattr(node.proposals.views().state.topics.get(topic.name), "sqs", None)
+            operation = SetQueue(0, topic.name, NO_QUEUE if queue is None else queue.version, config)
+            return accepted(await node.awaited.outcome(operation, deadline_ms), Done)
+
+        def then(result: object) -> None:
+            if isinstance(result, Done) and SQS_CONSUMER not in topic.consumers:
+                topic.consumers.append(SQS_CONSUMER)
+
+        self._request(host, request, then, uses=["sqs"])
+
+    def _purge(self, host: Host, topic: _Topic) -> None:
+        delayed = self._random.random() < 0.7
+        request = lambda node, deadline_ms: node.broker.purge_topic(  # noqa: E731
+            topic.name, delayed=delayed, deadline_ms=deadline_ms
+        )
+        self._request(host, request, uses=["retention"])
+
+    def _visit(self, host: Host, topic: _Topic) -> None:
+        """Pulls for a consumer that comes and goes, or moves, pauses or deletes it."""
+        name, random = topic.name, self._random
+        to, is_paused = Start(StartKind.OFFSET, random.randrange(100)), random.random() < 0.5
+        requests: list[BrokerCall] = [
+            _pull(topic, VISITOR, count=5, lease_ms=500),
+            lambda node, ms: node.broker.seek_consumer(
+                SeekRequest(topic=name, consumer=VISITOR, to=to, deadline_ms=ms)
+            ),
+            lambda node, ms: node.broker.pause_consumer(name, VISITOR, is_paused=is_paused, deadline_ms=ms),
+            lambda node, ms: node.broker.delete_consumer(name, VISITOR, deadline_ms=ms),
+        ]
+        self._request(host, random.choices(requests, (3, 1, 1, 3))[0])
+
+    # Publishing and editing.
+
+    def _batch(self, topic: _Topic, count: int, *, is_atomic: bool) -> tuple[PublishBatch, dict[bytes, Sent]]:
+        random, batch, messages = self._random, PublishBatch(topic.name, is_atomic=is_atomic, may_create=False), {}
+        for _ in range(count):
+            body, key = b'"%b"' % self._clients.next_marker("x"), random.choice(KEYS)
+            delay_ms = random.choice((0, 0, 0, 100, 1000)) if self._has("delays") else 0
+            ttl_ms = random.choice((0, 0, 0, 0, 300, 2000)) if self._has("retention") else 0
+            options = Options(delay_ms=delay_ms, ttl_ms=ttl_ms) if delay_ms or ttl_ms else None
+            batch.add(body, random.choices(LEVELS, (4, 1))[0], key, None, options)
+            messages[body] = Sent(topic.name, key, delay_ms > 0, ttl_ms)
+        self._model.sent |= messages
+        return batch, messages
+
+    def _publish(self, host: Host, topic: _Topic) -> None:
+        random = self._random
+        count = random.choice((1, 1, 3, 8))
+        batch, messages = self._batch(topic, count, is_atomic=count > 1 and random.random() < 0.3)
+        has_key = self._has("deduplication") and random.random() < 0.6
+        if has_key:
+            batch.idempotency_key = next(iter(messages)).decode().strip('"~')
+        request = lambda node, deadline_ms: node.broker.publish(batch, account=node, deadline_ms=deadline_ms)  # noqa: E731
+        uses = {"deduplication": has_key, "delays": any(sent.is_delayed for sent in messages.values())}
+        self._send(
+            host,
+            topic,
+            request,
+            messages,
+            TRIES_MAX if has_key else 1,
+            [k for k, used in uses.items() if used],
+            is_atomic=batch.is_atomic,
+        )
+
+    def _send(
+        self,
+        host: Host,
+        topic: _Topic,
+        request: BrokerCall,
+        messages: dict[bytes, Sent],
+        tries: int,
+        uses: list[str],
+        *,
+        is_atomic: bool,
+    ) -> None:
+        def then(result: PublishResult | FalconQError) -> None:
+            outcomes = [result] * len(messages) if isinstance(result, FalconQError) else result.each()
+            # After partitions were added, the response to the retry of an atomic batch may be in another order.
+            may_be_regrouped = is_atomic and len(messages) > 1 and topic.partitions > 1
+            for (body, sent), outcome in zip(messages.items(), outcomes, strict=True):
+                if not isinstance(outcome, Published):
+                    sent.may_be_stored_count -= outcome.code.status != 504
+                elif may_be_regrouped and outcome.duplicate:
+                    continue
+                elif sent.published is None:
+                    sent.published = outcome
+                    topic.recent_ids.append(outcome.id)
+                    self._clients.durable(body.strip(b'"'), outcome.index, host)
+                elif sent.published.id != outcome.id:
+                    raise Violation(f"{body.decode()} was acknowledged as {sent.published} and as {outcome}")
+            is_stored = all(sent.published for sent in messages.values())
+            if tries > 1 and not self._is_over and (not is_stored or self._random.random() < 0.2):
+                self._soon(
+                    lambda: self._send(
+                        self._any_host(), topic, request, messages, tries - 1, uses, is_atomic=is_atomic
+                    ),
+                    100,
+                )
+
+        for sent in messages.values():
+            sent.may_be_stored_count += 1
+        self._request(host, request, then, uses=uses)
+
+    def _cancel(self, host: Host, topic: _Topic) -> None:
+        if topic.recent_ids:
+            message = _message_id(self._random.choice(topic.recent_ids))
+            self._request(
+                host, lambda node, ms: node.broker.cancel_message(topic.name, message, deadline_ms=ms), uses=["edits"]
+            )
+
+    def _change(self, host: Host, topic: _Topic) -> None:
+        if topic.recent_ids:
+            random = self._random
+            change = {"delay_ms": 300} if self._has("delays") and random.random() < 0.5 else {"priority": "high"}
+            request = partial(
+                ChangeRequest, topic=topic.name, id=_message_id(random.choice(topic.recent_ids)), **change
+            )
+            self._request(host, lambda node, ms: node.broker.change_message(request(deadline_ms=ms)), uses=["edits"])
+
+    def _redrive(self, host: Host, topic: _Topic) -> None:
+        """Moves a few dead letters back, or the oldest one by its id."""
+        name, is_single = topic.name, self._random.random() < 0.6
+
+        async def request(node: _Node, deadline_ms: int) -> object:
+            page = await node.broker.dead_letters(DeadLettersRequest(topic=name, after=(0, -1), limit=1))
+            if is_single and page.letters:
+                return await node.broker.redrive_message(name, _message_id(page.letters[0].id), deadline_ms=deadline_ms)
+            return await node.broker.redrive(RedriveRequest(topic=name, count_max=3, rate=0, deadline_ms=deadline_ms))
+
+        self._request(host, request, uses=["leases"])
+
+    # Consuming.
+
+    def _pull(self, host: Host, topic: _Topic, consumer: str = "") -> None:
+        random = self._random
+        consumer = consumer or random.choice([name for name in topic.consumers if name != READER])
+        count, lease_ms = random.choice((1, 1, 2, 5)), random.choice((300, 1500))
+        wait_ms = random.choice((0, 250)) if self._has("long_polls") else 0
+
+        def then(result: Deliveries | FalconQError) -> None:
+            if isinstance(result, Deliveries) and result.slices:
+                self._model.responses.append(result)
+                topic.held.append(result)
+
+        request = _pull(topic, consumer, count=count, lease_ms=lease_ms, wait_ms=wait_ms, is_limited=True)
+        self._request(host, request, then)
+
+    def _pull_all(self, host: Host, topic: _Topic) -> None:
+        for consumer in self._random.sample(topic.consumers, len(topic.consumers)):
+            if consumer != READER:
+                self._pull(host, topic, consumer)
+
+    def _consume(self, host: Host, topic: _Topic) -> None:
+        def then(result: Deliveries | FalconQError) -> None:
+            if isinstance(result, Deliveries):
+                self._model.responses.append(result)
+
+        attempt = self._clients.next_marker("a").decode() if self._random.random() < 0.5 else ""
+        self._request(host, _pull(topic, READER, count=self._random.choice((2, 8)), attempt=attempt), then)
+
+    def _settle(self, host: Host, topic: _Topic) -> None:
+        if topic.held:
+            shares = SETTLEMENTS | {ActionKind.REJECT: 8 * self._has("leases")}
+            held = topic.held.pop() if self._random.random() < 0.7 else topic.held.popleft()
+            kinds = self._random.choices(list(shares), list(shares.values()), k=held.count)
+            self._request(host, _settle(held, kinds), uses=["sqs"] * (held.consumer == SQS_CONSUMER))
+
+    def _forward(self, host: Host, topic: _Topic) -> None:
+        """Acknowledges a response and publishes a result to either topic, in one operation."""
+        target = self._random.choice(self._topics)
+        if topic.held and topic.held[-1].consumer != SQS_CONSUMER and target.is_ready:
+            held = topic.held.pop()
+            batch, messages = self._batch(target, 1, is_atomic=True)
+            forward = ForwardRequest(topic=topic.name, consumer=held.consumer, lease_ids=held.lease_ids, results=batch)
+            request = lambda node, deadline_ms: node.broker.forward(forward, deadline_ms=deadline_ms)  # noqa: E731
+            self._send(host, target, request, messages, TRIES_MAX, ["forwarding"], is_atomic=True)
+
+    # The end of the run.
+
+    def _drain(self) -> None:
+        def acknowledge(result: Deliveries | FalconQError) -> None:
+            if isinstance(result, Deliveries) and result.lease_ids:
+                self._model.responses.append(result)
+                self._request(self._any_host(), _settle(result, [ActionKind.ACK] * result.count))
+
+        unfinished = self._unfinished()
+        for topic, consumer in unfinished:
+            self._request(self._any_host(), _pull(topic, consumer, count=200, lease_ms=2000), acknowledge)
+        self._world.at((50 if unfinished else 300) * US_PER_MS, self._drain)
+
+    def _unfinished(self) -> list[tuple[_Topic, str]]:
+        """Returns the consumers that have messages left, in the view of the node that has applied most."""
+        machines = [host.node.node.machine for host in self._cluster.live_hosts()]
+        state = max(machines, key=lambda machine: machine.applied_index).state if machines else None
+        return [
+            (topic, name)
+            for topic in self._topics
+            if state is not None and (found := state.topics.get(topic.name)) is not None
+            for name, consumer in sorted(found.consumers.items())
+            if name != VISITOR
+            and (
+                found.delayed_count
+                or len(consumer.in_flight)
+                or any(
+                    cursor.left_count(level)
+                    for partition in found.partitions
+                    for level, cursor in zip(partition.levels, consumer.cursors_of(partition), strict=True)
+                )
+            )
+        ]
+
+    def is_finished(self) -> bool:
+        return all(topic.is_ready for topic in self._topics) and not self._unfinished()
+
+    def replayed(self, applied: Applied, operations: Sequence[AnyOperation], views: Views) -> None:
+        self._model.applied(applied, unmerged(operations, applied.results), views)
+
+    def check(self, machine: Machine, reader: Reader) -> None:
+        self._model.check_end(Views(machine, reader))
+        self.done_count = self._model.delivered_count
+
+
+def _message_id(text: str) -> MessageId:
+    return MessageId(*map(int, text.split(".")))
+
+
+def _set_topic(topic: _Topic, *, is_change: bool = True, **settings: Any) -> BrokerCall:
+    request = partial(TopicRequest, topic=topic.name, is_change=is_change, **settings)
+    return lambda node, deadline_ms: node.broker.set_topic(request(deadline_ms=deadline_ms))
+
+
+def _set_consumer(topic: _Topic, consumer: str, given: ConsumerSettings, **settings: Any) -> BrokerCall:
+    request = partial(ConsumerRequest, topic=topic.name, consumer=consumer, given=given, **settings)
+    return lambda node, deadline_ms: node.broker.set_consumer(request(deadline_ms=deadline_ms))
+
+
+def _pull(topic: _Topic, consumer: str, *, is_limited: bool = False, **options: Any) -> BrokerCall:
+    """With `is_limited`, the pull counts toward the quotas of the clients' token."""
+    request = partial(PullRequest, topic=topic.name, consumer=consumer, is_consume=consumer == READER, **options)
+    return lambda node, ms: node.broker.pull(request(share=node.share if is_limited else None, deadline_ms=ms))
+
+
+def _settle(held: Deliveries, kinds: Sequence[ActionKind]) -> BrokerCall:
+    """Returns the request that settles each message of a response in the given way."""
+    outcomes = list(zip(held.messages, kinds, strict=True))
+
+    async def by_lease(node: _Node, deadline_ms: int) -> object:
+        actions = [
+            LeaseAction(kind=kind, lease_id=each.lease_id, ms=1000 if kind is ActionKind.EXTEND else 0)
+            for each, kind in outcomes
+        ]
+        request = SettleRequest(topic=held.topic, consumer=held.consumer, actions=actions, deadline_ms=deadline_ms)
+        return await node.broker.settle(request)
+
+    async def by_receipt(node: _Node, deadline_ms: int) -> object:
+        number = getattr(node.proposals.views().state.topics.get(held.topic), "number", 0)
+        timeouts = {ActionKind.ACK: DELETE, ActionKind.EXTEND: 1000}
+        nonce = held.slices[0].nonce
+        receipts = [
+            Receipt(number, each.partition, each.offset, nonce, timeouts.get(kind, 0)) for each, kind in outcomes
+        ]
+        return accepted(await node.awaited.outcome(SettleReceipts(0, held.topic, receipts), deadline_ms), LeaseSettled)
+
+    return by_receipt if held.consumer == SQS_CONSUMER else by_lease

@@ -1,0 +1,224 @@
+"""The promises that hold on a topic whichever features it combines, checked against the committed log.
+
+- Only published messages are delivered, under one id, and neither before they are due nor after their time to live.
+- A cancelled message is never delivered.
+- A consumer does not get a message again while it is leased, or after it is settled.
+- An ordered consumer gets the messages of a key and priority in order, and leases a key to one pull at a time.
+- Every response to a pull shows what the log delivered.
+- In the end each consumer has received each acknowledged message, unless a feature was allowed to remove it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from falconq_cluster.broker.api.messages import Deliveries
+from falconq_cluster.broker.api.publish import Published
+from falconq_cluster.broker.delivery.polls import ranges_of
+from falconq_cluster.machine.commands.base import Done, Refused
+from falconq_cluster.machine.commands.codec import AnyOperation, Result
+from falconq_cluster.machine.commands.consumers import Ordering
+from falconq_cluster.machine.commands.deliver import (
+    AckAndAppend,
+    AckRanges,
+    Leased,
+    LeaseSettled,
+    Pulled,
+    Settle,
+    SettleKind,
+)
+from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, MessageChanged
+from falconq_cluster.machine.commands.sqs import DELETE, SettleReceipts
+from falconq_cluster.machine.commands.topics import Purged
+from falconq_cluster.machine.machine import Applied
+from falconq_cluster.machine.state.state import TopicState
+from falconq_cluster.machine.views.reading import DeliveredMessage
+from falconq_cluster.machine.views.topics import Views
+from tests.sim.world.time import Violation
+
+SHARED = "shared"
+"""The family of the shared topics."""
+VISITOR = "visitor"
+"""A consumer that is moved, paused and deleted, and to which the model therefore promises no particular messages."""
+
+Position = tuple[int, int]
+
+
+@dataclass(slots=True)
+class Sent:
+    """A message as its publisher knows it."""
+
+    topic: str
+    key: str | None
+    is_delayed: bool
+    ttl_ms: int
+    may_be_stored_count: int = 0
+    """The number of its tries that were not refused."""
+    published: Published | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class _Lease:
+    message: DeliveredMessage
+    nonce: bytes
+    until_ms: int
+
+
+@dataclass(slots=True)
+class _Consumer:
+    since_index: int
+    leases: dict[Position, _Lease] = field(default_factory=dict)
+    settled: set[Position] = field(default_factory=set)
+    received: set[bytes] = field(default_factory=set)
+    last_ids: dict[tuple[str, int], tuple[int, ...]] = field(default_factory=dict)
+    """The id of the latest first delivery for each key and priority."""
+
+
+class SharedModel:
+    """Clients fill `sent` and `responses` during the run. The replay then calls the methods."""
+
+    def __init__(self, topics: Iterable[str]) -> None:
+        self.sent: dict[bytes, Sent] = {}
+        self.responses: list[Deliveries] = []
+        self.delivered_count = 0
+        self._consumers: dict[str, dict[str, _Consumer]] = {topic: {} for topic in topics}
+        self._ids: dict[bytes, str] = {}
+        self._delivered: set[tuple[int, str, str, str, bytes]] = set()
+        self._cancelled: set[tuple[str, str]] = set()
+        self._changed: set[tuple[str, str]] = set()
+        self._purged_at: dict[str, int] = {}
+
+    def applied(self, applied: Applied, outcomes: Iterable[tuple[AnyOperation, Result]], views: Views) -> None:
+        """Checks the results of one entry. Raises: Violation."""
+        for name, consumers in self._consumers.items():
+            for consumer in views.state.topics[name].consumers if name in views.state.topics else ():
+                if consumer not in consumers and consumer != VISITOR:
+                    consumers[consumer] = _Consumer(applied.index)
+        for operation, result in outcomes:
+            if getattr(operation, "topic", "") in self._consumers and not isinstance(result, Refused):
+                try:
+                    self._apply(applied, operation, result, views)
+                except Violation as violation:
+                    raise Violation(f"entry {applied.index}: {operation}: {violation}") from violation
+
+    def _apply(self, applied: Applied, operation: AnyOperation, result: Result, views: Views) -> None:
+        topic, now_ms = operation.topic, applied.elapsed_ms
+        consumer = self._consumers[topic].get(getattr(operation, "consumer", "sqs"))
+        failed = {number for number, _, _ in result.failed} if isinstance(result, LeaseSettled) else set()
+        match operation.one_by_one() if isinstance(operation, AckRanges) else operation, result:
+            case _, Pulled() | Leased():
+                for message in views.read_ranges(topic, ranges_of(result)):
+                    self._deliver(applied, views.state.topics[topic], result, message)
+            case Settle(items=items), _ if consumer is not None:
+                for item in (item for number, item in enumerate(items) if number not in failed):
+                    is_final = item.kind in (SettleKind.ACK, SettleKind.REJECT)
+                    until_ms = now_ms + item.ms if item.kind is SettleKind.EXTEND else 0
+                    _settle(consumer, (item.partition, item.offset), until_ms, is_final=is_final)
+            case SettleReceipts(receipts=receipts), _ if consumer is not None:
+                for each in (each for number, each in enumerate(receipts) if number not in failed):
+                    position, until_ms = (each.partition, each.offset), now_ms + each.visibility_ms
+                    _settle(consumer, position, until_ms, is_final=each.visibility_ms == DELETE)
+            case AckAndAppend(leases=leases), _ if consumer is not None:
+                for partition, offset, _ in leases:
+                    _settle(consumer, (partition, offset), 0, is_final=True)
+            case CancelMessage(), Done():
+                message_id = f"{operation.log_index}.{operation.number}"
+                for name, each in self._consumers[topic].items():
+                    if any(self._ids.get(body) == message_id for body in each.received):
+                        raise Violation(f"the message is cancelled after {name} has received it")
+                self._cancelled.add((topic, message_id))
+            case ChangeMessage(), MessageChanged():
+                self._changed.add((topic, f"{operation.log_index}.{operation.number}"))
+            case _, Purged():
+                self._purged_at[topic] = applied.index
+
+    def _deliver(self, applied: Applied, topic: TopicState, result: Pulled | Leased, message: DeliveredMessage) -> None:
+        self._delivered.add((applied.index, topic.name, result.consumer, message.id, message.message))
+        if getattr(result, "is_replay", False):
+            return
+        self.delivered_count += 1
+        sent = self.sent.get(message.message)
+        if sent is None or not sent.may_be_stored_count or (sent.topic, sent.key) != (topic.name, message.key):
+            raise Violation(f"{message} is delivered, but its publisher knows it as {sent}")
+        is_redriven = message.headers is not None
+        is_changed = (topic.name, message.id) in self._changed
+        if not is_redriven:
+            self._check_message(applied, sent, message, is_changed=is_changed)
+        consumer = self._consumers[topic.name].get(result.consumer)
+        if consumer is None:
+            return
+        position = message.partition, message.offset
+        if position in consumer.settled:
+            raise Violation(f"{message} is delivered after it was settled")
+        if (lease := consumer.leases.get(position)) is not None and lease.until_ms > applied.elapsed_ms:
+            raise Violation(f"{message} is delivered {lease.until_ms - applied.elapsed_ms} ms before its lease ends")
+        if message.key is not None and topic.consumers[result.consumer].config.ordering is Ordering.KEY:
+            self._check_key_is_free(applied, topic, consumer, message, result.nonce)
+            if not (is_redriven or is_changed or sent.is_delayed or message.message in consumer.received):
+                _check_order(consumer, message)
+        consumer.received.add(message.message)
+        if isinstance(result, Leased) and result.expires_ms:
+            until_ms = result.expires_ms - applied.stamp_ms + applied.elapsed_ms
+            consumer.leases[position] = _Lease(message, result.nonce, until_ms)
+        elif isinstance(result, Pulled):
+            consumer.settled.add(position)
+
+    def _check_message(self, applied: Applied, sent: Sent, message: DeliveredMessage, *, is_changed: bool) -> None:
+        known_id = self._ids.setdefault(message.message, sent.published.id if sent.published else message.id)
+        if known_id != message.id:
+            raise Violation(f"{message} is stored twice, because it also has the id {known_id}")
+        if (sent.topic, message.id) in self._cancelled:
+            raise Violation(f"{message} is delivered after it was cancelled")
+        if is_changed:
+            return
+        if sent.published is not None and applied.stamp_ms < (sent.published.due_ms or 0):
+            raise Violation(f"{message} is delivered before it is due at {sent.published.due_ms}")
+        if sent.ttl_ms and applied.stamp_ms > message.timestamp_ms + sent.ttl_ms:
+            raise Violation(f"{message} is delivered after its time to live of {sent.ttl_ms} ms")
+
+    def _check_key_is_free(
+        self, applied: Applied, topic: TopicState, consumer: _Consumer, message: DeliveredMessage, nonce: bytes
+    ) -> None:
+        for lease in consumer.leases.values():
+            other = lease.message
+            if other.key == message.key and lease.nonce != nonce and lease.until_ms > applied.elapsed_ms:
+                is_trimmed = topic.partitions[other.partition].levels[other.level].is_trimmed(other.offset)
+                if not is_trimmed:
+                    raise Violation(f"{message} is delivered while another pull has leased {other}")
+
+    def check_end(self, views: Views) -> None:
+        """Checks the responses, and that nothing is lost. The consumers must be drained. Raises: Violation."""
+        for response in self.responses:
+            for each in response.messages:
+                if (response.index, response.topic, response.consumer, each.id, each.message) not in self._delivered:
+                    raise Violation(f"{response.consumer} got {each}, which entry {response.index} did not deliver")
+        stored = {
+            message.message
+            for topic in self._consumers
+            for message in views.peek(topic, partition=None, offset=0, count=1_000_000, bytes_max=1 << 40)
+        }
+        for body, sent in self.sent.items():
+            if sent.published is None or sent.ttl_ms or (sent.topic, sent.published.id) in self._cancelled:
+                continue
+            is_limited = views.state.topics[sent.topic].config.retention.messages > 0
+            if body not in stored and (is_limited or self._purged_at.get(sent.topic, 0) >= sent.published.index):
+                continue
+            for name, consumer in self._consumers[sent.topic].items():
+                if consumer.since_index < sent.published.index and body not in consumer.received:
+                    raise Violation(f"{name} never got {body.decode()}, which was {sent.published}")
+
+
+def _settle(consumer: _Consumer, position: Position, until_ms: int, *, is_final: bool) -> None:
+    lease = consumer.leases.pop(position, None)
+    if is_final:
+        consumer.settled.add(position)
+    elif lease is not None:
+        consumer.leases[position] = _Lease(lease.message, lease.nonce, until_ms)
+
+
+def _check_order(consumer: _Consumer, message: DeliveredMessage) -> None:
+    own_id, line = tuple(map(int, message.id.split("."))), (message.key, message.level)
+    if own_id < consumer.last_ids.get(line, ()):
+        raise Violation(f"{message} was overtaken by the message {consumer.last_ids[line]} of its key")
+    consumer.last_ids[line] = own_id
