@@ -240,6 +240,12 @@ ABLATIONS: dict[str, Ablation] = {
         20,
         kinds=("next_release",),
     ),
+    "P18-order": Ablation(
+        "an entry writes its rows in an order that a restart changes",
+        machine.writes_in_the_order_of_memory,
+        30,
+        kinds=("shared_topics", "fairness", "edits"),
+    ),
     "P18-rise": Ablation(
         "the cluster's version rises while a member is away",
         releases.rises_without_some_members,

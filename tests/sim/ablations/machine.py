@@ -11,6 +11,7 @@ import msgspec
 import pysyncobj.syncobj
 
 from falconq_cluster.machine import machine as machine_module
+from falconq_cluster.machine import transaction
 from falconq_cluster.machine.commands.deliver import Settle
 from falconq_cluster.machine.delivery import scheduler as scheduling
 from falconq_cluster.machine.operations import append as appending
@@ -19,6 +20,8 @@ from falconq_cluster.machine.operations.delayed import scheduled_release as rele
 from falconq_cluster.machine.operations.leases import ack_and_append, ack_ranges
 from falconq_cluster.machine.operations.leases import pull_and_settle as leasing
 from falconq_cluster.machine.state.leases_in_flight import InFlight
+from falconq_cluster.machine.state.names import Named
+from falconq_cluster.machine.versions import LATEST_VERSION
 from tests.sim.ablations.patches import Patches
 
 
@@ -80,3 +83,7 @@ def forgets_what_is_overdue() -> Patches:
 
 def loses_what_is_due() -> Patches:
     return [(releasing, "store", lambda tx, topic, part, first_id: None)]
+
+
+def writes_in_the_order_of_memory() -> Patches:
+    return [(Named, "values", dict.values), (transaction, "SORTED_CHANGES_VERSION", LATEST_VERSION + 2)]

@@ -58,7 +58,8 @@ READER = "reader"
 """This consumer takes its messages without leases."""
 LEVELS = ("low", "high")
 KEYS = ("ash", "ash", "ash", "elm", "fir", "oak", None)
-BURST_MAX = 7
+BURST_MAX = 12
+STEPS_APART = 8
 PARTITIONS_MAX = 3
 TRIES_MAX = 4
 SILENCE_MS = 500
@@ -106,6 +107,8 @@ class SharedTopics(Workload):
         self._has = cluster.profile.has
         self._topics = [_Topic(name) for name in random.sample(TOPICS, len(TOPICS))]
         self._model = SharedModel(TOPICS)
+        self._burst_us = self._burst_size = 0
+        """The time of the latest request, and the number of requests at that time."""
         self._nodes: dict[RunningNode, _Node] = {}
         actions = (
             # The kind that enables an action, its weight, and the action.
@@ -144,6 +147,8 @@ class SharedTopics(Workload):
     ) -> None:
         """Runs the request as a task of the node. `then` is called once, with its result or its error."""
         within_ms, is_open = self._random.choice(DEADLINES_MS), True
+        position = self._burst_size if self._world.now_us == self._burst_us else 0
+        self._burst_us, self._burst_size = self._world.now_us, position + 1
 
         def end(result: object) -> None:
             nonlocal is_open
@@ -165,8 +170,8 @@ class SharedTopics(Workload):
                 self._world.at(0, partial(end, error or task.result()))
 
         async def serve(node: _Node) -> object:
-            # Some requests take several steps to reach the log. This lets them come before the others of a burst too.
-            for _ in range(self._random.choice((0, 10, 10))):
+            # Some requests take several loop iterations to reach the log. This keeps a burst in its random order.
+            for _ in range(position * STEPS_APART):
                 await asyncio.sleep(0)
             return await request(node, node.proposals.clock.monotonic_ms() + within_ms)
 
