@@ -1,7 +1,8 @@
 """`falconq publish` publishes arguments, files or stdin.
 
 Arguments and files are validated completely before anything is published, so a corrected command can be run again
-without duplicates. A pipe is published as it arrives, and a mistake in it is reported with the number published so far.
+without duplicates. A pipe is published as it arrives. An entry with a refused value is reported and skipped there, and
+one that can't be read ends the command with the number published so far.
 """
 
 from __future__ import annotations
@@ -9,9 +10,11 @@ from __future__ import annotations
 import io
 import sys
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
+from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, cast
 
@@ -32,6 +35,15 @@ SHOWN_FAILURES_MAX = 10
 SHOWN_CHARS_MAX = 80
 
 
+@dataclass(frozen=True, slots=True)
+class Draft:
+    """A message with the options of its own entry, and where it was read."""
+
+    where: str
+    fields: dict[str, Any]
+    """The arguments of a `NewMessage`. They take precedence over the flags."""
+
+
 class Progress:
     """Counts published and failed messages, and shows the count on a terminal."""
 
@@ -44,7 +56,7 @@ class Progress:
         self._shown_at = time.monotonic()
         self._is_shown = sys.stderr.isatty()
 
-    def report(self, new: NewMessage, error: FalconQError | None) -> None:
+    def report(self, new: NewMessage, error: FalconQError | None, explanation: str | None = None) -> None:
         """Records the outcome of one message."""
         if error is None:
             self.published_count += 1
@@ -53,7 +65,7 @@ class Progress:
             self.exit_code = max(self.exit_code, code := exit_code_of(error))
             if self.failed_count <= SHOWN_FAILURES_MAX:
                 if error is not self._explained[0]:  # A whole batch fails with one error, and explaining may probe.
-                    self._explained = error, self._connection.explain(error)
+                    self._explained = error, explanation or self._connection.explain(error)
                 self.clear()
                 warn(f"{as_text(new.message)[:SHOWN_CHARS_MAX]} {_fate(code, 'was')}: {self._explained[1]}")
         if self._is_shown and time.monotonic() - self._shown_at >= PROGRESS_S:
@@ -72,30 +84,69 @@ class Reader:
     is_text: bool
     is_batch: bool
 
-    def check(self, path: Path) -> None:
-        """Validates input that can be read twice, and leaves a pipe unread. Raises ValueError or OSError."""
-        if path != STANDARD_STREAM and not path.is_file():
-            return
+    def preview(self, path: Path) -> Iterator[Draft]:
+        """Yields the messages of input that can be read twice, and rewinds it. Raises ValueError or OSError."""
         with _opened(path) as file:
-            if file.seekable() and not file.isatty():
-                start = file.tell()
-                for _ in self._read(file, path):
-                    pass
-                file.seek(start)
+            start = file.tell()
+            yield from filter(None, self._read(file, path))
+            file.seek(start)
 
-    def read(self, path: Path) -> Iterator[dict[str, Any] | None]:
-        """Yields the arguments of a `NewMessage` for each message, and None when a pipe has nothing more for now."""
+    def read(self, path: Path) -> Iterator[Draft | None]:
+        """Yields each message, and None when a pipe has nothing more for now."""
         with _opened(path) as file:
             yield from self._read(file, path)
 
-    def _read(self, file: io.BufferedIOBase, path: Path) -> Iterator[dict[str, Any] | None]:
+    def _read(self, file: io.BufferedIOBase, path: Path) -> Iterator[Draft | None]:
         for entry in read_entries(file, "stdin" if path == STANDARD_STREAM else str(path), is_text=self.is_text):
             if entry is None:
                 yield None
             elif self.is_batch:
                 yield from _batch_entries(entry)
             else:
-                yield {"message": entry.value}
+                yield Draft(entry.where, {"message": entry.value})
+
+
+class Composer:
+    """Combines drafts with the flags, and finds the ones that the cluster would refuse."""
+
+    def __init__(self, connection: Connection, client: Client, topic: str, flags: Mapping[str, Any]) -> None:
+        from falconq_cluster.cli.message_check import MessageCheck
+        from falconq_cluster.client import NewMessage
+
+        self._connection, self._flags = connection, flags
+        self._check = MessageCheck(client, topic)
+        self._new_message = NewMessage
+        self._attributes = dict(zip(NewMessage.__struct_encode_fields__, NewMessage.__struct_fields__, strict=True))
+
+    def message(self, draft: Draft) -> NewMessage:
+        return self._new_message(**{**self._flags, **draft.fields})
+
+    def refusal(self, draft: Draft) -> tuple[FalconQError, str] | None:
+        """Returns the error, and a text that names the line and the entry's field or the flag."""
+        error = self._check.refusal(self.message(draft))
+        if error is None:
+            return None
+        is_of_entry = self._attributes.get(str(error.details.get("field"))) in draft.fields
+        return error, f"{draft.where}: {error.message if is_of_entry else self._connection.explain(error)}"
+
+    def check_all(self, drafts: Iterable[Draft]) -> None:
+        """Ends the command at the first message that can't be read or would be refused."""
+        try:
+            for draft in drafts:
+                if refusal := self.refusal(draft):
+                    raise stop(f"{refusal[1]}. Nothing was published", exit_code_of(refusal[0]))
+        except (OSError, ValueError) as error:
+            raise stop(f"{error}. Nothing was published", EXIT_USAGE) from error
+
+    def messages(self, reader: Reader, paths: Iterable[Path], progress: Progress) -> Iterator[NewMessage | None]:
+        """Yields the messages, and None when a pipe has nothing more for now. Only those of a pipe need a check."""
+        for path in paths:
+            is_pipe = _is_pipe(path)
+            for draft in reader.read(path):
+                if draft is not None and is_pipe and (refusal := self.refusal(draft)):
+                    progress.report(self.message(draft), *refusal)
+                else:
+                    yield None if draft is None else self.message(draft)
 
 
 @with_connection
@@ -135,7 +186,7 @@ def publish(
     delay_s: Annotated[float | None, duration_option("--delay", "Deliver only after this time, such as 5m.")] = None,
     ttl_s: Annotated[float | None, duration_option("--ttl", "Drop the message if it is undelivered by then.")] = None,
     idempotency_key: Annotated[
-        str | None, typer.Option(help="Store the message only once, even if the command is run again with this key.")
+        str | None, typer.Option(help="Store each message only once, even if the command is run again with this key.")
     ] = None,
     as_json: AsJson = False,
     connection: Connection,
@@ -152,18 +203,16 @@ def publish(
     """
     if messages == ["-"] and not file:
         messages = None
-    if idempotency_key is not None and len(messages or []) != 1:
-        raise stop("--idempotency-key needs exactly one message, given as an argument", EXIT_USAGE)
     if messages and file:
         raise stop("pass either messages or --file; repeat --file for each file", EXIT_USAGE)
     if batch and (text or messages):
         raise stop("--batch reads JSON from files or stdin, so it can't be used with --text or messages", EXIT_USAGE)
     reader, paths = Reader(is_text=text, is_batch=batch), [] if messages else file or [STANDARD_STREAM]
+    if idempotency_key is not None and (len(messages or []) > 1 or any(map(_is_pipe, paths))):
+        raise stop("--idempotency-key needs files, or exactly one message as an argument", EXIT_USAGE)
     try:
         values = [read_argument(each, is_text=text) for each in messages or []]
-        for path in paths:
-            reader.check(path)
-    except (OSError, ValueError) as error:
+    except ValueError as error:
         raise stop(f"{error}. Nothing was published", EXIT_USAGE) from error
     headers = _headers(header or [])
     with connection.client() as client:
@@ -174,6 +223,10 @@ def publish(
             "delay_ms": to_ms(delay_s),
             "ttl_ms": to_ms(ttl_s),
         }
+        if len(values) != 1:  # A node refuses a single message as a whole.
+            composer = Composer(connection, client, topic, shared)
+            composer.check_all(Draft(f"message {n}", {"message": value}) for n, value in enumerate(values, 1))
+            composer.check_all(draft for path in paths if not _is_pipe(path) for draft in reader.preview(path))
         for value in values:
             published = client.publish(topic, value, **shared, idempotency_key=idempotency_key)
             note = " earlier, with the same idempotency key" if idempotency_key and published.duplicate else ""
@@ -181,31 +234,51 @@ def publish(
         if paths:
             if paths == [STANDARD_STREAM] and sys.stdin.isatty():
                 typer.echo("Type one message per line, and finish with Ctrl-D.", err=True)
-            entries = (entry for path in paths for entry in reader.read(path))
-            _publish_all(connection, client, topic, entries, shared, as_json=as_json)
+            progress = Progress(connection)
+            news = composer.messages(reader, paths, progress)
+            if idempotency_key is None:
+                send = partial(_send, client, topic, news, progress, connection.timeout_s)
+            else:
+                send = partial(_send_with_key, client, topic, news, progress, idempotency_key)
+            _send_and_summarize(send, progress, as_json=as_json)
 
 
-def _publish_all(
-    connection: Connection,
-    client: Client,
-    topic: str,
-    entries: Iterator[dict[str, Any] | None],
-    shared: Mapping[str, Any],
-    *,
-    as_json: bool,
-) -> None:
-    from falconq_cluster.client import NewMessage
+def _send(client: Client, topic: str, news: Iterable[NewMessage | None], progress: Progress, timeout_s: float) -> None:
+    with client.producer(topic, linger_ms=1000, delivery_s=timeout_s, on_delivery=progress.report) as producer:
+        for new in news:
+            if new is None:
+                producer.flush()
+            else:
+                producer.publish(new)
 
-    progress = Progress(connection)
-    producer = client.producer(topic, linger_ms=1000, delivery_s=connection.timeout_s, on_delivery=progress.report)
+
+def _send_with_key(client: Client, topic: str, news: Iterable[NewMessage | None], progress: Progress, key: str) -> None:
+    """Cuts the batches by content alone, so that each message has the same idempotency key in every run."""
+    from falconq_cluster.client.producers.accumulator import Collected
+
+    collected, numbers = Collected(), count()
+
+    def send_batch() -> None:
+        batch = [each.new for each in collected.take()]
+        try:
+            results: list[Any] = client.publish_batch(topic, batch, idempotency_key=f"{key}/{next(numbers)}")
+        except FalconQError as error:
+            results = [error] * len(batch)
+        for new, result in zip(batch, results, strict=True):
+            progress.report(new, result if isinstance(result, FalconQError) else None)
+
+    for new in filter(None, news):
+        collected.add(new)
+        while collected.fills_a_batch:
+            send_batch()
+    while collected:
+        send_batch()
+
+
+def _send_and_summarize(send: Callable[[], None], progress: Progress, *, as_json: bool) -> None:
     mistake: Exception | None = None
     try:
-        with producer:
-            for entry in entries:
-                if entry is None:
-                    producer.flush()
-                else:
-                    producer.publish(NewMessage(**{**shared, **entry}))
+        send()
     except (OSError, ValueError, TypeError) as error:
         mistake = error
     finally:
@@ -225,27 +298,38 @@ def _fate(exit_code: int, verb: str) -> str:
     return "may not have been published" if exit_code == EXIT_UNKNOWN else f"{verb} not published"
 
 
+def _is_pipe(path: Path) -> bool:
+    """Returns whether the input can be read only once."""
+    return not sys.stdin.buffer.seekable() or sys.stdin.isatty() if path == STANDARD_STREAM else not path.is_file()
+
+
 def _opened(path: Path) -> AbstractContextManager[io.BufferedIOBase]:
     return nullcontext(cast(io.BufferedIOBase, sys.stdin.buffer)) if path == STANDARD_STREAM else path.open("rb")
 
 
-def _batch_entries(entry: Entry) -> Iterator[dict[str, Any]]:
-    """Yields the fields of a batch entry, or of each entry in an array. They take precedence over the flags."""
+def _batch_entries(entry: Entry) -> Iterator[Draft]:
+    """Yields a batch entry, or each entry in an array."""
     from falconq_cluster.client import NewMessage
 
     attributes = dict(zip(NewMessage.__struct_encode_fields__, NewMessage.__struct_fields__, strict=True))
-    expected = f'{entry.where} is not a batch entry such as {{"message": 1, "priority": "high"}}'
+    expected = 'is not a batch entry such as {"message": 1, "priority": "high"}'
     try:
         found = msgspec.json.decode(entry.value, type=dict[str, msgspec.Raw] | list[dict[str, msgspec.Raw]])
     except msgspec.ValidationError as error:
-        raise ValueError(expected) from error
-    for fields in found if isinstance(found, list) else [found]:
+        raise ValueError(f"{entry.where} {expected}") from error
+    for number, fields in enumerate(found if isinstance(found, list) else [found], 1):
+        where = f"{entry.where}, entry {number}" if isinstance(found, list) else entry.where
         if "message" not in fields:
-            raise ValueError(expected)
+            raise ValueError(f"{where} {expected}")
         if unknown := fields.keys() - attributes.keys():
-            raise ValueError(f"{entry.where} has the field {quoted(min(unknown))}; use only {', '.join(attributes)}")
-        message = fields.pop("message")
-        yield {"message": message} | {attributes[name]: msgspec.json.decode(value) for name, value in fields.items()}
+            raise ValueError(f"{where} has the field {quoted(min(unknown))}; use only {', '.join(attributes)}")
+        arguments: dict[str, Any] = {"message": fields.pop("message")}
+        for name, value in fields.items():
+            try:
+                arguments[attributes[name]] = msgspec.json.decode(value)
+            except msgspec.ValidationError as error:
+                raise ValueError(f"{where}: field '{name}' is invalid: {error}") from error
+        yield Draft(where, arguments)
 
 
 def _priority(client: Client, topic: str, typed: str | None) -> str | int | None:

@@ -197,7 +197,7 @@ def test_settings_and_flags_take_units_and_lists(falconq, client):
         ("pull four c --lease 1ms", 65, "--lease (in milliseconds)"),
         ("publish four x --key ''", 65, "--key"),
         ("publish four x --priority none", 65, "'none'"),
-        ("publish four -f numbers.jsonl --priority none", 65, "1 of 1 message was not published"),
+        ("publish four -f numbers.jsonl --priority none", 65, "numbers.jsonl:1: priority 'none'"),
         ("publish four x --delay inf", 2, "'inf' is not a duration"),
         ("publish four x -f numbers.jsonl", 2, "either messages or --file"),
         ("consumer seek four c yesterday", 2, "write earliest, latest"),

@@ -121,6 +121,7 @@ CLOCK_READERS = (
     "client",
     "tasks",
     "celery",
+    "cli/message_check",
     "cli/publish",
     "cli/shard_split",
     "bench/load",

@@ -1,0 +1,114 @@
+"""Finds out whether the cluster would refuse a message for its content, without storing it.
+
+The check runs the nodes' own parser and uses the topic's settings. It can't foresee what depends on the moment, such as
+a full topic, a quota or an expected offset.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from falconq_cluster.broker.api.publish import NO_OPTIONS, Options, PublishBatch
+from falconq_cluster.broker.limits import BrokerLimits
+from falconq_cluster.broker.proposals.partitioner import level_of
+from falconq_cluster.client import Client, NewMessage
+from falconq_cluster.client.calls.building import new_key
+from falconq_cluster.client.calls.messages import encode_message, publish_lines
+from falconq_cluster.client.errors import BadRequest, BodyTooLarge, Forbidden, TopicNotFound
+from falconq_cluster.errors import FalconQError, bad_field
+from falconq_cluster.gateway.parsing.json_bounds import depth_exceeds
+from falconq_cluster.gateway.parsing.publish import read_options, read_publish
+from falconq_cluster.machine.operations.delayed.scheduled import DELAY_MS_MAX
+from falconq_cluster.machine.stored_settings import TopicConfig
+
+USUAL_DEPTH_MAX, USUAL_BYTES_MAX = 64, 1024 * 1024
+"""Nodes accept this much by default. Beyond that, a node is asked, because its limits are settings."""
+DEPTH_MAX = 200
+"""No setting allows more."""
+_BYTES_MAX = BrokerLimits().operation_bytes_max - 1024
+"""A message must fit into a log entry, beside the fields of its operation."""
+
+
+class MessageCheck:
+    """Checks the messages for one topic."""
+
+    def __init__(self, client: Client, topic: str) -> None:
+        self._client, self._topic = client, topic
+        self._batch = PublishBatch(topic, is_atomic=True)
+        self._settings: dict[str, Any] | None = None
+        self._is_forbidden = False
+        self._accepted_depth, self._accepted_bytes = USUAL_DEPTH_MAX, USUAL_BYTES_MAX
+
+    def refusal(self, new: NewMessage) -> FalconQError | None:
+        """Returns the error that a node would give the message. Raises ProblemError if no node can be asked."""
+        line = encode_message(new).replace(b"\n", b" ")
+        try:
+            body = read_publish(line, depth_max=DEPTH_MAX)
+            options = read_options(body, self._batch) or NO_OPTIONS
+        except FalconQError as error:
+            return error
+        return (
+            _refusal_of_times(options)
+            or self._refusal_by_topic(body.priority, body.partition)
+            or self._refusal_by_limits(line)
+        )
+
+    def _refusal_by_topic(self, priority: str | int | None, partition: int | None) -> FalconQError | None:
+        """Reads the settings again before it refuses, because they may change while a pipe is read."""
+        if self._is_forbidden or (priority is None and partition is None):
+            return None
+        if self._settings is not None and _refusal_by_settings(self._settings, priority, partition) is None:
+            return None
+        try:
+            self._settings = self._client.topic(self._topic).settings
+        except TopicNotFound:
+            self._settings = {"levels": TopicConfig().levels, "partitions": TopicConfig().partitions}
+        except Forbidden:
+            self._is_forbidden = True  # Then the token can't publish either, and the node will say so.
+            return None
+        return _refusal_by_settings(self._settings, priority, partition)
+
+    def _refusal_by_limits(self, line: bytes) -> FalconQError | None:
+        if len(line) > _BYTES_MAX:
+            return FalconQError("body_too_large", f"the message has {len(line)} bytes; at most {_BYTES_MAX} fit")
+        if len(line) <= self._accepted_bytes and not depth_exceeds(line, self._accepted_depth):
+            return None
+        # An atomic batch that ends with an invalid entry stores nothing, and its error names the first fault.
+        try:
+            self._client.ask(publish_lines(self._topic, line + b"\n{}", key=new_key()))
+        except BodyTooLarge as error:
+            return error
+        except BadRequest as error:
+            if error.details.get("place") != 1:
+                return FalconQError("bad_request", "the message is nested deeper than the nodes' json_depth_max allows")
+        self._accepted_bytes = max(self._accepted_bytes, len(line))
+        while depth_exceeds(line, self._accepted_depth):
+            self._accepted_depth += 1
+        return None
+
+
+def _refusal_by_settings(
+    settings: dict[str, Any], priority: str | int | None, partition: int | None
+) -> FalconQError | None:
+    if partition is not None and partition >= settings["partitions"]:
+        text = f"field 'partitionID' is {partition}, but the topic has partitions 0 to {settings['partitions'] - 1}"
+        return bad_field("partitionID", text, code="unknown_partition")
+    try:
+        level_of(priority, settings["levels"])
+    except FalconQError as error:
+        return bad_field("priority", error.message, code=error.code.code)
+    return None
+
+
+def _refusal_of_times(options: Options) -> FalconQError | None:
+    if not options.due_ms and not options.expires_ms:
+        return None
+    now_ms = int(time.time() * 1000)
+    if options.due_ms > now_ms + DELAY_MS_MAX:
+        return bad_field("dueAt", "field 'dueAt' is more than a year from now")
+    if options.expires_ms > now_ms + 2 * DELAY_MS_MAX:
+        return bad_field("expiresAt", "field 'expiresAt' is more than two years from now")
+    if 0 < options.expires_ms <= max(now_ms + options.delay_ms, options.due_ms):
+        return bad_field("expiresAt", "field 'expiresAt' is a time before the message can be delivered")
+    return None
