@@ -55,6 +55,7 @@ from falconq_cluster.node.history import History
 from falconq_cluster.node.legacy import MakeTransport, convert_at_start, refusing_legacy_peers
 from falconq_cluster.node.member_report import Vitals
 from falconq_cluster.node.metrics import NodeMetrics
+from falconq_cluster.node.nested_directories import check_start
 from falconq_cluster.node.node import Node, NodeParts, NodeSettings
 from falconq_cluster.node.open_files import OpenFiles, raise_limit
 from falconq_cluster.node.pauses import PauseWatch
@@ -92,6 +93,8 @@ def run(settings: Settings) -> int:
     for doubt in settings.doubts():
         log.warning("setting_doubtful", reason=doubt)
     try:
+        if nesting := check_start(settings.data_dir):
+            log.warning("setting_doubtful", reason=nesting)
         _make_data_dir(settings)
         with DirectoryLock(settings.data_dir):
             uvloop.run(_Process(settings, raise_limit()).run())

@@ -14,7 +14,7 @@ import typer
 from falconq_cluster.cli import verify
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.node_support import on_stored_data
-from falconq_cluster.cli.output import EXIT_NOTHING, echo, stop
+from falconq_cluster.cli.output import EXIT_NOTHING, echo, stop, warn
 from falconq_cluster.errors import EXIT_CONFIGURATION
 
 app = App(help="Verify, restore or repair the data of a stopped node.")
@@ -36,12 +36,15 @@ def restore(
     """Restore a backup into an empty data directory, to start a new cluster.
 
     Examples:
-        falconq node restore cluster.backup --data-dir /var/lib/falconq
+        falconq node restore cluster.backup --data-dir /var/lib/falconq/data
     """
     with on_stored_data():
-        from falconq_cluster.node import offline
+        from falconq_cluster.node import nested_directories, offline
 
+        doubt = nested_directories.check_restore(data_dir)
         head = offline.restore_backup(file, data_dir).head
+    if doubt is not None:
+        warn(doubt)
     echo(
         f"Restored cluster {head.cluster_id} up to index {head.index} into {data_dir}.",
         "Start all members, the others empty or restored from the same file. They will form a new cluster.",
@@ -60,7 +63,7 @@ def reconfigure(
     Stop all nodes, run this on each existing one, and then start all members with the new --peers.
 
     Examples:
-        falconq node reconfigure --members n1,n2,n3,n4,n5 --data-dir /var/lib/falconq
+        falconq node reconfigure --members n1,n2,n3,n4,n5 --data-dir /var/lib/falconq/data
     """
     names = tuple(part.partition("=")[0].strip() for part in members.split(",") if part.strip())
     with on_stored_data():
@@ -87,7 +90,7 @@ def recover(
     """Start a new cluster from this node's data, after a majority lost its disks.
 
     Examples:
-        falconq node recover --sole-survivor --data-dir /var/lib/falconq
+        falconq node recover --sole-survivor --data-dir /var/lib/falconq/data
     """
     if not sole_survivor:
         text = "pass --sole-survivor if no other node's data is left; otherwise start that node instead"

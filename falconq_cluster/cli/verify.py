@@ -53,7 +53,7 @@ def verify(
     The exit code is 74 if anything is damaged.
 
     Examples:
-        falconq node verify /var/lib/falconq
+        falconq node verify /var/lib/falconq/data
     """
     require_node()
     from falconq_cluster.node import verification
