@@ -79,9 +79,10 @@ def refusal_of_full(topic: TopicState, parts: Sequence[Append | Part], now_ms: i
         return None
     text = f"topic {topic.name!r} holds {topic.retained_count} messages of {topic.retained_bytes} bytes"
     why = "is its retention limit" if overflow == REJECT else "can't be dropped for less urgent ones"
-    return Refused(
-        "topic_full", f"{text}, which {why}; consume some, or raise its retention", _until_room(topic, now_ms)
+    advice = (
+        "settle the oldest" if retention.acked else "settling frees no room unless its retention has 'acked'; add it"
     )
+    return Refused("topic_full", f"{text}, which {why}; {advice}, or raise the limit", _until_room(topic, now_ms))
 
 
 def _until_room(topic: TopicState, now_ms: int) -> dict[str, int]:

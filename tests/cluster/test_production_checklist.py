@@ -1,0 +1,46 @@
+"""The production checklist's settings keep a work queue running on a real node."""
+
+import re
+import shlex
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from falconq_cluster.cli.main import app
+from falconq_cluster.client import Client
+from falconq_cluster.client.errors import TopicFull
+from tests.cluster.single import single_node
+from tests.cluster.waiting import DEADLINE_SECONDS
+
+CHECKLIST = Path(__file__).parents[2] / "docs" / "production.md"
+JOB = "x" * 100_000
+
+
+@pytest.fixture(scope="module")
+def url(tmp_path_factory):
+    with single_node(tmp_path_factory.mktemp("node")) as node:
+        yield node.url
+
+
+def work(url, command, job_count, timeout_s):
+    """Runs `falconq topic set`, and then publishes and acknowledges one job after the other."""
+    words = shlex.split(command)
+    assert CliRunner().invoke(app, [*words[1:], "--url", url]).exit_code == 0
+    with Client(url, timeout_s=DEADLINE_SECONDS) as client:
+        for number in range(job_count):
+            client.within(DEADLINE_SECONDS if number < 10 else timeout_s).publish(words[3], JOB)
+            (job,) = client.pull(words[3], "workers")
+            job.ack()
+
+
+def test_the_work_queue_of_the_checklist_takes_more_jobs_than_its_limit_holds(url):
+    (command,) = re.findall(r"falconq topic set .*", CHECKLIST.read_text())
+    smaller, count = re.subn(r'"bytes": \d+', '"bytes": 1048576', command)
+    assert count == 1
+    work(url, smaller, 15, DEADLINE_SECONDS)
+
+
+def test_a_topic_that_is_full_of_acknowledged_messages_names_the_setting_that_removes_them(url):
+    with pytest.raises(TopicFull, match="'acked'"):
+        work(url, "falconq topic set prod retention=1MiB overflow=reject", 11, 2)
