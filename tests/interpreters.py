@@ -29,6 +29,15 @@ TESTS = (
     "tests/unit/gateway/test_leases.py",
     "tests/unit/client",
     "tests/unit/celery",
+    # CI's main job has the lowest versions of the dependencies, so these meet the newest ones here.
+    "tests/unit/test_cli.py",
+    "tests/unit/test_help.py",
+    "tests/unit/test_config.py",
+    "tests/unit/test_certs.py",
+    "tests/unit/test_telemetry.py",
+    "tests/unit/gateway/test_slow_clients.py",
+    "tests/unit/gateway/test_spans.py",
+    "tests/unit/gateway/test_web_tokens.py",
     "tests/cluster/test_readme.py::test_a_local_cluster_serves_and_ends_with_ctrl_c",
     "tests/cluster/test_client_one_node.py::test_the_plain_client_produces_works_follows_and_reads",
 )

@@ -6,8 +6,8 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 from falconq_cluster.client.answers import Message
@@ -53,7 +53,8 @@ def in_trace_of_message(handle: Handle, topic: str, consumer: str, *, is_async: 
     return awaited if is_async else handled
 
 
-def _processing(message: Message, topic: str, consumer: str) -> AbstractContextManager[object]:
+@contextmanager
+def _processing(message: Message, topic: str, consumer: str) -> Iterator[None]:
     """Starts a span that follows the semantic conventions for messaging."""
     attributes = {
         "messaging.system": "falconq",
@@ -65,4 +66,9 @@ def _processing(message: Message, topic: str, consumer: str) -> AbstractContextM
     }
     context = TraceContextTextMapPropagator().extract(message.headers or {})
     tracer = trace.get_tracer("falconq_cluster.client")
-    return tracer.start_as_current_span(f"process {topic}", context, trace.SpanKind.CONSUMER, attributes)
+    with (
+        # Without an SDK, older versions of the API start no span, and the handler would leave the message's trace.
+        trace.use_span(trace.get_current_span(context)),
+        tracer.start_as_current_span(f"process {topic}", context, trace.SpanKind.CONSUMER, attributes),
+    ):
+        yield

@@ -44,7 +44,8 @@ def configure_logging(*, level: str, log_format: str, stream: TextIO | None = No
 
 def _console_renderer(*, colors: bool) -> structlog.typing.Processor:
     """Returns a renderer that escapes control characters, because any client can put them into a logged name."""
-    render = structlog.dev.ConsoleRenderer(colors=colors)
+    # Tracebacks arrive as text. With its default formatter, an older structlog warns about that.
+    render = structlog.dev.ConsoleRenderer(colors=colors, exception_formatter=structlog.dev.plain_traceback)
 
     def render_escaped(logger: Any, method: str, event: structlog.typing.EventDict) -> str:
         for name, value in event.items():

@@ -76,11 +76,12 @@ def test_people_at_a_terminal_read_text_and_programs_json(log_format: str, *, is
 
 
 def test_what_lives_at_the_start_is_never_looked_at_again_by_the_collector() -> None:
-    before, frozen = gc.get_threshold(), gc.get_freeze_count()
+    before, alive = gc.get_threshold(), []
+    assert any(each is alive for each in gc.get_objects())
     try:
         spare_collections()
         assert gc.get_threshold() == COLLECTIONS
-        assert gc.get_freeze_count() > frozen + 10_000
+        assert not any(each is alive for each in gc.get_objects())
     finally:
         gc.unfreeze()
         gc.set_threshold(*before)
