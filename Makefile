@@ -6,11 +6,14 @@ BIN := $(VENV)/bin
 ARGS ?=
 # Test workers: more than there are cores, because cluster tests mostly wait. With JOBS=0, --pdb works.
 JOBS ?= $(shell expr 2 \* $$(nproc) + 1)
+# With LOWEST=1, `make test` runs with the lowest versions of the product's dependencies that pyproject.toml allows.
+TESTED := $(if $(LOWEST),.venv-lowest,$(VENV))
 QUICK := tests/unit/machine tests/unit/broker tests/sim/test_stories.py --ignore-glob='*_model.py' -k 'not Model'
 
 .DEFAULT_GOAL := help
 .PHONY: help run test quick prove prove-fixed fuzz chaos power-loss soak stress bench bench-compare lint format site audit clean
 .PHONY: first-run interpreters celery-suites celery-kills task-outage rolling-update shard-faults sqs-tofu
+.PHONY: properties full-load release-check
 
 help: ## What can be made
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST)
@@ -37,14 +40,18 @@ $(VENV)/.installed: pyproject.toml falconq_cluster/__init__.py | $(BIN)/python
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --use-pep517 --editable '.[dev]'
 	@touch $(VENV)/.runtime $@
 
+.venv-lowest/.installed: tests/lowest.py $(VENV)/.installed
+	@$(BIN)/python -m tests.lowest $(@D)
+	@touch $@
+
 run: $(VENV)/.runtime ## A local cluster of three nodes with a small demo; Ctrl-C stops it
 	$(BIN)/falconq dev up --demo $(ARGS)
 
-test: $(VENV)/.installed ## Lint, types and all tests
+test: $(VENV)/.installed $(TESTED)/.installed ## Lint, types and all tests; LOWEST=1 for the oldest dependencies
 	$(BIN)/ruff check .
 	@# The tests are compiled once, beside mypy, and not by each worker.
-	$(BIN)/python -m pytest --collect-only $(ARGS) >/dev/null 2>&1 & $(BIN)/mypy && wait
-	$(BIN)/python -m pytest -n $(JOBS) --maxprocesses 8 $(ARGS)
+	$(TESTED)/bin/python -m pytest --collect-only $(ARGS) >/dev/null 2>&1 & $(BIN)/mypy && wait
+	$(TESTED)/bin/python -m pytest -n $(JOBS) --maxprocesses 8 $(ARGS)
 
 quick: $(VENV)/.installed ## Style, types and the fast tests, in under a minute
 	$(BIN)/ruff check .
@@ -72,6 +79,9 @@ rolling-update: $(VENV)/.installed ## Pods are updated and rolled back under 500
 shard-faults: $(VENV)/.installed ## ROUNDS (default 3) of kills, partitions and splits of real shards, under the chaos judge
 	ROUNDS=$(or $(ROUNDS),3) $(BIN)/python -m pytest -q -s tests/cluster/test_shard_faults.py
 
+full-load: $(VENV)/.installed ## The fault tests of real processes, with publishers that never slow down
+	FULL_LOAD=1 $(BIN)/python -m pytest -q $$(grep -l 'Publishers(' tests/cluster/test_*.py) $(ARGS)
+
 sqs-tofu: $(VENV)/.installed ## OpenTofu applies examples/sqs, then plans no change; PLUGINS=DIR has its AWS provider
 	$(BIN)/python -m tests.clients.tofu $(PLUGINS)
 
@@ -81,10 +91,16 @@ prove: $(VENV)/.installed ## The simulation for SECONDS (default an hour): the k
 prove-fixed: $(VENV)/.installed ## The simulation with the same seeds every time, in about three minutes
 	$(BIN)/python -m tests.sim --complete --kept all --seeds 1-70
 
+properties: $(VENV)/.installed ## The properties with 200 examples each, the same ones every time
+	$(BIN)/python -m pytest -q -n $(shell nproc) -m hypothesis --hypothesis-profile fixed tests/unit $(ARGS)
+
+release-check: $(VENV)/.installed ## All long checks with fresh seeds, in about 45 minutes; needs root
+	$(BIN)/python -m tests.release_check $(ARGS)
+
 fuzz: $(VENV)/.installed ## CASES of damaged bytes (default a million) for each reader, requests for SECONDS (600), by SEED, and the properties
 	$(BIN)/python -m tests.fuzz.bytes --cases $(or $(CASES),1000000) --seed $(or $(SEED),1)
 	$(BIN)/python -m tests.fuzz --seconds $(or $(SECONDS),600) --seed $(or $(SEED),1)
-	$(BIN)/python -m pytest -q -n $(shell nproc) -m hypothesis --hypothesis-profile long tests/unit
+	$(BIN)/python -m pytest -q -n $(shell nproc) -m hypothesis --hypothesis-profile long --hypothesis-seed $(or $(SEED),1) tests/unit
 
 chaos: $(VENV)/.installed ## Every experiment for SECONDS (default 120) on a local cluster; needs root
 	for group in mesh/i mesh/n mesh/p mesh/s mesh/t disk/; do \
@@ -127,4 +143,4 @@ audit: .venv-audit/.installed ## Known weaknesses in the code and in what the im
 	.venv-audit/bin/python deploy/audit.py $(ARGS)
 
 clean: ## Remove what was made, also the data of the local cluster
-	rm -rf $(VENV) .venv-tools .venv-audit build dist falconq-data .hypothesis .mypy_cache .pytest_cache .ruff_cache
+	rm -rf $(VENV) .venv-lowest .venv-tools .venv-audit build dist falconq-data .hypothesis .mypy_cache .pytest_cache .ruff_cache

@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
+import os
 import random
 import time
 from collections.abc import Sequence
@@ -29,7 +31,7 @@ REQUEST_SECONDS = 30.0
 RETRY_SECONDS = 0.06
 UNREACHABLE_SECONDS = 0.15
 """Starting nodes need the processor more than clients that find nobody there."""
-KEEPS_PACE_SECONDS = 0.15
+KEEPS_PACE_SECONDS = math.inf if os.environ.get("FULL_LOAD") else 0.15
 SLOW_PACE_SECONDS = 0.1
 HIGH_EVERY = 3
 UNKNOWN_STATUS = 504
@@ -172,7 +174,8 @@ class Publishers:
     """Concurrent publishers that never stop at a failure, each with one request at a time.
 
     They keep their pace while a test waits for them and for a moment afterwards, which is when tests cause their
-    faults. While it waits for something else they are slower, because their pace takes a whole core.
+    faults. While it waits for something else they are slower, because their pace takes a whole core. In
+    `make full-load` they never slow down, so that late faults meet the full load too.
     """
 
     def __init__(
