@@ -21,6 +21,7 @@ from falconq_cluster.aws.errors import MALFORMED_QUERY, MISSING_ACTION, AwsError
 from falconq_cluster.errors import quoted
 
 CONTENT_TYPE = "text/xml"
+FORM_TYPE = "application/x-www-form-urlencoded"
 FIELDS_MAX = 5_000
 NOT_XML = re.compile("[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
 """Matches a character that XML 1.0 can't carry, not even escaped. No result may contain one."""

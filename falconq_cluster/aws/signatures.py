@@ -1,7 +1,8 @@
 """Verifies Signature Version 4, in the `Authorization` header or in a presigned URL.
 
 The body is always part of the signature. A header that selects the action must be signed too, or a captured request
-could be replayed as another action.
+could be replayed as another action. Verification has two steps, so that a request whose head is wrong can be refused
+before its body is read.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ _SIGNATURE = b"X-Amz-Signature"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Signature:
-    """What a request claims about its signer."""
+    """A signature, with the text that it must have been made for."""
 
     access_key_id: str
     scope: tuple[str, str, str]
@@ -49,6 +50,27 @@ class Signature:
     def is_made_with(self, secret_access_key: str) -> bool:
         key = _signing_key(secret_access_key, self.scope)
         return hmac.compare_digest(hmac.digest(key, self.string_to_sign, "sha256").hex().encode(), self.value)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Claim:
+    """What the head of a request claims about its signer."""
+
+    access_key_id: str
+    scope: tuple[str, str, str]
+    time: str
+    method: str
+    canonical_middle: str
+    """The lines of the canonical request between the path and the digest of the body."""
+    value: bytes
+
+    def signature(self, path: str, body_digest: str) -> Signature:
+        """`path` is the one that the client sent, and `body_digest` is the SHA-256 of the body in hex."""
+        canonical = f"{self.method}\n{_canonical_path(path)}\n{self.canonical_middle}\n{body_digest}"
+        text = f"{ALGORITHM}\n{self.time}\n{'/'.join(self.scope)}/aws4_request\n{sha256(_raw(canonical)).hexdigest()}"
+        return Signature(
+            access_key_id=self.access_key_id, scope=self.scope, string_to_sign=text.encode(), value=self.value
+        )
 
 
 @lru_cache(KEYS_CACHED_MAX)
@@ -65,10 +87,8 @@ def region_of(headers: MultiMapping[str], query: str) -> str | None:
     return None if found is None else found[1]
 
 
-def read_signature(
-    method: str, path: str, query: str, headers: MultiMapping[str], body: bytes, *, service: str, now_ms: int
-) -> Signature:
-    """Checks everything that needs no secret. `path` and `query` are as they were sent. Raises: AwsError."""
+def read_claim(method: str, query: str, headers: MultiMapping[str], *, service: str, now_ms: int) -> Claim:
+    """Checks everything that needs neither a secret nor the body. `query` is as it was sent. Raises: AwsError."""
     pairs = split_form(_raw(query))
     fields = _fields(headers, pairs)
     credential = _CREDENTIAL.fullmatch(fields.get("Credential", ""))
@@ -86,20 +106,18 @@ def read_signature(
     if signed_service != service or date != time[:8]:
         raise AwsError(WRONG_SIGNATURE, f"the credential's scope must have the date {time[:8]} and service {service}")
     encoded = sorted((quote(name, safe=""), quote(value, safe="")) for name, value in pairs if name != _SIGNATURE)
-    canonical = (
-        method,
-        _canonical_path(path),
+    lines = (
         "&".join(map("=".join, encoded)),
         *(f"{name}:{','.join(' '.join(value.split()) for value in headers.getall(name, ()))}" for name in names),
         "",
         ";".join(names),
-        sha256(body).hexdigest(),
     )
-    digest = sha256(_raw("\n".join(canonical))).hexdigest()
-    return Signature(
+    return Claim(
         access_key_id=access_key_id,
         scope=(date, region, service),
-        string_to_sign=f"{ALGORITHM}\n{time}\n{date}/{region}/{service}/aws4_request\n{digest}".encode(),
+        time=time,
+        method=method,
+        canonical_middle="\n".join(lines),
         value=_raw(fields["Signature"]),
     )
 

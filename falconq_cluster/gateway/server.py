@@ -31,7 +31,7 @@ from falconq_cluster.gateway.declarations import HttpOperation
 from falconq_cluster.gateway.http.access import Access, WebTokenVerifier
 from falconq_cluster.gateway.http.compression import COMPRESSED_BYTES_MIN, compressed
 from falconq_cluster.gateway.http.connections import BoundedServer, ClientConnection
-from falconq_cluster.gateway.http.endpoints import Endpoint, EndpointRouter, Exchange
+from falconq_cluster.gateway.http.endpoints import Endpoint, EndpointRouter, Exchange, with_port_advice
 from falconq_cluster.gateway.http.heads import HEADERS_MAX, Head, Heads
 from falconq_cluster.gateway.http.lane import Lane, LaneCall, LaneConnection
 from falconq_cluster.gateway.http.listener import ClientListener
@@ -91,7 +91,8 @@ class Gateway:
         self._relay = Relay(shards.local, shards.peers, self.access, limits)
         self._node, self._clock = node, clock
         self._metrics, self._limits = metrics, limits
-        self._origins = Origins(pages)
+        self._pages = pages
+        self._origins = self._endpoint_origins = Origins(pages)
         self._is_draining = False
         self._answered = AnsweredRequests(
             metrics=metrics,
@@ -166,6 +167,7 @@ class Gateway:
         """Serves another protocol, within the same limits: at its own address, and for other shards that relay it."""
         self._endpoint, self._endpoint_router = endpoint, EndpointRouter(endpoint.route, self.router)
         self._endpoint_lane = self._new_lane(self._endpoint_router)
+        self._endpoint_origins = Origins(self._pages, endpoint.response_headers)
 
     async def start_endpoint(self, address: Address) -> Address:
         """Listens for clients of the endpoint. Raises: OSError."""
@@ -304,7 +306,9 @@ class Gateway:
             call.operation.refuse_unknown(request.headers)
             answer = await self._relay.serve(call, request.headers, connection)
         except FalconQError as error:
-            answer = self._refusal(error)
+            is_lost = route is None and not connection.is_for_endpoint
+            query = request.rel_url.raw_query_string
+            answer = self._refusal(with_port_advice(error, request.headers, query) if is_lost else error)
         except Exception as error:  # noqa: BLE001  # Any defect becomes a 500.
             answer = defect(request.method, route, error)
         return route, variables, answer
@@ -507,7 +511,8 @@ class Gateway:
             head += f"{name}: {value}\r\n"
         if connection.waits is not None:
             return shards.hop_line(connection.waits.hop.placement) + head
-        return head if asked is None else head + self._origins.head(asked)
+        origins = self._endpoint_origins if connection.is_for_endpoint else self._origins
+        return head if asked is None else head + origins.head(asked)
 
     def _update_gauges(self) -> None:
         self._metrics.http_inflight.set(self.inflight_count)

@@ -9,8 +9,10 @@ from __future__ import annotations
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
+from hashlib import sha256
 from itertools import count
 from typing import Any
+from urllib.parse import urlsplit
 from uuid import uuid4
 
 from multidict import MultiMapping
@@ -20,16 +22,17 @@ from falconq_cluster.auth.key_pairs import secret_access_key
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.aws import errors, json_protocol, query_protocol
 from falconq_cluster.aws.errors import AwsError, shown
-from falconq_cluster.aws.signatures import Signature, read_signature, region_of
+from falconq_cluster.aws.signatures import Claim, read_claim, region_of
 from falconq_cluster.broker.sqs_queues import QueueService
 from falconq_cluster.clock import Clock
-from falconq_cluster.errors import FalconQError
+from falconq_cluster.errors import FalconQError, quoted
 from falconq_cluster.gateway.declarations import PROBLEMS_OF_WRITES, HttpOperation
 from falconq_cluster.gateway.http.access import REFUSALS, Access, forbidden
 from falconq_cluster.gateway.http.endpoints import PATH, Exchange
 from falconq_cluster.gateway.http.gate import BODY_UNIT, LoadGate, units_of_body
 from falconq_cluster.gateway.http.routing import Request, Response, Route, Subject
 from falconq_cluster.gateway.ports import Service, TokenService
+from falconq_cluster.gateway.rendering.problems import retry_ms
 from falconq_cluster.machine.state.sqs_queues import topic_of
 from falconq_cluster.sqs import requests
 from falconq_cluster.sqs.call import Call, Result
@@ -42,9 +45,14 @@ from falconq_cluster.sqs.sending import Sending
 
 TARGET_PREFIX = "AmazonSQS."
 METHODS = ("POST", "GET")
+REQUEST_ID, QUERY_ERROR = "x-amzn-RequestId", "x-amzn-query-error"
+RETRY_AFTER = "x-amz-retry-after"
+"""SDKs read this header, which is in milliseconds, and ignore `Retry-After`."""
 
 _HOST = re.compile(r"[A-Za-z0-9_.:\[\]-]{1,300}")
 _QUEUE_PATH = re.compile(r"/[0-9]{12}/[^/]+/?")
+_PREFIX = re.compile(r"(?:/[A-Za-z0-9_.~%-]{1,100}){1,10}")
+_JSON_START = re.compile(rb"\s*+\{")
 _KEPT_HEADERS = ("Retry-After", "Connection")
 
 Handler = Callable[[Call, Any], Awaitable[Result | None]]
@@ -75,6 +83,8 @@ class Action:
 class SqsEndpoint:
     """Implements `gateway.http.endpoints.Endpoint`."""
 
+    response_headers: Sequence[str] = (REQUEST_ID, QUERY_ERROR, RETRY_AFTER, "Date")
+
     def __init__(
         self,
         settings: SqsSettings,
@@ -88,6 +98,7 @@ class SqsEndpoint:
     ) -> None:
         self.settings, self.access, self.clock = settings, access, clock
         self._tokens = tokens
+        self._url_path = urlsplit(settings.url).path.rstrip("/")
         self.gate = LoadGate(clock, units=settings.heavy_requests_max)
         self.route = Route(METHODS, "sqs", _run, _operation("", Role.ANY), settings.body_bytes_max)
         self.actions: dict[str, Action] = {}
@@ -140,21 +151,36 @@ class SqsEndpoint:
         """Returns a unique text in the form of a UUID, at a fraction of its cost."""
         return f"{self._id_prefix}{next(self._id_numbers):012x}"
 
-    async def signer(self, signature: Signature) -> Caller:
-        """Returns the caller whose key made the signature. Raises: AwsError, not_ready."""
-        caller = self._signer(signature)
-        if isinstance(caller, Caller):
-            return caller
+    async def check_key(self, claim: Claim) -> None:
+        """Returns if the access key id names a valid token. Raises: AwsError, not_ready."""
+        if self._owner(claim) is not None:
+            return
         is_sure = await self._tokens.fresh()  # The token may have just been created through another node.
-        caller = self._signer(signature)
-        if isinstance(caller, Caller):
-            return caller
-        if not is_sure and signature.access_key_id not in self._tokens.tokens():
+        if self._owner(claim) is not None:
+            return
+        if not is_sure and claim.access_key_id not in self._tokens.tokens():
             raise FalconQError("not_ready", "this node does not know the key, but may be behind; try another node")
-        raise caller
+        raise _unknown_key()
+
+    async def signer(self, claim: Claim, path: str, body: bytes) -> Caller:
+        """Returns the caller whose key made the signature. Raises: AwsError."""
+        body_digest = sha256(body).hexdigest()
+        caller = self._signer(claim, path, body_digest)
+        if caller is None:
+            await self._tokens.fresh()  # The token may have just been replaced through another node.
+            caller = self._signer(claim, path, body_digest)
+        if caller is not None:
+            return caller
+        if self._owner(claim) is None:
+            raise _unknown_key()
+        text = (
+            f"the signature does not match for the path {quoted(path)}; check the secret access key, that proxies "
+            "keep the Host header, and that a path prefix which a proxy removes is part of sqs_url"
+        )
+        raise AwsError(errors.WRONG_SIGNATURE, text)
 
     def digest_of(self, caller: Caller) -> bytes:
-        """Returns the digest of the token whose key has just made a signature."""
+        """Returns the digest of the token of a caller who has just been found."""
         return self._tokens.tokens()[caller.name].digest
 
     async def holder(self, digest: bytes) -> Caller:
@@ -166,16 +192,31 @@ class SqsEndpoint:
             raise AwsError(errors.UNKNOWN_KEY, "the queue's shard does not know the token of the access key id")
         return caller
 
-    def _signer(self, signature: Signature) -> Caller | AwsError:
-        token = self._tokens.tokens().get(signature.access_key_id)
-        caller = None if token is None else self.access.caller_of(token.digest)
-        if token is None or caller is None:
-            return AwsError(errors.UNKNOWN_KEY, "the access key id is not the name of a valid token")
-        for secret in self.settings.secrets:
-            if signature.is_made_with(secret_access_key(secret, token.digest)):
-                return caller
-        text = "the signature does not match; check the secret access key, and that proxies keep the Host header"
-        return AwsError(errors.WRONG_SIGNATURE, text)
+    def _owner(self, claim: Claim) -> Caller | None:
+        token = self._tokens.tokens().get(claim.access_key_id)
+        return None if token is None else self.access.caller_of(token.digest)
+
+    def _signer(self, claim: Claim, path: str, body_digest: str) -> Caller | None:
+        caller = self._owner(claim)
+        if caller is None:
+            return None
+        for signed_path in self._signed_paths(path):
+            signature = claim.signature(signed_path, body_digest)
+            for secret in self.settings.secrets:
+                if signature.is_made_with(secret_access_key(secret, self.digest_of(caller))):
+                    return caller
+        return None
+
+    def _signed_paths(self, path: str) -> tuple[str, ...]:
+        """Returns the paths that the client may have signed, since a proxy may have removed that of `sqs_url`."""
+        prefix = self._url_path
+        if not prefix:
+            return (path,)
+        return (path, prefix + path, prefix) if path == "/" else (path, prefix + path)
+
+
+def _unknown_key() -> AwsError:
+    return AwsError(errors.UNKNOWN_KEY, "the access key id is not the name of a valid token")
 
 
 def _operation(action: str, role: Role) -> HttpOperation:
@@ -211,8 +252,9 @@ class SqsExchange(Exchange):
     def __init__(self, endpoint: SqsEndpoint, call: Request, headers: MultiMapping[str]) -> None:
         super().__init__(call)
         self._endpoint, self._headers = endpoint, headers
-        self._target = headers.get(json_protocol.TARGET)
-        """Only requests of the JSON protocol have a target."""
+        is_form = headers.get("Content-Type", "").lower().startswith(query_protocol.FORM_TYPE)
+        self._target = None if is_form else headers.get(json_protocol.TARGET)
+        """It is None for a request of the Query protocol, even if its client sends the header."""
         self.queue_name = ""
         self.index: int | None = None
         self.about: Subject | None = None
@@ -228,23 +270,31 @@ class SqsExchange(Exchange):
     def url_of(self, queue: str) -> str:
         settings, host = self._endpoint.settings, self._headers.get("Host", "")
         scheme = "https" if settings.has_tls or self._headers.get("X-Forwarded-Proto") == "https" else "http"
-        base = settings.url.rstrip("/") or f"{scheme}://{host if _HOST.fullmatch(host) else 'localhost'}"
-        return f"{base}/{ACCOUNT}/{queue}"
+        own = f"{scheme}://{host if _HOST.fullmatch(host) else 'localhost'}{self._path_prefix()}"
+        return f"{settings.url.rstrip('/') or own}/{ACCOUNT}/{queue}"
+
+    def _path_prefix(self) -> str:
+        """Returns the path under which a proxy serves the endpoint, if the proxy has passed it on."""
+        path = self.variable(PATH).rstrip("/")
+        if found := _QUEUE_PATH.search(path):
+            path = path[: found.start()]
+        elif isinstance(self._parameters, requests.OfQueue):
+            path = path.removesuffix(f"/{self.queue_name}")
+        return path if _PREFIX.fullmatch(path) else ""
 
     async def identify(self, address: str, signer: bytes | None) -> None:
-        endpoint, path, body = self._endpoint, self.variable(PATH), await self.body()
-        if len(body) > BODY_UNIT:
-            # The work on the body follows in this loop iteration, for the whole of which the gate's units stay taken.
-            async with endpoint.gate.passed(units_of_body(len(body)), deadline_ms=self.deadline_ms):
-                pass
+        endpoint, path = self._endpoint, self.variable(PATH)
         try:
+            claim = await self._claim() if endpoint.access.is_on and signer is None else None
+            body = await self.body()
+            if len(body) > BODY_UNIT:
+                # The work on the body follows in this loop iteration, for the whole of which the units stay taken.
+                async with endpoint.gate.passed(units_of_body(len(body)), deadline_ms=self.deadline_ms):
+                    pass
             if endpoint.access.is_on and signer is not None:
                 self.caller = await endpoint.holder(signer)
             elif endpoint.access.is_on:
-                now_ms = endpoint.clock.wall_ms()
-                self.caller = await endpoint.signer(
-                    read_signature(self.method, path, self.query, self._headers, body, service="sqs", now_ms=now_ms)
-                )
+                self.caller = await endpoint.signer(claim or await self._claim(), path, body)
                 self.signer = endpoint.digest_of(self.caller)
             self._decode(path, body)
             if not self.caller.may(self._action.role, self.topic):
@@ -254,7 +304,17 @@ class SqsExchange(Exchange):
                 endpoint.access.refusals.add(self, error, "" if self.caller is ANYONE else self.caller.name, address)
             raise
 
+    async def _claim(self) -> Claim:
+        """Checks the head, so that the body of an unsigned request is never read. Raises: AwsError, not_ready."""
+        claim = read_claim(self.method, self.query, self._headers, service="sqs", now_ms=self._endpoint.clock.wall_ms())
+        await self._endpoint.check_key(claim)
+        return claim
+
     def _decode(self, path: str, body: bytes) -> None:
+        if self._target is None and (_JSON_START.match(body) or not (body or self.query)):
+            # This is not a form, although curl calls every body one. A signature always covers these parts, so
+            # changing the content type can't turn a signed JSON request into a form with another action.
+            self._target = self._headers.get(json_protocol.TARGET)
         if self._target is not None:
             name = self._target.removeprefix(TARGET_PREFIX)
             action = self._choose(name if name != self._target else "", errors.UNKNOWN_OPERATION)
@@ -285,18 +345,20 @@ class SqsExchange(Exchange):
             body = query_protocol.write_result(action.name, result, request_id, requests.VOCABULARY)
         else:
             body = json_protocol.write_result(result)
-        return self._response(body, 200, {"x-amzn-RequestId": request_id})
+        return self._response(body, 200, {REQUEST_ID: request_id})
 
     def failure(self, error: FalconQError, headers: Mapping[str, str]) -> Response:
         kind, request_id = type_of(error), self._endpoint.next_request_id()
         text = text_of(error, is_query=self._target is None)
         own = {name: headers[name] for name in _KEPT_HEADERS if name in headers}
-        own["x-amzn-RequestId"] = request_id
+        own[REQUEST_ID] = request_id
+        if "Retry-After" in own:
+            own[RETRY_AFTER] = str(retry_ms(error))
         if self._target is None:
             body = query_protocol.write_error(kind, text, request_id, requests.VOCABULARY)
         else:
             body = json_protocol.write_error(NAMESPACE, kind, text)
-            own["x-amzn-query-error"] = f"{kind.code};{kind.fault}"
+            own[QUERY_ERROR] = f"{kind.code};{kind.fault}"
         self.about = None
         return self._response(body, kind.status, own)
 

@@ -14,6 +14,8 @@ from falconq_cluster.aws.query_protocol import Vocabulary
 from falconq_cluster.sqs.errors import no_such_queue
 from falconq_cluster.sqs.names import QUEUE_NAME, queue_of_arn, read_task_handle
 
+ESCAPED_NAME_CHARS_MAX = 3 * 80
+"""A longer text names no queue. It is not decoded, because that takes up to 200 bytes of memory for each character."""
 VOCABULARY = Vocabulary(
     namespace="http://queue.amazonaws.com/doc/2012-11-05/",
     items={
@@ -172,7 +174,10 @@ def queue_name_of(request: Parameters, path: str) -> str:
     Only the last segment of a URL counts, so bare names and the URLs of other hosts and accounts work too.
     """
     if isinstance(request, OfQueue):
-        name, parameter = unquote((request.queue_url or path).rstrip("/").rpartition("/")[2]), "QueueUrl"
+        segment = (request.queue_url or path).rstrip("/").rpartition("/")[2]
+        if len(segment) > ESCAPED_NAME_CHARS_MAX:
+            raise no_such_queue()
+        name, parameter = unquote(segment), "QueueUrl"
     elif isinstance(request, GetQueueUrl):
         name, parameter = request.queue_name or "", "QueueName"
     elif isinstance(request, ListMessageMoveTasks | StartMessageMoveTask):

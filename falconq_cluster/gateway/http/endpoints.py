@@ -77,8 +77,19 @@ class Endpoint(Protocol):
     """The server side of another protocol."""
 
     route: Route
+    response_headers: Sequence[str]
+    """The headers that its clients read, and that pages of admitted origins may therefore read too."""
 
     def exchange(self, call: Request, headers: MultiMapping[str]) -> Exchange: ...
+
+
+def with_port_advice(error: FalconQError, headers: Mapping[str, str], query: str) -> FalconQError:
+    """Adds the right address to the routing error of a request that an AWS client has sent to the native port."""
+    is_signed = headers.get("Authorization", "").startswith("AWS4-") or "X-Amz-Algorithm=" in query
+    if not (is_signed or "X-Amz-Target" in headers or "Action=" in query):
+        return error
+    advice = "this is the port of the native API; send SQS requests to the node's sqs_address, which must be set"
+    return FalconQError(error.code.code, f"{advice} ({error.message})", details=error.details)
 
 
 class EndpointRouter(Router):

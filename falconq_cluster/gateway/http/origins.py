@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import ipaddress
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from falconq_cluster.errors import FalconQError, quoted
@@ -56,7 +56,9 @@ class PageRules:
 class Origins:
     """Admits or refuses requests by their headers, and responds to preflights."""
 
-    def __init__(self, rules: PageRules) -> None:
+    def __init__(self, rules: PageRules, further_headers: Sequence[str] = ()) -> None:
+        """Admitted pages may read the response headers of the native API, and these further ones."""
+        readable = ", ".join((READABLE, *further_headers))
         self._names = rules.own_hosts | rules.hosts
         self._suffixes = tuple(name[1:] for name in rules.hosts if name.startswith("*."))
         self._is_any_host = ANY in rules.hosts
@@ -65,7 +67,7 @@ class Origins:
         self._allowed = rules.cors_origins
         self._known: dict[str, bool] = {}
         self._heads = {
-            origin: f"Access-Control-Allow-Origin: {origin}\r\nAccess-Control-Expose-Headers: {READABLE}\r\n"
+            origin: f"Access-Control-Allow-Origin: {origin}\r\nAccess-Control-Expose-Headers: {readable}\r\n"
             + ("" if origin == ANY else "Vary: Origin\r\n")
             for origin in rules.cors_origins
         }

@@ -55,6 +55,11 @@ def problem(error: FalconQError) -> Response:
 
 def retry_seconds(error: FalconQError) -> int:
     """Returns the whole seconds until a retry may succeed, at least 1."""
+    return max(1, -(-retry_ms(error) // 1000))
+
+
+def retry_ms(error: FalconQError) -> int:
+    """Returns the milliseconds until a retry may succeed."""
     wait_ms = error.details.get(RETRY_AFTER_MS, RETRY_MS_DEFAULT)
     assert isinstance(wait_ms, int)
-    return max(1, -(-wait_ms // 1000))
+    return wait_ms

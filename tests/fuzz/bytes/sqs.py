@@ -12,14 +12,13 @@ from xml.etree import ElementTree as ET
 from multidict import CIMultiDict
 
 from falconq_cluster.aws.errors import AwsError
-from falconq_cluster.aws.signatures import read_signature
 from falconq_cluster.broker.sqs_queues import QueueService
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.sqs.endpoint import SqsEndpoint, SqsSettings
 from falconq_cluster.sqs.names import TaskHandle, page_token, receipt_handle
 from falconq_cluster.sqs.requests import VOCABULARY
 from tests.fuzz.bytes.opened import Opened
-from tests.unit.aws.test_signatures import signed
+from tests.unit.aws.test_signatures import read_signature, signed
 from tests.unit.broker.service_rig import Rig
 
 CASES_PER_NODE = 500

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import datetime
+from hashlib import sha256
 from urllib.parse import urlsplit
 
 import pytest
@@ -12,10 +13,14 @@ from botocore.credentials import Credentials
 from multidict import CIMultiDict
 
 from falconq_cluster.aws.errors import AwsError
-from falconq_cluster.aws.signatures import SKEW_MS_MAX, read_signature, region_of
+from falconq_cluster.aws.signatures import SKEW_MS_MAX, read_claim, region_of
 
 KEYS = Credentials("name", "secret")
 TARGET = {"X-Amz-Target": "AmazonSQS.SendMessage", "X-Spaces": "  a   b "}
+
+
+def read_signature(path, body, **head):
+    return read_claim(**head).signature(path, sha256(body).hexdigest())
 
 
 def signed(target="/", signer=None, headers=TARGET, body=b"{}"):
