@@ -20,8 +20,8 @@ from tests.soak.world import Outcome, World
 class LosingOneAnswer(World):
     has_lost = False
 
-    async def ask(self, method: str, path: str, what: str, **arguments: Any) -> Outcome:
-        outcome = await super().ask(method, path, what, **arguments)
+    async def request(self, method: str, path: str, what: str, **arguments: Any) -> Outcome:
+        outcome = await super().request(method, path, what, **arguments)
         if path.endswith("/ack") and arguments["json"]["ack"] and not self.has_lost:
             self.has_lost = True
             return replace(outcome, kind="unknown", status=0, body=None)
@@ -29,7 +29,6 @@ class LosingOneAnswer(World):
 
 
 async def test_a_repeated_ack_that_finds_its_leases_gone_breaks_no_promise(tmp_path: Path) -> None:
-    """The soak of seed 303848008 missed four messages, as many as one ack has."""
     with single_node(tmp_path) as node:
         async with ClientSession() as session:
             world = LosingOneAnswer([node], session, Random(1))
@@ -41,8 +40,8 @@ async def test_a_repeated_ack_that_finds_its_leases_gone_breaks_no_promise(tmp_p
 class LosingFirstAnswers(World):
     """Each publish is applied before its first answer is lost."""
 
-    async def ask(self, method: str, path: str, what: str, **arguments: Any) -> Outcome:
-        outcome = await super().ask(method, path, what, **arguments)
+    async def request(self, method: str, path: str, what: str, **arguments: Any) -> Outcome:
+        outcome = await super().request(method, path, what, **arguments)
         if path.endswith("/messages") and outcome.status == CREATED:
             return replace(outcome, kind="unknown", status=0, body=None)
         return outcome
@@ -50,7 +49,6 @@ class LosingFirstAnswers(World):
 
 @pytest.mark.parametrize("script", [repeating, expecting])
 async def test_a_repeated_publish_that_is_called_a_duplicate_breaks_no_promise(tmp_path: Path, script: Script) -> None:
-    """The soak of seed 621256860 got 200 for a new sequence, at a kill."""
     with single_node(tmp_path) as node:
         async with ClientSession() as session:
             world = LosingFirstAnswers([node], session, Random(1))

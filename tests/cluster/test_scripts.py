@@ -1,8 +1,4 @@
-"""The scripts of the mixed load: they find nothing wrong in what a node says, and they find it when it is.
-
-What lives here: all scripts against a node alone, as it answers and with answers that are not true.
-Rules: a lie is in the answers alone; the node does what it does.
-"""
+"""The soak's scripts pass against a real node, and each of them fails when the node's responses are altered."""
 
 from __future__ import annotations
 
@@ -21,16 +17,16 @@ from tests.soak.scripts.scripts import SCRIPTS, play
 from tests.soak.world import Outcome, World, drain, take
 
 LIES_MAX = 4
-"""Of one script; the true answers after them let it end."""
+"""The number of altered responses in one script. The correct ones after them let it finish."""
 
 
 class Lying(World):
-    """A cluster that turns the first message of some answers into another one."""
+    """Alters the first message of some responses."""
 
     lies_left = LIES_MAX
 
-    async def insist(self, method: str, path: str, what: str, **arguments: Any) -> Outcome:
-        outcome = await super().insist(method, path, what, **arguments)
+    async def retry(self, method: str, path: str, what: str, **arguments: Any) -> Outcome:
+        outcome = await super().retry(method, path, what, **arguments)
         found = outcome.body
         if isinstance(found, dict):
             found = found.get("messages") or found.get("deliveries")
@@ -43,25 +39,25 @@ class Lying(World):
 
 
 class Delaying(World):
-    """A network that holds back the first request of two attempts, so that their clients give it up."""
+    """Holds back the first request of two consume attempts, so that their clients time out and retry."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self.held: dict[str, dict[str, str]] = {}
 
-    async def ask(self, method: str, path: str, what: str, **arguments: Any) -> Outcome:
+    async def request(self, method: str, path: str, what: str, **arguments: Any) -> Outcome:
         query = arguments.get("params", {})
         if what == "consume" and len(self.held) < 2 and query["attempt"] not in self.held:
             self.held[query["attempt"]] = query
             return Outcome("unknown", 0, None, {}, time.monotonic(), time.monotonic())
-        return await super().ask(method, path, what, **arguments)
+        return await super().request(method, path, what, **arguments)
 
 
 def _other(content: Any) -> Any:
     return {int: -1, list: [-1]}.get(type(content), "lie")
 
 
-async def test_each_script_of_the_load_holds_for_a_node_that_does_what_it_says_and_finds_one_that_does_not(
+async def test_each_script_passes_with_correct_responses_and_fails_with_altered_ones(
     make_cluster: Callable[..., Cluster],
 ) -> None:
     cluster = make_cluster(count=1)
@@ -71,13 +67,13 @@ async def test_each_script_of_the_load_holds_for_a_node_that_does_what_it_says_a
     async with aiohttp.ClientSession() as session:
         true = {name: World(nodes, session, random.Random(1)) for name in SCRIPTS}
         await asyncio.gather(*(play(world, name) for name, world in _apart(true, 0)))
-        assert [world.examples for world in true.values() if world.broken] == []
+        assert [world.examples for world in true.values() if world.failures] == []
         lying = {name: Lying(nodes, session, random.Random(1)) for name in SCRIPTS}
         await asyncio.gather(*(play(world, name) for name, world in _apart(lying, 1)))
-        assert [name for name, world in lying.items() if not world.broken] == []
+        assert [name for name, world in lying.items() if not world.failures] == []
 
 
-async def test_messages_that_a_given_up_consume_takes_after_its_repeat_was_empty_still_arrive(
+async def test_messages_that_an_abandoned_consume_takes_after_its_empty_retry_still_arrive(
     make_cluster: Callable[..., Cluster],
 ) -> None:
     cluster = make_cluster(count=1)
@@ -91,14 +87,14 @@ async def test_messages_that_a_given_up_consume_takes_after_its_repeat_was_empty
         assert len(world.held) == 2
         for number, query in enumerate(reversed(world.held.values())):
             await client.one({"message": number})
-            late = await client.ask("GET", "/topic/{topic}/consume", params=query)
+            late = await client.request("GET", "/topic/{topic}/consume", params=query)
             assert late.body["count"] == 1
             found = await drain(world, "orders", "billing")
             assert [(message["message"], outcome.sent < late.sent) for message, outcome in found] == [(number, True)]
 
 
 def _apart(worlds: dict[str, Any], part: int) -> list[tuple[str, World]]:
-    """Each draws names of its own."""
+    """Advances each world's counter, so that their topics have different names."""
     for place, world in enumerate(worlds.values()):
         for _ in range(1000 * (place + part * len(worlds))):
             world.number()

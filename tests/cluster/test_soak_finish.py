@@ -43,14 +43,13 @@ async def jobs(world: World) -> tuple[queues.Jobs, str]:
 
 @pytest.mark.parametrize("kind", ["order", "queue"])
 async def test_a_message_in_its_back_off_is_not_called_lost(world: World, kind: str) -> None:
-    """The soak of seed 1229152470 ended with "of key a13, 45 of 51 were settled"."""
     actor, topic = await (by_key(world) if kind == "order" else jobs(world))
     retry = {"minMs": BACK_OFF_MS, "maxMs": BACK_OFF_MS}
-    await world.insist("PATCH", f"/v1/topics/{topic}", "topic changed", json={"retry": retry})
+    await world.retry("PATCH", f"/v1/topics/{topic}", "topic changed", json={"retry": retry})
     path = f"/v1/topics/{topic}/consumers/{actor.consumer}"
-    pulled = await world.insist("POST", f"{path}/pull", "pull", json={"max": 1, "leaseMs": 60_000})
+    pulled = await world.retry("POST", f"{path}/pull", "pull", json={"max": 1, "leaseMs": 60_000})
     [delivery] = pulled.body["deliveries"]
-    await world.insist("POST", f"{path}/ack", "ack", json={"nack": [{"id": delivery["lease"]["id"]}]})
+    await world.retry("POST", f"{path}/ack", "ack", json={"nack": [{"id": delivery["lease"]["id"]}]})
     await actor.finish()
     assert world.examples == []
 
@@ -60,7 +59,7 @@ async def test_a_message_that_never_comes_is_reported_with_its_consumer(
 ) -> None:
     monkeypatch.setattr(ordered, "FINISH_SECONDS", 1.0)
     actor, topic = await by_key(world)
-    await world.insist("POST", f"/v1/topics/{topic}/consumers/{actor.consumer}/pause", "pause")
+    await world.retry("POST", f"/v1/topics/{topic}/consumers/{actor.consumer}/pause", "pause")
     await actor.finish()
     [example] = world.examples
     assert "0 of 1 were settled" in example

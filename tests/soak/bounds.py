@@ -1,8 +1,7 @@
-"""How much memory and how many files a node of the load may have, and why.
+"""The nodes' settings, and the limits on their memory and disk use that follow from them.
 
-What lives here: the settings of the nodes, what topics keep while the load goes on, and the bounds that follow.
-Rules: a bound is of bytes, never of time, and each has its reason beside it. What is kept is asked of the cluster,
-since it is what clients have not settled yet; all else is a setting or a constant of the store.
+Each limit is derived from a setting, from a constant of LevelDB, or from the size of the messages that the topics
+retain. That size depends on how far the consumers are behind, so it is measured during the run.
 """
 
 from __future__ import annotations
@@ -28,23 +27,22 @@ SETTINGS: dict[str, Any] = {
     "journal_segment_bytes": SEGMENT_BYTES,
     "journal_cache_bytes": CACHE_BYTES,
 }
-"""A journal that is cut many times in ten minutes."""
+"""The journal is small, so that it is compacted many times in a run."""
 DEDUPE_WINDOW_MS = 120_000
-"""Keys are forgotten while the load goes on, and a repeat comes within seconds of its answer."""
+"""This is short enough that idempotency keys expire during a run, and longer than any retry."""
 PERIOD_SECONDS = 2.0
 JOURNAL_TIMES = 4
-"""A journal that a snapshot or a slow follower needs is kept up to so many times its limit (docs/configuration.md)."""
+"""A journal may grow to this multiple of its limit while a snapshot or a slow follower needs it."""
 STORE_TIMES = 2
-"""LevelDB has a message in one level or, while it merges, in two."""
+"""LevelDB stores a message twice while it compacts."""
 STORE_BESIDE_BYTES = 32 * MIB
-"""Beside what topics keep: two of LevelDB's write buffers (16 MiB each), one in its own log and one that is not merged
-yet. What is trimmed is compacted soon, since there is nothing left to be trimmed again and again."""
+"""Room for two of LevelDB's write buffers of 16 MiB: one in its log, and one that is not compacted yet."""
 PROCESS_BYTES = 256 * MIB
-"""Python with what it has loaded (80), LevelDB's cache and its two write buffers (64 and 32), and 80 for requests."""
+"""In MiB: 80 for Python and its modules, 64 for LevelDB's cache, 32 for its write buffers, and 80 for requests."""
 
 
 class Kept(NamedTuple):
-    """What topics keep at one moment."""
+    """The size of the messages that one shard retains at one moment."""
 
     seconds: float
     size_bytes: int
@@ -52,12 +50,12 @@ class Kept(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Bound:
-    """One bound, and what was seen."""
+    """A limit, and the usage that was measured against it."""
 
     what: str
     why: str
     first_bytes: int
-    """The most of any node in the first third."""
+    """The highest usage of any node in the first third of the run."""
     last_bytes: int
     most_bytes: int
     bound_bytes: int
@@ -92,7 +90,7 @@ async def _kept_bytes(node: Node, session: aiohttp.ClientSession) -> int:
 
 
 def written_bytes(samples: Sequence[Sample]) -> int:
-    """What went through the journal of a node, at least: what it grew by from sample to sample."""
+    """Returns a lower bound on the bytes written to the busiest journal, from its growth between samples."""
     grown: Counter[str] = Counter()
     last: dict[str, int] = {}
     for sample in samples:
@@ -102,7 +100,7 @@ def written_bytes(samples: Sequence[Sample]) -> int:
 
 
 def bounds_of(samples: Sequence[Sample], kept: Sequence[Kept]) -> list[Bound]:
-    """Files by kind and memory, each with its bound."""
+    """Compares each kind of file, and memory, with its limit."""
     kept_most = max((each.size_bytes for each in kept), default=0)
     journal = JOURNAL_TIMES * JOURNAL_BYTES_MAX + 2 * SEGMENT_BYTES
     store = STORE_TIMES * kept_most + STORE_BESIDE_BYTES
@@ -114,11 +112,11 @@ def bounds_of(samples: Sequence[Sample], kept: Sequence[Kept]) -> list[Bound]:
             "store",
             "store_bytes",
             store,
-            "twice the most that topics kept, and 32 MiB that LevelDB has in its log or did not merge yet",
+            "twice the peak of retained messages, and 32 MiB for LevelDB's write buffers",
         ),
-        ("snapshots", "snapshot_bytes", store, "one store that comes or goes"),
+        ("snapshots", "snapshot_bytes", store, "one store that is being installed or replaced"),
         ("all files", "file_bytes", files, "the three above"),
-        ("memory", "resident_bytes", memory, "256 MiB of a process, the journal's cache, and what topics kept"),
+        ("memory", "resident_bytes", memory, "256 MiB, the journal's cache, and the retained messages"),
     )
     found = []
     for what, name, bound, why in rows:

@@ -1,9 +1,7 @@
-"""Order per key and per partition, with many workers, while partitions are added.
+"""Ordering by key and by partition, with several workers, while partitions are added.
 
-What lives here: one publisher of many keys, which adds partitions; workers of a consumer with `ordering: key` and of
-one with `ordering: partition`.
-Rules: a lane is what is worked on in order: a key or a partition. What a worker is given of a lane is either the next
-one behind what was begun to be settled last, or one that comes again.
+A lane is the unit of ordering: a key or a partition. A delivery must be either a redelivery, or the successor of the
+last message of its lane for which an ack was sent.
 """
 
 from __future__ import annotations
@@ -27,7 +25,7 @@ RETRY = {"minMs": 1000, "maxMs": 10_000}
 
 
 class Growing(Actor):
-    """One publisher, and the only one who adds partitions: it shows each node what it saw itself."""
+    """Publishes and adds partitions. It sends its last index, so that every node routes by the latest count."""
 
     name, topic = "order", "accounts"
 
@@ -41,15 +39,15 @@ class Growing(Actor):
     async def prepare(self) -> None:
         settings = {"retention": {"acked": True}, "dedupeWindowMs": DEDUPE_WINDOW_MS, "retry": RETRY}
         await make_topic(self.world, self.topic, partitions=PARTITIONS_FIRST, **settings)
-        # Retention waits for consumers that are there.
+        # Retention waits only for consumers that exist.
         for kind in (ByKey, ByPartition):
             path = f"/v1/topics/{self.topic}/consumers/{kind.consumer}"
             body = {"ordering": kind.ordering, "leaseMs": LEASE_MS}
-            outcome = await self.world.insist("PUT", path, "consumer set", json=body)
+            outcome = await self.world.retry("PUT", path, "consumer set", json=body)
             if not outcome.is_ok:
                 raise RuntimeError(f"consumer {kind.consumer}: {outcome.status} {outcome.body}")
 
-    async def step(self, copy: int) -> None:
+    async def step(self, task: int) -> None:
         if self.partitions < PARTITIONS_MAX and self.world.rng.random() < GROWS:
             await self._grow()
         key = f"a{self.world.rng.randrange(KEYS)}"
@@ -57,7 +55,7 @@ class Growing(Actor):
         body = {"message": {"n": value, "key": key, "step": step}, "partitionKey": key}
         headers = {"Idempotency-Key": f"accounts-{value}", "FalconQ-Min-Index": self._seen_index}
         path = f"/v1/topics/{self.topic}/messages"
-        outcome = await self.world.insist("POST", path, "account", json=body, headers=headers)
+        outcome = await self.world.retry("POST", path, "account", json=body, headers=headers)
         if outcome.is_ok:
             self._seen_index = outcome.headers["FalconQ-Index"]
             self.published[key] = step
@@ -68,14 +66,14 @@ class Growing(Actor):
     async def _grow(self) -> None:
         self.partitions += 1
         body = {"partitions": self.partitions}
-        outcome = await self.world.insist("PATCH", f"/v1/topics/{self.topic}", "partition added", json=body)
+        outcome = await self.world.retry("PATCH", f"/v1/topics/{self.topic}", "partition added", json=body)
         self._seen_index = outcome.headers.get("FalconQ-Index", self._seen_index)
 
 
 class Ordered(Actor):
-    """Workers of one consumer, each message of a lane after the other."""
+    """The workers of one ordered consumer."""
 
-    copies = 3
+    concurrency = 3
     consumer = ordering = ""
 
     def __init__(self, world: World, growing: Growing) -> None:
@@ -83,50 +81,50 @@ class Ordered(Actor):
         self.growing = growing
         self._path = f"/v1/topics/{growing.topic}/consumers/{self.consumer}"
         self.settled: Counter[str] = Counter()
-        """Lane -> what was begun to be settled last, from 1."""
+        """For each lane, the highest position, counted from 1, for which an ack was sent."""
 
     @staticmethod
     @abstractmethod
     def lane_of(delivery: dict[str, Any]) -> tuple[str, int]:
-        """Which lane it is of, and its place in it, from 1."""
+        """Returns the delivery's lane and its position in the lane, counted from 1."""
 
     @abstractmethod
     def published(self) -> Counter[str]:
-        """Lane -> messages."""
+        """Returns the number of published messages of each lane."""
 
-    async def step(self, copy: int) -> None:
+    async def step(self, task: int) -> None:
         await self._work()
         await asyncio.sleep(PAUSE_SECONDS)
 
-    def given(self, deliveries: list[dict[str, Any]]) -> None:
-        """Judge an answer."""
+    def check(self, deliveries: list[dict[str, Any]]) -> None:
+        """Checks the deliveries of one pull."""
         for delivery in deliveries:
             order_key, place = self.lane_of(delivery)
             if place > self.settled[order_key] + 1:
-                example = f"{order_key}: {place} came, {self.settled[order_key]} was begun to be settled last"
-                self.world.breaks(f"a {self.ordering}'s messages come in order", example)
+                example = f"{order_key}: {place} was delivered, but the last ack was for {self.settled[order_key]}"
+                self.world.fail(f"a {self.ordering}'s messages are delivered in order", example)
         for order_key, count in Counter(self.lane_of(delivery)[0] for delivery in deliveries).items():
             if count > 1:
-                self.world.breaks(f"one message of a {self.ordering} is in hand", f"{order_key}: {count} at once")
+                self.world.fail(f"one message of a {self.ordering} is in flight", f"{order_key}: {count} at once")
 
     async def _work(self, wait_ms: int = 200, acks: float = 0.8) -> int:
         pull = {"max": 10, "waitMs": wait_ms}
-        outcome = await self.world.ask("POST", f"{self._path}/pull", "ordered pull", json=pull)
+        outcome = await self.world.request("POST", f"{self._path}/pull", "ordered pull", json=pull)
         if not outcome.is_ok or outcome.body is None:
             return 0
         deliveries = outcome.body["deliveries"]
-        self.given(deliveries)
+        self.check(deliveries)
         body: dict[str, list[Any]] = {"ack": [], "nack": []}
         for delivery in deliveries:
             order_key, place = self.lane_of(delivery)
-            fate = self.world.rng.random()
-            if fate < acks:
+            roll = self.world.rng.random()
+            if roll < acks:
                 # From here on the ack may have taken effect.
                 self.settled[order_key] = max(self.settled[order_key], place)
                 body["ack"].append(delivery["lease"]["id"])
-            elif fate < 0.95:
+            elif roll < 0.95:
                 body["nack"].append({"id": delivery["lease"]["id"], "delayMs": 50})
-        await self.world.ask("POST", f"{self._path}/ack", "ordered ack", json=body, also={CONFLICT})
+        await self.world.request("POST", f"{self._path}/ack", "ordered ack", json=body, allowed={CONFLICT})
         return len(deliveries)
 
     async def finish(self) -> None:
@@ -136,16 +134,16 @@ class Ordered(Actor):
             if await self._work(wait_ms=1000, acks=1.0):
                 quiet_since = time.monotonic()
         for order_key in self._unsettled():
-            shown = await self.world.insist("GET", self._path, "consumer")
+            shown = await self.world.retry("GET", self._path, "consumer")
             counts = f"{self.settled[order_key]} of {self.published()[order_key]} were settled"
-            self.world.breaks("nothing acknowledged is lost", f"of {self.ordering} {order_key}, {counts}: {shown.body}")
+            self.world.fail("nothing acknowledged is lost", f"of {self.ordering} {order_key}, {counts}: {shown.body}")
 
     def _unsettled(self) -> Counter[str]:
         return self.published() - self.settled
 
 
 class ByKey(Ordered):
-    """Order per key, over the partitions that are added."""
+    """Ordering by key, which must survive the addition of partitions."""
 
     name, consumer, ordering = "order", "ledger", "key"
 
@@ -158,7 +156,7 @@ class ByKey(Ordered):
 
 
 class ByPartition(Ordered):
-    """Order per partition: offsets are dense, and the topic has all its messages in one level."""
+    """Ordering by partition. Offsets give the order, because they have no gaps and all messages have one priority."""
 
     name, consumer, ordering = "order", "copier", "partition"
 

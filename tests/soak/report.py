@@ -24,7 +24,7 @@ PICTURES: dict[str, tuple[str, Callable[[Sample], float]]] = {
 def table_of(report: Report) -> str:
     """The run as Markdown."""
     plan, kept = report.plan, max((each.size_bytes for each in report.kept), default=0)
-    answers, broken = sum(report.done.values()), sum(report.broken.values())
+    answers, broken = sum(report.counts.values()), sum(report.failures.values())
     verdict = "**no promise broken**, stores equal" if not broken else f"**failed checks: {broken}**"
     kills = ", ".join(f"{what}: {count}" for what, count in sorted(report.kills.items()))
     written = written_bytes(report.samples)
@@ -43,12 +43,12 @@ def table_of(report: Report) -> str:
         if not bound.is_kept:
             lines.append(f"| **{bound.what} beyond its bound** | {bound.most_bytes / MIB:.1f} | | | |")
     lines += ["", "| answered | times | | answered | times |", "|---|---:|---|---|---:|"]
-    rows = [f"{what} | {count:,}" for what, count in sorted(report.done.items())]
+    rows = [f"{what} | {count:,}" for what, count in sorted(report.counts.items())]
     half = (len(rows) + 1) // 2
     lines += [f"| {one} | | {two} |" for one, two in zip_longest(rows[:half], rows[half:], fillvalue=" | ")]
     lines += [
         "",
-        *(f"- Failures of the check that {promise}: {count}" for promise, count in sorted(report.broken.items())),
+        *(f"- Failures of the check that {promise}: {count}" for promise, count in sorted(report.failures.items())),
     ]
     lines += [f"- Example: {example}" for example in report.examples]
     return "\n".join(lines).rstrip() + "\n"

@@ -45,8 +45,8 @@ class Report:
 
     plan: Plan
     kills: dict[str, int] = field(default_factory=dict)
-    done: dict[str, int] = field(default_factory=dict)
-    broken: dict[str, int] = field(default_factory=dict)
+    counts: dict[str, int] = field(default_factory=dict)
+    failures: dict[str, int] = field(default_factory=dict)
     examples: list[str] = field(default_factory=list)
     samples: list[Sample] = field(default_factory=list)
     """While the load lasted."""
@@ -55,7 +55,7 @@ class Report:
 
     @property
     def is_good(self) -> bool:
-        return not self.broken and all(bound.is_kept for bound in self.bounds)
+        return not self.failures and all(bound.is_kept for bound in self.bounds)
 
 
 async def run(directory: Path, plan: Plan, console: Console) -> Report:
@@ -80,7 +80,7 @@ async def run(directory: Path, plan: Plan, console: Console) -> Report:
             await cluster.compare_stores()
         finally:
             cluster.close()
-    report.kills, report.done, report.broken = dict(kills.done), dict(world.done), dict(world.broken)
+    report.kills, report.counts, report.failures = dict(kills.done), dict(world.counts), dict(world.failures)
     report.examples = world.examples
     report.bounds = bounds_of(report.samples, report.kept)
     return report
@@ -107,7 +107,7 @@ async def _load(
     cluster: Cluster, world: World, actors: Sequence[Actor], kills: Kills, plan: Plan, console: Console
 ) -> None:
     """All clients at once, until they have ended in a cluster that is whole."""
-    tasks = [asyncio.create_task(actor.go_on(copy)) for actor in actors for copy in range(actor.copies)]
+    tasks = [asyncio.create_task(actor.run(task)) for actor in actors for task in range(actor.concurrency)]
     begin = time.monotonic()
     is_sparing, shown_count = False, 0
     try:
@@ -124,11 +124,11 @@ async def _load(
                 await kills.spare_one()
             await kills.next()
             console.print(
-                f"{time.monotonic() - begin:.0f} s: {sum(world.done.values())} answers, {kills.count} troubles, "
-                f"{sum(world.broken.values())} broken promises"
+                f"{time.monotonic() - begin:.0f} s: {sum(world.counts.values())} answers, {kills.count} troubles, "
+                f"{sum(world.failures.values())} broken promises"
             )
         await asyncio.sleep(max(0.0, begin + plan.seconds - time.monotonic()))
-        world.is_over.set()
+        world.is_stopping.set()
         await whole(cluster)
         await asyncio.gather(*tasks)
     finally:

@@ -1,8 +1,7 @@
-"""Event streams over nodes that die.
+"""Reads a consumer as Server-Sent Events, reconnecting to a random node every few seconds.
 
-What lives here: a publisher, and one client that reads a consumer's events through one node after the other.
-Rules: the client goes on with the last id that it has seen, as `EventSource` does. What it has seen up to that id was
-acknowledged once the next stream was answered, and never comes again; what is behind may.
+The client resumes with the last event id that it saw, as `EventSource` does. Once the new stream has opened, all events
+up to that id are acknowledged and must never be redelivered. Later ones may be.
 """
 
 from __future__ import annotations
@@ -21,38 +20,38 @@ from tests.soak.world import REQUEST_SECONDS, TROUBLE_SECONDS, Actor, World, mak
 
 OK = 200
 QUIET_SECONDS = 10.0
-"""Longer than the leases of a broken stream."""
+"""This is longer than the leases of a broken stream."""
 STREAM_SECONDS = (0.5, 6.0)
 
 
 class Streams(Actor):
-    """One consumer, read as Server-Sent Events."""
+    """One task publishes, and the other reads the stream."""
 
-    name, copies, topic, consumer = "event streams", 2, "ticker", "screen"
+    name, concurrency, topic, consumer = "streams", 2, "ticker", "screen"
     lease_ms = 3000
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self.sure: set[int] = set()
         self.seen: dict[int, int] = {}
-        """value -> id of the event that it came with last."""
+        """The number of the event with which each value last arrived."""
         self.last_id = 0
         self.last_name = ""
-        """The whole id, which also names the stream."""
+        """The complete last event id, which also identifies its stream."""
         self.acknowledged_id = 0
-        """A stream that goes on from here was answered."""
+        """The event number from which the latest successful stream resumed."""
 
     async def prepare(self) -> None:
         settings = {"retention": {"acked": True}, "dedupeWindowMs": DEDUPE_WINDOW_MS}
         await make_topic(self.world, self.topic, **settings)
 
-    async def step(self, copy: int) -> None:
-        if copy == 0:
+    async def step(self, task: int) -> None:
+        if task == 0:
             value = self.world.number()
             headers = {"Idempotency-Key": f"tick-{value}"}
             body = {"message": value, "priority": value % 2}
             path = f"/v1/topics/{self.topic}/messages"
-            outcome = await self.world.insist("POST", path, "publish", json=body, headers=headers)
+            outcome = await self.world.retry("POST", path, "publish", json=body, headers=headers)
             if outcome.is_ok:
                 self.sure.add(value)
             await asyncio.sleep(PAUSE_SECONDS)
@@ -60,7 +59,7 @@ class Streams(Actor):
             await self.read(self.world.rng.uniform(*STREAM_SECONDS))
 
     async def read(self, seconds: float) -> int:
-        """One stream for at most so long; how many events came."""
+        """Reads one stream for at most `seconds`, and returns the number of messages."""
         path = f"/v1/topics/{self.topic}/consumers/{self.consumer}/events?leaseMs={self.lease_ms}"
         headers = {"Last-Event-ID": self.last_name} if self.last_id else {}
         node = self.world.rng.choice(self.world.nodes)
@@ -72,7 +71,7 @@ class Streams(Actor):
                     await asyncio.sleep(TROUBLE_SECONDS)
                     return 0
                 self.acknowledged_id = self.last_id
-                self.world.done["event stream"] += 1
+                self.world.counts["event stream"] += 1
                 async for event in events_of(response):
                     count += self.receive(event)
                     if time.monotonic() > end:
@@ -82,16 +81,16 @@ class Streams(Actor):
         return count
 
     def receive(self, event: dict[str, str]) -> int:
-        """Judge an event; 1 when it is a message."""
+        """Checks an event, and returns 1 if it is a message."""
         if event.get("event") != "message":
             return 0
         number, value = int(event["id"].partition("-")[0]), value_of(json.loads(event["data"]))
-        self.world.done["event"] += 1
+        self.world.counts["event"] += 1
         before = self.seen.get(value)
         if before is not None and before <= self.acknowledged_id:
-            self.world.breaks("what a stream went on from never comes again", f"{value}: {before}, now {number}")
+            self.world.fail("an acknowledged event is not redelivered", f"{value}: {before}, now {number}")
         if number <= self.last_id:
-            self.world.breaks("the ids of a consumer's events go up", f"{number} after {self.last_id}")
+            self.world.fail("event ids increase", f"{number} after {self.last_id}")
         self.seen[value] = number
         self.last_id, self.last_name = number, event["id"]
         return 1
@@ -102,11 +101,11 @@ class Streams(Actor):
             if await self.read(2.0):
                 quiet_since = time.monotonic()
         for value in sorted(self.sure - set(self.seen)):
-            self.world.breaks("nothing acknowledged is lost", f"{self.topic}: {value}")
+            self.world.fail("nothing acknowledged is lost", f"{self.topic}: {value}")
 
 
 async def events_of(response: aiohttp.ClientResponse) -> AsyncGenerator[dict[str, str], None]:
-    """Field -> value of each event; comments are left out (WHATWG HTML, section 9.2)."""
+    """Yields the fields of each event, and skips comments (WHATWG HTML, section 9.2)."""
     event: dict[str, str] = {}
     async for raw in response.content:
         line = raw.decode().rstrip("\n")
@@ -120,5 +119,5 @@ async def events_of(response: aiohttp.ClientResponse) -> AsyncGenerator[dict[str
 
 
 def as_event(number: int, value: Any) -> dict[str, str]:
-    """An event as a node writes it."""
+    """Returns an event as a node would send it."""
     return {"id": str(number), "event": "message", "data": json.dumps({"message": value})}

@@ -1,8 +1,7 @@
-"""What all clients of the load share: nodes to ask, chance, time, and what is wrong so far.
+"""The state that all clients of the soak share, and their way of sending requests.
 
-What lives here: one request with its outcome, and the base of all clients.
-Rules: an outcome is one of three: `ok`; `refused`, which surely had no effect (the contract says so, or it was never
-sent); `unknown`. A client asks any node. What breaks a promise is written down as a sentence and ends nothing.
+Each request goes to a random node, and has one of three outcomes. It is `ok`; or it is `refused`, and certainly had no
+effect; or its outcome is `unknown`. A failed check is recorded, and the run continues.
 """
 
 from __future__ import annotations
@@ -32,18 +31,18 @@ KEPT_OF_EACH = 5
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What became of a request, and when."""
+    """The result of a request, and its timing."""
 
     kind: str
     status: int
-    """0 when there was no answer."""
+    """The HTTP status, or 0 if there was no response."""
     body: Any
     headers: dict[str, str]
     sent: float
     ended: float
-    """Both by time.monotonic()."""
+    """The `time.monotonic()` at which the request was sent, and at which it ended."""
     follows_unknown: bool = False
-    """An earlier try of this request may still take effect."""
+    """Whether an earlier attempt had an unknown outcome, and so may have taken effect or may still do so."""
 
     @property
     def is_ok(self) -> bool:
@@ -57,28 +56,30 @@ class World:
     nodes: Sequence[Node]
     session: aiohttp.ClientSession
     rng: random.Random
-    is_over: asyncio.Event = field(default_factory=asyncio.Event)
-    """Nothing new is begun; what was begun is finished."""
-    broken: Counter[str] = field(default_factory=Counter)
-    """Promise -> how often it was broken."""
+    is_stopping: asyncio.Event = field(default_factory=asyncio.Event)
+    """Once this is set, clients finish their current step and stop."""
+    failures: Counter[str] = field(default_factory=Counter)
+    """The number of failures of each check."""
     examples: list[str] = field(default_factory=list)
-    done: Counter[str] = field(default_factory=Counter)
-    """What -> how often it was answered."""
+    counts: Counter[str] = field(default_factory=Counter)
+    """How often each feature was used successfully."""
     numbers: count[int] = field(default_factory=count)
     open_attempts: dict[tuple[str, str], list[tuple[str, float]]] = field(default_factory=dict)
-    """(topic, consumer) -> (id, when it was first sent) of attempts to use again, in that order."""
+    """For each (topic, consumer), the id and first sending time of the consume attempts that must be reused."""
 
-    def breaks(self, promise: str, example: str) -> None:
-        self.broken[promise] += 1
-        if self.broken[promise] <= KEPT_OF_EACH:
+    def fail(self, promise: str, example: str) -> None:
+        self.failures[promise] += 1
+        if self.failures[promise] <= KEPT_OF_EACH:
             self.examples.append(f"{promise}: {example}")
 
     def number(self) -> int:
-        """A value that nobody else publishes."""
+        """Returns a number that no other client uses."""
         return next(self.numbers)
 
-    async def ask(self, method: str, path: str, what: str, *, also: Collection[int] = (), **arguments: Any) -> Outcome:
-        """One request to any node, counted as `what` when it is answered well: by 2xx, or a status in `also`."""
+    async def request(
+        self, method: str, path: str, what: str, *, allowed: Collection[int] = (), **arguments: Any
+    ) -> Outcome:
+        """Sends one request. A 2xx response, or one with a status in `allowed`, counts as a use of `what`."""
         node = self.rng.choice(self.nodes)
         sent = time.monotonic()
         status, body, headers = 0, None, {}
@@ -88,7 +89,7 @@ class World:
                 status, headers = response.status, dict(response.headers)
                 raw = await response.read()
                 body = _read(raw, headers)
-                is_ok = status < 300 or (status in also and not _is_trouble(status, body))
+                is_ok = status < 300 or (status in allowed and not _is_trouble(status, body))
                 kind = "ok" if is_ok else "refused" if status in SURE else "unknown"
         except aiohttp.ClientConnectorError as error:
             kind, body = "refused", {"detail": str(error)}
@@ -96,17 +97,17 @@ class World:
             body = {"detail": repr(error)}
         ended = time.monotonic()
         if kind == "ok":
-            self.done[what] += 1
+            self.counts[what] += 1
         elif status and status not in SURE and status != UNKNOWN:
-            self.breaks("a good request is not refused", f"{method} {path}: {status} {body}")
+            self.fail("a valid request is not refused", f"{method} {path}: {status} {body}")
         return Outcome(kind, status, body, headers, sent, ended)
 
-    async def insist(self, method: str, path: str, what: str, **arguments: Any) -> Outcome:
-        """The same request until it is answered; for what is harmless to repeat. `sent` is that of the first try."""
+    async def retry(self, method: str, path: str, what: str, **arguments: Any) -> Outcome:
+        """Retries an idempotent request until it is answered. `sent` is the time of the first attempt."""
         first: float | None = None
         follows_unknown = False
         while True:
-            outcome = await self.ask(method, path, what, **arguments)
+            outcome = await self.request(method, path, what, **arguments)
             first = first or outcome.sent
             if outcome.is_ok or (outcome.status and outcome.status not in SURE and outcome.status != UNKNOWN):
                 return replace(outcome, sent=first, follows_unknown=follows_unknown)
@@ -122,7 +123,7 @@ def _read(raw: bytes, headers: dict[str, str]) -> Any:
 
 
 def failed_leases(outcome: Outcome) -> set[str]:
-    """Ids of the leases that an ack did not settle; an ack that settled none is a 409 with the same list."""
+    """Returns the ids of the leases that a settlement lists as failed, in a 200 or a 409 response."""
     body = outcome.body if outcome.status < CONFLICT else outcome.body["details"]
     return {item["id"] for item in body["failed"]}
 
@@ -133,31 +134,31 @@ def _is_trouble(status: int, body: Any) -> bool:
 
 
 class Actor(ABC):
-    """Clients with one purpose and topics of their own."""
+    """A group of concurrent clients that use and check a set of features."""
 
     name = ""
-    copies = 1
+    concurrency = 1
 
     def __init__(self, world: World) -> None:
         self.world = world
 
     async def prepare(self) -> None:  # noqa: B027 (most need nothing)
-        """Make what is needed, before any client begins."""
+        """Creates the actor's topics, before any client starts."""
 
     @abstractmethod
-    async def step(self, copy: int) -> None:
-        """One operation of a client; it takes a while."""
+    async def step(self, task: int) -> None:
+        """Performs one step of the task with this number, including a pause."""
 
-    async def finish(self) -> None:  # noqa: B027 (some have nothing to say)
-        """After all clients have ended, in a whole cluster: take what is left, and say what is wrong."""
+    async def finish(self) -> None:  # noqa: B027 (some have no final checks)
+        """Drains the topics and runs the final checks, after all clients have stopped and all nodes are ready."""
 
-    async def go_on(self, copy: int) -> None:
-        while not self.world.is_over.is_set():
-            await self.step(copy)
+    async def run(self, task: int) -> None:
+        while not self.world.is_stopping.is_set():
+            await self.step(task)
 
 
 async def make_topic(world: World, topic: str, **settings: object) -> None:
-    outcome = await world.insist("PUT", f"/v1/topics/{topic}", "topic set", json=settings)
+    outcome = await world.retry("PUT", f"/v1/topics/{topic}", "topic set", json=settings)
     if not outcome.is_ok:
         raise RuntimeError(f"topic {topic}: {outcome.status} {outcome.body}")
 
@@ -165,17 +166,17 @@ async def make_topic(world: World, topic: str, **settings: object) -> None:
 async def take(
     world: World, topic: str, consumer: str, batch: int, index: str = "0"
 ) -> tuple[list[dict[str, Any]], Outcome]:
-    """The next messages of a consumer, settled as they are given, repeated until they are there.
+    """Consumes the next messages with an attempt id, and retries until there is a response.
 
-    A request with an unknown outcome may take messages later, even after its repeat was answered without any. So its
-    attempt stays open until an answer has messages, and `sent` is that of the attempt's first request.
-    A node that is behind may answer without messages; not one that has reached `index`, if they came before it.
+    A request with an unknown outcome may still take messages after its retry returned none. Its attempt id is therefore
+    reused until it returns messages, and `sent` is the time of the attempt's first request. A node that lags may return
+    nothing, so `index` names the log index that it must have reached.
     """
     kept = world.open_attempts.get((topic, consumer))
     is_open = bool(kept)
     attempt, sent = kept.pop(0) if kept else (f"{world.rng.getrandbits(64):x}", time.monotonic())
     query = {"consumerID": consumer, "batch": str(batch), "attempt": attempt}
-    outcome = await world.insist(
+    outcome = await world.retry(
         "GET", f"/topic/{topic}/consume", "consume", params=query, headers={"FalconQ-Min-Index": index}
     )
     messages = list(outcome.body["messages"]) if outcome.is_ok else []
@@ -185,7 +186,7 @@ async def take(
 
 
 async def drain(world: World, topic: str, consumer: str) -> list[tuple[dict[str, Any], Outcome]]:
-    """All that is left for a consumer, also under each of its open attempts."""
+    """Consumes all remaining messages, including those that open attempts have taken."""
     found: list[tuple[dict[str, Any], Outcome]] = []
     empty_count = 0
     while empty_count <= len(world.open_attempts.get((topic, consumer), ())):

@@ -1,8 +1,6 @@
-"""Scripts of delivering: schedulers, leases, pausing, seeking, and the least urgent level that is wanted.
+"""Scripts for schedulers, leases, pausing, seeking and minimum priorities.
 
-What lives here: the scripts, by name.
-Rules: those of scripts.py. The answer of a pull with leases may get lost, and takes its messages with it
-until they come again; so what is said of such pulls holds also when some did.
+If the response to a pull is lost, its messages stay leased until they time out. The checks of pulls allow for that.
 """
 
 from __future__ import annotations
@@ -22,17 +20,17 @@ if TYPE_CHECKING:
 EMPTY = 204
 LEASE_MS = 1500
 CLOCK_SLACK = 0.1
-"""Twice what the cluster's clock is drawn by (P11)."""
+"""The cluster's clock may run 5% fast or slow. This allows for twice that."""
 SLACK_SECONDS = 0.2
 WEIGHTS = {"low": 1, "mid": 3, "high": 6}
 ROUND = sum(WEIGHTS.values())
 AGED_MS = 1500
 IN_FLIGHT = 4
-COMES_AGAIN_SECONDS = 30.0
+REDELIVERY_SECONDS = 30.0
 
 
 async def _taken(client: Client, consumer: str, count: int) -> list[dict[str, Any]]:
-    """So many messages, in parts of any size."""
+    """Consumes `count` messages in batches of random sizes."""
     found: list[dict[str, Any]] = []
     while len(found) < count:
         part = await client.take(consumer, min(client.world.rng.randrange(1, 15), count - len(found)))
@@ -62,7 +60,7 @@ async def by_weight(client: Client) -> None:
 
 
 async def by_age(client: Client) -> None:
-    """What waited too long goes first; while nothing did, the most urgent."""
+    """An overdue message goes first. While none is overdue, the most urgent one does."""
     await client.make(scheduler={"policy": "aged", "overdueAfterMs": {"low": AGED_MS}})
     old = await client.one({"message": "old", "priority": "low"})
     new = await client.one({"message": "new", "priority": "high"})
@@ -72,28 +70,28 @@ async def by_age(client: Client) -> None:
     sent = time.monotonic()
     first = numbers(await client.take("worker", 1))
     if is_late and sent > new.ended:
-        client.equal("what waited too long goes first", first, ["old"])
+        client.equal("an overdue message goes first", first, ["old"])
     elif time.monotonic() < old.sent + AGED_MS / 1000 * (1 - CLOCK_SLACK):
-        client.equal("while nothing waited too long the most urgent goes first", first, ["new"])
+        client.equal("the most urgent goes first while none is overdue", first, ["new"])
     rest = numbers(await client.take_all("worker"))
     client.equal("every message is delivered once", sorted([*first, *rest]), ["new", "old"])
 
 
 async def pausing(client: Client) -> None:
-    """A paused consumer is given nothing, and then everything."""
+    """A paused consumer receives nothing, and receives everything once it is resumed."""
     await client.make()
-    await client.ask("PUT", "/consumers/worker", json={})
+    await client.request("PUT", "/consumers/worker", json={})
     await client.publish([{"message": number} for number in range(5)])
-    await client.ask("POST", "/consumers/worker/pause")
+    await client.request("POST", "/consumers/worker/pause")
     outcome = await _pull(client, {"max": 5, "waitMs": 100})
-    client.equal("a paused consumer is given nothing", outcome.status, EMPTY)
-    client.equal("a paused consumer is given nothing", await client.take("worker", 5), [])
-    await client.ask("POST", "/consumers/worker/resume")
-    client.equal("a resumed consumer is given all", numbers(await client.take_all("worker")), list(range(5)))
+    client.equal("a paused consumer receives nothing", outcome.status, EMPTY)
+    client.equal("a paused consumer receives nothing", await client.take("worker", 5), [])
+    await client.request("POST", "/consumers/worker/resume")
+    client.equal("a resumed consumer receives everything", numbers(await client.take_all("worker")), list(range(5)))
 
 
 async def seeking(client: Client) -> None:
-    """To an offset, to a time, to both ends."""
+    """Seeks to an offset, to a time, and to both ends of the topic."""
     await client.make()
     early = [await client.one({"message": number}) for number in range(3)]
     await asyncio.sleep(0.01)
@@ -101,21 +99,21 @@ async def seeking(client: Client) -> None:
     client.equal("every message is delivered once", numbers(await client.take_all("worker")), list(range(6)))
     time_of_late = late[0].body["timestamp"]
     is_apart = early[-1].body["timestamp"] < time_of_late
-    for to, wanted in (
+    for to, expected in (
         ({"offset": 4}, [4, 5]),
         ("earliest", [*range(6)]),
         ({"time": time_of_late}, [3, 4, 5] if is_apart else None),
         ("latest", []),
     ):
-        await client.ask("POST", "/consumers/worker/seek", json={"to": to})
+        await client.request("POST", "/consumers/worker/seek", json={"to": to})
         given = numbers(await client.take_all("worker"))
-        if wanted is not None:
-            client.equal("after a seek all from there on comes", given, wanted)
+        if expected is not None:
+            client.equal("a seek delivers everything from its position", given, expected)
 
 
 async def _pull(client: Client, body: dict[str, Any]) -> Outcome:
-    """One pull, repeated until there is an answer."""
-    return await client.ask("POST", "/consumers/worker/pull", json=body)
+    """Pulls, and retries until there is a response."""
+    return await client.request("POST", "/consumers/worker/pull", json=body)
 
 
 def _deliveries(outcome: Outcome) -> list[dict[str, Any]]:
@@ -123,7 +121,7 @@ def _deliveries(outcome: Outcome) -> list[dict[str, Any]]:
 
 
 async def limiting(client: Client) -> None:
-    """No more is in hand than `maxInFlight` says, and each message comes again when its lease is over."""
+    """At most `maxInFlight` messages are leased, and a message is redelivered when its lease expires."""
     await client.make(maxInFlight=IN_FLIGHT)
     await client.publish([{"message": number} for number in range(10)])
     begin = time.monotonic()
@@ -131,13 +129,13 @@ async def limiting(client: Client) -> None:
     first = _deliveries(outcome)
     more = await _pull(client, {"max": 10, "leaseMs": LEASE_MS})
     if time.monotonic() < begin + LEASE_MS / 1000 * (1 - CLOCK_SLACK):
-        in_hand = len(first) + len(_deliveries(more))
-        client.equal("no more is in hand than maxInFlight says", max(in_hand, IN_FLIGHT), IN_FLIGHT)
+        in_flight = len(first) + len(_deliveries(more))
+        client.equal("maxInFlight limits the leases", max(in_flight, IN_FLIGHT), IN_FLIGHT)
     counts: Counter[Any] = Counter(numbers(first) + numbers(_deliveries(more)))
-    end = time.monotonic() + COMES_AGAIN_SECONDS
+    end = time.monotonic() + REDELIVERY_SECONDS
     acked: set[Any] = set()
     unsure: set[Any] = set()
-    while len(acked | unsure) < 10 and time.monotonic() < end and not client.is_wrong:
+    while len(acked | unsure) < 10 and time.monotonic() < end and not client.has_failed:
         given = _deliveries(await _pull(client, {"max": 10, "leaseMs": LEASE_MS, "waitMs": 1000}))
         for delivery in given:
             number = delivery["message"]
@@ -145,9 +143,9 @@ async def limiting(client: Client) -> None:
             if delivery["deliveryCount"] < counts[number]:
                 client.equal("each delivery is counted", delivery["deliveryCount"], f">= {counts[number]}")
             if number in acked:
-                client.equal("what was acked does not come again", number, None)
+                client.equal("an acknowledged message is not redelivered", number, None)
         body = {"ack": [delivery["lease"]["id"] for delivery in given]}
-        settled = await client.ask("POST", "/consumers/worker/ack", json=body, also={CONFLICT})
+        settled = await client.request("POST", "/consumers/worker/ack", json=body, allowed={CONFLICT})
         failed = failed_leases(settled)
         acked |= {delivery["message"] for delivery in given if delivery["lease"]["id"] not in failed}
         if settled.follows_unknown:  # The first try may have settled them.
@@ -156,20 +154,20 @@ async def limiting(client: Client) -> None:
 
 
 async def choosing(client: Client) -> None:
-    """The less urgent are left alone, and messages that are settled as they are given come once at most."""
+    """`minLevel` skips less urgent messages, and `autoCommit` delivers a message at most once."""
     await client.make()
     await client.publish([{"message": number, "priority": number % 2} for number in range(20)])
     given: list[dict[str, Any]] = []
     for _ in range(3):
         outcome = await _pull(client, {"max": 4, "minLevel": "high", "autoCommit": True})
         given += _deliveries(outcome)
-    client.equal("a pull gives no level below its least", [m for m in given if m["priority"] != "high"], [])
-    client.equal("what is settled as it is given has no lease", [m for m in given if m["lease"]], [])
+    client.equal("minLevel skips lower priorities", [m for m in given if m["priority"] != "high"], [])
+    client.equal("autoCommit returns no lease", [m for m in given if m["lease"]], [])
     given += await client.take_all("worker")
     twice = [number for number, count in Counter(numbers(given)).items() if count > 1]
-    client.equal("what is settled as it is given comes once at most", twice, [])
+    client.equal("autoCommit delivers at most once", twice, [])
     low = sorted(number for number in numbers(given) if number % 2 == 0)
-    client.equal("what was left alone comes later", low, list(range(0, 20, 2)))
+    client.equal("skipped messages are delivered later", low, list(range(0, 20, 2)))
 
 
 SCRIPTS: dict[str, Script] = {
