@@ -110,7 +110,7 @@ chaos: $(VENV)/.installed ## Every experiment for SECONDS (default 120) on a loc
 power-loss: $(VENV)/.installed ## All nodes lose power at once TIMES times (default 100), unsynced data is dropped; needs root
 	$(BIN)/python -m chaos run chaos/disk/power-loss.yaml --times $(or $(TIMES),100) --target build/chaos/power-loss $(ARGS)
 
-soak: $(VENV)/.installed ## A mixed load of all features for SECONDS (default 600) on nodes that are killed
+soak: $(VENV)/.installed ## A mixed load for SECONDS (default 600) on shards whose nodes are killed
 	$(BIN)/python -m tests.soak --seconds $(or $(SECONDS),600) $(ARGS)
 
 stress: $(VENV)/.installed ## 1.5 million messages a minute for SECONDS (default 600) while leaders are killed, into build/stress

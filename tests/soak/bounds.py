@@ -13,10 +13,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-import aiohttp
-
 from chaos.cluster.resources import MIB, Sample, highest
-from tests.cluster.processes import Node
+from tests.soak.world import World
 
 JOURNAL_BYTES_MAX = 4 * MIB
 SEGMENT_BYTES = MIB
@@ -65,28 +63,16 @@ class Bound:
         return self.most_bytes <= self.bound_bytes
 
 
-async def watch_kept(nodes: Sequence[Node], session: aiohttp.ClientSession, into: list[Kept]) -> None:
-    """Sample until it is cancelled; nothing while no node answers."""
+async def watch_kept(world: World, into: list[Kept]) -> None:
+    """Samples the retained bytes of every shard until it is cancelled. A shard that is down has no sample."""
     begin = time.monotonic()
     while True:
-        for node in nodes:
-            try:
-                into.append(Kept(time.monotonic() - begin, await _kept_bytes(node, session)))
-            except (aiohttp.ClientError, TimeoutError):
-                continue
-            break
+        for shard in sorted({node.settings["shard"] for node in world.nodes}):
+            path = f"/v1/shards/{shard}/families?max=1000"
+            outcome = await world.request("GET", path, "monitoring request", headers=world.admin)
+            if outcome.is_ok:
+                into.append(Kept(time.monotonic() - begin, sum(each["bytes"] for each in outcome.body["families"])))
         await asyncio.sleep(PERIOD_SECONDS)
-
-
-async def _kept_bytes(node: Node, session: aiohttp.ClientSession) -> int:
-    async with session.get(f"{node.url}/topics") as response:
-        topics = (await response.json())["topics"]
-    total = 0
-    for topic in topics:
-        async with session.get(f"{node.url}/topics/{topic}/partitions") as response:
-            if response.ok:  # It may be gone by now.
-                total += sum(partition["bytes"] for partition in (await response.json())["partitions"])
-    return total
 
 
 def written_bytes(samples: Sequence[Sample]) -> int:

@@ -11,7 +11,7 @@ from typing import Any
 
 from tests.soak.publishing import value_of
 from tests.soak.queues import DELIVERIES_MAX, LEVELS, Jobs
-from tests.soak.world import Actor, World, drain, make_topic, take
+from tests.soak.world import Actor, World, drain, make_consumer, make_topic, take
 
 CONSUMER = "inspector"
 PAUSE_SECONDS = 0.2
@@ -22,6 +22,7 @@ class Dead(Actor):
     """One task checks the dead letters, and the other redrives them."""
 
     name, concurrency = "queue", 2
+    features = ("dead letter", "redrive")
 
     def __init__(self, world: World, jobs: Jobs) -> None:
         super().__init__(world)
@@ -32,7 +33,7 @@ class Dead(Actor):
     async def prepare(self) -> None:
         topic = self.jobs.dead_topic
         await make_topic(self.world, topic, levels=list(LEVELS))
-        await self.world.retry("PUT", f"/v1/topics/{topic}/consumers/{CONSUMER}", "consumer set", json={})
+        await make_consumer(self.world, topic, CONSUMER)
 
     async def step(self, task: int) -> None:
         if task == 0:
@@ -50,6 +51,7 @@ class Dead(Actor):
         headers, value = message["headers"], value_of(message)
         before = headers["falconq-dead-id"]
         self.received[before] += 1
+        self.world.counts["dead letter"] += 1
         if self.received[before] > 1:
             self.world.fail("a dead letter is moved once", f"{before}: {value}")
         if message["priority"] != self.jobs.published.get(value, message["priority"]):

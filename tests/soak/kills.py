@@ -1,9 +1,9 @@
-"""Who is killed, when and how, in a run of the load.
+"""The faults of a soak run.
 
-What lives here: one trouble after the other, and waiting until the cluster is whole again.
-Rules: mostly one member at a time gets `kill -9`, the leader as often as not; now and then SIGTERM; a leader that is
-asked to let another lead; and twice in ten minutes all members at once. The next trouble waits until all are ready. In
-the last third one member is spared, so that what a process needs in the long run is seen.
+Each shard has a loop of its own, so faults of different shards can overlap. Within a shard, the next fault waits until
+all members are ready again. A shard's first fault kills its leader, and the run's next faults cover every other kind
+once, so that even a short run has them all. In the last third of the run, one member of each shard is spared, which
+shows how much memory a long-lived process needs.
 """
 
 from __future__ import annotations
@@ -11,93 +11,99 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections import Counter
-
-import aiohttp
 
 from tests.cluster.harness import Cluster
 from tests.cluster.processes import Node
+from tests.soak.world import World
 
+KILL_LEADER, KILL_FOLLOWER = "fault: kill -9 of a leader", "fault: kill -9 of a follower"
+KILL_ALL, MOVE_LEADER = "fault: kill -9 of a whole shard", "fault: leader transfer"
+TERMINATE, WIPE = "fault: SIGTERM", "fault: lost disk"
+WEIGHTS = {KILL_ALL: 1, MOVE_LEADER: 2, WIPE: 1, TERMINATE: 2, KILL_FOLLOWER: 3, KILL_LEADER: 4}
+NEED_THE_LEADER = (KILL_ALL, MOVE_LEADER, KILL_LEADER)
+SPARED_FROM = 2 / 3
 DOWN_SECONDS = (0.2, 3.0)
-TERM_EVERY, TERM_AT = 4, 0
-ALL_EVERY, ALL_AT = 9, 2
-MOVE_EVERY, MOVE_AT = 5, 4
-"""Of each so many troubles, the one at this place; the first of these that fits."""
 WHOLE_SECONDS = 120.0
 PAUSE_SECONDS = 0.2
 OK = 200
 
 
-class Kills:
-    """The troubles of one run."""
+def kill_in(shard: str) -> str:
+    return f"fault: kill -9 in {shard}"
 
-    def __init__(self, cluster: Cluster, rng: random.Random) -> None:
-        self._cluster = cluster
+
+class Faults:
+    """Injects faults into shards until `seconds` after its creation."""
+
+    def __init__(self, world: World, rng: random.Random, *, seconds: float, interval_seconds: float) -> None:
+        self._world = world
         self._rng = rng
-        self._spared: Node | None = None
-        self.done: Counter[str] = Counter()
-        """Kind of trouble -> how often."""
+        self._begin = time.monotonic()
+        self._seconds = seconds
+        self._interval_seconds = interval_seconds
+        self._unused = [kind for kind in WEIGHTS if kind != KILL_LEADER]
 
-    @property
-    def count(self) -> int:
-        return sum(self.done.values())
+    async def run(self, name: str, shard: Cluster) -> None:
+        """Injects faults into one shard, and returns with all its members ready."""
+        spared: Node | None = None
+        is_first = True
+        while True:
+            await asyncio.sleep(self._interval_seconds * self._rng.uniform(0.5, 1.5))
+            await whole(shard)
+            progress = (time.monotonic() - self._begin) / self._seconds
+            if progress >= 1:
+                return
+            if spared is None and progress > SPARED_FROM and not is_first:
+                spared = await shard.leader()
+            leader = await shard.leader()
+            kind = KILL_LEADER if is_first else self._choose(spared is not None, is_leader_spared=leader is spared)
+            follower = self._rng.choice([node for node in shard.nodes.values() if node not in (leader, spared)])
+            is_first = False
+            await self._inject(kind, name, shard, leader if kind == KILL_LEADER else follower, spared)
+            self._world.counts.update([kind] + [kill_in(name)] * ("kill -9" in kind))
+            await whole(shard)
 
-    async def spare_one(self) -> None:
-        """From here on the present leader goes on."""
-        self._spared = await self._cluster.leader()
+    def _choose(self, has_spared: bool, *, is_leader_spared: bool) -> str:
+        excluded = NEED_THE_LEADER if is_leader_spared else (KILL_ALL,) if has_spared else ()
+        kinds = [kind for kind in WEIGHTS if kind not in excluded]
+        if unused := [kind for kind in self._unused if kind in kinds]:
+            self._unused.remove(unused[0])
+            return unused[0]
+        return self._rng.choices(kinds, [WEIGHTS[kind] for kind in kinds])[0]
 
-    async def next(self) -> None:
-        """One trouble, until the cluster is whole again."""
-        number = self.count + 1
-        if number % ALL_EVERY == ALL_AT and self._spared is None:
-            await self._kill_all()
-        elif number % MOVE_EVERY == MOVE_AT and self._spared is None:
-            await self._move_leader()
+    async def _inject(self, kind: str, name: str, shard: Cluster, victim: Node, spared: Node | None) -> None:
+        if kind == MOVE_LEADER:
+            path, body = f"/v1/cluster/leader?shard={name}", {"to": victim.name}
+            await self._world.retry("POST", path, "administrative request", json=body, headers=self._world.admin)
+            return
+        if kind == KILL_ALL:
+            shard.kill_all()
+        elif kind == TERMINATE:
+            victim = self._rng.choice([node for node in shard.nodes.values() if node is not spared])
+            if code := await asyncio.to_thread(victim.terminate):
+                self._world.fail("a node exits with 0 after SIGTERM", f"{victim.data}: {code}\n{victim.log_tail()}")
         else:
-            await self._end_one(is_killed=number % TERM_EVERY != TERM_AT)
-        await whole(self._cluster)
-
-    async def _kill_all(self) -> None:
-        self.done["all members at once by kill -9"] += 1
-        self._cluster.kill_all()
-        await asyncio.sleep(self._rng.uniform(*DOWN_SECONDS))
-        self._cluster.start()
-
-    async def _move_leader(self) -> None:
-        self.done["leader moved"] += 1
-        leader = await self._cluster.leader()
-        others = [node for node in self._cluster.running if node is not leader]
-        body = {"to": self._rng.choice(others).name}
-        try:
-            await self._cluster.http.call("POST", f"{leader.url}/v1/cluster/leader", json=body)
-        except (aiohttp.ClientError, TimeoutError):
-            return  # It is the load that has to bear it.
-
-    async def _end_one(self, *, is_killed: bool) -> None:
-        leader = await self._cluster.leader()
-        victim = leader if self._rng.random() < 0.5 else self._rng.choice(self._cluster.running)
-        while victim is self._spared:
-            victim = self._rng.choice(self._cluster.running)
-        role = "leader" if victim is leader else "follower"
-        if is_killed:
-            self.done[f"{role} by kill -9"] += 1
             victim.kill()
-        else:
-            self.done[f"{role} by SIGTERM"] += 1
-            await asyncio.to_thread(victim.terminate)
+            if kind == WIPE:
+                victim.wipe()
         await asyncio.sleep(self._rng.uniform(*DOWN_SECONDS))
-        victim.start()
+        shard.start(*(() if kind == KILL_ALL else (victim.name,)))
 
 
 async def whole(cluster: Cluster) -> None:
-    """Waits until all are ready, and says who is not and why when that takes too long."""
+    """Waits until all members are ready. Raises if one has exited by itself, or if the wait takes too long."""
     end = time.monotonic() + WHOLE_SECONDS
     while True:
-        answers = {node.name: await cluster.http.ask(node, "/readyz") for node in cluster.nodes.values()}
-        if all(answer is not None and answer.status == OK for answer in answers.values()):
+        for node in cluster.nodes.values():
+            if not node.is_running:
+                raise RuntimeError(f"{node.data} exited with {node.wait()}:\n{node.log_tail()}")
+        responses = {node.name: await cluster.http.ask(node, "/readyz") for node in cluster.nodes.values()}
+        if all(response is not None and response.status == OK for response in responses.values()):
             return
         if time.monotonic() > end:
-            said = {name: "no answer" if answer is None else answer.body for name, answer in answers.items()}
+            bodies = {
+                name: "no response" if response is None else response.body for name, response in responses.items()
+            }
             tails = "\n".join(f"{node.name}:\n{node.log_tail()}" for node in cluster.nodes.values())
-            raise TimeoutError(f"not whole after {WHOLE_SECONDS:.0f} s: {said}\n{tails}")
+            raise TimeoutError(f"not all members are ready after {WHOLE_SECONDS:.0f} s: {bodies}\n{tails}")
         await asyncio.sleep(PAUSE_SECONDS)

@@ -13,13 +13,14 @@ from collections import Counter
 from typing import Any
 
 from tests.soak.bounds import DEDUPE_WINDOW_MS
+from tests.soak.leases import LEASE_MS
 from tests.soak.publishing import PAUSE_SECONDS
-from tests.soak.queues import FINISH_SECONDS, LEASE_MS, QUIET_SECONDS
-from tests.soak.world import CONFLICT, Actor, World, make_topic
+from tests.soak.queues import FINISH_SECONDS, QUIET_SECONDS
+from tests.soak.world import CONFLICT, Actor, World, make_consumer, make_topic
 
 KEYS = 20
 PARTITIONS_FIRST, PARTITIONS_MAX = 2, 12
-GROWS = 0.01
+MESSAGES_PER_ADDITION = 30
 RETRY = {"minMs": 1000, "maxMs": 10_000}
 """Several back-offs fit into FINISH_SECONDS."""
 
@@ -28,6 +29,7 @@ class Growing(Actor):
     """Publishes and adds partitions. It sends its last index, so that every node routes by the latest count."""
 
     name, topic = "order", "accounts"
+    features = ("publish with a partition key", "partition added")
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -41,21 +43,17 @@ class Growing(Actor):
         await make_topic(self.world, self.topic, partitions=PARTITIONS_FIRST, **settings)
         # Retention waits only for consumers that exist.
         for kind in (ByKey, ByPartition):
-            path = f"/v1/topics/{self.topic}/consumers/{kind.consumer}"
-            body = {"ordering": kind.ordering, "leaseMs": LEASE_MS}
-            outcome = await self.world.retry("PUT", path, "consumer set", json=body)
-            if not outcome.is_ok:
-                raise RuntimeError(f"consumer {kind.consumer}: {outcome.status} {outcome.body}")
+            await make_consumer(self.world, self.topic, kind.consumer, ordering=kind.ordering, leaseMs=LEASE_MS)
 
     async def step(self, task: int) -> None:
-        if self.partitions < PARTITIONS_MAX and self.world.rng.random() < GROWS:
+        if self.partitions < min(PARTITIONS_FIRST + self.published.total() // MESSAGES_PER_ADDITION, PARTITIONS_MAX):
             await self._grow()
         key = f"a{self.world.rng.randrange(KEYS)}"
         value, step = self.world.number(), self.published[key] + 1
         body = {"message": {"n": value, "key": key, "step": step}, "partitionKey": key}
         headers = {"Idempotency-Key": f"accounts-{value}", "FalconQ-Min-Index": self._seen_index}
         path = f"/v1/topics/{self.topic}/messages"
-        outcome = await self.world.retry("POST", path, "account", json=body, headers=headers)
+        outcome = await self.world.retry("POST", path, "publish with a partition key", json=body, headers=headers)
         if outcome.is_ok:
             self._seen_index = outcome.headers["FalconQ-Index"]
             self.published[key] = step
@@ -79,6 +77,7 @@ class Ordered(Actor):
     def __init__(self, world: World, growing: Growing) -> None:
         super().__init__(world)
         self.growing = growing
+        self.features = (f"delivery ordered by {self.ordering}",)
         self._path = f"/v1/topics/{growing.topic}/consumers/{self.consumer}"
         self.settled: Counter[str] = Counter()
         """For each lane, the highest position, counted from 1, for which an ack was sent."""
@@ -114,6 +113,7 @@ class Ordered(Actor):
             return 0
         deliveries = outcome.body["deliveries"]
         self.check(deliveries)
+        self.world.counts[self.features[0]] += len(deliveries)
         body: dict[str, list[Any]] = {"ack": [], "nack": []}
         for delivery in deliveries:
             order_key, place = self.lane_of(delivery)

@@ -71,6 +71,16 @@ class Publishing(Actor):
     """Each task publishes in another format to a topic with three partitions."""
 
     name, concurrency, topic = "publishing", 6, "orders"
+    features = (
+        "publish",
+        "publish with a key",
+        "publish with a sequence",
+        "duplicate publish",
+        "atomic batch",
+        "NDJSON batch",
+        "CloudEvent",
+        "CloudEvent to the sink",
+    )
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -138,13 +148,15 @@ class Publishing(Actor):
         values = [self.world.number() for _ in range(self.world.rng.randrange(1, 40))]
         body = "\n".join(json.dumps({"message": value, "partitionKey": f"k{value % 5}"}) for value in values)
         headers = {"Idempotency-Key": f"lines-{values[0]}", "Content-Type": "application/x-ndjson"}
-        await self._publish("batch", self._path(":batch"), values, data=body, headers=headers)
+        await self._publish("NDJSON batch", self._path(":batch"), values, data=body, headers=headers)
 
     async def _event(self) -> None:
         value = self.world.number()
         headers = {"ce-specversion": "1.0", "ce-id": str(value), "ce-source": "/soak", "ce-type": "soak.done"}
         headers["Content-Type"] = "application/json"
-        await self._publish("CloudEvent", self._path(), [value], data=json.dumps({"n": value}), headers=headers)
+        sink = f"/v1/topics/{self.topic}/sink"
+        what, path = self.world.rng.choice((("CloudEvent", self._path()), ("CloudEvent to the sink", sink)))
+        await self._publish(what, path, [value], data=json.dumps({"n": value}), headers=headers)
 
     async def finish(self) -> None:
         for message, _ in await drain(self.world, self.topic, "billing"):
@@ -156,6 +168,7 @@ class Consuming(Actor):
     """Two clients that share one consumer of the topic of `Publishing`."""
 
     name, concurrency = "publishing", 2
+    features = ("consume",)
 
     def __init__(self, world: World, publishing: Publishing) -> None:
         super().__init__(world)
@@ -172,6 +185,7 @@ class Reading(Actor):
     """Checks that a linearizable read shows every publish that was acknowledged before it began."""
 
     name = "publishing"
+    features = ("linearizable read",)
 
     def __init__(self, world: World, publishing: Publishing) -> None:
         super().__init__(world)
@@ -192,6 +206,7 @@ class Later(Actor):
     """Publishes messages with a delay or a time to live, and checks when they are delivered."""
 
     name, concurrency, topic = "delays", 3, "later"
+    features = ("delayed publish", "publish with a time to live")
 
     def __init__(self, world: World) -> None:
         super().__init__(world)

@@ -19,9 +19,10 @@ QUIET_SECONDS = LEASE_MS / 1000 + 2
 
 
 class Jobs(Actor):
-    """A topic with weighted priorities and dead letters. Two tasks publish, and four are workers."""
+    """A fair topic with weighted priorities and dead letters. Two tasks publish, and four are workers."""
 
     name, concurrency, topic, dead_topic, consumer = "queue", 6, "jobs", "jobs-dead", "builders"
+    features = ("batch", "pull", "ack", "nack", "reject", "extend")
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -39,6 +40,7 @@ class Jobs(Actor):
             self.topic,
             levels=list(LEVELS),
             scheduler={"policy": "weighted", "weights": {"low": 1, "mid": 3, "high": 6}},
+            fairness="key",
             maxDeliveries=DELIVERIES_MAX,
             deadLetterTopic=self.dead_topic,
             retention={"acked": True},
@@ -54,7 +56,7 @@ class Jobs(Actor):
 
     async def _publish(self) -> None:
         values = [self.world.number() for _ in range(5)]
-        body = [{"message": {"n": value}, "priority": value % 3} for value in values]
+        body = [{"message": {"n": value}, "priority": value % 3, "partitionKey": f"k{value % 7}"} for value in values]
         path, headers = f"/v1/topics/{self.topic}/messages:batch", {"Idempotency-Key": f"jobs-{values[0]}"}
         while True:
             outcome = await self.world.retry("POST", path, "batch", json=body, headers=headers)
@@ -86,10 +88,12 @@ class Jobs(Actor):
             self.leases.changing(given[lease]["id"])
         self.maybe_done.update(value_of(given[lease]) for lease in acks)
         path = f"/v1/topics/{self.topic}/consumers/{self.consumer}/ack"
-        outcome = await self.world.request("POST", path, "ack", json=body, allowed={CONFLICT})
+        outcome = await self.world.request("POST", path, "settlement", json=body, allowed={CONFLICT})
         if not outcome.is_ok:
             return
         failed = failed_leases(outcome)
+        for kind, items in body.items():
+            self.world.counts[kind] += sum((item if kind == "ack" else item["id"]) not in failed for item in items)
         for lease in set(ended) - failed:
             self.leases.settled(given[lease]["id"], outcome.ended)
         self.acked.update(given[lease]["id"] for lease in acks if lease not in failed)

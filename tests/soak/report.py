@@ -22,39 +22,35 @@ PICTURES: dict[str, tuple[str, Callable[[Sample], float]]] = {
 
 
 def table_of(report: Report) -> str:
-    """The run as Markdown."""
+    """Returns the report as Markdown."""
     plan, kept = report.plan, max((each.size_bytes for each in report.kept), default=0)
-    answers, broken = sum(report.counts.values()), sum(report.failures.values())
-    verdict = "**no promise broken**, stores equal" if not broken else f"**failed checks: {broken}**"
-    kills = ", ".join(f"{what}: {count}" for what, count in sorted(report.kills.items()))
     written = written_bytes(report.samples)
+    verdict = "**passed**, and all stores are equal" if report.is_good else "**failed**"
     lines = [
-        f"{plan.seconds:.0f} s, seed {plan.seed}: {answers:,} answers, {verdict}. Troubles: {kills}.",
+        f"{plan.seconds:.0f} s, seed {plan.seed}: {verdict}.",
         "",
-        f"A journal took in {written / MIB:.0f} MiB and more, topics kept {kept / MIB:.1f} MiB at most. In MiB:",
+        f"The busiest journal took at least {written / MIB:.0f} MiB. A shard retained at most {kept / MIB:.1f} MiB.",
         "",
-        "| | most in the first third | in the last third | bound | which is |",
+        "| MiB | peak in the first third | in the last third | limit | reason for the limit |",
         "|---|---:|---:|---:|---|",
     ]
     for bound in report.bounds:
         sizes = (bound.first_bytes, bound.last_bytes, bound.bound_bytes)
         figures = " | ".join(f"{size / MIB:.1f}" for size in sizes)
         lines.append(f"| {bound.what} | {figures} | {bound.why} |")
-        if not bound.is_kept:
-            lines.append(f"| **{bound.what} beyond its bound** | {bound.most_bytes / MIB:.1f} | | | |")
-    lines += ["", "| answered | times | | answered | times |", "|---|---:|---|---|---:|"]
-    rows = [f"{what} | {count:,}" for what, count in sorted(report.counts.items())]
+    lines += ["", "| feature | times | | feature | times |", "|---|---:|---|---|---:|"]
+    counts = report.counts | dict.fromkeys(report.unused, 0)
+    rows = [f"{what} | {counts[what]:,}" for what in sorted(counts, key=str.lower)]
     half = (len(rows) + 1) // 2
     lines += [f"| {one} | | {two} |" for one, two in zip_longest(rows[:half], rows[half:], fillvalue=" | ")]
-    lines += [
-        "",
-        *(f"- Failures of the check that {promise}: {count}" for promise, count in sorted(report.failures.items())),
-    ]
+    lines += ["", *(f"- Never ran: {feature}" for feature in report.unused)]
+    lines += [f"- Over the limit: {b.what}, with {b.most_bytes / MIB:.1f} MiB" for b in report.bounds if not b.is_kept]
+    lines += [f"- Failures of the check that {check}: {count}" for check, count in sorted(report.failures.items())]
     lines += [f"- Example: {example}" for example in report.examples]
     return "\n".join(lines).rstrip() + "\n"
 
 
 def write_svgs(target: Path, report: Report) -> None:
-    """One picture a file."""
+    """Writes each picture to a file of its own."""
     for name, (_, value) in PICTURES.items():
         (target / f"{name}.svg").write_text(f"{picture(report.samples, value)}\n")

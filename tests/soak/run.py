@@ -1,8 +1,11 @@
-"""One run of the load: a cluster, all clients at once, kills, and what was found.
+"""One run of the soak.
 
-What lives here: the order of a run.
-Rules: after the load the cluster is made whole, each kind of client says what is wrong, and the stores are compared
-byte for byte.
+Two shards of three nodes start with tokens and SQS switched on. All actors then run at once while every shard suffers
+faults, and a third shard is split off. Afterwards each actor drains its topics and runs its final checks, and the
+stores of each shard are compared byte for byte.
+
+A run also fails if it never used a feature that an actor declares, or a route of the OpenAPI document that is not
+listed in `UNUSED_ROUTES`. A new route therefore cannot be forgotten here.
 """
 
 from __future__ import annotations
@@ -10,33 +13,55 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import AsyncGenerator, Sequence
-from contextlib import asynccontextmanager
+import traceback
+from collections.abc import Sequence
 from dataclasses import dataclass, field
+from itertools import groupby
 from pathlib import Path
+from typing import Any
 
 import aiohttp
 from rich.console import Console
 
 from chaos.cluster.resources import Sample, watch
-from tests.cluster.clients import Http
+from tests.cluster.clients import Answer, Http, described
 from tests.cluster.harness import Cluster
+from tests.cluster.processes import Node
+from tests.cluster.shards import Shards
+from tests.soak import operators, sqs
 from tests.soak.actors import actors_of
 from tests.soak.bounds import SETTINGS, Bound, Kept, bounds_of, watch_kept
-from tests.soak.kills import Kills, whole
-from tests.soak.world import REQUEST_SECONDS, Actor, World
+from tests.soak.kills import WEIGHTS, Faults, kill_in, whole
+from tests.soak.world import ADMIN, ADMIN_TOKEN, RELAYED, REQUEST_SECONDS, Actor, World
 
-SPARED_FROM = 2 / 3
+SPLIT_AT = 0.3
+"""The fraction of the run after which the split begins."""
+PROGRESS_SECONDS = 10.0
+OVERTIME_SECONDS = 600.0
+"""Clients retry without a limit, so a run that takes this much longer than planned is ended as a failure."""
+
+UNUSED_ROUTES = {
+    # These serve static files.
+    *("GET /", "GET /dashboard", "GET /dashboard/{file}", "GET /v1/docs", "GET /v1/openapi.json"),
+    # The simulation and tests/cluster change members, remove shards and restore shard 0.
+    *("POST /v1/cluster/members", "DELETE /v1/cluster/members/{member}"),
+    *("DELETE /v1/shards/{shard}", "POST /v1/shards:adopt"),
+}
+SHARD_ROUTES = {
+    *("POST /v1/shards", "PATCH /v1/shards/{shard}", "PUT /v1/families/{family}"),
+    *("POST /v1/shards/{shard}/split", "POST /v1/shards/{shard}/accept", "GET /v1/cluster/backup"),
+}
 
 
 @dataclass(slots=True)
 class Plan:
-    """What is to be run."""
+    """The options of a run."""
 
     seconds: float
     kill_every: float
     seed: int
     only: Sequence[str] = ()
+    has_shards: bool = True
 
 
 @dataclass(slots=True)
@@ -44,94 +69,153 @@ class Report:
     """What a run did and found."""
 
     plan: Plan
-    kills: dict[str, int] = field(default_factory=dict)
     counts: dict[str, int] = field(default_factory=dict)
+    """How often each feature and each fault ran."""
+    unused: list[str] = field(default_factory=list)
+    """The features, faults and routes that should have run and never did."""
     failures: dict[str, int] = field(default_factory=dict)
     examples: list[str] = field(default_factory=list)
     samples: list[Sample] = field(default_factory=list)
-    """While the load lasted."""
+    """The nodes' memory and disk use during the load."""
     kept: list[Kept] = field(default_factory=list)
     bounds: list[Bound] = field(default_factory=list)
 
     @property
     def is_good(self) -> bool:
-        return not self.failures and all(bound.is_kept for bound in self.bounds)
+        return not self.failures and not self.unused and all(bound.is_kept for bound in self.bounds)
+
+
+class AdminHttp(Http):
+    """Adds the admin token to the requests with which the harness watches the nodes."""
+
+    async def call(self, method: str, url: str, **arguments: Any) -> Answer:
+        return await super().call(method, url, **{"headers": ADMIN} | arguments)
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """A node under a name that includes its shard, because all shards number their members alike."""
+
+    name: str
+    node: Node
+
+    def __getattr__(self, attribute: str) -> Any:
+        return getattr(self.node, attribute)
 
 
 async def run(directory: Path, plan: Plan, console: Console) -> Report:
-    """Raises: whatever a client raised, and AssertionError when stores differ."""
-    timeout = aiohttp.ClientTimeout(REQUEST_SECONDS)
+    """Runs the soak, and leaves the nodes' data and logs in `directory`. An exception counts as a failed check."""
     report = Report(plan)
-    async with Http() as http, aiohttp.ClientSession(timeout=timeout) as session:
-        cluster = Cluster(directory, http, **SETTINGS)
+    connector, timeout = aiohttp.TCPConnector(limit=0), aiohttp.ClientTimeout(REQUEST_SECONDS)
+    async with AdminHttp() as http, aiohttp.ClientSession(connector=connector, timeout=timeout) as session:
+        world = World([], session, random.Random(plan.seed + 1), admin=ADMIN)
+        actors = actors_of(world, plan.only)
+        shards = Shards(directory, http, has_sqs=True, admin_token=ADMIN_TOKEN, **SETTINGS)
         try:
-            cluster.start()
-            await cluster.wait_ready()
-            world = World(list(cluster.nodes.values()), session, random.Random(plan.seed + 1))
-            actors = actors_of(world, plan.only)
-            for actor in actors:
-                await actor.prepare()
-            kills = Kills(cluster, random.Random(plan.seed))
-            async with _watched(world, report, console):
-                await _load(cluster, world, actors, kills, plan, console)
-            for actor in actors:
-                console.print(f"looking at: {actor.name}")
-                await actor.finish()
-            await cluster.compare_stores()
+            async with asyncio.timeout(plan.seconds + OVERTIME_SECONDS):
+                await Soak(world, shards, actors, report, console).run()
+        except Exception as error:  # noqa: BLE001 (the report shows it, with everything that was found before)
+            world.fail("the run completes", "".join(traceback.format_exception(error)))
         finally:
-            cluster.close()
-    report.kills, report.counts, report.failures = dict(kills.done), dict(world.counts), dict(world.failures)
-    report.examples = world.examples
+            shards.close(is_kept=True)
+        report.unused = unused_features(world, actors, plan)
+    report.counts, report.failures, report.examples = dict(world.counts), dict(world.failures), world.examples
     report.bounds = bounds_of(report.samples, report.kept)
     return report
 
 
-@asynccontextmanager
-async def _watched(world: World, report: Report, console: Console) -> AsyncGenerator[None]:
-    """What nodes use is sampled meanwhile."""
-    watchers = [
-        asyncio.create_task(watch(world.nodes, report.samples)),
-        asyncio.create_task(watch_kept(world.nodes, world.session, report.kept)),
-    ]
-    try:
-        yield
-    finally:
-        for watcher in watchers:
-            watcher.cancel()
-        for ended in await asyncio.gather(*watchers, return_exceptions=True):
-            if isinstance(ended, Exception):
-                console.print(f"memory and files were no longer sampled: {ended!r}")
+def unused_features(world: World, actors: Sequence[Actor], plan: Plan) -> list[str]:
+    """Returns the features, faults and routes that this plan should have used, and never did."""
+    features = {*WEIGHTS, kill_in("shard-0"), *(feature for actor in actors for feature in actor.features)}
+    if plan.has_shards:
+        features |= {RELAYED, operators.SPLIT, kill_in(operators.SOURCE), kill_in(operators.TARGET)}
+        features |= set() if plan.only else {sqs.RELAYED}
+    paths = described().document["paths"]
+    routes = set() if plan.only else {f"{method.upper()} {path}" for path in paths for method in paths[path]}
+    routes -= world.routes | UNUSED_ROUTES | (set() if plan.has_shards else SHARD_ROUTES)
+    return sorted({feature for feature in features if not world.counts[feature]} | routes)
 
 
-async def _load(
-    cluster: Cluster, world: World, actors: Sequence[Actor], kills: Kills, plan: Plan, console: Console
-) -> None:
-    """All clients at once, until they have ended in a cluster that is whole."""
-    tasks = [asyncio.create_task(actor.run(task)) for actor in actors for task in range(actor.concurrency)]
-    begin = time.monotonic()
-    is_sparing, shown_count = False, 0
-    try:
-        while time.monotonic() - begin + plan.kill_every < plan.seconds:
-            await asyncio.sleep(plan.kill_every)
-            for example in world.examples[shown_count:]:  # Now, since a run that raises has no report.
-                console.print(example, markup=False)
+@dataclass(slots=True)
+class Soak:
+    """The phases of a run."""
+
+    world: World
+    shards: Shards
+    actors: Sequence[Actor]
+    report: Report
+    console: Console
+    members: list[Member] = field(default_factory=list)
+
+    async def run(self) -> None:
+        await self._prepare()
+        async with asyncio.TaskGroup() as tasks:
+            watchers = [
+                tasks.create_task(watch(self.members, self.report.samples)),
+                tasks.create_task(watch_kept(self.world, self.report.kept)),
+                tasks.create_task(self._show_progress()),
+            ]
+            await self._load()
+            for watcher in watchers:
+                watcher.cancel()
+        self.console.print("Draining the topics.")
+        async with asyncio.TaskGroup() as tasks:
+            for _, group in groupby(self.actors, lambda actor: actor.name):
+                tasks.create_task(_finish(list(group)))
+        self.console.print("Comparing the stores.")
+        for shard in self.shards:
+            await whole(shard)
+            await shard.compare_stores()
+
+    async def _prepare(self) -> None:
+        world, plan = self.world, self.report.plan
+        await self.shards.start(*[operators.MEMBERS] * (2 if plan.has_shards else 1))
+        for name, shard in self.shards.clusters.items():
+            world.nodes += shard.nodes.values()
+            self._watch(name, shard)
+        world.session.headers.update((await world.create_token("publish", "consume", "manage")).headers)
+        if plan.has_shards:
+            await operators.place_families(world)
+        for actor in self.actors:
+            await actor.prepare()
+
+    def _watch(self, name: str, shard: Cluster) -> None:
+        self.members += [Member(f"{name}/{node.name}", node) for node in shard.nodes.values()]
+
+    async def _load(self) -> None:
+        """Runs all clients and faults, and returns when the clients have stopped and all nodes are ready."""
+        plan = self.report.plan
+        faults = Faults(self.world, random.Random(plan.seed), seconds=plan.seconds, interval_seconds=plan.kill_every)
+        async with asyncio.TaskGroup() as tasks:
+            for actor in self.actors:
+                for number in range(actor.concurrency):
+                    tasks.create_task(actor.run(number))
+            for name, shard in self.shards.clusters.items():
+                tasks.create_task(faults.run(name, shard))
+            if plan.has_shards:
+                tasks.create_task(self._split(faults))
+            await asyncio.sleep(plan.seconds)
+            self.world.is_stopping.set()
+
+    async def _split(self, faults: Faults) -> None:
+        await asyncio.sleep(SPLIT_AT * self.report.plan.seconds)
+        shard = await operators.split(self.world, self.shards)
+        self._watch(operators.TARGET, shard)
+        await faults.run(operators.TARGET, shard)
+
+    async def _show_progress(self) -> None:
+        world, begin, shown_count = self.world, time.monotonic(), 0
+        while True:
+            await asyncio.sleep(PROGRESS_SECONDS)
+            for example in world.examples[shown_count:]:
+                self.console.print(example, markup=False, soft_wrap=True)
             shown_count = len(world.examples)
-            for task in tasks:
-                if task.done():
-                    task.result()
-            if not is_sparing and time.monotonic() - begin > SPARED_FROM * plan.seconds:
-                is_sparing = True
-                await kills.spare_one()
-            await kills.next()
-            console.print(
-                f"{time.monotonic() - begin:.0f} s: {sum(world.counts.values())} answers, {kills.count} troubles, "
-                f"{sum(world.failures.values())} broken promises"
+            fault_count = sum(world.counts[kind] for kind in WEIGHTS)
+            self.console.print(
+                f"{time.monotonic() - begin:.0f} s: {fault_count} faults, {world.failures.total()} failed checks"
             )
-        await asyncio.sleep(max(0.0, begin + plan.seconds - time.monotonic()))
-        world.is_stopping.set()
-        await whole(cluster)
-        await asyncio.gather(*tasks)
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def _finish(actors: Sequence[Actor]) -> None:
+    for actor in actors:
+        await actor.finish()

@@ -16,7 +16,7 @@ import aiohttp
 
 from tests.soak.bounds import DEDUPE_WINDOW_MS
 from tests.soak.publishing import PAUSE_SECONDS, value_of
-from tests.soak.world import REQUEST_SECONDS, TROUBLE_SECONDS, Actor, World, make_topic
+from tests.soak.world import REQUEST_SECONDS, RETRY_SECONDS, Actor, World, make_topic
 
 OK = 200
 QUIET_SECONDS = 10.0
@@ -25,10 +25,11 @@ STREAM_SECONDS = (0.5, 6.0)
 
 
 class Streams(Actor):
-    """One task publishes, and the other reads the stream."""
+    """One task publishes to a fair topic, and the other reads the stream."""
 
     name, concurrency, topic, consumer = "streams", 2, "ticker", "screen"
     lease_ms = 3000
+    features = ("event stream", "event")
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -42,14 +43,14 @@ class Streams(Actor):
         """The event number from which the latest successful stream resumed."""
 
     async def prepare(self) -> None:
-        settings = {"retention": {"acked": True}, "dedupeWindowMs": DEDUPE_WINDOW_MS}
+        settings = {"fairness": "key", "retention": {"acked": True}, "dedupeWindowMs": DEDUPE_WINDOW_MS}
         await make_topic(self.world, self.topic, **settings)
 
     async def step(self, task: int) -> None:
         if task == 0:
             value = self.world.number()
             headers = {"Idempotency-Key": f"tick-{value}"}
-            body = {"message": value, "priority": value % 2}
+            body = {"message": value, "priority": value % 2, "partitionKey": f"k{value % 3}"}
             path = f"/v1/topics/{self.topic}/messages"
             outcome = await self.world.retry("POST", path, "publish", json=body, headers=headers)
             if outcome.is_ok:
@@ -68,16 +69,17 @@ class Streams(Actor):
         try:
             async with self.world.session.get(node.url + path, headers=headers, timeout=limit) as response:
                 if response.status != OK:
-                    await asyncio.sleep(TROUBLE_SECONDS)
+                    await asyncio.sleep(RETRY_SECONDS)
                     return 0
                 self.acknowledged_id = self.last_id
                 self.world.counts["event stream"] += 1
+                self.world.used_route("GET", path)
                 async for event in events_of(response):
                     count += self.receive(event)
                     if time.monotonic() > end:
                         return count
         except (aiohttp.ClientError, TimeoutError):
-            await asyncio.sleep(TROUBLE_SECONDS)
+            await asyncio.sleep(RETRY_SECONDS)
         return count
 
     def receive(self, event: dict[str, str]) -> int:

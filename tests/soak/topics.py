@@ -26,6 +26,7 @@ class Recent(Actor):
 
     name, concurrency, topic = "retention", 3, "recent"
     kept = 2000
+    features = ("batch beyond a message limit", "batch beyond a byte limit", "purge", "topic changed", "topic deleted")
 
     async def prepare(self) -> None:
         await make_topic(self.world, self.topic, retention={"messages": self.kept})
@@ -43,7 +44,7 @@ class Recent(Actor):
         elif task == 1:
             body = [{"message": {"n": world.number(), "text": "y" * 500}} for _ in range(50)]
             await world.request("POST", "/v1/topics/bin/messages:batch", "batch beyond a byte limit", json=body)
-            if world.rng.random() < 0.02:
+            if world.rng.random() < 0.02 or not world.counts["purge"]:
                 await world.request("POST", "/v1/topics/bin/purge", "purge")
             await asyncio.sleep(0.1)
         else:

@@ -1,7 +1,13 @@
 """The state that all clients of the soak share, and their way of sending requests.
 
-Each request goes to a random node, and has one of three outcomes. It is `ok`; or it is `refused`, and certainly had no
-effect; or its outcome is `unknown`. A failed check is recorded, and the run continues.
+Each request goes to a random node of any shard, and has one of four outcomes:
+
+- `ok`: it succeeded, or got an error that the client expected.
+- `refused`: it certainly had no effect, and may be retried.
+- `unknown`: it may have taken effect, or may still do so.
+- `error`: it got a response that a valid request must never get, which fails the run.
+
+Every native response is also checked against the OpenAPI document. A failed check is recorded, and the run continues.
 """
 
 from __future__ import annotations
@@ -12,21 +18,24 @@ import random
 import time
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import count
 from typing import Any
 
 import aiohttp
 
+from tests.cluster.clients import described
 from tests.cluster.processes import Node
 
 REQUEST_SECONDS = 8.0
-TROUBLE_SECONDS = 0.1
-SURE = frozenset((429, 503))
-CONFLICT = 409
-UNKNOWN = 504
-KEPT_OF_EACH = 5
+RETRY_SECONDS = 0.1
+CONFLICT, TOO_MANY, UNAVAILABLE, UNKNOWN = 409, 429, 503, 504
+EXAMPLES_MAX = 5
+"""The report shows this many examples of each failed check."""
+ADMIN_TOKEN = "an-admin-token-only-for-the-soak"
+ADMIN = {"Authorization": f"Bearer {ADMIN_TOKEN}"}
+RELAYED = "relayed request"
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +46,7 @@ class Outcome:
     status: int
     """The HTTP status, or 0 if there was no response."""
     body: Any
-    headers: dict[str, str]
+    headers: Mapping[str, str]
     sent: float
     ended: float
     """The `time.monotonic()` at which the request was sent, and at which it ended."""
@@ -49,77 +58,154 @@ class Outcome:
         return self.kind == "ok"
 
 
+@dataclass(frozen=True, slots=True)
+class Token:
+    """An access token, and its key pair for SQS."""
+
+    name: str
+    secret: str
+    keys: tuple[str, str]
+
+    @property
+    def headers(self) -> dict[str, str]:
+        return {"Authorization": f"Bearer {self.secret}"}
+
+
 @dataclass(slots=True)
 class World:
     """The cluster as its clients see it."""
 
-    nodes: Sequence[Node]
+    nodes: list[Node]
     session: aiohttp.ClientSession
+    """Its default headers carry the token of requests that name none."""
     rng: random.Random
     is_stopping: asyncio.Event = field(default_factory=asyncio.Event)
     """Once this is set, clients finish their current step and stop."""
+    admin: dict[str, str] = field(default_factory=dict)
+    """The headers of an administrator's request. They are empty if the nodes need no tokens."""
     failures: Counter[str] = field(default_factory=Counter)
     """The number of failures of each check."""
     examples: list[str] = field(default_factory=list)
     counts: Counter[str] = field(default_factory=Counter)
     """How often each feature was used successfully."""
+    routes: set[str] = field(default_factory=set)
+    """The routes that have returned a success, such as `GET /v1/topics/{topic}`."""
     numbers: count[int] = field(default_factory=count)
     open_attempts: dict[tuple[str, str], list[tuple[str, float]]] = field(default_factory=dict)
     """For each (topic, consumer), the id and first sending time of the consume attempts that must be reused."""
 
-    def fail(self, promise: str, example: str) -> None:
-        self.failures[promise] += 1
-        if self.failures[promise] <= KEPT_OF_EACH:
-            self.examples.append(f"{promise}: {example}")
+    def __post_init__(self) -> None:
+        # aiohttp repeats a GET, PUT or DELETE whose connection breaks, which would hide an unknown outcome.
+        self.session._retry_connection = False
+
+    def fail(self, check: str, example: str) -> None:
+        self.failures[check] += 1
+        if self.failures[check] <= EXAMPLES_MAX:
+            self.examples.append(f"{check}: {example}")
 
     def number(self) -> int:
         """Returns a number that no other client uses."""
         return next(self.numbers)
 
-    async def request(
-        self, method: str, path: str, what: str, *, allowed: Collection[int] = (), **arguments: Any
-    ) -> Outcome:
-        """Sends one request. A 2xx response, or one with a status in `allowed`, counts as a use of `what`."""
-        node = self.rng.choice(self.nodes)
+    async def send(self, method: str, url: str, **arguments: Any) -> Outcome:
+        """Sends one HTTP request. Any response counts as `ok` here, and its body is not parsed."""
         sent = time.monotonic()
-        status, body, headers = 0, None, {}
-        kind = "unknown"
         try:
-            async with self.session.request(method, node.url + path, **arguments) as response:
-                status, headers = response.status, dict(response.headers)
-                raw = await response.read()
-                body = _read(raw, headers)
-                is_ok = status < 300 or (status in allowed and not _is_trouble(status, body))
-                kind = "ok" if is_ok else "refused" if status in SURE else "unknown"
-        except aiohttp.ClientConnectorError as error:
-            kind, body = "refused", {"detail": str(error)}
-        except (aiohttp.ClientError, TimeoutError, ValueError) as error:
-            body = {"detail": repr(error)}
-        ended = time.monotonic()
+            async with self.session.request(method, url, **arguments) as response:
+                return Outcome("ok", response.status, await response.read(), response.headers, sent, time.monotonic())
+        except (aiohttp.ClientError, TimeoutError) as error:
+            kind = "refused" if isinstance(error, aiohttp.ClientConnectorError) else "unknown"
+            return Outcome(kind, 0, {"detail": repr(error)}, {}, sent, time.monotonic())
+
+    async def request(
+        self,
+        method: str,
+        path: str,
+        what: str,
+        *,
+        allowed: Collection[int] = (),
+        node: Node | None = None,
+        **arguments: Any,
+    ) -> Outcome:
+        """Sends one native request. A 2xx response, or one with a status in `allowed`, counts as a use of `what`."""
+        node = node or self.rng.choice(self.nodes)
+        outcome = await self.send(method, node.url + path, **arguments)
+        status, headers, raw = outcome.status, outcome.headers, outcome.body
+        if not status:
+            return outcome
+        for mistake in described().mistakes(method=method, target=path, status=status, headers=headers, body=raw):
+            self.fail("a response matches the OpenAPI document", mistake)
+        body = _parse(raw, headers)
+        kind = _kind_of(status, body, allowed)
+        if status < 300:
+            self.used_route(method, path)
         if kind == "ok":
             self.counts[what] += 1
-        elif status and status not in SURE and status != UNKNOWN:
+            if was_relayed(node, outcome):
+                self.counts[RELAYED] += 1
+        elif kind == "error":
             self.fail("a valid request is not refused", f"{method} {path}: {status} {body}")
-        return Outcome(kind, status, body, headers, sent, ended)
+        return replace(outcome, kind=kind, body=body)
 
     async def retry(self, method: str, path: str, what: str, **arguments: Any) -> Outcome:
-        """Retries an idempotent request until it is answered. `sent` is the time of the first attempt."""
-        first: float | None = None
-        follows_unknown = False
-        while True:
-            outcome = await self.request(method, path, what, **arguments)
-            first = first or outcome.sent
-            if outcome.is_ok or (outcome.status and outcome.status not in SURE and outcome.status != UNKNOWN):
-                return replace(outcome, sent=first, follows_unknown=follows_unknown)
-            follows_unknown |= outcome.kind == "unknown"
-            await asyncio.sleep(TROUBLE_SECONDS)
+        """Retries an idempotent native request until it is answered."""
+        return await until_answered(lambda: self.request(method, path, what, **arguments))
+
+    def used_route(self, method: str, path: str) -> None:
+        self.routes.add(f"{method} {described().path_of(path)}")
+
+    async def create_token(self, *roles: str, **settings: object) -> Token:
+        """Creates a token. Its secret is shown only once, so each attempt uses a new name."""
+
+        def attempt() -> Awaitable[Outcome]:
+            body = {"name": f"token-{self.number()}", "roles": roles, **settings}
+            return self.request("POST", "/v1/tokens", "token created", json=body, headers=self.admin)
+
+        created = required(await until_answered(attempt)).body
+        keys = created["keys"]
+        return Token(created["name"], created["token"], (keys["accessKeyId"], keys["secretAccessKey"]))
 
 
-def _read(raw: bytes, headers: dict[str, str]) -> Any:
-    """JSON, the objects of lines, or None of nothing."""
-    if headers.get("Content-Type", "").startswith("application/x-ndjson"):
+async def until_answered(attempt: Callable[[], Awaitable[Outcome]]) -> Outcome:
+    """Repeats a request while it is refused or its outcome is unknown. `sent` is the time of the first attempt."""
+    first: float | None = None
+    follows_unknown = False
+    while True:
+        outcome = await attempt()
+        first = first or outcome.sent
+        if outcome.kind in ("ok", "error"):
+            return replace(outcome, sent=first, follows_unknown=follows_unknown)
+        follows_unknown |= outcome.kind == "unknown"
+        await asyncio.sleep(RETRY_SECONDS)
+
+
+def required(outcome: Outcome) -> Outcome:
+    """Ends the run if a request failed without which it cannot continue."""
+    if not outcome.is_ok:
+        raise RuntimeError(f"a required request got {outcome.status}: {outcome.body}")
+    return outcome
+
+
+def was_relayed(node: Node, outcome: Outcome) -> bool:
+    """Returns whether the response came from another shard than that of the node that was asked."""
+    return outcome.headers.get("FalconQ-Shard") not in (None, node.settings.get("shard"))
+
+
+def _kind_of(status: int, body: Any, allowed: Collection[int]) -> str:
+    # A client that allows 429 expects a limit that it has set itself, and not an overloaded node.
+    if status == TOO_MANY and not (status in allowed and body["code"] in ("topic_full", "quota_exceeded")):
+        return "refused"
+    if status < 300 or status in allowed:
+        return "ok"
+    return {UNAVAILABLE: "refused", UNKNOWN: "unknown"}.get(status, "error")
+
+
+def _parse(raw: bytes, headers: Mapping[str, str]) -> Any:
+    """Returns the value of JSON, the list of values of NDJSON, None for an empty body, and otherwise the bytes."""
+    content_type = headers.get("Content-Type", "")
+    if content_type.startswith("application/x-ndjson"):
         return [json.loads(line) for line in raw.splitlines()]
-    return json.loads(raw) if raw else None
+    return json.loads(raw) if raw and "json" in content_type else raw or None
 
 
 def failed_leases(outcome: Outcome) -> set[str]:
@@ -128,16 +214,14 @@ def failed_leases(outcome: Outcome) -> set[str]:
     return {item["id"] for item in body["failed"]}
 
 
-def _is_trouble(status: int, body: Any) -> bool:
-    """A limit of the node, where the one of the topic is waited for."""
-    return status == 429 and (body or {}).get("code") != "topic_full"
-
-
 class Actor(ABC):
     """A group of concurrent clients that use and check a set of features."""
 
     name = ""
+    """The name for `--only`. Actors that share a topic share a name."""
     concurrency = 1
+    features: Sequence[str] = ()
+    """The keys of `World.counts` that must not be zero at the end of a run."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -158,9 +242,11 @@ class Actor(ABC):
 
 
 async def make_topic(world: World, topic: str, **settings: object) -> None:
-    outcome = await world.retry("PUT", f"/v1/topics/{topic}", "topic set", json=settings)
-    if not outcome.is_ok:
-        raise RuntimeError(f"topic {topic}: {outcome.status} {outcome.body}")
+    required(await world.retry("PUT", f"/v1/topics/{topic}", "topic set", json=settings))
+
+
+async def make_consumer(world: World, topic: str, consumer: str, **settings: object) -> None:
+    required(await world.retry("PUT", f"/v1/topics/{topic}/consumers/{consumer}", "consumer set", json=settings))
 
 
 async def take(

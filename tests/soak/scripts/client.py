@@ -39,7 +39,7 @@ class Client:
         """Sends a request to `/v1/topics/{topic}{suffix}`, or to `suffix` itself if that contains `{topic}`."""
         path = suffix.format(topic=self.topic) if "{topic}" in suffix else f"/v1/topics/{self.topic}{suffix}"
         given = {"FalconQ-Min-Index": self.index} | (headers or {})
-        outcome = await self.world.retry(method, path, f"script: {self.script}", allowed=allowed, headers=given, **more)
+        outcome = await self.world.retry(method, path, "request of a script", allowed=allowed, headers=given, **more)
         self.index = str(max(int(self.index), int(outcome.headers.get("FalconQ-Index", "0"))))
         return outcome
 

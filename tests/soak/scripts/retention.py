@@ -1,4 +1,4 @@
-"""Scripts for retention limits and overflow policies.
+"""Scripts for retention limits, overflow policies and a topic's quota.
 
 Trimming happens in the background, so the scripts wait for it. Retained messages must be readable at all times.
 """
@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
 CREATED, FULL = 201, 429
 ROOM = 5
+QUOTA_BYTES = 1000 * ROOM + 500
 POLLS_MAX = 300
 """Trimming usually takes about a second, which is ten polls."""
 PAUSE_SECONDS = 0.1
@@ -98,7 +99,20 @@ async def ageing(client: Client) -> None:
     await _until(client, "an old message is trimmed", lambda kept: not kept)
 
 
+async def quota(client: Client) -> None:
+    """A topic at its quota of stored bytes refuses publishes, and accepts them again after a purge."""
+    await client.request("PUT", "", json={"quotas": {"storedBytes": QUOTA_BYTES}}, headers=client.world.admin)
+    statuses = [(await client.one({"message": [n, "x" * 1000]}, allowed={FULL})).status for n in range(ROOM + 2)]
+    stored = statuses.count(CREATED)
+    client.equal("a topic's quota is enforced", (stored in (ROOM, ROOM + 1), statuses[-1]), (True, FULL))
+    client.equal("a publish beyond a quota stores nothing", [each[0] for each in await _kept(client)], [*range(stored)])
+    await client.request("POST", "/purge")
+    outcome = await client.one({"message": "again"}, allowed={FULL})
+    client.equal("a topic with room accepts", outcome.status, CREATED)
+
+
 SCRIPTS: dict[str, Script] = {
+    "topic quota": quota,
     "overflow reject": rejecting,
     "overflow drop-oldest": dropping_oldest,
     "overflow drop-lowest": dropping_lowest,

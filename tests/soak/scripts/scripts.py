@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import asyncio
 
-from tests.soak.scripts import delivering, editing, publishing, reading, retention
+from tests.soak.scripts import consumers, delivering, editing, publishing, reading, retention
 from tests.soak.scripts.client import PAUSE_SECONDS, Client, Script
 from tests.soak.world import Actor, World
 
 SCRIPTS: dict[str, Script] = {
+    **consumers.SCRIPTS,
     **editing.SCRIPTS,
     **delivering.SCRIPTS,
     **retention.SCRIPTS,
@@ -25,6 +26,7 @@ class Scripts(Actor):
     """Runs all scripts in rotation."""
 
     name, concurrency = "scripts", 4
+    features = tuple(f"script: {name}" for name in SCRIPTS)
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -43,5 +45,6 @@ async def play(world: World, name: str) -> None:
     client = Client(world, f"script-{world.number()}", name)
     try:
         await SCRIPTS[name](client)
+        world.counts[f"script: {name}"] += 1
     finally:
         await world.retry("DELETE", f"/v1/topics/{client.topic}", "topic deleted", allowed={404})

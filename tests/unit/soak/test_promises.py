@@ -10,13 +10,16 @@ import aiohttp
 import pytest
 
 from chaos.cluster.resources import MIB, Sample
+from tests.soak.actors import actors_of
 from tests.soak.bounds import Kept, bounds_of, written_bytes
 from tests.soak.dead import Dead
+from tests.soak.deliveries import Catalog, Delivery, Subscription
+from tests.soak.leases import LEASE_MS
 from tests.soak.ordered import ByKey, ByPartition, Growing, Ordered
 from tests.soak.publishing import Ledger
-from tests.soak.queues import DELIVERIES_MAX, LEASE_MS, Jobs
+from tests.soak.queues import DELIVERIES_MAX, Jobs
 from tests.soak.report import table_of
-from tests.soak.run import Plan, Report
+from tests.soak.run import Plan, Report, unused_features
 from tests.soak.scripts.client import Client
 from tests.soak.streams import Streams, as_event
 from tests.soak.topics import Abandoned
@@ -185,8 +188,112 @@ def test_written_bytes_are_counted_across_compactions():
     assert written_bytes([]) == 0
 
 
-def test_the_report_names_the_seed_the_verdict_and_the_kills():
-    report = Report(Plan(600, 20, 7), kills={"leader by kill -9": 3}, counts={"publish": 1234})
-    page = table_of(report)
-    assert "seed 7: 1,234 answers, **no promise broken**" in page
-    assert "leader by kill -9: 3" in page
+def test_the_report_shows_the_seed_the_verdict_and_each_count():
+    page = table_of(Report(Plan(600, 20, 7), counts={"fault: SIGTERM": 3, "publish": 1234}))
+    assert "seed 7: **passed**" in page
+    assert "fault: SIGTERM | 3" in page
+    assert "publish | 1,234" in page
+
+
+async def test_a_feature_fault_or_route_that_never_ran_fails_the_run(world: World):
+    actors, plan = actors_of(world, ()), Plan(600, 20, 7)
+    everything = unused_features(world, actors, plan)
+    assert sum(name.startswith("SQS ") and " " not in name[4:] for name in everything) == 23
+    world.counts.update(everything)
+    world.routes.update(everything)
+    assert unused_features(world, actors, plan) == []
+
+    del world.counts["cancel on a fair topic"], world.counts["fault: kill -9 in shard-1"]
+    world.routes.remove("POST /v1/pull")
+    report = Report(plan, unused=unused_features(world, actors, plan))
+    assert report.unused == ["POST /v1/pull", "cancel on a fair topic", "fault: kill -9 in shard-1"]
+    assert not report.is_good
+    assert "POST /v1/pull | 0" in table_of(report)
+
+
+async def test_a_delete_whose_connection_breaks_has_an_unknown_outcome_and_is_not_repeated(world: World):
+    requests = []
+
+    async def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        requests.append(await reader.readuntil(b"\r\n\r\n"))
+        writer.close()
+
+    async with await asyncio.start_server(hang_up, "127.0.0.1") as server:
+        outcome = await world.send("DELETE", f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/")
+    assert (outcome.kind, len(requests)) == ("unknown", 1)
+
+
+def subscribed(world: World, **options: Any) -> Subscription:
+    """Returns a subscription to a topic with the stored messages 0, 1 and 2 of the key `a`."""
+    catalog = Catalog(world, "renders")
+    catalog.set_state([catalog.add("a", publisher="one") for _ in range(3)], "stored")
+    return Subscription(catalog, "workers", **options)
+
+
+def deliver(subscription: Subscription, *values: int, ack: bool = True, **fields: str) -> None:
+    subscription.delivered([Delivery(value, "a", **fields) for value in values], None)
+    subscription.acking(values if ack else ())
+    for value in values if ack else ():
+        subscription.ack_ended(value)
+
+
+async def test_a_subscription_that_receives_everything_in_order_passes(world: World):
+    subscription = subscribed(world, is_ordered=True, key_limit=2)
+    deliver(subscription, 0, 1, ack=False)
+    deliver(subscription, 0, 1)
+    deliver(subscription, 2, priority="low")
+    subscription.check_end()
+    assert not world.failures
+
+
+@pytest.mark.parametrize(
+    ("options", "pulls", "check"),
+    [
+        ({}, [[0, 2]], "nothing acknowledged is lost"),
+        ({"is_ordered": True}, [[1], [0, 2]], "a key's messages are delivered in order"),
+        ({"is_ordered": True}, [[0, 2, 1]], "a key's messages are delivered in order"),
+        ({"is_ordered": True, "receives_max": 3}, [[1], [0, 2]], "a key's messages are delivered in order"),
+        ({"key_limit": 2}, [[0, 1, 2]], "a key stays within its limit"),
+    ],
+)
+async def test_a_subscription_names_the_failed_check(world: World, options, pulls, check: str):
+    subscription = subscribed(world, **options)
+    for values in pulls:
+        deliver(subscription, *values)
+    subscription.check_end()
+    assert list(world.failures) == [check]
+
+
+async def test_a_dead_letter_may_be_overtaken(world: World):
+    subscription = subscribed(world, is_ordered=True, receives_max=1)
+    deliver(subscription, 0, ack=False, copy="first")
+    deliver(subscription, 1, 2)
+    deliver(subscription, 0, copy="moved back")
+    subscription.check_end()
+    assert not world.failures
+
+
+async def test_a_message_whose_only_ack_failed_counts_as_lost(world: World):
+    subscription = subscribed(world)
+    deliver(subscription, 0, 1)
+    subscription.acking([2])
+    subscription.ack_ended(2, has_failed=True)
+    assert subscription.lost() == [2]
+
+
+async def test_deliveries_that_contradict_a_publish_or_an_edit_are_detected(world: World):
+    subscription = subscribed(world)
+    catalog = subscription.catalog
+    catalog.set_state([catalog.messages[0]], "cancelled")
+    catalog.published([refused := catalog.add("a")], Outcome("refused", 503, {}, {}, 0.0, 0.1))
+    deliver(subscription, 0, 1, refused.value, catalog.add("a", delay_ms=600_000).value)
+    deliver(subscription, 2, priority="high")
+    deliver(subscription, 99, ack=False)
+    subscription.check_end()
+    assert set(world.failures) == {
+        "a cancelled message is not delivered",
+        "a refused message is not delivered",
+        "a delayed message is not delivered early",
+        "a message is delivered with its priority",
+        "only published messages are delivered",
+    }

@@ -1,0 +1,90 @@
+"""What operators do while the load runs: monitoring the cluster, and splitting a shard."""
+
+from __future__ import annotations
+
+import asyncio
+
+import aiohttp
+
+from tests.cluster.harness import Cluster
+from tests.cluster.shards import Shards
+from tests.soak.world import CONFLICT, Actor, World, make_consumer, make_topic, required
+
+MEMBERS = 3
+SOURCE, TARGET = "shard-1", "shard-2"
+MOVED_FAMILIES = ("renders", "payments", "payments-failed", "accounts")
+"""The split moves the fair topic, the FIFO queue with its dead-letter queue, and the ordered topic."""
+STAYING_FAMILIES = ("orders", "ticker")
+SPLIT = "shard split"
+BACKUP_SECONDS = 60.0
+
+CLUSTER_PATHS = (
+    *("/livez", "/readyz", "/metrics", "/v1/health/quorum-critical", "/topics", "/v1/topics", "/v1/tokens"),
+    *(f"/v1/cluster{suffix}" for suffix in ("", "/events", "/overview", "/activity", "/topics", "/consumers")),
+    "/v1/shards",
+)
+TOPIC_PATHS = ("", "/consumers", "/delayed-messages", "/dead-letters")
+CONSUMER_PATHS = ("", "/leases", "/keys")
+
+
+class Monitoring(Actor):
+    """Reads what dashboards and probes read, for the cluster and for each topic that lasts the whole run.
+
+    The responses are checked only against the OpenAPI document.
+    """
+
+    name, features = "monitoring", ("monitoring request",)
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._topics: list[str] = []
+
+    async def prepare(self) -> None:
+        await make_topic(self.world, "monitored")
+        await make_consumer(self.world, "monitored", "nobody")
+        listed = await self.world.retry("GET", "/topics?consistency=linearizable", "monitoring request")
+        self._topics = listed.body["topics"]
+
+    async def step(self, task: int) -> None:
+        world, name = self.world, self.world.rng.choice(self._topics)
+        topic = f"/v1/topics/{name}"
+        paths = [*CLUSTER_PATHS, f"/v1/families/{name.partition('.')[0]}", *(topic + each for each in TOPIC_PATHS)]
+        for consumer in (await world.retry("GET", f"{topic}/consumers", "monitoring request")).body["consumers"]:
+            if not consumer["expireAfterMs"]:
+                paths += [f"{topic}/consumers/{consumer['consumer']}{each}" for each in CONSUMER_PATHS]
+        for path in paths:
+            await world.request("GET", path, "monitoring request", headers=world.admin)
+            await asyncio.sleep(0.1)
+
+
+async def place_families(world: World) -> None:
+    """Puts some families in the shard that will be split. All others are placed automatically."""
+    await _administer(world, "POST", "/v1/shards", {"name": SOURCE})
+    await _administer(world, "PATCH", f"/v1/shards/{SOURCE}", {"open": True})
+    for family in (*MOVED_FAMILIES, *STAYING_FAMILIES):
+        await _administer(world, "PUT", f"/v1/families/{family}", {"shard": SOURCE})
+
+
+async def split(world: World, shards: Shards) -> Cluster:
+    """Moves `MOVED_FAMILIES` to a new shard, by way of a backup, and returns that shard. Faults continue meanwhile."""
+    await _administer(world, "POST", f"/v1/shards/{TARGET}/split", {"from": SOURCE, "families": MOVED_FAMILIES})
+    path, timeout = f"/v1/cluster/backup?shard={SOURCE}&consistency=linearizable", aiohttp.ClientTimeout(BACKUP_SECONDS)
+    backup = required(await world.retry("GET", path, "backup", headers=world.admin, timeout=timeout)).body
+    shard = await asyncio.to_thread(shards.make, TARGET, count=MEMBERS, backup=backup)
+    shard.start()
+    while True:
+        path, refusals = f"/v1/shards/{TARGET}/accept", {400, CONFLICT, 412}
+        outcome = await world.retry("POST", path, "administrative request", headers=world.admin, allowed=refusals)
+        if outcome.status < 300:
+            break
+        if "is in contact" not in outcome.body["detail"]:
+            raise RuntimeError(f"the split was refused: {outcome.body}")
+        await asyncio.sleep(0.2)
+    await _administer(world, "PATCH", f"/v1/shards/{TARGET}", {"open": True})
+    world.nodes += shard.nodes.values()
+    world.counts[SPLIT] += 1
+    return shard
+
+
+async def _administer(world: World, method: str, path: str, body: object) -> None:
+    required(await world.retry(method, path, "administrative request", json=body, headers=world.admin))
