@@ -64,3 +64,7 @@ def test_an_invariant_holds_with_its_guard_and_fails_without(
     monkeypatch.setattr(owner, guard, stand_in)
     with pytest.raises(Violation, match=violation):
         play(story)
+
+
+def test_a_linearizable_list_has_all_shards_even_on_a_node_that_knew_of_none() -> None:
+    play(stories.a_follower_that_knows_of_no_shards_lists_topics)

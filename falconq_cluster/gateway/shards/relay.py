@@ -135,7 +135,11 @@ class Relay:
         if scope is Scope.NODE and not call.topic:
             return await self._access.admit_and_handle(call, headers, connection)
         if not local.has_shards and SHARD.name not in call.query:
-            return await self._serve_here(call, headers, connection)
+            response = await self._serve_here(call, headers, connection)
+            if scope is Scope.ALL and local.has_shards:
+                # This node was behind, and has learned of other shards while the read waited for the leader.
+                raise FalconQError(WRONG_SHARD, "the cluster has got shards during the request; retry")
+            return response
         await self._access.admit(call, headers, connection)
         handle = partial(self._access.admit_and_handle, call, headers, connection)
         token = WAITS.set(Waits(Hop(waited_ms=waited_ms)))

@@ -99,6 +99,22 @@ async def a_follower_of_shard_0_has_not_seen_a_placement(groups: Groups) -> None
     await reading
 
 
+async def a_follower_that_knows_of_no_shards_lists_topics(groups: Groups) -> None:
+    ledger = Ledger(groups)
+    await groups.form(3)
+    first, other = groups["shard-0"], groups.start("shard-1", 1)
+    await asyncio.sleep(2)
+    leader, behind = first.leader(), first.follower()
+    first.isolate(behind, only_incoming=True)
+    await groups.request(leader, "POST", "/v1/shards", {"name": "shard-1"})
+    await groups.request(leader, "PUT", "/v1/families/shop", {"shard": "shard-1"})
+    assert (await ledger.publish(other.live_hosts()[0], "shop")).is_done
+    listing = begin(ledger.list_topics(behind))
+    await asyncio.sleep(0.02)
+    first.rejoin(behind)
+    await listing
+
+
 async def the_hop_is_cut_anywhere(groups: Groups) -> None:
     """This covers the handshake, the request and the response, on new connections and on pooled ones."""
     ledger = Ledger(groups)
