@@ -300,7 +300,8 @@ class OrderAndModel(RuleBasedStateMachine):
         self.ordering = ordering
         self.node, self.restarting = (node_with(ordering, partitions=2, limits=limits) for _ in range(2))
         for node in (self.node, self.restarting):
-            node.add_topic("t", TopicConfig(2, ("low", "high"), scheduler, retry=AT_ONCE))
+            # The model knows no limit of deliveries, so a message that keeps failing must not become a dead letter.
+            node.add_topic("t", TopicConfig(2, ("low", "high"), scheduler, retry=AT_ONCE, deliveries_max=0))
         self.messages: list[Message] = []
         self.nexts = [0, 0]
 
