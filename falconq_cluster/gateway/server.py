@@ -328,6 +328,9 @@ class Gateway:
             answer = await self._relay.serve(exchange, headers, connection)
         except FalconQError as error:
             answer = exchange.failure(error, self._refusal(error).headers)
+            if connection.waits is None and not self._is_draining and (pause_ms := exchange.pause_ms(error)):
+                self._leave(connection)  # A refused request must not take the room of others.
+                await asyncio.sleep(pause_ms / 1000)
         except Exception as error:  # noqa: BLE001  # Any defect becomes a 500.
             answer = exchange.failure(error_of_defect(exchange.method, exchange.route, error), NO_HEADERS)
         return exchange.route, exchange.variables, answer

@@ -48,6 +48,9 @@ METHODS = ("POST", "GET")
 REQUEST_ID, QUERY_ERROR = "x-amzn-RequestId", "x-amzn-query-error"
 RETRY_AFTER = "x-amz-retry-after"
 """SDKs read this header, which is in milliseconds, and ignore `Retry-After`."""
+RECEIVE = "ReceiveMessage"
+LIMITED_RECEIVE_MS = 1000
+"""A receive that a limit keeps empty takes at least this long, so that a worker's loop does not spin."""
 
 _HOST = re.compile(r"[A-Za-z0-9_.:\[\]-]{1,300}")
 _QUEUE_PATH = re.compile(r"/[0-9]{12}/[^/]+/?")
@@ -244,7 +247,17 @@ def _run(call: Request) -> Awaitable[Response]:
 class SqsExchange(Exchange):
     """One request, from its bytes to its response. It also implements `Call`."""
 
-    __slots__ = ("_action", "_endpoint", "_headers", "_parameters", "_target", "about", "index", "queue_name")
+    __slots__ = (
+        "_action",
+        "_endpoint",
+        "_headers",
+        "_parameters",
+        "_started_ms",
+        "_target",
+        "about",
+        "index",
+        "queue_name",
+    )
 
     _action: Action
     _parameters: requests.Parameters
@@ -252,6 +265,7 @@ class SqsExchange(Exchange):
     def __init__(self, endpoint: SqsEndpoint, call: Request, headers: MultiMapping[str]) -> None:
         super().__init__(call)
         self._endpoint, self._headers = endpoint, headers
+        self._started_ms = endpoint.clock.monotonic_ms()
         is_form = headers.get("Content-Type", "").lower().startswith(query_protocol.FORM_TYPE)
         self._target = None if is_form else headers.get(json_protocol.TARGET)
         """It is None for a request of the Query protocol, even if its client sends the header."""
@@ -338,19 +352,34 @@ class SqsExchange(Exchange):
         return action
 
     async def run(self) -> Response:
-        action = self._action
-        result = await action.handler(self, self._parameters)
+        return self._success(self._action.name, await self._action.handler(self, self._parameters))
+
+    def _success(self, action: str, result: Result | None, headers: Mapping[str, str] = {}) -> Response:
         request_id = self._endpoint.next_request_id()
         if self._target is None:
-            body = query_protocol.write_result(action.name, result, request_id, requests.VOCABULARY)
+            body = query_protocol.write_result(action, result, request_id, requests.VOCABULARY)
         else:
             body = json_protocol.write_result(result)
-        return self._response(body, 200, {REQUEST_ID: request_id})
+        return self._response(body, 200, {**headers, REQUEST_ID: request_id})
+
+    def _is_limited_receive(self, error: FalconQError) -> bool:
+        """Whether a receive has met a limit that will pass. Workers would take an error for fatal, so it is empty."""
+        # A full node refuses a request before it reads the body, and then only the target names the action.
+        is_receive = self.operation.summary == RECEIVE or self._target == TARGET_PREFIX + RECEIVE
+        return is_receive and type_of(error) is errors.THROTTLED
+
+    def pause_ms(self, error: FalconQError) -> int:
+        is_small = 0 < int(self._headers.get("Content-Length", 0)) <= BODY_UNIT  # The body stays in memory meanwhile.
+        if not is_small or not self._is_limited_receive(error):
+            return 0
+        return max(self._started_ms + LIMITED_RECEIVE_MS - self._endpoint.clock.monotonic_ms(), 0)
 
     def failure(self, error: FalconQError, headers: Mapping[str, str]) -> Response:
         kind, request_id = type_of(error), self._endpoint.next_request_id()
         text = text_of(error, is_query=self._target is None)
         own = {name: headers[name] for name in _KEPT_HEADERS if name in headers}
+        if self._is_limited_receive(error):
+            return self._success(RECEIVE, {}, own)
         own[REQUEST_ID] = request_id
         if "Retry-After" in own:
             own[RETRY_AFTER] = str(retry_ms(error))

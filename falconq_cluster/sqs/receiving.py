@@ -59,6 +59,7 @@ class Receiving:
             lease_ms=None if visibility_s < 0 else visibility_s * 1000 or ZERO_LEASE,
             attempt=(request.receive_request_attempt_id or "") if queue.is_fifo else "",
             may_create=False,
+            waits_for_room=True,
             share=call.caller.share,
             is_revoked=call.caller.is_revoked,
             deadline_ms=call.deadline_ms + wait_ms,

@@ -7,7 +7,8 @@ from pathlib import Path
 
 from celery import Celery
 
-app = Celery(broker=f"sqs://test:test@{os.environ['SQS_ADDRESS']}")
+exec(os.environ.get("SETUP", ""))  # A test may add lines of the manual.
+app = Celery(broker=f"sqs://{os.environ.get('SQS_LOGIN', 'test:test')}@{os.environ['SQS_ADDRESS']}")
 app.conf.broker_transport_options = {"is_secure": False, "region": "us-east-1", "wait_time_seconds": 1}
 app.conf.task_acks_late = True
 

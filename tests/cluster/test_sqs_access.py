@@ -222,14 +222,13 @@ def test_a_native_publisher_sets_no_system_attribute(secured, owner):
         assert (message["Body"], list(message["MessageAttributes"])) == ("m", ["own"])
 
 
-def test_a_quota_throttles(secured, owner):
+def test_a_quota_throttles_a_send_and_empties_a_receive(secured, owner):
     queue = Queue(owner, "limited")
     limited = secured.client_of("limited", "consume:limited", quotas={"inFlight": 1})
     queue.send()
     queue.send()
     assert len(limited.receive_message(QueueUrl=queue.url, MaxNumberOfMessages=10)["Messages"]) == 1
-    with refused("RequestThrottled", 403):
-        limited.receive_message(QueueUrl=queue.url)
+    assert "Messages" not in limited.receive_message(QueueUrl=queue.url)
     full = secured.client_of("full", "publish:limited", quotas={"storedBytes": 1})
     with refused("RequestThrottled", 403):
         full.send_message_batch(QueueUrl=queue.url, Entries=[{"Id": "a", "MessageBody": "m"}])

@@ -59,6 +59,8 @@ class PullRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """Leases were settled just before, so this node can't know yet what there is to deliver."""
     may_create: bool = True
     """Whether the pull may create a missing consumer."""
+    waits_for_room: bool = False
+    """At a limit on messages in flight, the pull waits for room, and is refused only when its wait is over."""
     share: Share | None = None
     """The quotas of the caller's token, if it has any."""
     is_revoked: Callable[[], bool] | None = None

@@ -6,6 +6,8 @@
 - New messages wake only as many polls as they can serve, so that a thousand polls don't become a thousand operations.
 - A pull is held back while outstanding pulls may already read enough to fill one loop iteration, or to fill the
   response budget. A pull that is refused has taken no message.
+- Polls that wait for room among the messages in flight try again one at a time: when their consumer has changed, and
+  at intervals, because other consumers and topics use the same room.
 """
 
 from __future__ import annotations
@@ -30,6 +32,7 @@ from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.codec import Result
 from falconq_cluster.machine.commands.deliver import LeaseEach, LeasePull, Range
 from falconq_cluster.machine.operations.homes import misplaced
+from falconq_cluster.machine.operations.quota_refusals import IN_FLIGHT
 from falconq_cluster.machine.views.topics import Views
 
 HEARD: frozenset[type[e.Event]] = frozenset(
@@ -52,6 +55,8 @@ SMALL_COUNT = 16
 """Pulls of at most this many messages do not count toward `READ_COUNT_MAX`."""
 RETURN_MS_MIN, RETURN_MS_MAX = 10, 1_000
 """Bounds of the wait for a due redelivery, because this node's estimate of log time may be ahead or unknown."""
+ROOM_CHECK_MS = 250
+"""The interval at which a poll that waits for room tries again."""
 LONG_POLLS = "longPolls"
 """The name of the quota in error responses."""
 
@@ -104,7 +109,7 @@ class Dispatcher:
 
     def hurry(self, poll: Poll) -> None:
         """Gives the poll an empty response if it waits, and otherwise keeps it from waiting later."""
-        if poll in self._waiting.get(poll.consumer, {}).get(poll.queue_key, ()):
+        if poll in self._waiting.get(poll.consumer, {}).get(poll.waiting_key, ()):
             self._finish_empty(poll)
         else:
             poll.until_ms = 0
@@ -204,7 +209,7 @@ class Dispatcher:
             poll.may_create = False
         if not self._by_topic:
             self._proposals.listen(self._applied, HEARD)
-        queue = self._waiting.setdefault(poll.consumer, {}).setdefault(poll.queue_key, OrderedDict())
+        queue = self._waiting.setdefault(poll.consumer, {}).setdefault(poll.waiting_key, OrderedDict())
         queue[poll] = None
         if is_first:
             queue.move_to_end(poll, last=False)
@@ -232,7 +237,7 @@ class Dispatcher:
     def _leave(self, poll: Poll) -> None:
         """Removes the poll from its queue, if it is waiting."""
         queues = self._waiting.get(poll.consumer, {})
-        queue = queues.get(poll.queue_key)
+        queue = queues.get(poll.waiting_key)
         if queue is None or poll not in queue:
             return
         self._count_waiting(poll, -1)
@@ -240,7 +245,7 @@ class Dispatcher:
         del queue[poll]
         if queue:
             return
-        del queues[poll.queue_key]
+        del queues[poll.waiting_key]
         if not queues:
             del self._waiting[poll.consumer]
             consumers = self._by_topic[poll.consumer[0]]
@@ -253,8 +258,19 @@ class Dispatcher:
 
     def _finish_empty(self, poll: Poll) -> None:
         self._leave(poll)
-        if poll.done is not None:
+        if poll.no_room is not None:
+            poll.finish(poll.no_room)
+        elif poll.done is not None:
             poll.finish(poll.deliveries(self._proposals.views(), None, self._proposals.raft.applied_index))
+
+    def _refuse(self, poll: Poll, error: FalconQError) -> None:
+        """Ends the poll with the error, unless it only lacks room and may wait for that."""
+        lacks_room = error.code.code == "leases_full" or IN_FLIGHT in error.details
+        if lacks_room and poll.request.waits_for_room and poll.done is not None:
+            poll.no_room = error
+            self._wait(poll, is_first=True)
+        else:
+            poll.finish(error)
 
     # Pulling.
 
@@ -263,7 +279,7 @@ class Dispatcher:
         if isinstance(poll, Watch):
             poll.found(self._proposals.raft.applied_index)
             return
-        count = poll.request.count
+        count, poll.no_room = poll.request.count, None
         # What a pull that is proposed at once will find depends on the operations before it.
         if (
             count > SMALL_COUNT
@@ -295,9 +311,10 @@ class Dispatcher:
             poll.waiter = proposals.submit(operation, deadline_ms=request.deadline_ms, done=partial(self._pulled, poll))
         except FalconQError as error:
             self._forget(poll)
-            poll.finish(error)
-            # Waking here could recurse deeply, because each woken poll may be refused as well.
-            self.wake_soon({poll.consumer: None})
+            self._refuse(poll, error)
+            if poll.done is None:
+                # Waking here could recurse deeply, because each woken poll may be refused as well.
+                self.wake_soon({poll.consumer: None})
             return
         poll.waiter.may_merge = version >= LeaseEach.since and isinstance(operation, LeasePull) and can_share(operation)
         largest = proposals.limits.body_bytes_max
@@ -336,7 +353,7 @@ class Dispatcher:
         if isinstance(result, FalconQError):
             poll.finish(result)
         elif isinstance(result, Refused):
-            poll.finish(FalconQError(result.code, result.detail, details=dict(result.details)))
+            self._refuse(poll, FalconQError(result.code, result.detail, details=dict(result.details)))
         elif poll.done is not None and (ranges := ranges_of(result)):
             self._deliver(poll, result, ranges, outcome.index)
         elif poll.done is not None:
@@ -367,7 +384,7 @@ class Dispatcher:
         self._forget(poll)
         self._submit_held_back()
         if poll.consumer in self._waiting:
-            self._wake(poll.consumer)
+            self._wake(poll.consumer, may_have_room=False)
 
     # Waking.
 
@@ -438,15 +455,20 @@ class Dispatcher:
                 self._leave(poll)
                 poll.finish(error)
 
-    def _wake(self, consumer: ConsumerName) -> None:
+    def _wake(self, consumer: ConsumerName, *, may_have_room: bool = True) -> None:
         """Proposes as many waiting polls as the available messages can serve."""
         for queue in list(self._waiting.get(consumer, {}).values()):
             free_count = self._free_count(next(iter(queue)))
             while queue and free_count > 0:
                 poll = next(iter(queue))
+                lacked_room = poll.no_room is not None
+                if lacked_room and not may_have_room:
+                    break
                 self._leave(poll)
                 self._propose(poll)
-                if poll.done is not None or isinstance(poll, Watch):
+                if lacked_room:
+                    break  # If it gets a message, that change wakes the next one.
+                if (poll.done is not None and poll.no_room is None) or isinstance(poll, Watch):
                     free_count -= poll.request.count
 
     def _free_count(self, poll: Poll) -> int:
@@ -457,16 +479,22 @@ class Dispatcher:
         )
 
     def _watch_returns(self, consumer: ConsumerName) -> None:
-        """Sets a timer for the consumer's next redelivery while polls wait for it."""
+        """Sets a timer for the consumer's next redelivery, or the next check for room, while polls wait for it."""
         before_ms = self._return_ms.pop(consumer, None)
         if before_ms is not None:
             self._returns.remove(consumer, before_ms)
         if consumer not in self._waiting:
             return
+        now_ms, times_ms = self._proposals.clock.monotonic_ms(), []
         return_ms = self._proposals.views().next_return_ms(*consumer)
         if return_ms is not None:
-            left_ms = min(max(return_ms - self._proposals.raft.elapsed_ms(), RETURN_MS_MIN), RETURN_MS_MAX)
-            at_ms = self._return_ms[consumer] = self._proposals.clock.monotonic_ms() + left_ms
+            left_ms = return_ms - self._proposals.raft.elapsed_ms()
+            times_ms.append(now_ms + min(max(left_ms, RETURN_MS_MIN), RETURN_MS_MAX))
+        if any(next(iter(queue)).no_room is not None for queue in self._waiting[consumer].values()):
+            # Polls that come and go must not put the check off.
+            times_ms.append(min(now_ms + ROOM_CHECK_MS, before_ms or now_ms + ROOM_CHECK_MS))
+        if times_ms:
+            at_ms = self._return_ms[consumer] = min(times_ms)
             self._returns.add(consumer, at_ms)
 
     def _returned(self, consumer: ConsumerName) -> None:

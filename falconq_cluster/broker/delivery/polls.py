@@ -51,6 +51,7 @@ class Poll(Pending[Deliveries | FalconQError]):
         "consumer",
         "is_fresh",
         "may_create",
+        "no_room",
         "request",
         "reserved_bytes",
         "until_ms",
@@ -75,6 +76,8 @@ class Poll(Pending[Deliveries | FalconQError]):
         """False once the poll has waited for an existing consumer, which it must not bring back after a deletion."""
         self.awaits_topic = False
         """Whether the poll waits for its topic to be created."""
+        self.no_room: FalconQError | None = None
+        """The refusal that the poll got, while it waits for room among the messages in flight."""
         self.is_fresh = False
         """Whether the node has confirmed, since the request arrived, that its state is up to date."""
         self.waiter: Waiter | None = None
@@ -96,6 +99,14 @@ class Poll(Pending[Deliveries | FalconQError]):
     @abstractmethod
     def queue_key(self) -> Hashable:
         """Polls of one consumer with the same key want the same messages, and wait in the same queue."""
+
+    @property
+    def waiting_key(self) -> Hashable:
+        """The queue in which the poll waits. Those that lack room wait apart, by token, since each has its own room."""
+        if self.no_room is None:
+            return self.queue_key
+        share = self.request.share
+        return self.queue_key, None if share is None else share.limits
 
     @property
     @abstractmethod

@@ -45,6 +45,10 @@ class Exchange(ABC):
     def failure(self, error: FalconQError, headers: Mapping[str, str]) -> Response:
         """Renders an error. `headers` are those that the native response would have."""
 
+    @abstractmethod
+    def pause_ms(self, error: FalconQError) -> int:
+        """How long to hold back the response to this error, for a client that would ask again at once."""
+
     @property
     def variables(self) -> Mapping[str, str]:
         return {"topic": self.topic} if self.topic else NO_VARIABLES

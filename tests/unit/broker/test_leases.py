@@ -11,12 +11,12 @@ from falconq_cluster.broker.api.messages import (
     PullRequest,
     SettleRequest,
 )
-from falconq_cluster.broker.delivery.dispatcher import Dispatcher
+from falconq_cluster.broker.delivery.dispatcher import ROOM_CHECK_MS, Dispatcher
 from falconq_cluster.broker.delivery.lease_ids import Settlement, as_ranges, joint_lease_ids, lease_id, read_lease_id
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.deliver import LeasePull, LeaseSettled, Range, Settle, SettleItem, SettleKind
-from falconq_cluster.machine.commands.topics import SetTopic
-from falconq_cluster.machine.stored_settings import Retry, TopicSettings
+from falconq_cluster.machine.commands.topics import SetLimitedTopic, SetTopic
+from falconq_cluster.machine.stored_settings import Quotas, Retry, TopicSettings
 from tests.unit.broker.loopback import Loopback, append, commands_of
 
 COMES_AGAIN_AT_ONCE = SetTopic(0, "t", 0, is_change=False, given=TopicSettings(retry=Retry(0, 0)))
@@ -36,6 +36,7 @@ class Worker:
         auto_commit: bool = False,
         attempt: str = "",
         follows_ack: bool = False,
+        waits_for_room: bool = False,
         topic: str = "t",
     ) -> None:
         self.answers: list[Deliveries | FalconQError] = []
@@ -51,6 +52,7 @@ class Worker:
                 auto_commit=auto_commit,
                 attempt=attempt,
                 follows_ack=follows_ack,
+                waits_for_room=waits_for_room,
                 deadline_ms=now_ms + wait_ms + 10_000,
             ),
             self.answers.append,
@@ -356,3 +358,25 @@ def test_ids_of_very_many_leases_are_refused_before_they_are_all_read(*, is_name
     actions = [LeaseAction(kind=ActionKind.ACK, lease_id=name) for name in names]
     with pytest.raises(FalconQError, match="names 800 leases or more"):
         Settlement(SettleRequest(topic="t", consumer="c", actions=actions, deadline_ms=0), ("low",))
+
+
+def test_polls_that_wait_for_room_try_one_at_a_time_and_are_refused_when_their_wait_is_over():
+    rig = Rig()
+    rig.cluster.raise_to_latest()
+    rig.cluster["n1"].submit(
+        SetLimitedTopic(0, "t", 0, is_change=False, given=TopicSettings(), quotas=Quotas(in_flight=1))
+    )
+    rig.publish(*"abcdefghij")
+    holder = rig.pull()
+    assert rig.pull(wait_ms=5_000).code == "quota_exceeded"
+    workers = [rig.pull(wait_ms=5_000, waits_for_room=True) for _ in range(8)]
+    metrics = rig.cluster["n1"].proposals.metrics
+    before = metrics.pull_count
+    rig.cluster.advance(1_000)
+    assert 0 < metrics.pull_count - before <= 1_000 // ROOM_CHECK_MS
+    assert rig.pulls["n1"].waiting_count == 8
+    rig.settle("n2", holder.items(SettleKind.ACK))
+    (served,) = [worker for worker in workers if worker.answers]
+    assert served.got == ["b"]
+    rig.cluster.advance(4_100)
+    assert {worker.code for worker in workers if worker is not served} == {"quota_exceeded"}
