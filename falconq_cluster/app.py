@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import faulthandler
 import gc
 import os
 import random
@@ -89,6 +90,8 @@ COLLECTIONS = (20_000, 20, 50)
 def run(settings: Settings) -> int:
     """Runs a node until it is signalled to stop; returns the exit code of the process."""
     configure_logging(level=settings.log_level, log_format=settings.log_format, node=settings.node_id)
+    # A failed read of a mapped table is a SIGBUS, after which no Python code can run. This leaves a line on stderr.
+    faulthandler.enable(all_threads=False)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     for doubt in settings.doubts():
         log.warning("setting_doubtful", reason=doubt)

@@ -4,6 +4,8 @@ Rules:
 - Writes are not synced. `open` removes LevelDB's own `*.log` files, which may have holes after a power loss: the
   remaining tables are a prefix of the writes, and the Raft journal replays the rest (P1).
 - Every block read from disk is checked: a flipped bit is an error, never another value.
+- LevelDB maps its tables into memory. If one shrinks or its disk fails while it is mapped, a read ends the process
+  with SIGBUS. `open` finds a table that has lost its end.
 - `flush` moves all earlier writes into tables, and raises when it cannot tell that it did.
 - LevelDB is closed only when no call into it runs and no iterator is open: it frees memory that they use.
 """
@@ -12,6 +14,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import threading
 from itertools import takewhile
 from pathlib import Path
@@ -39,6 +42,12 @@ _LEVEL0_SLOWDOWN = 8
 _ERROR_NUMBERS = sorted(errno.errorcode)
 
 TABLE_SUFFIXES = (".ldb", ".sst")
+_LISTED_TABLE = re.compile(rb"^ (\d+):(\d+)\[", re.MULTILINE)
+"""The number and size of a table in the property `leveldb.sstables`."""
+_LOST_TABLE = tuple(
+    f"{suffix}: {os.strerror(number)}" for suffix in TABLE_SUFFIXES for number in (errno.EINVAL, errno.ENOENT)
+)
+"""How LevelDB's errors end for a read beyond the end of a table, and for a table that has vanished."""
 _FLUSH_ATTEMPTS = 5
 """The log of a finished flush is visible until LevelDB unlinks it; another flush waits for that."""
 
@@ -194,6 +203,11 @@ class LevelStore(_LevelReader):
             )
         except plyvel.Error as error:
             raise trouble_of(path, error) from error
+        try:
+            _refuse_truncated_tables(path, database)
+        except (CorruptionError, OSError):
+            database.close()
+            raise
         return cls(path, database, on_trouble)
 
     def write(self, changes: Sequence[Change]) -> None:
@@ -309,16 +323,32 @@ def refuse_unnamed_tables(path: str) -> None:
         raise CorruptionError(f"{path}/CURRENT is missing, and there are tables; restore it or wipe the data directory")
 
 
+def _refuse_truncated_tables(path: str, database: Any) -> None:
+    """Raises: CorruptionError if a table is shorter than the manifest says. LevelDB would notice only at a read."""
+    for number, size in _LISTED_TABLE.findall(database.get_property(b"leveldb.sstables")):
+        table = Path(path, f"{int(number):06d}.ldb")
+        try:
+            found = table.stat().st_size
+        except FileNotFoundError:  # A compaction has replaced it; LevelDB itself has looked for missing tables.
+            continue
+        if found < int(size):
+            raise _damage(path, f"{table.name} has {found} of its {int(size)} bytes")
+
+
+def _damage(path: str, what: str) -> CorruptionError:
+    return CorruptionError(
+        f"{path}: the store is damaged ({what}); restore this node's data directory as a whole, or wipe it and let "
+        "the node join again as a learner"
+    )
+
+
 def trouble_of(path: str, error: Exception) -> Trouble:
     """The project's error for one of the library's."""
-    if isinstance(error, plyvel.CorruptionError):
-        return CorruptionError(
-            f"{path}: a table is damaged ({error}); restore this node's data directory as a whole, or wipe it and let "
-            "the node join again as a learner"
-        )
-    # LevelDB gives no errno, only the C library's text for it.
     reason = error.args[0] if error.args else b""
     text = reason.decode(errors="replace") if isinstance(reason, bytes) else str(reason)
+    if isinstance(error, plyvel.CorruptionError) or text.endswith(_LOST_TABLE):
+        return _damage(path, text)
+    # LevelDB gives no errno, only the C library's text for it.
     number = next((number for number in _ERROR_NUMBERS if text.endswith(os.strerror(number))), errno.EIO)
     return OSError(number, f"{os.strerror(number)} ({text})", path)
 

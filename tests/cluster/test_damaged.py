@@ -1,4 +1,4 @@
-"""A node whose store is damaged while it serves.
+"""A node whose store is damaged while it serves, or while it is stopped.
 
 What lives here: bytes of a running node's tables that change on the disk, and what its clients and the others see.
 Rules: only blocks that hold messages are damaged, and none that the node has read since its start.
@@ -7,16 +7,24 @@ Rules: only blocks that hold messages are damaged, and none that the node has re
 from __future__ import annotations
 
 import os
+import shutil
+import signal
 from collections.abc import Callable
+from contextlib import suppress
+from urllib.request import urlopen
 
 import aiohttp
+import pytest
 
-from falconq_cluster.errors import EXIT_DISK
+from falconq_cluster.client import Client
+from falconq_cluster.errors import EXIT_CONFIGURATION, EXIT_DISK
 from falconq_cluster.node.damage import DAMAGE_FILE
+from falconq_cluster.node.verification import verify
 from tests.cluster.clients import Http
 from tests.cluster.harness import Cluster
-from tests.cluster.processes import Node
-from tests.cluster.waiting import until
+from tests.cluster.processes import Node, free_ports
+from tests.cluster.single import single_node
+from tests.cluster.waiting import DEADLINE_SECONDS, until
 
 MESSAGES = 400
 STEP_BYTES = 4_000
@@ -76,3 +84,85 @@ async def test_a_node_that_meets_damage_while_it_serves_ends_at_once_and_the_oth
     await cluster.wait_ready()
     await cluster.converge()
     assert len(await cluster.read_all(node, "t")) == MESSAGES + 1
+
+
+@pytest.fixture(scope="module")
+def intact(tmp_path_factory):
+    """The data of a stopped node."""
+    with single_node(tmp_path_factory.mktemp("intact")) as node, Client(node.url) as client:
+        for _ in range(MESSAGES):
+            client.publish("t", os.urandom(3_000).hex())
+        assert node.terminate() == 0
+    return node.data
+
+
+@pytest.fixture
+def stopped(intact, tmp_path):
+    node = Node("n1", tmp_path, *free_ports(1), 0)
+    shutil.copytree(intact, node.data)
+    yield node
+    node.kill()
+
+
+def largest_table(node):
+    return max(node.store.glob("*.ldb"), key=lambda path: path.stat().st_size)
+
+
+def manifest(node):
+    return node.store / (node.store / "CURRENT").read_text().strip()
+
+
+def cut(path, share):
+    os.truncate(path, int(path.stat().st_size * share))
+
+
+def serve(node):
+    node.start()
+    with Client(node.url, timeout_s=DEADLINE_SECONDS) as client:
+        client.topics(fresh=True)
+
+
+def read_messages(node):
+    with urlopen(f"{node.url}/topic/t/peek?offset=0&batch=1000", timeout=DEADLINE_SECONDS) as response:
+        return response.read()
+
+
+def assert_start_is_refused(node, cause):
+    node.start()
+    assert node.wait() == EXIT_CONFIGURATION
+    refusal = node.log_tail().splitlines()[-1]
+    assert all(words in refusal for words in ("the store is damaged", cause, "wipe it")), refusal
+
+
+@pytest.mark.parametrize(
+    ("harm", "cause"),
+    [
+        pytest.param(lambda node: cut(largest_table(node), 0.5), ".ldb has", id="truncated table"),
+        pytest.param(lambda node: cut(largest_table(node), 0), ".ldb has 0 of", id="empty table"),
+        pytest.param(lambda node: largest_table(node).unlink(), "missing files", id="missing table"),
+        pytest.param(lambda node: manifest(node).unlink(), "MANIFEST", id="missing manifest"),
+        pytest.param(lambda node: cut(manifest(node), 0), "descriptor", id="empty manifest"),
+        pytest.param(lambda node: cut(node.store / "CURRENT", 0.5), "CURRENT", id="truncated pointer"),
+    ],
+)
+def test_a_start_and_a_check_name_the_damage_and_the_remedy(stopped, harm, cause):
+    harm(stopped)
+    assert cause in "".join(verify(stopped.data, lambda *_: None).problems)
+    assert_start_is_refused(stopped, cause)
+
+
+def test_the_journal_replaces_what_a_truncated_manifest_has_lost(stopped):
+    cut(manifest(stopped), 0.5)
+    serve(stopped)
+    with Client(stopped.url) as client:
+        assert len(client.pull("t", "c", count=MESSAGES)) == MESSAGES
+
+
+def test_a_table_that_is_truncated_under_a_running_node_leaves_a_line_and_refuses_the_next_start(stopped):
+    serve(stopped)
+    cut(largest_table(stopped), 0.1)
+    with suppress(OSError):
+        read_messages(stopped)
+    assert stopped.wait() == -signal.SIGBUS
+    assert "Fatal Python error: Bus error" in stopped.log_tail()
+    assert_start_is_refused(stopped, ".ldb has")

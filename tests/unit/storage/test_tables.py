@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import pytest
 
+from falconq_cluster.errors import CorruptionError
 from falconq_cluster.storage.leveldb import LevelStore
 
 
@@ -29,3 +31,17 @@ def test_no_more_tables_stay_mapped_than_may_be_open(tmp_path: Path):
     assert all(store.get(bytes([number])) for number in range(100))
     assert 0 < Path("/proc/self/maps").read_text().count(str(tmp_path)) <= 64 < len(list(tmp_path.glob("*.ldb")))
     store.close()
+
+
+@pytest.mark.parametrize("harm", [Path.unlink, lambda table: os.truncate(table, 100)], ids=["removed", "truncated"])
+def test_a_table_that_is_lost_before_its_first_read_is_damage(tmp_path: Path, harm):
+    store = LevelStore.open(str(tmp_path))
+    store.write([(b"key", os.urandom(1_000))])
+    store.close()
+    troubles = []
+    store = LevelStore.open(str(tmp_path), on_trouble=troubles.append)
+    harm(*tmp_path.glob("*.ldb"))
+    with pytest.raises(CorruptionError, match=r"the store is damaged .*\.ldb.*wipe it") as caught:
+        list(store.scan(b"a", b"z"))
+    assert troubles == [caught.value]
+    store.discard()
