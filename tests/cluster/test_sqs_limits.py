@@ -9,18 +9,19 @@ import subprocess
 import sys
 import textwrap
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from importlib.metadata import version
 from pathlib import Path
 from urllib.parse import quote
 from urllib.request import Request, urlopen
 
 import pytest
+from celery import Celery
 
 from falconq_cluster.client import Client
 from tests.cluster.single import single_node
-from tests.cluster.sqs import Queue, environment, sqs_address, sqs_client, sqs_url
-from tests.cluster.test_sqs_clients import ROOT, output_of, wait_for
+from tests.cluster.sqs import ENVIRONMENT, Queue, environment, sqs_address, sqs_client, sqs_url
+from tests.cluster.test_sqs_clients import ROOT, wait_for
 from tests.cluster.waiting import DEADLINE_SECONDS
 
 ADMIN = "an-admin-token-only-for-these-tests"
@@ -105,7 +106,15 @@ class Worker:
         assert self._process.poll() is None, self.log
 
     def runs_new_tasks(self):
-        output_of(sys.executable, "-m", TASKS, **self._reaching(self._server.owner_keys))
+        login = self._reaching(self._server.owner_keys)
+        url = f"sqs://{login['SQS_LOGIN']}@{login['SQS_ADDRESS']}"
+        with pytest.MonkeyPatch.context() as patch:
+            for name, value in ENVIRONMENT.items():
+                patch.setenv(name, value)
+            with Celery(broker=url, set_as_current=False) as app:
+                app.conf.broker_transport_options = {"is_secure": False, "region": "us-east-1"}
+                for number in range(len(RESULTS)):
+                    app.send_task("square", (number,))
         self.wait_for("all tasks have run", lambda: {path.name for path in self._results.iterdir()} == RESULTS)
 
 
@@ -118,15 +127,16 @@ def limited_keys(server, queue, whose):
 
 
 @pytest.mark.parametrize("whose", ["topic", "token", "cluster"])
-def test_a_receive_without_room_waits_and_gets_its_message_after_a_deletion(tmp_path, whose):
-    with serving(tmp_path, **{"held_max": 1} if whose == "cluster" else {}) as server, ThreadPoolExecutor(1) as pool:
-        queue = Queue(server.owner)
+def test_a_receive_without_room_waits_and_gets_its_message_after_a_deletion(request, tmp_path, whose):
+    node = serving(tmp_path, held_max=1) if whose == "cluster" else nullcontext(request.getfixturevalue("server"))
+    with node as server, ThreadPoolExecutor(1) as pool:
+        queue, before = Queue(server.owner), server.refusals("inFlight")
         worker = server.client(limited_keys(server, queue, whose))
         queue.send("first")
         queue.send("second")
         (first,) = worker.receive_message(QueueUrl=queue.url, MaxNumberOfMessages=10)["Messages"]
         assert "Messages" not in worker.receive_message(QueueUrl=queue.url, WaitTimeSeconds=1)
-        assert server.refusals("inFlight") == (whose != "cluster")
+        assert server.refusals("inFlight") - before == (whose != "cluster")
         poll = pool.submit(worker.receive_message, QueueUrl=queue.url, WaitTimeSeconds=20)
         server.wait_for_polls(1)
         queue.delete(first)
