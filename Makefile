@@ -103,7 +103,7 @@ fuzz: $(VENV)/.installed ## CASES of damaged bytes (default a million) for each 
 	$(BIN)/python -m pytest -q -n $(shell nproc) -m hypothesis --hypothesis-profile long --hypothesis-seed $(or $(SEED),1) tests/unit
 
 chaos: $(VENV)/.installed ## Every experiment for SECONDS (default 120) on a local cluster; needs root
-	for group in mesh/i mesh/n mesh/p mesh/s mesh/t disk/; do \
+	for group in mesh/c mesh/i mesh/n mesh/p mesh/s mesh/t disk/; do \
 	  $(BIN)/python -m chaos run chaos/$$group*.yaml --seconds $(or $(SECONDS),120) \
 	    --target "build/chaos/$$(echo $$group | tr -d /)" $(ARGS) || exit 1; done
 

@@ -1,10 +1,9 @@
-"""The commands: `python -m chaos run FILES`, `watch`, `judge HISTORY`, `summary RUNS` and `clean`.
-
-Rules: `watch` and `judge` run where nothing can be performed, without what performs it.
-"""
+"""Break a cluster on purpose, and judge what its clients saw. Only the verdict 'valid' exits with 0."""
 
 from __future__ import annotations
 
+import asyncio
+import random
 import signal
 import sys
 from pathlib import Path
@@ -13,75 +12,122 @@ from typing import Annotated
 import typer
 from rich.console import Console
 
+from chaos import summary as summaries
+from chaos import watch as watching
+from chaos.discovery import AccessError, Credentials, parse_nodes
+from chaos.judge.coverage import Wants
 from chaos.judge.history import read_history
 from chaos.judge.judge import judge as judge_events
-from chaos.summary import summary as summary_of
-from chaos.watch import nodes_of
-from chaos.watch import watch as watch_nodes
+from chaos.labeller import label_forever
 
-app = typer.Typer(no_args_is_help=True, add_completion=False, help=__doc__)
-console = Console()
+app = typer.Typer(no_args_is_help=True, add_completion=False, help=__doc__, pretty_exceptions_show_locals=False)
+console = Console(markup=False, highlight=False, soft_wrap=True)
+
+CredentialsOption = Annotated[
+    Path | None,
+    typer.Option(
+        exists=True,
+        file_okay=False,
+        help="Directory with an admin token in the file 'token', and the CA in 'ca.crt'. Either may be missing. "
+        "With ca.crt, an address without a scheme uses https.",
+    ),
+]
+FaultsMinOption = Annotated[
+    int, typer.Option(min=0, help="The verdict is void with fewer faults. Use 0 for faults that only slow nodes down.")
+]
+PatienceOption = Annotated[float, typer.Option(help="Seconds that the cluster has to recover after the faults.")]
+SeedOption = Annotated[int | None, typer.Option(help="Seed of all random choices. By default it is random.")]
 
 
 @app.command()
 def run(
-    files: Annotated[list[Path], typer.Argument(help="Experiments, performed one after the other on one cluster.")],
-    seconds: Annotated[float, typer.Option(help="For each of them.")] = 30.0,
-    times: Annotated[int | None, typer.Option(help="Perform each so many times, and not for so long.")] = None,
-    patience: Annotated[float, typer.Option(help="Seconds in which the cluster must be whole after faults.")] = 120.0,
-    seed: Annotated[int | None, typer.Option(help="Who is hit, what is sent; drawn when it is not given.")] = None,
-    target: Annotated[Path, typer.Option(help="Where the history and the report go.")] = Path("build/chaos/last"),
+    files: Annotated[list[Path], typer.Argument(help="Experiments, which run in turn on one cluster.")],
+    seconds: Annotated[float, typer.Option(help="Duration of each experiment.")] = 30.0,
+    times: Annotated[int | None, typer.Option(help="Repeat each experiment this often, ignoring --seconds.")] = None,
+    patience: PatienceOption = 120.0,
+    seed: SeedOption = None,
+    target: Annotated[Path, typer.Option(help="Directory for the history and the report.")] = Path("build/chaos/last"),
 ) -> None:
-    """Perform experiments on a local cluster, and judge what its clients saw."""
-    from chaos.run import run as run_files  # noqa: PLC0415 (needs what an image of load and judge alone has not)
+    """Run experiments on a local cluster, and judge what its clients saw."""
+    from chaos.run import run as run_files  # noqa: PLC0415 (The judge's image lacks its dependencies.)
 
     verdict = run_files(
-        files, seconds=seconds, times=times, patience=patience, seed=seed, target=target, console=console
+        files, seconds=seconds, times=times, patience=patience, seed=_seed(seed), target=target, console=console
     )
     raise typer.Exit(0 if verdict.kind == "valid" else 1)
 
 
 @app.command()
 def watch(
-    nodes: Annotated[str, typer.Option(help="Each node: n1=http://HOST:PORT,n2=...")],
-    service: Annotated[str | None, typer.Option(help="What leads to any of them; asked beside them.")] = None,
-    seconds: Annotated[float, typer.Option(help="So long clients ask.")] = 300.0,
-    faults_min: Annotated[int, typer.Option(help="Void unless a node was seen not to be ready so often.")] = 0,
-    patience: Annotated[float, typer.Option(help="Seconds in which the cluster must be whole in the end.")] = 300.0,
-    seed: Annotated[int | None, typer.Option(help="What is sent; drawn when it is not given.")] = None,
-    out: Annotated[Path, typer.Option(help="The run gets a directory of its own in it.")] = Path("build/chaos"),
+    nodes: Annotated[
+        str | None, typer.Option(help="The nodes, as NAME=URL,NAME=URL. By default they are found through --service.")
+    ] = None,
+    service: Annotated[str | None, typer.Option(help="A load balancer, or any node. It gets requests too.")] = None,
+    credentials: CredentialsOption = None,
+    seconds: Annotated[float, typer.Option(help="Duration of the load.")] = 300.0,
+    faults_min: FaultsMinOption = 1,
+    patience: PatienceOption = 300.0,
+    seed: SeedOption = None,
+    out: Annotated[Path, typer.Option(help="Directory in which each run gets its own.")] = Path("build/chaos"),
+    load_file: Annotated[
+        Path | None, typer.Option(help="A file that exists while the load runs. Delete it to get the verdict early.")
+    ] = None,
 ) -> None:
-    """Ask nodes that run elsewhere while somebody else breaks them, and judge what was answered."""
+    """Load a cluster that runs elsewhere while another tool breaks it, and judge what the clients saw."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    verdict = watch_nodes(
-        nodes_of(nodes), service=service, seconds=seconds, faults_min=faults_min, patience=patience, seed=seed, out=out,
-        console=console,
-    )  # fmt: skip
+    if not nodes and not service:
+        raise typer.BadParameter("name the cluster with --service or --nodes")
+    access = Credentials.from_directory(credentials)
+    try:
+        urls = parse_nodes(nodes, access) if nodes else {}
+        service = access.url(service) if service else None
+    except ValueError as error:
+        raise typer.BadParameter(str(error)) from error
+    options = watching.Options(urls, service, access, seconds, faults_min, patience, _seed(seed), load_file)
+    try:
+        kind = watching.watch(options, out, console)
+    except (AccessError, TimeoutError) as error:
+        console.print(f"void: the load could not start: {error}")
+        raise typer.Exit(1) from error
+    raise typer.Exit(0 if kind == "valid" else 1)
+
+
+@app.command()
+def judge(history: Path, faults_min: FaultsMinOption = 1) -> None:
+    """Judge a recorded history again."""
+    verdict = judge_events(read_history(history), Wants(faults_min=faults_min))
+    for line in verdict.describe():
+        console.print(line)
     raise typer.Exit(0 if verdict.kind == "valid" else 1)
 
 
 @app.command()
-def judge(history: Path) -> None:
-    """Judge a history again."""
-    verdict = judge_events(read_history(history))
-    for line in verdict.describe():
-        console.print(line, markup=False, highlight=False)
-    raise typer.Exit(0 if verdict.kind == "valid" else 1)
+def label(
+    service: Annotated[str, typer.Option(help="The clients' Service.")], credentials: CredentialsOption = None
+) -> None:
+    """Keep the pods labelled as leaders and followers. This runs in a pod."""
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    access = Credentials.from_directory(credentials)
+    asyncio.run(label_forever(access.url(service), access, console.print))
 
 
 @app.command()
 def summary(runs: Annotated[list[Path], typer.Argument(help="Directories of runs.")]) -> None:
-    """What runs showed together, as Markdown."""
-    for line in summary_of(runs):
-        console.print(line, markup=False, highlight=False, soft_wrap=True)
+    """Summarise several runs as Markdown."""
+    for line in summaries.summary(runs):
+        console.print(line)
 
 
 @app.command()
 def clean() -> None:
-    """Remove what runs left that were ended together with their guardian."""
-    from chaos.cluster.namespaces import clean_all  # noqa: PLC0415 (as above)
+    """Remove the namespaces and mounts of runs that were killed together with their guardian."""
+    from chaos.cluster.namespaces import clean_all  # noqa: PLC0415 (Only local runs need it.)
 
     clean_all()
+
+
+def _seed(given: int | None) -> int:
+    return random.SystemRandom().getrandbits(32) if given is None else given
 
 
 if __name__ == "__main__":

@@ -15,6 +15,8 @@ from typing import Any
 
 import yaml
 
+from chaos.labeller import ROLE
+
 ONE_SHOT_SECONDS = 15.0
 """A kill has no length: what follows it is watched for so long."""
 SCHEDULED_COUNT = 2
@@ -30,7 +32,7 @@ OWN = "DiskChaos"
 DISK_ACTIONS = ("power-loss", "wipe", "full", "flip")
 UNITS = {"ns": 1e-9, "us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}
 DURATION = re.compile(r"([0-9.]+)(ns|us|ms|s|m|h)")
-ROLE = "falconq.io/role"
+KILLS = ("pod-kill", "container-kill")
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +82,7 @@ class Experiment:
         return any(
             isinstance(step, Fault)
             and role_of(step.spec) == "leader"
-            and step.spec.get("action") in {"pod-kill", "pod-failure", "partition", "wipe", "full"}
+            and step.spec.get("action") in {*KILLS, "pod-failure", "partition", "wipe", "full"}
             for step in self.steps
         )
 
@@ -130,7 +132,7 @@ def load(path: Path) -> Experiment:
 
 def _fault(kind: str, spec: dict[str, Any], at: float, deadline: str | None) -> Fault:
     length = spec.get("duration") or deadline
-    is_at_once = spec.get("action") == "pod-kill"
+    is_at_once = spec.get("action") in KILLS
     if not is_at_once and length is None:
         raise ValueError(f"a {kind} without duration never ends")
     return Fault(kind, spec, at, 0.0 if is_at_once or length is None else duration(length))

@@ -8,7 +8,6 @@ again; a cluster that does not become whole in a given time is an anomaly, and w
 from __future__ import annotations
 
 import asyncio
-import random
 import shutil
 import time
 from collections.abc import Sequence
@@ -205,21 +204,20 @@ def run(
     seconds: float,
     times: int | None,
     patience: float,
-    seed: int | None,
+    seed: int,
     target: Path,
     console: Console,
 ) -> Verdict:
     """Perform the files, keep the history in the target, and judge it. Needs root."""
     experiments = [load(path) for path in files]
     target.mkdir(parents=True, exist_ok=True)
-    drawn = random.SystemRandom().getrandbits(32) if seed is None else seed
     place = Place(list(NODES))
     try:
         place.enter()
-        verdict = asyncio.run(Run(place, target, drawn, console, patience).perform(experiments, seconds, times))
+        verdict = asyncio.run(Run(place, target, seed, console, patience).perform(experiments, seconds, times))
     finally:
         place.close()
-    lines = [*verdict.describe(), f"seed {drawn}"]
+    lines = [*verdict.describe(), f"seed {seed}"]
     (target / "verdict.txt").write_text("\n".join(lines) + "\n")
     for line in lines:
         console.print(line, markup=False, highlight=False)

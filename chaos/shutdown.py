@@ -41,7 +41,7 @@ class Ending:
 
     async def end(self, clients: Clients, queue: Queue) -> None:
         """Raises: TimeoutError when the cluster does not become whole."""
-        await clients.finish()
+        await clients.finish(max(self.patience, BROKEN_SECONDS))
         await self.until("the cluster is whole again", clients.are_ready)
         await clients.drain()
         await queue.work_off()
@@ -53,7 +53,7 @@ class Ending:
         self.console.print(str(error))
         clients.note("info", "not whole", detail=str(error))
         with suppress(TimeoutError):
-            await asyncio.wait_for(clients.finish(), BROKEN_SECONDS)
+            await clients.finish(BROKEN_SECONDS)
         ready = [node for node in self.nodes if await clients.is_ready(node)]
         with suppress(TimeoutError):
             await asyncio.wait_for(clients.store(ready), BROKEN_SECONDS)

@@ -25,7 +25,7 @@ def summary(targets: Sequence[Path]) -> Iterator[str]:
     total, within = 0, 0
     yield "| run | verdict | acknowledged | changes of leader | faults | minutes |"
     yield "|---|---|---|---|---|---|"
-    for target in targets:
+    for target in _histories(targets):
         history = fold(read_history(target / "history.jsonl"))
         ends = sorted(publish.end for publish in history.publishes.values() if publish.end is not None)
         total += len(ends)
@@ -47,6 +47,12 @@ def summary(targets: Sequence[Path]) -> Iterator[str]:
         met = sum(count for _, count in found)
         half, most = percentile(silent, 50), percentile(silent, 99)
         yield f"| {mode} | {len(found)} | {met:,} | {half:.2f} s | {most:.2f} s | {silent[-1]:.2f} s |"
+
+
+def _histories(runs: Sequence[Path]) -> Iterator[Path]:
+    """Yields the directories that hold histories. A run with several shards has one for each."""
+    for run in runs:
+        yield from sorted(path.parent for path in run.glob("*/history.jsonl")) or [run]
 
 
 def _within(history: History, ends: list[int]) -> int:

@@ -1,22 +1,29 @@
-"""Load and judge beside faults that somebody else makes: on nodes that run elsewhere, known by their URLs.
+"""Loads and judges a cluster that runs elsewhere, while another tool, such as Chaos Mesh, injects the faults.
 
-What lives here: one run of clients over single nodes and a service before them, what was seen of the nodes meanwhile,
-and the verdict.
-Rules: topics are the run's own, so that runs follow each other on one cluster. A node that was seen not to be ready is
-written down as a fault for so long; what slows a node down without that is not seen.
+Each run has its own topics, so runs can follow each other on one cluster. Each shard has its own topics, clients and
+history, and its clients send to the nodes of all shards.
+
+The judge is not told of faults. It infers one when a node restarts, or is not ready for a few seconds. It can't see a
+fault that only slows a node down.
 """
 
 from __future__ import annotations
 
 import asyncio
-import random
 import time
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from functools import partial
+from itertools import count
 from pathlib import Path
+from typing import Any, TypeVar
 
 from rich.console import Console
 
 from chaos.clients.leasing import Queue
-from chaos.clients.workloads import Clients
+from chaos.clients.workloads import PAUSE_SECONDS, Clients
+from chaos.discovery import Credentials, Layout, UnavailableError, call, discover, group_by_shard
 from chaos.judge.coverage import Wants
 from chaos.judge.history import HistoryWriter, read_history
 from chaos.judge.judge import Verdict, judge_history
@@ -24,111 +31,240 @@ from chaos.judge.operations import fold
 from chaos.report import write_report
 from chaos.shutdown import WATCH_SECONDS, Ending
 
+T = TypeVar("T")
+
 START_SECONDS = 120.0
 ACKNOWLEDGED_MIN_PER_SECOND = 10
-SEEN = "not ready"
-"""The class of all faults that were only seen."""
+WARM_UP_PUBLISHES = 20
+OUTAGE_SECONDS_MIN = 5.0
+"""A busy machine fails a probe now and then. Without a restart, a shorter outage is no evidence of a fault."""
+FAULT_CLASS = "not ready"
 SERVICE = "service"
+WORST_FIRST = ("invalid", "void", "valid")
 
 
-class Watch(Ending):
-    """One run beside faults."""
+@dataclass(frozen=True, slots=True)
+class Options:
+    """The options of `python -m chaos watch`, whose help describes them."""
 
-    def __init__(
-        self, nodes: dict[str, str], service: str | None, target: Path, seed: int, patience: float, console: Console
-    ) -> None:
-        super().__init__(tuple(nodes), patience, console)
-        self.urls = nodes
-        self.service = service
-        self.target = target
-        self.seed = seed
+    nodes: dict[str, str]
+    service: str | None
+    credentials: Credentials
+    seconds: float
+    faults_min: int
+    patience: float
+    seed: int
+    load_file: Path | None
 
-    async def judged(self, seconds: float, *, faults_min: int) -> Verdict:
-        """Clients ask for so long; the verdict on what they saw."""
-        with HistoryWriter(self.target / "history.jsonl") as writer:
-            services = {SERVICE: self.service} if self.service else {}
-            prefix = f"judged-{self.seed:08x}-"
-            clients = Clients(self.urls, writer, self.seed, services=services, prefix=prefix)
-            queue = Queue(clients, self.seed)
-            watchers: list[asyncio.Task[None]] = []
+
+@dataclass(frozen=True, slots=True)
+class Load:
+    """The clients of one shard."""
+
+    members: dict[str, str]
+    clients: Clients
+    queue: Queue
+    ending: Ending
+
+    async def end(self) -> None:
+        try:
+            await self.ending.end(self.clients, self.queue)
+        except TimeoutError as error:
+            await self.ending.end_broken(error, self.clients)
+
+
+class Watch:
+    """One run of the load, whose histories are written below `target`."""
+
+    def __init__(self, options: Options, target: Path, console: Console) -> None:
+        self._options = options
+        self._target = target
+        self._console = console
+        self._loads: list[Load] = []
+
+    async def run(self) -> dict[str, Verdict]:
+        """Returns the verdict of each shard. Raises: AccessError, or TimeoutError if the load can't start."""
+        layout = await self._prepare()
+        has_shards = len(layout.shards) > 1
+        directories = {shard: self._target / shard if has_shards else self._target for shard in layout.shards}
+        async with AsyncExitStack() as stack:
+            for shard, directory in directories.items():
+                directory.mkdir(exist_ok=True)
+                writer = stack.enter_context(HistoryWriter(directory / "history.jsonl"))
+                self._loads.append(self._make_load(layout, shard, writer))
+                stack.push_async_callback(self._loads[-1].clients.close)
+            seconds = await self._run_loads()
+        wants = Wants(
+            acknowledged_min=max(1, int(seconds * ACKNOWLEDGED_MIN_PER_SECOND / len(directories))),
+            faults_min=self._options.faults_min,
+        )
+        return {shard: _judge(directory, wants) for shard, directory in directories.items()}
+
+    async def _prepare(self) -> Layout:
+        """Finds the members, and places one family of topics in each shard."""
+        options = self._options
+        async with options.credentials.session() as session:
+            if options.nodes:
+                layout = await self._retry(partial(group_by_shard, session, options.nodes))
+            else:
+                assert options.service is not None
+                layout = await self._retry(partial(discover, session, options.service))
+            for shard, members in layout.shards.items() if len(layout.shards) > 1 else ():
+                url = f"{next(iter(members.values()))}/v1/families/{self._prefix(layout, shard).removesuffix('.')}"
+                await self._retry(partial(call, session, "PUT", url, json={"shard": shard}))
+        return layout
+
+    async def _retry(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Retries while the cluster is unavailable, and prints each new reason."""
+        seconds = max(self._options.patience, START_SECONDS)
+        deadline, reason = time.monotonic() + seconds, ""
+        while True:
             try:
-                clients.open()
-                await self.until("the cluster is ready", clients.are_ready, at_least=START_SECONDS)
-                watchers = [asyncio.create_task(self._watch_leader(clients))]
-                watchers += [asyncio.create_task(self._watch_node(node, clients)) for node in self.nodes]
-                clients.start(publishers=6, keyed=4, batches=1, consumers=2, readers=2)
-                queue.start(publishers=2, workers=3)
-                try:
-                    await asyncio.sleep(seconds)
-                    await self.end(clients, queue)
-                except TimeoutError as error:
-                    await self.end_broken(error, clients)
-            finally:
-                for task in watchers:
-                    task.cancel()
-                await asyncio.gather(*watchers, return_exceptions=True)
-                await clients.close()
-        history = fold(read_history(self.target / "history.jsonl"))
-        wants = Wants(acknowledged_min=int(seconds * ACKNOWLEDGED_MIN_PER_SECOND), faults_min=faults_min)
-        verdict = judge_history(history, wants)
-        write_report(self.target, history, verdict, repeat=f"python -m chaos judge {self.target}/history.jsonl")
-        return verdict
+                return await attempt()
+            except UnavailableError as error:
+                if time.monotonic() > deadline:
+                    raise TimeoutError(f"the cluster was unavailable for {seconds:.0f} s: {error}") from error
+                if str(error) != reason:
+                    reason = str(error)
+                    self._console.print(f"Waiting: {reason}", markup=False, highlight=False, soft_wrap=True)
+            await asyncio.sleep(1)
 
-    async def _watch_leader(self, clients: Clients) -> None:
-        """Who leads, by the highest term that a node knows."""
-        known = ""
-        while True:
-            views = await asyncio.gather(*(clients.view(node) for node in self.nodes))
-            told = [(view["term"], str(view["leader"])) for view in views if view is not None and view["leader"]]
-            if told and max(told)[1] != known:
-                known = max(told)[1]
-                clients.note("info", "leader", node=known)
+    def _prefix(self, layout: Layout, shard: str) -> str:
+        """Returns the prefix of the shard's topics. With several shards, it names a whole family."""
+        prefix = f"judged-{self._options.seed:08x}-"
+        if len(layout.shards) == 1:
+            return prefix
+        return f"{prefix}{list(layout.shards).index(shard)}{'.x' * layout.family_dots}."
+
+    def _make_load(self, layout: Layout, shard: str, writer: HistoryWriter) -> Load:
+        options, members = self._options, layout.shards[shard]
+        # Members of different shards may have the same name.
+        relays = {
+            f"{other}/{name}": url
+            for other, nodes in layout.shards.items()
+            if other != shard
+            for name, url in nodes.items()
+        }
+        if options.service:
+            relays[SERVICE] = options.service
+        clients = Clients(
+            members,
+            writer,
+            options.seed,
+            services=relays,
+            prefix=self._prefix(layout, shard),
+            pause_seconds=PAUSE_SECONDS * len(layout.shards),
+        )
+        clients.open(options.credentials)
+        ending = Ending(list(members), options.patience, self._console)
+        return Load(members, clients, Queue(clients, options.seed), ending)
+
+    async def _run_loads(self) -> float:
+        """Runs all clients to their end, and returns the seconds for which they were under test."""
+        for load in self._loads:
+            ready = f"these nodes are ready: {', '.join(load.members.values())}"
+            await load.ending.until(ready, load.clients.are_ready, at_least=START_SECONDS)
+        for load in self._loads:
+            load.clients.start(publishers=6, keyed=4, batches=1, consumers=2, readers=2)
+            load.queue.start(publishers=2, workers=3)
+        for load in self._loads:
+            is_loaded = partial(load.clients.have_more_than, WARM_UP_PUBLISHES)
+            await load.ending.until("publishes are acknowledged", is_loaded, at_least=START_SECONDS)
+        watchers = [asyncio.create_task(_watch_leader(load)) for load in self._loads]
+        try:
+            for load in self._loads:
+                for node in load.members:
+                    status = await self._retry(partial(_status, load.clients, node))
+                    watchers.append(asyncio.create_task(self._watch_node(load.clients, node, status["startedAt"])))
+            seconds = await self._wait_for_end()
+            await asyncio.gather(*(load.end() for load in self._loads))
+        finally:
+            for task in watchers:
+                task.cancel()
+            await asyncio.gather(*watchers, return_exceptions=True)
+        return seconds
+
+    async def _wait_for_end(self) -> float:
+        """Announces the load, and waits until the time is up or the load file is deleted."""
+        seconds, file = self._options.seconds, self._options.load_file
+        start = time.monotonic()
+        if file is not None:
+            file.touch()
+        nodes = sum(len(load.members) for load in self._loads)
+        self._console.print(f"The load runs on {nodes} nodes for {seconds:g} s. Inject faults now.", highlight=False)
+        while time.monotonic() - start < seconds and (file is None or file.exists()):
             await asyncio.sleep(WATCH_SECONDS)
+        if file is not None:
+            file.unlink(missing_ok=True)
+        return time.monotonic() - start
 
-    async def _watch_node(self, node: str, clients: Clients) -> None:
-        """When the node was not ready; what did not end before the run does is ended with it."""
-        count = 0
-        while True:
+    async def _watch_node(self, clients: Clients, node: str, started_at: str) -> None:
+        """Records the node's outages in every history, since all clients send to all nodes."""
+        for number in count():
             while await clients.is_ready(node):
                 await asyncio.sleep(WATCH_SECONDS)
-            name = f"{node} {SEEN} {count}"
-            count += 1
-            clients.note("info", "fault begins", detail=name, mode=SEEN)
+            name, start = f"{clients.urls[node]} {FAULT_CLASS} {number}", time.monotonic()
+            self._record("fault begins", detail=name, mode=FAULT_CLASS)
+            has_restarted = False
             try:
-                while not await clients.is_ready(node):
+                while not await clients.is_ready(node) or (status := await clients.view(node)) is None:
                     await asyncio.sleep(WATCH_SECONDS)
+                has_restarted, started_at = status["startedAt"] != started_at, status["startedAt"]
             finally:
-                clients.note("info", "fault ends", detail=name)
+                is_fault = has_restarted or time.monotonic() - start >= OUTAGE_SECONDS_MIN
+                self._record("fault ends" if is_fault else "fault withdrawn", detail=name)
+
+    def _record(self, event: str, **fields: Any) -> None:
+        for load in self._loads:
+            load.clients.note("info", event, **fields)
 
 
-def nodes_of(text: str) -> dict[str, str]:
-    """Reads `NAME=URL,NAME=URL`. Raises: ValueError."""
-    nodes = dict(part.strip().split("=", 1) for part in text.split(","))
-    if not all(url.startswith("http://") for url in nodes.values()):
-        raise ValueError(f"{text!r} is not NAME=http://HOST:PORT,...")
-    return nodes
+async def _status(clients: Clients, node: str) -> dict[str, Any]:
+    status = await clients.view(node)
+    if status is None:
+        raise UnavailableError(f"{node} does not report its status")
+    return status
 
 
-def watch(
-    nodes: dict[str, str],
-    *,
-    service: str | None,
-    seconds: float,
-    faults_min: int,
-    patience: float,
-    seed: int | None,
-    out: Path,
-    console: Console,
-) -> Verdict:
-    """Ask these nodes for so long, and judge what was answered; the run's directory is made below `out`."""
-    drawn = random.SystemRandom().getrandbits(32) if seed is None else seed
-    target = out / f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{drawn:08x}"
+async def _watch_leader(load: Load) -> None:
+    """Records each change of the shard's leader, going by the highest term that any member reports."""
+    known = ""
+    while True:
+        views = await asyncio.gather(*(load.clients.view(node) for node in load.members))
+        claims = [(view["term"], str(view["leader"])) for view in views if view is not None and view["leader"]]
+        if claims and max(claims)[1] != known:
+            known = max(claims)[1]
+            load.clients.note("info", "leader", node=known)
+        await asyncio.sleep(WATCH_SECONDS)
+
+
+def _judge(directory: Path, wants: Wants) -> Verdict:
+    history = fold(read_history(directory / "history.jsonl"))
+    verdict = judge_history(history, wants)
+    repeat = f"python -m chaos judge {directory}/history.jsonl --faults-min {wants.faults_min}"
+    write_report(directory, history, verdict, repeat=repeat)
+    return verdict
+
+
+def _worst(verdicts: Sequence[Verdict]) -> str:
+    return min((verdict.kind for verdict in verdicts), key=WORST_FIRST.index)
+
+
+def watch(options: Options, out: Path, console: Console) -> str:
+    """Loads the cluster, writes the run's directory below `out`, and returns the worst verdict of any shard."""
+    target = out / f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{options.seed:08x}"
     target.mkdir(parents=True)
-    verdict = asyncio.run(
-        Watch(nodes, service, target, drawn, patience, console).judged(seconds, faults_min=faults_min)
-    )
-    lines = [*verdict.describe(), f"seed {drawn}", f"report {target}/report.html"]
+    verdicts = asyncio.run(Watch(options, target, console).run())
+    kind = _worst(list(verdicts.values()))
+    if len(verdicts) == 1:
+        lines, report = [line for verdict in verdicts.values() for line in verdict.describe()], "report.html"
+    else:
+        lines, report = [f"{kind}: {len(verdicts)} shards"], "index.html"
+        for shard, verdict in verdicts.items():
+            first, *details = verdict.describe()
+            lines += [f"{shard} is {first}", *details]
+    lines += [f"seed {options.seed}", f"report {target}/{report}"]
     (target / "verdict.txt").write_text("\n".join(lines) + "\n")
     for line in lines:
         console.print(line, markup=False, highlight=False, soft_wrap=True)
-    return verdict
+    return kind

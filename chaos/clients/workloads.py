@@ -20,9 +20,9 @@ from typing import Any
 
 import aiohttp
 
+from chaos.discovery import Credentials
 from chaos.judge.history import Event, HistoryWriter, Kind
 
-REQUEST_SECONDS = 6.0
 PAUSE_SECONDS = 0.01
 TROUBLE_SECONDS = 0.1
 TOPIC, JOBS, VOLATILE = "orders", "jobs", "volatile"
@@ -78,10 +78,9 @@ class Clients:
     def note(self, e: Kind, f: str, **fields: Any) -> None:
         self._writer.write(Event(time.monotonic_ns(), e, f, **fields))
 
-    def open(self) -> None:
-        """Within a running loop."""
-        timeout = aiohttp.ClientTimeout(REQUEST_SECONDS)
-        self._session = aiohttp.ClientSession(timeout=timeout, connector=aiohttp.TCPConnector(limit=0))
+    def open(self, credentials: Credentials | None = None) -> None:
+        """Opens the HTTP session. An event loop must be running."""
+        self._session = (credentials or Credentials()).session()
 
     def start(self, *, publishers: int, keyed: int, batches: int, consumers: int, readers: int) -> None:
         """Begin to ask; so many of each, and as many of each kind of reader and of batches."""
@@ -100,10 +99,14 @@ class Clients:
     def new_client(self) -> int:
         return next(self._clients)
 
-    async def finish(self) -> None:
-        """Let each end its operation; then nobody asks any more. Raises: what a client raised."""
+    async def finish(self, seconds: float) -> None:
+        """Lets each client complete its operation, and stops it. Raises: TimeoutError, or what a client raised."""
         self.is_over.set()
-        await asyncio.gather(*self._tasks)
+        done, pending = await asyncio.wait(self._tasks, timeout=seconds)
+        for task in done:
+            task.result()
+        if pending:
+            raise TimeoutError(f"waited {seconds:.0f} s until the clients' last requests succeed")
 
     @contextlib.asynccontextmanager
     async def paused(self) -> AsyncIterator[None]:

@@ -104,12 +104,12 @@ class Pod:
             self.process.kill()
             self.process.wait(20)
 
-    def stop(self) -> None:
-        """End it in order, as a machine that is shut down does, or after a while in any way."""
+    def stop(self, grace_seconds: float = STOP_SECONDS) -> None:
+        """Sends SIGTERM, and SIGKILL after the grace period."""
         if self.process is not None:
             self.process.terminate()
             try:
-                self.process.wait(STOP_SECONDS)
+                self.process.wait(grace_seconds)
             except subprocess.TimeoutExpired:
                 self.kill()
 

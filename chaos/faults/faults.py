@@ -23,6 +23,8 @@ from chaos.faults.disks import Disks
 from chaos.faults.network import DEVICE
 
 METHODS = {"READ": 1, "WRITE": 2, "FSYNC": 4}
+GRACE_SECONDS_MIN = 2
+"""Even for a pod that is deleted with a grace period of 0, the kubelet sends SIGTERM and waits this long."""
 End = Callable[[], None]
 # Both programs are killed when the fault or the run ends (pdeathsig). The hour is only a fallback.
 BUSY = "while True: pass"
@@ -81,7 +83,10 @@ class Performer:
         pods = [self._pods[name] for name in names]
         for pod in pods:
             pod.is_held = spec["action"] == "pod-failure"
-            pod.kill()
+            if spec["action"] == "pod-kill":
+                pod.stop(max(spec.get("gracePeriod", 0), GRACE_SECONDS_MIN))
+            else:
+                pod.kill()
 
         def end() -> None:
             for pod in pods:

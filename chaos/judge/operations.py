@@ -272,6 +272,8 @@ class _Folding:
             history.faults.append(fault)
         elif event.f == "fault ends":
             self._faults.pop(event.detail).end = event.t
+        elif event.f == "fault withdrawn":
+            history.faults.remove(self._faults.pop(event.detail))
         elif event.f == "leader":
             history.leaders.append((event.t, event.node))
         elif event.f == "store":

@@ -1,4 +1,4 @@
-# A node is killed every minute, for as long as this is applied.
+# Deletes one pod every minute, for as long as this is applied. Each node stops cleanly.
 apiVersion: chaos-mesh.org/v1alpha1
 kind: Schedule
 metadata:

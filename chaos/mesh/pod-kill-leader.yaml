@@ -1,4 +1,4 @@
-# The leader: the others elect another within seconds.
+# Deletes the leader's pod. The node still gets SIGTERM, and hands its leadership over.
 apiVersion: chaos-mesh.org/v1alpha1
 kind: PodChaos
 metadata:

@@ -1,4 +1,4 @@
-# Any node, without a word of warning.
+# Deletes one pod. The node still gets SIGTERM and stops cleanly; container-kill.yaml crashes it.
 apiVersion: chaos-mesh.org/v1alpha1
 kind: PodChaos
 metadata:

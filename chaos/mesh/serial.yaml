@@ -15,9 +15,9 @@ spec:
       templateType: PodChaos
       deadline: 10s
       podChaos:
-        action: pod-kill
+        action: container-kill
         mode: one
-        gracePeriod: 0
+        containerNames: [falconq]
         selector:
           namespaces: [falconq]
           labelSelectors:

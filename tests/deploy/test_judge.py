@@ -43,7 +43,8 @@ def pods(podman: Podman, tmp_path: Path) -> Iterator[list[Container]]:
                 path = tmp_path / f"{node.name}-{name}"
                 path.write_text(text)
                 places += ["--volume", f"{path}:{place}/{name}:ro"]
-        names = (spec.name, f"{spec.name}.{peers}", service)
+        advertised = spec.environment["FALCONQ_HTTP_ADVERTISE"].rpartition(":")[0]
+        names = {spec.name, f"{spec.name}.{peers}", advertised, service}
         aliases = [word for name in names for word in ("--network-alias", name)]
         node.run("--network", podman.network, *aliases, *places)
         node.find()
@@ -74,15 +75,17 @@ async def test_the_job_judges_pods_that_are_killed_and_its_exit_code_is_the_verd
     names = {f"falconq-{number}": node for number, node in enumerate(pods)}
     await wait_ready(http, pods)
     words = job_words(render("k8s/overlays/chaos"), SECONDS=str(SECONDS))
-    place = ("--network", podman.network, "--volume", f"{runs}:/runs")
+    place = ("--network", podman.network, "--volume", f"{runs}:/runs", "--tmpfs", "/run/secrets/falconq:mode=0755")
     await to_thread(podman, "run", "--detach", "--name", "judge", *place, *HARDENED, JUDGE, *words)
+
+    job = only(render("k8s/overlays/chaos"), "Job", "falconq-judge")
+    probe = job["spec"]["template"]["spec"]["containers"][0]["readinessProbe"]["exec"]["command"]
 
     def history() -> Path | None:
         return next(runs.glob("*/history.jsonl"), None)
 
     async def has_load() -> bool:
-        path = history()
-        return path is not None and path.stat().st_size > 0
+        return (await to_thread(podman.attempt, "exec", "judge", *probe)).returncode == 0
 
     await until("load has begun", has_load)
     for _ in range(KILLS):

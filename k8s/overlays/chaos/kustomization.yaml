@@ -1,14 +1,8 @@
-# The production overlay, what tells Chaos Mesh which pod leads, and load with a judge. Only where experiments (chaos/mesh)
-# may run.
+# The overlay prod with the component chaos. For any other cluster, add that component to your own overlay.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
+namespace: falconq
 resources:
   - ../prod
-  - ../../../chaos/mesh/labeller
-  - judge.yaml
-  - networkpolicy.yaml
-images:
-  - name: falconq-judge
-    newTag: 0.3.0.dev0
-patches:
-  - path: labeller.yaml
+components:
+  - ../../components/chaos

@@ -1,4 +1,4 @@
-# A hand on the volume of load and judge, to copy reports from it; it ends after an hour. Applied by hand, see docs/chaos.md.
+# Mounts the volume of the judge for an hour, so that chaos/mesh/report.sh can copy the reports.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -19,9 +19,9 @@ spec:
     fsGroup: 10001
     seccompProfile:
       type: RuntimeDefault
+  imagePullSecrets: []
   containers:
     - name: report
-      # The image of the nodes, with which it shares a base that is there already.
       image: falconq-cluster:0.3.0.dev0
       imagePullPolicy: IfNotPresent
       command: ["sleep", "3600"]

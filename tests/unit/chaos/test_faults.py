@@ -1,8 +1,27 @@
 """Local faults have the strength that Chaos Mesh gives to the same file."""
 
+import signal
+import subprocess
+from pathlib import Path
+from types import SimpleNamespace
+
 import pytest
 
-from chaos.faults.faults import bytes_per_second
+from chaos.cluster.pods import Pod
+from chaos.experiment import load
+from chaos.faults.faults import Performer, bytes_per_second
+
+MESH = Path(__file__).parents[3] / "chaos" / "mesh"
+
+
+@pytest.mark.parametrize(("name", "expected"), [("pod-kill", signal.SIGTERM), ("container-kill", signal.SIGKILL)])
+def test_a_kill_sends_the_signal_that_kubernetes_sends(name, expected, tmp_path):
+    place = SimpleNamespace(addresses={"n1": "127.0.0.1"}, directory=tmp_path)
+    pod = Pod("n1", place, "", [], {})
+    with subprocess.Popen(["sleep", "60"]) as pod.process:
+        (fault,) = load(MESH / f"{name}.yaml").steps
+        Performer(place, {"n1": pod}, 1).begin(fault)
+    assert pod.process.returncode == -expected
 
 
 @pytest.mark.parametrize("rate", ["1mbit", "1000kbit", "125kbps", "0.125Mbps", "125000bps"])

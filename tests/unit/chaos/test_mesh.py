@@ -16,7 +16,8 @@ from chaos.experiment import Fault, duration, load, paced
 from tests.deploy.crds import DEFINITIONS, mistakes
 
 ROOT = Path(__file__).parents[3]
-FILES = sorted((ROOT / "chaos" / "mesh").glob("*.yaml"))
+MESH = ROOT / "chaos" / "mesh"
+FILES = sorted(MESH.glob("*.yaml"))
 OWN_FILES = sorted((ROOT / "chaos" / "disk").glob("*.yaml"))
 by_file = pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 
@@ -88,17 +89,12 @@ def test_what_is_no_duration_is_refused(text: str) -> None:
         duration(text)
 
 
-def test_the_labeller_alone_has_a_token_and_may_only_patch_three_pods() -> None:
+def test_the_labeller_may_only_patch_the_pods_of_members() -> None:
     documents = list(yaml.safe_load_all((ROOT / "chaos" / "mesh" / "labeller" / "labeller.yaml").read_text()))
-    role = next(document for document in documents if document["kind"] == "Role")
-    assert role["rules"] == [
-        {
-            "apiGroups": [""],
-            "resources": ["pods"],
-            "resourceNames": ["falconq-0", "falconq-1", "falconq-2"],
-            "verbs": ["patch"],
-        }
-    ]
+    (rule,) = next(document for document in documents if document["kind"] == "Role")["rules"]
+    assert (rule["apiGroups"], rule["resources"], rule["verbs"]) == ([""], ["pods"], ["patch"])
+    assert {"falconq-0", "falconq-4", "falconq-shard-2-2"} <= set(rule["resourceNames"])
+    assert all(re.fullmatch(r"falconq(-shard-\d)?-\d", name) for name in rule["resourceNames"])
 
 
 def test_the_guide_says_of_each_experiment_what_it_costs() -> None:
@@ -108,20 +104,44 @@ def test_the_guide_says_of_each_experiment_what_it_costs() -> None:
         assert f"`{path.name}`" in rows, path.name
 
 
-def test_experiments_in_turn_are_never_applied_at_once_and_the_last_one_is_deleted_when_it_is_interrupted(
-    tmp_path: Path,
-) -> None:
-    told = tmp_path / "told"
-    program = tmp_path / "kubectl"
-    program.write_text(f'#!/bin/sh\nprintf "%s\\n" "$*" >> {told}\n[ "$2 $3" != "-f three" ] || exit 1\n')
+def in_turn(directory: Path, *files: Path, **settings: str) -> tuple[int, list[str], list[Any]]:
+    """Runs the script on a kubectl that refuses io-full. Returns the exit code, the commands and what was applied."""
+    program = directory / "kubectl"
+    program.write_text(
+        '#!/bin/sh\ncd "$(dirname "$0")"\necho "$*" >> commands\n'
+        'case $3 in get) echo "$SCHEME";; delete) cat > deleted;; apply) cat > last\n'
+        "  ! grep -q io-full last || exit 1; { echo ---; cat last; } >> applied;; esac\n"
+    )
     program.chmod(0o755)
-    environment = {**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}", "HOLD": "0"}
-    script = ROOT / "chaos" / "mesh" / "in-turn.sh"
-    done = subprocess.run([script, "one", "two", "three"], env=environment, check=False, capture_output=True)
-    assert done.returncode == 1, "the third could not be applied"
-    whole = "-n falconq rollout status statefulset/falconq --timeout=300s"
-    assert told.read_text().splitlines() == [
-        *("apply -f one", "delete -f one", whole),
-        *("apply -f two", "delete -f two", whole),
-        *("apply -f three", "delete -f three --ignore-not-found"),
-    ]
+    (directory / "applied").touch()
+    environment = {**os.environ, "PATH": f"{directory}:{os.environ['PATH']}", "HOLD": "0", **settings}
+    done = subprocess.run([MESH / "in-turn.sh", *files], env=environment, check=False, capture_output=True)
+    commands = (directory / "commands").read_text().splitlines()
+    return done.returncode, commands[1:], list(yaml.safe_load_all((directory / "applied").read_text()))
+
+
+def test_experiments_run_one_at_a_time_and_a_failed_one_is_deleted(tmp_path: Path) -> None:
+    code, commands, _ = in_turn(tmp_path, MESH / "pod-kill.yaml", MESH / "io-hang.yaml", MESH / "io-full.yaml")
+    assert code == 1
+    turn = ["apply -f -", "delete -f -", "rollout status statefulset -l app.kubernetes.io/part-of=falconq-cluster"]
+    expected = [*turn, *turn, "apply -f -", "delete -f - --ignore-not-found"]
+    assert [line.removeprefix("-n falconq ").removesuffix(" --timeout=300s") for line in commands] == expected
+    assert "io-full" in (tmp_path / "deleted").read_text()
+
+
+def test_every_experiment_can_be_aimed_at_another_namespace_and_shard(tmp_path: Path) -> None:
+    files = [path for path in FILES if path.stem != "io-full"]
+    code, commands, applied = in_turn(tmp_path, *files, NAMESPACE="queue", SHARD="shard-2")
+    assert (code, len(applied)) == (0, len(files))
+    assert all(line.startswith("-n queue ") for line in commands)
+    for resource in applied:
+        assert resource["metadata"]["namespace"] == "queue"
+        for selector in (part["selector"] for part in parts(resource) if "selector" in part):
+            assert selector["namespaces"] == ["queue"]
+            assert selector["labelSelectors"].keys() - {"falconq.io/role"} == {"falconq.io/shard"}
+            assert selector["labelSelectors"]["falconq.io/shard"] == "shard-2"
+        assert {part["url"] for part in parts(resource) if "url" in part} <= {"http://falconq.queue:8080/readyz"}
+
+
+def test_a_workflow_with_plain_http_checks_is_refused_before_anything_runs_on_a_tls_cluster(tmp_path: Path) -> None:
+    assert in_turn(tmp_path, MESH / "pod-kill.yaml", MESH / "serial.yaml", SCHEME="HTTPS") == (1, [], [])

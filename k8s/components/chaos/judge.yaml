@@ -1,14 +1,13 @@
-# Clients that ask single pods and the Service for ten minutes while experiments run, and a judge of what they were told:
-# exit code 0 if the promises held. The history and a report stay on the volume.
+# Loads the pods and the Service while experiments run, and then judges the history. The job succeeds only if the
+# verdict is valid. The history and the report stay on the volume.
 apiVersion: batch/v1
 kind: Job
 metadata:
   name: falconq-judge
-  namespace: falconq
   labels:
     app.kubernetes.io/name: falconq-judge
 spec:
-  # A verdict is a verdict.
+  # A retry could hide a failure.
   backoffLimit: 0
   template:
     metadata:
@@ -28,23 +27,34 @@ spec:
           type: RuntimeDefault
       containers:
         - name: judge
-          image: falconq-judge
+          image: falconq-judge:0.3.0.dev0
           imagePullPolicy: IfNotPresent
           command: ["python", "-m", "chaos"]
           args:
             - watch
-            - --nodes=falconq-0=http://falconq-0.falconq-peers:8080,falconq-1=http://falconq-1.falconq-peers:8080,falconq-2=http://falconq-2.falconq-peers:8080
-            - --service=http://falconq:8080
+            - --service=falconq:8080
+            - --credentials=/run/secrets/falconq
             - --seconds=$(SECONDS)
+            - --faults-min=$(FAULTS_MIN)
             - --out=/runs
+            - --load-file=/tmp/load
           env:
             - name: SECONDS
               value: "600"
+            # Use 0 for experiments that only slow nodes down, which the judge can't see.
+            - name: FAULTS_MIN
+              value: "1"
+          # The pod is ready while the load runs.
+          readinessProbe:
+            exec:
+              command: ["test", "-e", "/tmp/load"]
+            periodSeconds: 2
+            timeoutSeconds: 5
           resources:
             requests:
               cpu: 500m
               memory: 512Mi
-            # The judge holds the whole history: some 0.9 GB for a million operations.
+            # The judge holds the whole history, about 0.9 GB for a million operations.
             limits:
               memory: 4Gi
           securityContext:
@@ -55,16 +65,34 @@ spec:
           volumeMounts:
             - name: runs
               mountPath: /runs
+            - name: tmp
+              mountPath: /tmp
+            - name: credentials
+              mountPath: /run/secrets/falconq
+              readOnly: true
       volumes:
         - name: runs
           persistentVolumeClaim:
             claimName: falconq-judge
+        - name: tmp
+          emptyDir: {}
+        - name: credentials
+          projected:
+            defaultMode: 0440
+            sources:
+              - secret:
+                  name: falconq-admin-token
+                  optional: true
+                  items: [{key: token, path: token}]
+              - secret:
+                  name: falconq-tls
+                  optional: true
+                  items: [{key: ca.crt, path: ca.crt}]
 ---
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
   name: falconq-judge
-  namespace: falconq
   labels:
     app.kubernetes.io/name: falconq-judge
 spec:

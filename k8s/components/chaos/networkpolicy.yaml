@@ -1,9 +1,8 @@
-# The labeller asks the nodes and the API server, and answers nobody.
+# The labeller connects to the nodes and the API server, and accepts no connections.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: falconq-labeller
-  namespace: falconq
 spec:
   podSelector:
     matchLabels:
@@ -12,8 +11,8 @@ spec:
   egress:
     - to:
         - podSelector:
-            matchLabels:
-              app.kubernetes.io/name: falconq
+            matchExpressions:
+              - {key: app.kubernetes.io/name, operator: In, values: [falconq, falconq-shard]}
       ports:
         - port: http
           protocol: TCP
@@ -24,23 +23,22 @@ spec:
           protocol: UDP
         - port: 53
           protocol: TCP
-    # The API server is no pod; where it listens differs.
+    # The API server is not a pod, and its address differs between clusters.
     - ports:
         - port: 443
           protocol: TCP
         - port: 6443
           protocol: TCP
 ---
-# Who asks the nodes while experiments run: the labeller, load and judge, and Chaos Mesh's own checks between two faults.
+# The nodes admit the labeller, the judge, and the status checks of Chaos Mesh's workflows.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: falconq-chaos
-  namespace: falconq
 spec:
   podSelector:
-    matchLabels:
-      app.kubernetes.io/name: falconq
+    matchExpressions:
+      - {key: app.kubernetes.io/name, operator: In, values: [falconq, falconq-shard]}
   policyTypes: [Ingress]
   ingress:
     - from:
@@ -56,12 +54,11 @@ spec:
         - port: http
           protocol: TCP
 ---
-# Load and judge ask the nodes, and answer nobody.
+# The judge connects to the nodes, and accepts no connections.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: falconq-judge
-  namespace: falconq
 spec:
   podSelector:
     matchLabels:
@@ -70,8 +67,8 @@ spec:
   egress:
     - to:
         - podSelector:
-            matchLabels:
-              app.kubernetes.io/name: falconq
+            matchExpressions:
+              - {key: app.kubernetes.io/name, operator: In, values: [falconq, falconq-shard]}
       ports:
         - port: http
           protocol: TCP

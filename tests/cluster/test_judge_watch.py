@@ -1,0 +1,128 @@
+"""`python -m chaos watch` judges real nodes, with shards, TLS and tokens, and demands evidence of a fault."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+
+import pytest
+import trustme
+from typer.testing import CliRunner
+
+from chaos.__main__ import app
+from chaos.discovery import Credentials, UnavailableError, call
+from chaos.judge.history import read_history
+from tests.cluster.sharded import sharded
+from tests.cluster.waiting import DEADLINE_SECONDS, until
+
+ROOT = Path(__file__).parents[2]
+ADMIN = "an-admin-token-only-for-these-tests"
+
+
+class Judge:
+    """A running `watch` command."""
+
+    def __init__(self, process, directory):
+        self.process = process
+        self.load_file = directory / "load"
+        self.runs = directory / "runs"
+
+    async def wait_for_load(self):
+        async def is_loading():
+            assert self.process.returncode is None, await self.process.stdout.read()
+            return self.load_file.exists()
+
+        await until("the load runs", is_loading)
+
+    async def verdict(self):
+        """Ends the load, and returns the exit code and the output."""
+        self.load_file.unlink(missing_ok=True)
+        output, _ = await asyncio.wait_for(self.process.communicate(), 2 * DEADLINE_SECONDS)
+        return self.process.returncode, output.decode()
+
+
+@asynccontextmanager
+async def watching(directory, *words):
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "chaos", "watch", *words),
+        *("--out", directory / "runs", "--load-file", directory / "load"),
+        cwd=ROOT,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.STDOUT,
+    )
+    try:
+        yield Judge(process, directory)
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.communicate()
+
+
+async def test_a_run_without_a_fault_is_void_unless_none_is_demanded(tmp_path, make_cluster):
+    cluster = make_cluster(count=1)
+    cluster.start()
+    await cluster.wait_ready()
+    async with watching(tmp_path, "--nodes", f"n1={cluster['n1'].url}", "--seconds", "2") as judge:
+        await judge.wait_for_load()
+        await judge.process.wait()
+        code, output = await judge.verdict()
+    assert code == 1
+    assert "void: " in output
+    assert "0 faults" in output
+    (history,) = judge.runs.glob("*/history.jsonl")
+    result = CliRunner().invoke(app, ["judge", str(history), "--faults-min", "0"])
+    assert result.exit_code == 0, result.output
+
+
+async def test_every_shard_of_a_secured_cluster_is_found_loaded_and_judged(tmp_path, http):
+    authority, pair, secrets = trustme.CA(), tmp_path / "node.pem", tmp_path / "secrets"
+    secrets.mkdir()
+    authority.cert_pem.write_to_path(secrets / "ca.crt")
+    authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(pair)
+    (secrets / "token").write_text(f"{ADMIN}\nan-old-token-that-is-being-rotated\n")
+    with sharded(tmp_path, http, admin_token=ADMIN, http_cert_file=pair, http_key_file=pair) as cluster:
+        for name in ("shard-0", "shard-1"):
+            cluster.make(name).start()
+        address = f"127.0.0.1:{cluster.node().http_port}"
+        async with Credentials.from_directory(secrets).session() as session:
+
+            async def succeeds(method, url, **arguments):
+                with suppress(UnavailableError):
+                    return await call(session, method, url, **arguments)
+
+            shard = {"name": "shard-1", "familyDots": 1}
+            await until("shard-1 is added", lambda: succeeds("POST", f"https://{address}/v1/shards", json=shard))
+            async with watching(tmp_path, "--service", address, "--credentials", secrets) as judge:
+                await judge.wait_for_load()
+                node = cluster.node("shard-1")
+                node.kill()
+
+                async def is_fault_recorded():
+                    return b"fault begins" in next(judge.runs.glob("*/shard-0/history.jsonl")).read_bytes()
+
+                await until("the judge sees the outage", is_fault_recorded)
+                node.start()
+                await until("shard-1 is back", lambda: succeeds("GET", f"https://127.0.0.1:{node.http_port}/readyz"))
+                code, output = await judge.verdict()
+            listing = await call(session, "GET", f"https://{address}/v1/shards")
+
+        (secrets / "token").unlink()
+        async with watching(tmp_path / "refused", "--service", address, "--credentials", secrets) as refused:
+            refusal = await refused.verdict()
+
+    assert code == 0, output
+    assert "valid: 2 shards" in output
+    assert all(shard["status"]["messages"] > 0 for shard in listing["shards"])
+    for name, other in (("shard-0", "shard-1"), ("shard-1", "shard-0")):
+        events = read_history(next(judge.runs.glob(f"*/{name}/history.jsonl")))
+        assert {event.node for event in events if event.e == "invoke"} == {"n1", f"{other}/n1", "service"}
+    assert refusal[0] == 1
+    assert "admin token" in refusal[1]
+
+
+@pytest.mark.parametrize("words", [[], ["--nodes", "n1"], ["--nodes", "a=ftp://x"], ["--service", "http://"]])
+def test_a_missing_or_malformed_address_is_a_usage_error(words, monkeypatch):
+    monkeypatch.setattr("signal.signal", lambda *_: None)
+    assert CliRunner().invoke(app, ["watch", *words]).exit_code == 2
