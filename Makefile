@@ -13,7 +13,7 @@ QUICK := tests/unit/machine tests/unit/broker tests/sim/test_stories.py --ignore
 .DEFAULT_GOAL := help
 .PHONY: help run test quick prove prove-fixed fuzz chaos power-loss soak stress bench bench-compare lint format site audit clean
 .PHONY: first-run interpreters celery-suites celery-kills task-outage rolling-update shard-faults sqs-tofu
-.PHONY: properties full-load release-check
+.PHONY: model model-fixed properties full-load release-check
 
 help: ## What can be made
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST)
@@ -90,6 +90,12 @@ prove: $(VENV)/.installed ## The simulation for SECONDS (default an hour): the k
 
 prove-fixed: $(VENV)/.installed ## The simulation with the same seeds every time, in about three minutes
 	$(BIN)/python -m tests.sim --complete --kept all --seeds 1-70
+
+model: $(VENV)/.installed ## The machine beside a restarting twin and a naive model, for SECONDS (default 600) with the seeds from FROM on
+	$(BIN)/python -m tests.unit.machine.mixed $(or $(FROM),1000)-$$(( $(or $(FROM),1000) + 100000 )) --complete --seconds $(or $(SECONDS),600)
+
+model-fixed: $(VENV)/.installed ## The same with the same seeds every time, in about a minute
+	$(BIN)/python -m tests.unit.machine.mixed 1-300 --complete
 
 properties: $(VENV)/.installed ## The properties with 200 examples each, the same ones every time
 	$(BIN)/python -m pytest -q -n $(shell nproc) -m hypothesis --hypothesis-profile fixed tests/unit $(ARGS)

@@ -20,6 +20,7 @@ def checks(seed: int) -> dict[str, list[str]]:
     seeded = f"ARGS=--seed {seed}"
     return {
         "prove": [f"FROM={seed}", "SECONDS=420"],
+        "model": [f"FROM={seed}", "SECONDS=120"],
         "fuzz": [f"SEED={seed}", "CASES=30000", "SECONDS=60"],
         "soak": ["SECONDS=240", seeded],
         "stress": ["SECONDS=90"],

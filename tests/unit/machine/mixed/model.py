@@ -1,0 +1,538 @@
+"""A naive model of every message, which checks the machine's promises after each operation.
+
+The model does not predict which message a pull chooses. It follows what operations ask for, return and store, and it
+fails as soon as one of these promises is broken:
+
+- Every accepted message is stored once, and a delayed one not before it is due.
+- A message leaves its topic only for a reason: retention, a purge, an edit, or a move to another topic.
+- A consumer receives only what it is owed. It receives nothing that is leased, settled, cancelled or expired.
+- The messages of a key arrive in order, an ordered key is with one worker at a time, and no key exceeds its limit.
+- Only the holder of a running lease can settle a message, and that holder always can.
+- Sends enter a FIFO queue in order, whatever happens to its delay. A new queue has no message of a deleted one.
+- A move task without a destination takes only dead letters, whatever headers a publisher has set.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field, replace
+
+from falconq_cluster.machine.commands.append import (
+    Append,
+    AppendEach,
+    Appended,
+    AppendedKeyed,
+    AppendedMany,
+    AppendMany,
+    ReleaseScheduled,
+)
+from falconq_cluster.machine.commands.base import Refused
+from falconq_cluster.machine.commands.consumers import DeleteConsumer, Expire, Ordering, Redrive, Seek, StartKind
+from falconq_cluster.machine.commands.deliver import (
+    SQS_CONSUMER,
+    AckAndAppend,
+    AckRanges,
+    LeaseEach,
+    LeasePull,
+    OpenStream,
+    Pull,
+    Settle,
+    SettleItem,
+    SettleKind,
+)
+from falconq_cluster.machine.commands.directory import DirectoryOperation
+from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveMessage
+from falconq_cluster.machine.commands.sqs import DELETE, DeleteQueue, PurgeQueue, SettleReceipts
+from falconq_cluster.machine.commands.topics import ApplyRetention, DeleteTopic, Purge, PurgeWithDelayed
+from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.records import batch_records, iter_records, read_batch_header
+from falconq_cluster.machine.operations.sqs.fifo_delays import FIFO_KEY_PREFIX
+from falconq_cluster.machine.state.state import ConsumerState, TopicState
+from falconq_cluster.machine.stored_settings import REJECT, dead_letter_topic
+from falconq_cluster.machine.versions import (
+    CHECKED_MOVES_VERSION,
+    FIFO_DELAYS_VERSION,
+    KEY_QUEUES_VERSION,
+    QUEUE_ENDS_VERSION,
+)
+
+NEVER_MS = 1 << 62
+
+
+@dataclass(eq=False)
+class Message:
+    """One stored or scheduled copy of a message. A dead letter is another copy with the same body."""
+
+    id: tuple[int, int]
+    body: bytes
+    key: str | None
+    partition: int
+    level: int
+    has_ttl: bool = False
+    due_ms: int = 0
+    offset: int = -1
+    stamp_ms: int = 0
+    expires_ms: int = 0
+    is_cancelled: bool = False
+    is_trimmed: bool = False
+    is_moved: bool = False
+    """Whether it came from another topic, and not from a publisher."""
+
+    @property
+    def position(self):
+        return self.partition, self.offset
+
+    def is_expired(self, now_ms):
+        return 0 < self.expires_ms <= now_ms
+
+
+@dataclass
+class Delivery:
+    """A message that a consumer has received and not settled."""
+
+    nonce: bytes
+    """This is empty after a nack or a release."""
+    until_ms: int
+    """The message must not be redelivered before this elapsed time."""
+    holds_key: bool
+    """Whether the consumer was ordered, or had a limit for each key, at the first delivery."""
+    event_number: int = 0
+    """The number of its first delivery to an event stream, or 0."""
+
+
+@dataclass
+class Consumer:
+    state: ConsumerState
+    has_key_queues: bool
+    """Whether it was created in a cluster version that keeps a key's order across partitions by log time."""
+    waiting: dict[Message, None]
+    """The messages that it has yet to receive, in the order in which they were stored."""
+    in_flight: dict[Message, Delivery] = field(default_factory=dict)
+    received: set[Message] = field(default_factory=set)
+    attempts: dict[tuple[str, str], list[Message]] = field(default_factory=dict)
+    lost_count: int = 0
+    """The number of messages without a time to live that were trimmed before it settled them."""
+
+    def group(self, message):
+        """Returns what the consumer treats as the message's key."""
+        return message.partition if self.state.config.ordering is Ordering.PARTITION else message.key
+
+    def is_ordered(self, message):
+        return self.state.config.ordering is not Ordering.NONE and self.group(message) is not None
+
+    def holders(self, message):
+        """Returns the unsettled messages that hold the message's key, in the order of their first delivery."""
+        group = self.group(message)
+        return [other for other, held in self.in_flight.items() if held.holds_key and self.group(other) == group]
+
+
+@dataclass
+class Topic:
+    state: TopicState
+    messages: dict[tuple[int, int], Message] = field(default_factory=dict)
+    """All messages that were ever stored, by position."""
+    retained: dict[Message, None] = field(default_factory=dict)
+    scheduled: dict[tuple[int, int], Message] = field(default_factory=dict)
+    """The accepted messages that have no offset yet, by id."""
+    consumers: dict[str, Consumer] = field(default_factory=dict)
+    is_queue: bool = False
+    of_deleted_queues: set[Message] = field(default_factory=set)
+    """The messages that the topic had when its last SQS queue was deleted."""
+    fifo_sends: list[Message] = field(default_factory=list)
+    """The sends to its present queue that have not entered yet, in order."""
+
+    def at(self, ranges):
+        return [self.messages[each.partition, each.offset + n] for each in ranges for n in range(each.count)]
+
+    def with_id(self, message_id):
+        found = (each for each in self.retained if each.id == message_id and not each.is_cancelled)
+        return self.scheduled.get(message_id) or next(found, None)
+
+
+class Model:
+    """Follows one replica. It only reads the replica's state, and calls nothing that would fill a cache."""
+
+    def __init__(self):
+        self.topics = {}
+        self.deliveries = []
+        """(topic, ranges) of every pull since the caller last cleared the list."""
+        self.delivery_count = 0
+        self._tx = None
+        self._seen_count = 0
+        self._moving = Counter()
+        """By body, the copies that have left a topic in this operation, less those that have arrived in another."""
+
+    @property
+    def _version(self):
+        return self._tx.state.cluster.version
+
+    def follow(self, tx, operation, result):
+        """Checks an operation that was just applied in the transaction `tx`, and updates the model."""
+        self._follow_names(tx, operation)
+        if isinstance(result, Refused):
+            self._follow_refusal(operation, result)
+        else:
+            self._follow_result(operation, result)
+        self._follow_rows(operation)
+        for topic in self.topics.values():
+            self._follow_trimming(topic, operation)
+            for consumer in topic.consumers.values():
+                self._follow_departures(topic, consumer, operation)
+            assert len(topic.scheduled) == topic.state.delayed_count, "an accepted message is not stored or delayed"
+        if not isinstance(result, Refused):
+            self._follow_deliveries(operation, result)
+        assert not any(self._moving.values()), f"a move lost or invented messages: {self._moving}"
+        self._moving.clear()
+
+    def follow_move_task(self, tx, pull, result):
+        """Follows the pull with which a move task takes messages, in the middle of an `Expire`."""
+        self._follow_names(tx, Expire([], []))
+        self._follow_rows(pull)
+        topic = self.topics[pull.topic]
+        consumer = topic.consumers[pull.consumer]
+        self._follow_departures(topic, consumer, Expire([], [pull.topic]))
+        if not isinstance(result, Refused):
+            for message in self._deliver(topic, consumer, pull, _ranges_of(result), result):
+                consumer.in_flight[message].nonce, consumer.in_flight[message].until_ms = b"", 0
+
+    # Topics and consumers.
+
+    def _follow_names(self, tx, operation):
+        if tx is not self._tx:
+            self._tx, self._seen_count = tx, 0
+        for name, topic in list(self.topics.items()):
+            if tx.state.topics.get(name) is not topic.state:
+                is_asked = isinstance(operation, DeleteTopic | DeleteQueue) and operation.topic == name
+                assert is_asked or isinstance(operation, DirectoryOperation), f"topic {name} has vanished"
+                del self.topics[name]
+        for name in tx.state.topics.sorted_names:
+            topic = self.topics.get(name) or self.topics.setdefault(name, Topic(tx.state.topics[name]))
+            self._follow_consumers(topic, operation)
+
+    def _follow_consumers(self, topic, operation):
+        was_queue, topic.is_queue = topic.is_queue, topic.state.sqs is not None
+        if was_queue and not topic.is_queue:
+            topic.fifo_sends.clear()
+            if self._version >= QUEUE_ENDS_VERSION:
+                topic.of_deleted_queues = set(topic.messages.values())
+        follows_deleted = topic.is_queue and not was_queue and bool(topic.of_deleted_queues)
+        for name, consumer in list(topic.consumers.items()):
+            if topic.state.consumers.get(name) is not consumer.state:
+                is_asked = isinstance(operation, DeleteConsumer | Seek | DeleteQueue | PurgeQueue) or follows_deleted
+                is_unused = 0 < consumer.state.config.expire_after_ms <= self._tx.elapsed_ms - consumer.state.used_ms
+                assert is_asked or is_unused, f"consumer {name} has vanished"
+                del topic.consumers[name]
+        for name in topic.state.consumers.sorted_names:
+            if name not in topic.consumers:
+                state = topic.state.consumers[name]
+                start = operation.to if isinstance(operation, Seek) else state.config.start
+                offsets = dict(enumerate(getattr(operation, "offsets", ())))
+                owed = (each for each in topic.retained if _is_owed(each, start, offsets))
+                if follows_deleted:
+                    owed = (each for each in topic.retained if not each.is_cancelled)
+                    owed = (each for each in owed if each not in topic.of_deleted_queues)
+                topic.consumers[name] = Consumer(state, self._version >= KEY_QUEUES_VERSION, dict.fromkeys(owed))
+
+    # What results say.
+
+    def _follow_result(self, operation, result):
+        match operation:
+            case Append() | AppendMany():
+                self._accept(operation, result)
+            case AckAndAppend() if isinstance(result, Appended | AppendedMany):
+                self._accept(operation.append, result)
+                items = [SettleItem(SettleKind.ACK, *lease) for lease in operation.leases]
+                self._settle(Settle(0, operation.topic, operation.consumer, items), {})
+            case Settle() | AckRanges():
+                failed = {number: code for number, code, _ in result.failed}
+                self._settle(operation if isinstance(operation, Settle) else operation.one_by_one(), failed)
+            case SettleReceipts():
+                self._settle_receipts(operation, {number for number, _, _ in result.failed})
+            case CancelMessage():
+                self._take_out(self.topics[operation.topic], operation)
+            case RedriveMessage():
+                self._moving[self._take_out(self.topics[result.dead_letter_topic], operation).body] += 1
+            case ChangeMessage():
+                self._change(self.topics[operation.topic], operation, result)
+            case PurgeWithDelayed() | PurgeQueue():
+                self.topics[operation.topic].scheduled.clear()
+                self.topics[operation.topic].fifo_sends.clear()
+
+    def _follow_refusal(self, operation, refusal):
+        if refusal.code == "already_delivered":
+            topic = self.topics[operation.topic]
+            if isinstance(operation, RedriveMessage):
+                topic = self.topics[dead_letter_topic(operation.topic, topic.state.config)]
+            message = topic.with_id((operation.log_index, operation.number))
+            is_passed = any(message not in consumer.waiting for consumer in topic.consumers.values())
+            assert is_passed, f"no consumer has passed {message}, but it can't be edited"
+
+    def _accept(self, operation, result):
+        """Notes the messages that a publish confirms."""
+        skipped = {}
+        if isinstance(result, AppendedKeyed):
+            result, skipped = result.appended, result.others
+        if not isinstance(result, Appended | AppendedMany):
+            return
+        places = result.places if isinstance(result, AppendedMany) else [result]
+        parts = operation.parts if isinstance(operation, AppendMany) else [operation]
+        topic, number, now_ms = self.topics[operation.topic], result.first_id, self._tx.log_time_ms
+        is_fifo_send = topic.is_queue and self._version >= FIFO_DELAYS_VERSION and _has_fifo_key(operation)
+        for part, place in zip(parts, places, strict=True):
+            delay_ms, ttl_ms, due_ms, expires_ms = _timing_of(part)
+            if is_fifo_send:
+                assert max(place.due_ms, now_ms) >= now_ms + topic.state.sqs.config.delay_ms
+            else:
+                assert max(place.due_ms, now_ms) == max(due_ms, now_ms + delay_ms)
+            records = [record for index, record in enumerate(iter_records(part.records)) if index not in skipped]
+            assert len(records) == place.count
+            for index, record in enumerate(records):
+                message = Message((self._tx.index, number), record.message, record.key, part.partition, part.level)
+                message.has_ttl, message.due_ms = bool(ttl_ms or expires_ms), place.due_ms
+                message.offset = -1 if place.due_ms else place.base_offset + index
+                topic.scheduled[message.id] = message
+                topic.fifo_sends += [message] * is_fifo_send
+                number += 1
+
+    def _settle(self, operation, failed):
+        topic, now_ms = self.topics[operation.topic], self._tx.elapsed_ms
+        consumer = topic.consumers.get(operation.consumer)
+        for number, item in enumerate(operation.items):
+            message = topic.messages.get((item.partition, item.offset))
+            held = consumer and consumer.in_flight.get(message)
+            is_leased = bool(held) and held.nonce == item.nonce and held.until_ms > now_ms
+            if number in failed:
+                assert failed[number] != "lease_lost" or not is_leased or message.is_trimmed, f"{item} was refused"
+                continue
+            assert is_leased, f"{item} succeeded without a lease"
+            if item.kind is SettleKind.ACK:
+                del consumer.in_flight[message]
+            elif item.kind is SettleKind.EXTEND:
+                held.until_ms = now_ms + item.ms
+            else:
+                waits_ms = {SettleKind.RELEASE: 0, SettleKind.NACK: max(item.ms, 0), SettleKind.REJECT: NEVER_MS}
+                held.nonce, held.until_ms = b"", now_ms + waits_ms[item.kind]
+
+    def _settle_receipts(self, operation, failed):
+        topic = self.topics[operation.topic]
+        in_flight = topic.consumers[SQS_CONSUMER].in_flight
+        for number, receipt in enumerate(operation.receipts):
+            message = topic.messages.get((receipt.partition, receipt.offset))
+            if number in failed or message not in in_flight or message.is_trimmed:
+                continue
+            assert receipt.topic_number == topic.state.number, "the receipt of another queue was accepted"
+            if receipt.visibility_ms == DELETE:
+                del in_flight[message]
+            else:
+                held = in_flight[message]
+                held.nonce, held.until_ms = held.nonce or receipt.nonce, self._tx.elapsed_ms + receipt.visibility_ms
+
+    def _change(self, topic, operation, result):
+        message = topic.with_id((operation.log_index, operation.number))
+        assert result.level == (message.level if operation.level < 0 else operation.level)
+        if result.offset < 0 or result.offset != message.offset:
+            self._take_out(topic, operation)
+            changed = {"level": result.level, "offset": result.offset, "due_ms": result.due_ms, "is_cancelled": False}
+            topic.scheduled[message.id] = replace(message, **changed)
+
+    def _take_out(self, topic, operation):
+        message = topic.with_id((operation.log_index, operation.number))
+        assert message is not None, "a message that is gone was edited"
+        if message in topic.fifo_sends:
+            topic.fifo_sends.remove(message)
+        if topic.scheduled.pop(message.id, None) is None:
+            message.is_cancelled = True
+            for name, consumer in topic.consumers.items():
+                assert message not in consumer.received, f"{message} was edited after {name} had received it"
+                consumer.waiting.pop(message, None)
+        return message
+
+    # What the machine stores and removes.
+
+    def _follow_rows(self, operation):
+        """Reads the new messages, and the marks of dead letters, from the rows that the operation wrote."""
+        changes, self._seen_count = self._tx.changes[self._seen_count :], len(self._tx.changes)
+        for key, value in changes:
+            if value is None or not key.startswith((keys.BATCH, keys.DEAD_LETTERED)):
+                continue
+            (topic,) = (each for each in self.topics.values() if each.state.number == keys.read_topic_number(key))
+            partition, level = keys.read_partition_key(key)[1], key[len(keys.level_prefix(0, 0, 0)) - 1]
+            if key.startswith(keys.DEAD_LETTERED):
+                number = keys.read_dead_lettered_consumer(key)
+                (consumer,) = (each for each in topic.consumers.values() if each.state.number == number)
+                message = topic.messages[partition, keys.read_dead_lettered_offset(key)]
+                held = consumer.in_flight.pop(message)
+                assert not held.nonce or held.until_ms <= self._tx.elapsed_ms, f"{message} died while it was leased"
+                self._moving[message.body] += 1
+            elif (partition, (batch := keys.read_batch_key(key)).base) not in topic.messages:
+                header = read_batch_header(value)
+                for index, record in enumerate(batch_records(value)):
+                    message_id = header.log_index, header.first_id + index
+                    message = Message(message_id, record.message, record.key, partition, level)
+                    message.offset, message.stamp_ms = batch.base + index, batch.stamp_ms
+                    message.expires_ms, message.has_ttl = batch.expires_ms, batch.expires_ms > 0
+                    self._store(topic, message, operation)
+
+    def _store(self, topic, message, operation):
+        accepted = topic.scheduled.pop(message.id, None)
+        if accepted is None:
+            self._moving[message.body] -= 1
+            message.is_moved = True
+        else:
+            message.is_moved = accepted.is_moved
+            if accepted in topic.fifo_sends:
+                first = next(each for each in topic.fifo_sends if _lane(each) == _lane(accepted))
+                assert accepted is first, f"{accepted} has entered the queue before {first}"
+                topic.fifo_sends.remove(accepted)
+            for name in ("body", "key", "partition", "level", "has_ttl"):
+                assert getattr(message, name) == getattr(accepted, name), f"{accepted} is stored as {message}"
+            is_released = isinstance(operation, ReleaseScheduled) and accepted.due_ms <= self._tx.log_time_ms
+            assert is_released or accepted.offset == message.offset, f"{accepted} is stored as {message}"
+        topic.messages[message.position] = message
+        topic.retained[message] = None
+        for consumer in topic.consumers.values():
+            consumer.waiting[message] = None
+
+    def _follow_trimming(self, topic, operation):
+        state, before_count = topic.state, len(topic.retained)
+        if state.retained_count == before_count:
+            return
+        trimmed = [
+            each
+            for each in topic.retained
+            if state.partitions[each.partition].levels[each.level].is_trimmed(each.offset)
+        ]
+        assert len(trimmed) == before_count - state.retained_count
+        live = [each for each in trimmed if not each.is_cancelled and not each.is_expired(self._tx.log_time_ms)]
+        if isinstance(operation, ApplyRetention):
+            early = [each for each in live if not self._has_served_its_time(topic, each)]
+            most = 0 if state.config.overflow == REJECT else state.config.retention.messages
+            assert not early or 0 < most <= before_count - len(early), f"retention has lost {early}"
+        elif isinstance(operation, Redrive | Expire) and state.is_dead_letters:
+            self._moving.update(each.body for each in live)
+        else:
+            assert isinstance(operation, Purge | PurgeQueue), f"{live} have vanished"
+            assert operation.topic == state.name
+        for message in trimmed:
+            message.is_trimmed = True
+            del topic.retained[message]
+            for consumer in topic.consumers.values():
+                consumer.lost_count += message in consumer.waiting and not message.has_ttl
+                consumer.waiting.pop(message, None)
+
+    def _has_served_its_time(self, topic, message):
+        retention, consumers = topic.state.config.retention, topic.consumers.values()
+        if 0 < retention.ms <= self._tx.log_time_ms - message.stamp_ms:
+            return True
+        is_needed = any(message in each.waiting or message in each.in_flight for each in consumers)
+        return retention.acked and bool(consumers) and not is_needed
+
+    def _follow_departures(self, topic, consumer, operation):
+        """Requires a reason for each message that the machine no longer has in flight."""
+        for message, held in list(consumer.in_flight.items()):
+            found = consumer.state.in_flight.get(*message.position)
+            if found is not None:
+                if isinstance(operation, OpenStream) and held.event_number and held.nonce and not found.row.nonce:
+                    held.nonce, held.until_ms = b"", 0
+                continue
+            if message.is_trimmed or message.is_expired(self._tx.log_time_ms):
+                consumer.lost_count += not message.has_ttl
+            elif isinstance(operation, LeasePull) and operation.auto_commit:
+                continue  # It must be among the pull's messages; otherwise the next operation misses it.
+            elif isinstance(operation, Expire) and topic.state.name in operation.redrives:
+                is_returned = topic.is_queue and not topic.state.sqs.tasks[0].destination
+                is_forged = is_returned and not message.is_moved and self._version >= CHECKED_MOVES_VERSION
+                assert not is_forged, f"{message} was returned to a queue that it has never been in"
+                self._moving[message.body] += 1
+            else:
+                is_seen = isinstance(operation, OpenStream) and 0 < held.event_number <= operation.acked_number
+                assert is_seen, f"{message} has vanished from flight"
+            del consumer.in_flight[message]
+
+    # Deliveries.
+
+    def _follow_deliveries(self, operation, result):
+        if not isinstance(operation, Pull | LeasePull | LeaseEach):
+            return
+        for each in result.results if isinstance(operation, LeaseEach) else [result]:
+            if ranges := _ranges_of(each):
+                topic = self.topics[operation.topic]
+                pull = operation.as_pull(1) if isinstance(operation, LeaseEach) else operation
+                self.deliveries.append((topic, ranges))
+                self._deliver(topic, topic.consumers[operation.consumer], pull, ranges, each)
+
+    def _deliver(self, topic, consumer, pull, ranges, result):
+        messages = topic.at(ranges)
+        is_leased = isinstance(pull, LeasePull) and not pull.auto_commit
+        until_ms = result.expires_ms - self._tx.ahead_ms if is_leased else 0
+        if pull.attempt and consumer.attempts.get((pull.worker, pull.attempt)) == messages:
+            for message in messages if is_leased else ():
+                held = consumer.in_flight[message]
+                held.nonce, held.until_ms = result.nonce, until_ms
+            return messages
+        if pull.attempt:
+            consumer.attempts[pull.worker, pull.attempt] = messages
+        assert not consumer.state.is_paused or not messages
+        assert len(messages) <= pull.count_max
+        limit = topic.state.fairness.in_flight_per_key_max
+        for index, message in enumerate(messages):
+            self.delivery_count += 1
+            assert not message.is_trimmed, f"{message} was delivered after its removal"
+            assert not message.is_expired(self._tx.log_time_ms), f"{message} was delivered after its expiry"
+            holders, held = consumer.holders(message), consumer.in_flight.get(message)
+            if held is None:
+                self._check_first_delivery(consumer, message, is_consume=isinstance(pull, Pull))
+                assert not limit or len(holders) < limit, f"{message} exceeds its key's limit, after {holders}"
+                held = consumer.in_flight[message] = Delivery(b"", 0, consumer.is_ordered(message) or limit > 0)
+            else:
+                assert held.until_ms <= self._tx.elapsed_ms, f"{message} was redelivered in spite of {held}"
+                holders = holders[: holders.index(message)] if held.holds_key else []
+            if consumer.is_ordered(message):
+                earlier = [each for each in holders if not consumer.state.in_flight.get(*each.position).row.reason]
+                assert all(each in messages[:index] for each in earlier), f"{message} has overtaken {earlier}"
+                assert len(earlier) < consumer.state.messages_per_key
+            if is_leased:
+                held.nonce, held.until_ms = result.nonce, until_ms
+                held.event_number = held.event_number or (result.first_number and result.first_number + index)
+            else:
+                del consumer.in_flight[message]
+        return messages
+
+    def _check_first_delivery(self, consumer, message, *, is_consume):
+        assert message in consumer.waiting, f"{message} was delivered, but is settled, cancelled or before the start"
+        del consumer.waiting[message]
+        consumer.received.add(message)
+        group, is_keyed = consumer.group(message), consumer.has_key_queues and consumer.is_ordered(message)
+        for other in consumer.waiting:
+            if other.level != message.level or consumer.group(other) != group or other.is_expired(self._tx.log_time_ms):
+                continue
+            if other.partition == message.partition:
+                assert other.offset > message.offset, f"{message} has overtaken {other}"
+            elif is_keyed and not is_consume:
+                assert other.stamp_ms >= message.stamp_ms, f"{message} has overtaken {other}"
+
+
+def _is_owed(message, start, offsets):
+    """Whether a consumer with this start receives a retained message. `offsets` are those of a start time."""
+    first = offsets.get(message.partition, 0) if start.kind is StartKind.TIME else start.value
+    return start.kind is not StartKind.LATEST and message.offset >= first and not message.is_cancelled
+
+
+def _lane(message):
+    return message.partition, message.level
+
+
+def _has_fifo_key(operation):
+    dedupe_id = getattr(operation, "dedupe_id", None)
+    names = operation.keys if isinstance(operation, AppendEach) else [dedupe_id.name] if dedupe_id else []
+    return any(name.startswith(FIFO_KEY_PREFIX) for name in names)
+
+
+def _timing_of(part):
+    if isinstance(part, Append):
+        return part.timing if isinstance(part, AppendEach) else (0, 0, 0, 0)
+    return part.delay_ms, part.ttl_ms, part.due_ms, part.expires_ms
+
+
+def _ranges_of(result):
+    return [] if isinstance(result, Refused) else [getattr(each, "messages", each) for each in result.ranges]

@@ -1,0 +1,493 @@
+"""A generator of random instances for each operation of the codec.
+
+To add an operation, write a function under `@generates`, or name the operation there beside one that it extends. The
+function receives the seed's `Workload` and the operation's class. It returns an operation that a node could propose
+now, or None. The operation need not succeed: refusals must be the same on every replica too. If it moves messages in a
+new way, the model fails until `Model._follow_result` knows of it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from falconq_cluster.machine.commands import access, append, cluster, consumers, deliver, directory, edit, sqs, topics
+from falconq_cluster.machine.commands.base import Unsupported
+from falconq_cluster.machine.commands.capacity import Capacity, WithinCapacity
+from falconq_cluster.machine.commands.consumers import Ordering, Start, StartKind
+from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, SettleKind, StreamKind
+from falconq_cluster.machine.commands.directory import FIRST, NOWHERE, Home, Layout, Shard, ShardState
+from falconq_cluster.machine.format.rows import encode_row
+from falconq_cluster.machine.operations.dedupe import digest_of
+from falconq_cluster.machine.operations.sqs.fifo_delays import FIFO_KEY_PREFIX
+from falconq_cluster.machine.operations.stream import LINE_BYTES
+from falconq_cluster.machine.state.directory import family_of
+from falconq_cluster.machine.state.sqs_queues import is_fifo
+from falconq_cluster.machine.stored_settings import (
+    AGED,
+    CONSUMER_STARTS,
+    OVERFLOWS,
+    WEIGHTED,
+    Quotas,
+    Retention,
+    Retry,
+    Scheduler,
+    TopicSettings,
+    dead_letter_topic,
+)
+from falconq_cluster.machine.versions import LATEST_VERSION
+from falconq_cluster.machine.views.retention_scan import trim_now
+from tests.unit.machine.mixed.workload import TOPICS
+
+NODES = "n3", "n1", "n4", "n2"
+TOKENS = "shop", "admin", "reports"
+
+
+class Generator(NamedTuple):
+    generate: Callable
+    weight: float
+    """How often the operation is drawn, before the seed's taste changes that."""
+    is_alone: bool
+    """Whether the broker always gives the operation an entry of its own."""
+
+
+GENERATORS = {}
+
+
+def generates(*kinds, weight=1.0, is_alone=False):
+    def register(generate):
+        GENERATORS.update(dict.fromkeys(kinds, Generator(generate, weight, is_alone)))
+        return generate
+
+    return register
+
+
+# Publishing.
+
+
+@generates(append.Append, append.AppendDeduped, append.AppendKeyed, append.AppendEach, weight=4)
+def publish(w, kind):
+    if w.is_backlog_long:
+        return None
+    partition, records = w.records()
+    count, sizes = len(records), [len(record) for record in records]
+    fields = *w.head(), partition, w.level(), count, b"".join(records), w.often("implicit topics"), w.config.partitions
+    if kind is append.AppendDeduped:
+        return kind(*fields, dedupe_id=_dedupe_id(w, fields[5]))
+    if kind is append.AppendKeyed:
+        return kind(*fields, key=_idempotency_key(w), places=list(range(count)), sizes=sizes)
+    if kind is append.AppendEach:
+        prefix = _key_prefix(w)
+        keys = [f"{prefix}{_idempotency_key(w)}-{number}" for number in range(count)]
+        digests = [digest_of((0, record)) for record in records]
+        return kind(*fields, keys=keys, digests=digests, sizes=sizes, timing=(0, 0, 0, 0) if prefix else w.timing())
+    return kind(*fields)
+
+
+@generates(append.AppendMany, weight=8)
+def publish_atomically(w, kind):
+    return None if w.is_backlog_long else _atomic_batch(w, has_key=w.seldom("atomic batches with keys"))
+
+
+def _atomic_batch(w, *, has_key):
+    parts = []
+    for _ in range(w.pick(1, 1, 3)):
+        partition, records = w.records()
+        parts.append(append.Part(partition, w.level(), len(records), b"".join(records), *w.timing()))
+    expected = ()
+    if w.topic_state is not None and w.seldom("expected offsets"):
+        expected = ((0, w.topic_state.partitions[0].next_offset - 1),)
+    dedupe_id = _dedupe_id(w, parts[0].records) if has_key else None
+    return append.AppendMany(*w.head(), parts, w.often("implicit topics"), expected, dedupe_id, w.config.partitions)
+
+
+def _key_prefix(w):
+    return FIFO_KEY_PREFIX if w.is_queue and is_fifo(w.topic) and w.often("FIFO sends") else ""
+
+
+def _idempotency_key(w):
+    return w.pick("k1", "k2") if w.seldom("reused keys") else f"key{w.serial()}"
+
+
+def _dedupe_id(w, records):
+    if w.seldom("producers"):
+        return append.DedupeId(w.pick("p1", "p2"), w.pick(1, 2, 3), digest_of((0, records)))
+    return append.DedupeId(_key_prefix(w) + _idempotency_key(w), 0, digest_of((0, records)))
+
+
+# Edits and dead letters.
+
+
+@generates(edit.CancelMessage, weight=4)
+def cancel(w, kind):
+    return kind(*w.head(), *w.message(w.topic))
+
+
+@generates(edit.ChangeMessage, weight=4)
+def change(w, kind):
+    timing = w.pick({}, {}, {"delay_ms": w.pick(0, 100)}, {"due_ms": w.node.now_ms + w.pick(-100, 300)})
+    return kind(*w.head(), *w.message(w.topic), level=w.pick(-1, 0, len(w.config.levels) - 1), **timing)
+
+
+@generates(edit.RedriveMessage)
+def redrive_one(w, kind):
+    return kind(*w.head(), *w.message(dead_letter_topic(w.topic, w.config)))
+
+
+@generates(consumers.Redrive)
+def redrive(w, kind):
+    return kind(*w.head(), w.pick(0, 0, 2, consumers.NOTHING), w.pick(0, 0, 20))
+
+
+# Consuming.
+
+
+@generates(deliver.Pull, deliver.PullExisting)
+def consume(w, kind):
+    partition = w.pick(-1, w.random.randrange(w.config.partitions))
+    return kind(*w.head(), w.consumer(), partition, *_pull_size(w), *_attempt(w))
+
+
+@generates(deliver.LeasePull, deliver.LeasePullExisting, weight=12)
+def pull(w, kind):
+    consumer, level_min = w.consumer(), w.level() if w.seldom("urgent pulls") else 0
+    lease_ms, in_flight_max = w.pick(0, w.duration_ms()), 3 if w.seldom("pulls with a limit") else 0
+    operation = kind(*w.head(), consumer, *_pull_size(w), lease_ms, level_min, w.nonce(), in_flight_max)
+    if w.seldom("auto commit"):
+        attempt, worker = _attempt(w)
+        return replace(operation, auto_commit=True, attempt=attempt, worker=worker)
+    if consumer == SQS_CONSUMER:
+        attempt = w.pick("r1", "r2", "r3") if w.seldom("receive attempts") else ""
+        return replace(operation, attempt=attempt, lease_ms=w.pick(lease_ms, lease_ms, deliver.ZERO_LEASE))
+    if w.seldom("streams"):
+        exclusive = w.node.views.consumers.stream_of(w.topic, consumer)
+        stream = StreamKind.ALONE if exclusive else StreamKind.SHARED
+        return replace(operation, stream=stream, nonce=exclusive or operation.nonce)
+    return operation
+
+
+@generates(deliver.LeaseEach, weight=4)
+def pull_for_many_workers(w, kind):
+    nonces = [w.nonce() for _ in range(w.pick(1, 2, 5))]
+    return kind(*w.head(), w.consumer(), w.pick(0, w.duration_ms()), 0, w.pick(True, False), nonces)
+
+
+def _pull_size(w):
+    return w.pick(1, 2, 3, 5, 30 if w.seldom("large pulls") else 2), 40 if w.seldom("byte limits") else 1 << 20
+
+
+def _attempt(w):
+    return w.pick(("", ""), (w.pick("x", "y", "z"), ""), (str(w.serial()), w.pick("v", "w")))
+
+
+@generates(deliver.OpenStream)
+def open_stream(w, kind):
+    consumer, nonce = w.pick(*w.consumer_names), w.nonce()
+    known = w.topic_state and w.topic_state.consumers.get(consumer)
+    seen_number = w.random.randint(0, known.delivery_number if known else 0)
+    earlier = [lease[-1] for lease in w.leases if lease[:2] == (w.topic, consumer)]
+    if not w.often("exclusive streams"):
+        return kind(*w.head(), consumer, nonce, StreamKind.SHARED, seen_number, w.pick(nonce, *earlier))
+    line = w.pick(b"", known.stream if known else b"", *earlier[-1:])[:LINE_BYTES]
+    return kind(*w.head(), consumer, line + nonce[len(line) :], StreamKind.ALONE, seen_number, line)
+
+
+# Settling.
+
+
+@generates(deliver.Settle, weight=12)
+def settle(w, kind):
+    consumer = w.consumer()
+    items = [settle_item(w, lease) for lease in w.take_leases(consumer)]
+    return kind(*w.head(), consumer, items) if items else None
+
+
+def settle_item(w, lease):
+    if w.seldom("rejections"):
+        return deliver.SettleItem(SettleKind.REJECT, *lease, reason=w.pick("", "malformed"))
+    if w.seldom("extensions"):
+        return deliver.SettleItem(SettleKind.EXTEND, *lease, w.duration_ms())
+    if w.seldom("releases"):
+        return deliver.SettleItem(SettleKind.RELEASE, *lease)
+    if w.often("nacks") and w.pick(True, False):
+        return deliver.SettleItem(SettleKind.NACK, *lease, w.pick(-1, 0, 50), w.pick(-1, w.level()))
+    return deliver.SettleItem(SettleKind.ACK, *lease)
+
+
+@generates(deliver.AckRanges, weight=4)
+def acknowledge_ranges(w, kind):
+    consumer, ranges = w.consumer(), []
+    for partition, offset, nonce in w.take_leases(consumer):
+        if ranges and (ranges[-1].partition, ranges[-1].offsets.stop, ranges[-1].nonce) == (partition, offset, nonce):
+            ranges[-1] = replace(ranges[-1], count=ranges[-1].count + 1)
+        else:
+            ranges.append(deliver.LeaseRange(partition, offset, 1, nonce))
+    return kind(*w.head(), consumer, ranges) if ranges else None
+
+
+@generates(deliver.AckAndAppend, weight=2)
+def acknowledge_and_publish(w, kind):
+    head, consumer = w.head(), w.consumer()
+    leases = list(dict.fromkeys(w.take_leases(consumer)))[:3]
+    w.change_topic()
+    return kind(*head, consumer, leases, _atomic_batch(w, has_key=True)) if leases and not w.is_backlog_long else None
+
+
+# Topics and consumers.
+
+
+@generates(topics.SetTopic, topics.SetLimitedTopic, topics.SetFairTopic, is_alone=True)
+def set_topic(w, kind):
+    config = w.config
+    scheduler = w.pick(Scheduler(), Scheduler(WEIGHTED, (("high", 2),)), Scheduler(AGED, (), (("low", 30),)))
+    retention = Retention(w.pick(0, 0, 1000), 0, w.pick(0, 0, 20, 100), acked=w.pick(True, False))
+    given = TopicSettings(
+        partitions=min(config.partitions + 1, 4) if w.seldom("added partitions") else None,
+        levels=("low", "high", "urgent") if w.seldom("added levels") else None,
+        scheduler=scheduler if w.often("schedulers") else None,
+        lease_ms=w.duration_ms(),
+        in_flight_max=w.pick(4, 1000) if w.seldom("limits in flight") else None,
+        deliveries_max=w.pick(0, 1, 2, 3) if w.often("dead letters") else None,
+        dead_letter_topic=w.pick("", "failed", "billing") if w.seldom("named dead-letter topics") else None,
+        retry=w.pick(Retry(0, 0), Retry(10, 200)),
+        retention=retention if w.often("retention") else None,
+        overflow=w.pick(*OVERFLOWS),
+        dedupe_window_ms=w.pick(1000, 1500, 300_000),
+        auto_create_consumers=not w.seldom("explicit consumers"),
+        consumer_start=w.pick(*CONSUMER_STARTS) if w.seldom("late consumers") else None,
+    )
+    fields = *w.head(), topics.ANY_VERSION, False, given
+    quotas = Quotas(0, 0, 0, w.pick(0, 1500), w.pick(0, 20), w.pick(0, 8)) if w.seldom("quotas") else Quotas()
+    if kind is topics.SetFairTopic:
+        limit = w.pick(1, 3) if w.often("limits for keys") else 0
+        return kind(
+            *fields, quotas=quotas, fairness="none" if w.seldom("unfair topics") else "key", in_flight_per_key_max=limit
+        )
+    return kind(*fields, quotas=quotas) if kind is topics.SetLimitedTopic else kind(*fields)
+
+
+@generates(topics.DeleteTopic, weight=0.1, is_alone=True)
+def delete_topic(w, kind):
+    return kind(*w.head(), topics.ANY_VERSION)
+
+
+@generates(topics.Purge, topics.PurgeWithDelayed, sqs.PurgeQueue, sqs.DeleteQueue, weight=0.2, is_alone=True)
+def purge_or_delete(w, kind):
+    return kind(*w.head())
+
+
+@generates(consumers.SetConsumer, consumers.SetBatchingConsumer)
+def set_consumer(w, kind):
+    start, offsets = _start(w) if w.seldom("consumers with a start") else (None, ())
+    ordering = w.pick(Ordering.KEY, Ordering.KEY, Ordering.PARTITION) if w.often("ordering") else Ordering.NONE
+    in_flight_max, expire_after_ms = w.pick(0, 0, 0, 5), 600_000 if w.seldom("expiring consumers") else 0
+    given = consumers.ConsumerSettings(start, w.pick(0, w.duration_ms()), in_flight_max, expire_after_ms, ordering)
+    fields = *w.head(), w.consumer(), given, offsets
+    if kind is consumers.SetBatchingConsumer:
+        return kind(*fields, messages_per_key=w.pick(1, 3) if ordering else 1)
+    return kind(*fields)
+
+
+@generates(consumers.Seek, weight=0.4)
+def seek(w, kind):
+    return kind(*w.head(), w.consumer(), *_start(w))
+
+
+def _start(w):
+    kind, partitions = w.pick(*StartKind), w.topic_state.partitions if w.topic_state else []
+    if kind is StartKind.TIME:
+        at_ms = w.node.now_ms - w.duration_ms()
+        return Start(kind, at_ms), tuple(w.node.views.offset_at(w.topic, each.number, at_ms) for each in partitions)
+    end = max((each.next_offset for each in partitions), default=0)
+    return Start(kind, w.random.randint(0, end) if kind is StartKind.OFFSET else 0), ()
+
+
+@generates(consumers.DeleteConsumer, weight=0.3)
+def delete_consumer(w, kind):
+    return kind(*w.head(), w.consumer())
+
+
+@generates(consumers.PauseConsumer, weight=0.7)
+def pause(w, kind):
+    return kind(*w.head(), w.consumer(), w.pick(True, False, False))
+
+
+# SQS queues.
+
+
+@generates(sqs.SetQueue, is_alone=True)
+def set_queue(w, kind):
+    others = [name for name in w.topic_names if name != w.topic]
+    target = w.pick(*others) if others and w.often("dead-letter queues") else ""
+    attributes = {name: str(w.pick(1, 2)) for name in w.some(["Policy", "DelaySeconds", "KmsMasterKeyId"], 2)}
+    times = w.pick(0, w.duration_ms()), w.pick(0, 0, 50, 1000), w.pick(1000, 60_000, 86_400_000)
+    config = sqs.QueueConfig(*times, target, w.pick(1, 2), attributes, dict.fromkeys(w.some("zam", 2), "tag"))
+    return kind(*w.head(), w.topic_state.sqs.version if w.is_queue else sqs.NO_QUEUE, config)
+
+
+@generates(sqs.UseGroups)
+def use_groups(w, kind):
+    return kind(*w.head()) if w.is_queue and not is_fifo(w.topic) else None
+
+
+@generates(sqs.SettleReceipts, weight=8)
+def settle_receipts(w, kind):
+    leases = w.take_leases(SQS_CONSUMER)[:10] if w.is_queue else []
+    receipts = [sqs.Receipt(w.topic_state.number, *each, w.pick(sqs.DELETE, sqs.DELETE, 0, 300)) for each in leases]
+    return kind(*w.head(), receipts) if receipts else None
+
+
+@generates(sqs.StartMove, weight=2)
+def start_move(w, kind):
+    destination = w.pick("", w.pick(*w.topic_names))
+    return kind(*w.head(), f"task{w.serial()}", destination, w.pick(0, 20)) if w.is_queue else None
+
+
+@generates(sqs.CancelMove, weight=3)
+def cancel_move(w, kind):
+    return kind(*w.head(), w.topic_state.sqs.tasks[0].id) if w.is_queue and w.topic_state.redrive_left else None
+
+
+# The leader's upkeep.
+
+
+@generates(consumers.Expire, weight=5, is_alone=True)
+def expire(w, kind):
+    known = w.state.topics
+    names = [(topic, consumer) for topic in known.sorted_names for consumer in known[topic].consumers.sorted_names]
+    return kind(
+        w.some(names, w.pick(1, 20)), w.some([name for name in known.sorted_names if known[name].redrive_left], 3)
+    )
+
+
+@generates(topics.ApplyRetention, topics.ApplyRetentionWithGaps, weight=2, is_alone=True)
+def apply_retention(w, kind):
+    """The real scan decides which of the two operations it needs."""
+    return trim_now(w.node.machine, w.some(w.state.topics.sorted_names, 3), w.node.now_ms)
+
+
+@generates(append.ReleaseScheduled, topics.EraseDeleted, weight=2, is_alone=True)
+def continue_work(w, kind):
+    return kind()
+
+
+# Tokens, members and the node's own operations.
+
+
+@generates(access.CreateToken, access.CreateLimitedToken, access.RevokeToken, weight=0.3)
+def manage_token(w, kind):
+    if kind is access.RevokeToken:
+        return kind(0, w.pick(*TOKENS))
+    fields = 0, w.pick(*TOKENS), w.nonce() * 2, tuple(w.some(["publish:orders", "admin", "consume:*"], 2)), 0
+    return kind(*fields, quotas=Quotas(requests=5)) if kind is access.CreateLimitedToken else kind(*fields)
+
+
+@generates(cluster.Form, weight=0.1, is_alone=True)
+def form(w, kind):
+    return kind("cluster", {node: f"disk-{node}" for node in w.some(NODES, 3)})
+
+
+@generates(cluster.AddMember, weight=0.2)
+def add_member(w, kind):
+    return kind(0, w.pick(*NODES), f"127.0.0.1:{w.pick(7001, 7002)}")
+
+
+@generates(cluster.RemoveMember, weight=0.2)
+def remove_member(w, kind):
+    return kind(0, w.pick(*NODES))
+
+
+@generates(cluster.SetDisk, cluster.CountMember, weight=0.2, is_alone=True)
+def count_disk(w, kind):
+    return kind(w.pick(*NODES), f"disk{w.serial()}")
+
+
+@generates(cluster.DropMember, weight=0.2, is_alone=True)
+def drop_member(w, kind):
+    return kind(w.pick(*NODES))
+
+
+@generates(cluster.RaiseVersion, weight=2, is_alone=True)
+def raise_version(w, kind):
+    return kind(min(w.state.cluster.version + 1, LATEST_VERSION))
+
+
+@generates(cluster.OpenOrigin, weight=0.3, is_alone=True)
+def open_origin(w, kind):
+    return kind(w.pick(*NODES), w.pick(b"first start", w.nonce()))
+
+
+@generates(WithinCapacity, weight=0.5)
+def limit_capacity(w, kind):
+    limits = {name: w.pick(2, 10) for name in w.some(Capacity.__struct_fields__, 3)}
+    return kind(Capacity(**limits), w.pick(0, 1000))
+
+
+@generates(cluster.Tick, Unsupported, weight=0.3)
+def do_nothing(w, kind):
+    return kind()
+
+
+# Shards. The first of these operations decides whether the replicas are shard 0 or shard 1.
+
+
+@generates(directory.ChangeDirectory, directory.CopyDirectory, weight=1)
+def change_directory(w, kind):
+    own, known = FIRST if kind is directory.ChangeDirectory else 1, w.state.directory
+    if known.layout is None:
+        shards = [
+            Shard(
+                0, f"s{number}", number, ShardState.ACTIVE, "cluster" if number == own else "other", w.pick(True, False)
+            )
+            for number in (1, FIRST)
+        ]
+        homes = [Home(0, family_of(name, 0), own) for name in w.some([*TOPICS, "failed"], 6)] if own != FIRST else []
+        return write_directory(w, own, [Layout(0, "cluster", 0), *shards, *homes]) if w.often("shards") else None
+    if known.copy.number != own:
+        return None
+    family = family_of(w.topic, 0)
+    home = known.homes.get(family) or Home(0, family, FIRST)
+    if home.moving_to == NOWHERE:
+        return write_directory(w, own, [replace(home, moving_to=1 - home.shard)])
+    seeds = w.pick(None, tuple(_seeds(w, family)))
+    return write_directory(w, own, [Home(0, family, w.pick(own, home.moving_to), NOWHERE, home.position, seeds)])
+
+
+def write_directory(w, own, entries):
+    """Returns the operation with which shard number `own` stores these entries."""
+    known = w.state.directory
+    if own == FIRST:
+        positions = [known.entries[each.key].position if each.key in known.entries else 0 for each in entries]
+        return directory.ChangeDirectory(
+            0, tuple(replace(e, position=p) for e, p in zip(entries, positions, strict=True))
+        )
+    entries = [replace(each, position=position) for position, each in enumerate(entries, known.last_position + 1)]
+    end = entries[-1].position
+    copy = directory.CopyState(known.copy.serial + 1, f"s{own}", own, "cluster", "other", end, end)
+    token = directory.CopiedToken(w.nonce() * 2, ("admin",), 1, 0, Quotas())
+    return directory.CopyDirectory(0, copy, tuple(entries), {name: w.pick(token, None) for name in w.some(TOKENS, 2)})
+
+
+def _seeds(w, family):
+    """Yields the family's topics that have never held a message, as another shard would hand them over."""
+    for name in w.state.topics.sorted_names:
+        topic = w.state.topics[name]
+        if (
+            family_of(name, 0) == family
+            and not topic.delayed_count
+            and not any(p.next_offset for p in topic.partitions)
+        ):
+            rows = tuple((each, encode_row(topic.consumers[each].row())) for each in topic.consumers.sorted_names)
+            yield directory.TopicSeed(name, encode_row(topic.row()), rows)
+
+
+@generates(directory.PlaceFamily, weight=1)
+def place_family(w, kind):
+    return kind(0, w.pick(*TOPICS)) if w.state.directory.layout else None
+
+
+@generates(directory.DeleteForeign, weight=1)
+def delete_foreign(w, kind):
+    return kind(0, tuple(w.some(w.state.topics.sorted_names, 3))) if w.state.directory.layout else None

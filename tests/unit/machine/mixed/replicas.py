@@ -1,0 +1,130 @@
+"""Two replicas that apply the same entries: one keeps running, and its twin restarts whenever it is told to."""
+
+from __future__ import annotations
+
+from collections import Counter
+from unittest.mock import patch
+
+from msgspec.structs import replace
+
+from falconq_cluster.machine import machine
+from falconq_cluster.machine.commands.append import AppendedKeyed, Duplicate
+from falconq_cluster.machine.commands.base import Refused, Unsupported
+from falconq_cluster.machine.commands.capacity import WithinCapacity
+from falconq_cluster.machine.commands.cluster import Tick
+from falconq_cluster.machine.commands.codec import ClientOperation
+from falconq_cluster.machine.commands.deliver import Leased, LeasedEach, Pulled
+from falconq_cluster.machine.events import InFlightChanged, Scheduled
+from falconq_cluster.machine.format.pairs import name_of
+from falconq_cluster.machine.operations.sqs import moves
+from tests.unit.machine.helpers import Node
+from tests.unit.machine.mixed.model import Model
+
+WAKE_UPS = InFlightChanged, Scheduled
+"""These events only make a node look for work. A restarted replica may repeat one, but must not miss one."""
+
+
+class DivergenceError(AssertionError):
+    """The twin did something else than the running replica."""
+
+
+class Replicas:
+    def __init__(self, limits):
+        self.node, self.twin = Node(limits), Node(limits)
+        self.model = Model()
+        self.effects = Counter()
+        """By name, the number of operations that took effect."""
+        self.history = []
+        """(log index, log time, operation, result) of everything that was applied."""
+
+    def apply(self, *operations, **header):
+        """Applies one entry to both replicas, and lets the model follow the running one. Returns the results."""
+        with (
+            patch.object(machine, "_apply_operation", self._followed(machine._apply_operation)),
+            patch.object(moves, "lease_pull", self._followed_move(moves.lease_pull)),
+        ):
+            applied = self.node.command(*operations, **header)
+        _compare(applied, self.twin.apply(self.node.entries[-1]))
+        self._read_deliveries()
+        return applied.results
+
+    def apply_no_op(self):
+        """Applies the entry with which a new leader begins."""
+        _compare(self.node.apply(machine.NO_OP), self.twin.apply(machine.NO_OP))
+
+    def _followed(self, apply_operation):
+        def followed(tx, operation):
+            self.history.append((tx.index, tx.log_time_ms, operation, None))
+            row_count, event_count = len(tx.changes), len(tx.events)
+            result = apply_operation(tx, operation)
+            self.history[-1] = tx.index, tx.log_time_ms, operation, result
+            if _took_effect(operation, result, len(tx.changes) > row_count, len(tx.events) > event_count):
+                self.effects[type(operation).__name__] += 1
+            self.model.follow(tx, operation, result)
+            return result
+
+        return followed
+
+    def _followed_move(self, lease_pull):
+        def followed(tx, pull):
+            result = lease_pull(tx, pull)
+            self.model.follow_move_task(tx, pull, result)
+            return result
+
+        return followed
+
+    def _read_deliveries(self):
+        """Reads what the entry delivered from the store, as the broker does once the whole entry is applied."""
+        for topic, ranges in self.model.deliveries:
+            if self.node.machine.state.topics.get(topic.state.name) is topic.state:
+                read = self.node.views.read_ranges(topic.state.name, ranges)
+                assert [each.message for each in read] == [each.body for each in topic.at(ranges)]
+        self.model.deliveries.clear()
+
+
+def _took_effect(operation, result, has_rows, has_events):
+    if isinstance(operation, Tick | WithinCapacity | Unsupported):
+        return True  # These never write anything.
+    if isinstance(result, LeasedEach):
+        result = result.results[0]
+    if isinstance(result, Pulled | Leased):
+        return bool(result.ranges)
+    if isinstance(result, Refused | Duplicate):
+        return False
+    # The leader's own operations always have an event. Some rows of a client's are written at the end of the entry.
+    return has_rows or (has_events and isinstance(operation, ClientOperation))
+
+
+def _compare(running, restarted):
+    if running == restarted:
+        return
+    # The last change holds the digest.
+    for what, aspect in (("changes", _changes), ("results", _results), ("events", _events)):
+        ours, theirs = aspect(running), aspect(restarted)
+        if ours != theirs:
+            same_count = next((n for n, pair in enumerate(zip(ours, theirs, strict=False)) if pair[0] != pair[1]), 0)
+            raise DivergenceError(
+                f"the {what} of entry {running.index} differ after the first {same_count}\n"
+                f"running:   {ours[same_count:][:4]}\nrestarted: {theirs[same_count:][:4]}"
+            )
+    if missed := [event for event in running.events if event not in restarted.events]:
+        raise DivergenceError(f"the restarted replica misses {missed} in entry {running.index}")
+
+
+def _changes(applied):
+    return [(name_of(key), value) for key, value in applied.changes]
+
+
+def _events(applied):
+    return [event for event in applied.events if not isinstance(event, WAKE_UPS)]
+
+
+def _results(applied):
+    return [_without_estimate(result) for result in applied.results]
+
+
+def _without_estimate(result):
+    """Removes the advice when to retry a delayed publish, which a running replica may estimate too early."""
+    if isinstance(result, AppendedKeyed):
+        return replace(result, others={number: _without_estimate(each) for number, each in result.others.items()})
+    return replace(result, details={}) if isinstance(result, Refused) and result.code == "delayed_full" else result

@@ -1,0 +1,292 @@
+"""The mixed model test: one seed applies random entries, which may contain any operations, to two replicas.
+
+- `operations.py` generates each operation of the codec, from the choices in `workload.py`.
+- `replicas.py` requires that a twin which restarts at random writes the same rows in the same order.
+- `model.py` follows every message, and checks the promises of delivery after each operation.
+
+At the end, every consumer must receive all that it is still owed, and deleting the topics must leave no row behind.
+"""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from typing import get_args
+from unittest.mock import patch
+
+from falconq_cluster.machine.commands.append import AppendMany, ReleaseScheduled
+from falconq_cluster.machine.commands.cluster import Form, RaiseVersion
+from falconq_cluster.machine.commands.codec import AnyOperation, ClientOperation
+from falconq_cluster.machine.commands.consumers import Expire, PauseConsumer, SetBatchingConsumer, SetConsumer
+from falconq_cluster.machine.commands.deliver import (
+    SQS_CONSUMER,
+    Leased,
+    LeasedEach,
+    LeasePull,
+    Settle,
+    SettleItem,
+    SettleKind,
+)
+from falconq_cluster.machine.commands.directory import Home
+from falconq_cluster.machine.commands.sqs import SetQueue
+from falconq_cluster.machine.commands.topics import ANY_VERSION, DeleteTopic, EraseDeleted, SetFairTopic, SetTopic
+from falconq_cluster.machine.delivery import key_index, key_queues, taken
+from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.pairs import name_of
+from falconq_cluster.machine.format.rows import RUN
+from falconq_cluster.machine.limits import MachineLimits
+from falconq_cluster.machine.operations import append
+from falconq_cluster.machine.operations.cleanup import is_due
+from falconq_cluster.machine.state import leases_in_flight, levels, timeline
+from falconq_cluster.machine.state.invariants import broken
+from falconq_cluster.machine.versions import LATEST_VERSION
+from tests.unit.machine.helpers import problems_of
+from tests.unit.machine.mixed.operations import GENERATORS, NODES, settle_item, write_directory
+from tests.unit.machine.mixed.replicas import Replicas
+from tests.unit.machine.mixed.workload import Workload
+
+OPERATIONS = get_args(AnyOperation)
+ENTRY_COUNT = 80
+ESSENTIAL = AppendMany, LeasePull, Settle
+"""No seed leaves out these operations."""
+
+SMALL_LIMITS = {
+    "deletions_max": 3,
+    "trim_keys_max": 8,
+    "trim_bytes_max": 100,
+    "trim_batches_max": 3,
+    "trim_seeks_max": 4,
+    "move_count_max": 8,
+    "move_bytes_max": 300,
+    "edit_bytes_max": 200,
+    "blocked_max": 3,
+    "index_reads_max": 20,
+    "index_rows_max": 2,
+    "key_steps_max": 3,
+    "attempts_per_consumer_max": 3,
+    "attempt_ms": 1000,
+    "pull_count_max": 6,
+    "held_per_consumer_max": 12,
+    "held_max": 30,
+    "delayed_per_topic_max": 20,
+    "release_keys_max": 10,
+    "dedupe_per_topic_max": 30,
+}
+SMALL_CONSTANTS = [
+    (key_queues, "PAGE_BYTES", 2 * RUN.size),
+    (taken, "TAKEN_PAGE_BITS", 8),
+    (append, "INDEX_AFTER_COUNT", 16),
+    (key_index, "INDEX_BACKLOG_MIN", 8),
+    (key_index, "RUNS_PER_ROW", 2),
+    (levels, "TAIL_KEPT_COUNT", 2),
+    (leases_in_flight, "_SLACK", 0),
+    (timeline, "_SLACK", 0),
+]
+"""With these limits and sizes, a few messages reach what otherwise takes thousands."""
+
+
+class Run:
+    def __init__(self, seed):
+        self.seed = seed
+        self.workload = w = Workload(seed)
+        limits = {
+            name: value for name, value in SMALL_LIMITS.items() if w.often("small limits") and w.pick(True, False)
+        }
+        self.replicas = w.replicas = Replicas(MachineLimits(**limits))
+        self.node, self.model = self.replicas.node, self.replicas.model
+        self.weights = {
+            kind: generator.weight * (w.pick(1, 2) if kind in ESSENTIAL else w.pick(0, 1, 1, 4))
+            for kind, generator in GENERATORS.items()
+        }
+        self.entry_size_max = w.pick(2, 4, 8, 16)
+        self.restart_rate = w.pick(0.03, 0.2, 1)
+        self.postponed = []
+        """Operations that reach the log late, or a second time."""
+
+    def run(self):
+        """Raises AssertionError, with the seed and the last operations in a note, if a promise is broken."""
+        with ExitStack() as stack:
+            for constant in SMALL_CONSTANTS:
+                if self.workload.often("small pages"):
+                    stack.enter_context(patch.object(*constant))
+            try:
+                self._set_up()
+                for _ in range(ENTRY_COUNT):
+                    self._step()
+                assert problems_of(self.node) == []
+                self._drain()
+                self._delete_everything()
+            except Exception as error:
+                last = "\n".join(str(each)[:400] for each in self.replicas.history[-8:])
+                error.add_note(f"The last operations:\n{last}\nRepeat: python -m tests.unit.machine.mixed {self.seed}")
+                raise
+
+    def _apply(self, *operations, **header):
+        if self.workload.random.random() < self.restart_rate:
+            self.replicas.twin.reload()
+        results = self.replicas.apply(*operations, **header)
+        for result in results:
+            for each in result.results if isinstance(result, LeasedEach) else [result]:
+                if isinstance(each, Leased) and each.expires_ms:
+                    self.workload.remember_leases(each)
+        return results
+
+    def _is_supported(self, kind):
+        return kind.since <= self.node.machine.cluster.version
+
+    def _generate(self, kind):
+        return GENERATORS[kind].generate(self.workload, kind)
+
+    def _set_up(self):
+        w = self.workload
+        version = w.pick(
+            *[LATEST_VERSION] * 4, LATEST_VERSION - 1, LATEST_VERSION - 2, w.random.randint(1, LATEST_VERSION)
+        )
+        self._apply(self._generate(Form), *map(RaiseVersion, range(2, version + 1)))
+        for name in w.topic_names:
+            w.topic = name
+            kinds = [SetQueue] * w.often("queues") + [SetFairTopic if self._is_supported(SetFairTopic) else SetTopic]
+            kinds += [w.pick(SetConsumer, SetBatchingConsumer) for _ in w.consumer_names]
+            for kind in filter(self._is_supported, kinds):
+                self._apply(self._generate(kind))
+
+    # The random part.
+
+    def _step(self):
+        w = self.workload
+        self.node.now_ms += w.pick(0, 1, 1, 10, 10, 100 if w.often("slow clients") else 1)
+        if w.seldom("pauses"):
+            self.node.now_ms += w.pick(*[300] * 10, 3000, 700_000)
+        if w.seldom("changes of leader"):
+            self.replicas.apply_no_op()
+            self.node.step(w.pick(0, 0, 500))
+        if w.often("reads"):
+            self._read()
+        self._apply(*self._operations(), **self._header())
+        assert broken(self.node.machine.state) == []
+
+    def _operations(self):
+        """Returns the operations of one entry. Most work on the same topic, so that they meet."""
+        w, operations = self.workload, []
+        kinds = list(filter(self._is_supported, self.weights))
+        weights = [self.weights[kind] for kind in kinds]
+        size = w.random.randint(1, self.entry_size_max)
+        w.change_topic()
+        while len(operations) < size:
+            if w.seldom("entries with several topics"):
+                w.change_topic()
+            if self.postponed and w.random.random() < 0.05:
+                operation = self.postponed.pop(w.random.randrange(len(self.postponed)))
+            elif (operation := self._generate(*w.random.choices(kinds, weights))) is None:
+                continue
+            elif w.seldom("late operations"):
+                self.postponed.append(operation)
+                if not isinstance(operation, ClientOperation) or w.pick(True, False):
+                    continue
+            if not GENERATORS[type(operation)].is_alone:
+                operations.append(operation)
+            elif not operations:
+                return [operation]
+            else:
+                self._apply(operation)
+        return operations + (self._busy_workers() if w.often("busy workers") else [])
+
+    def _busy_workers(self):
+        """Lets each consumer settle all its leases and pull again, so that queues move as they do under load."""
+        w, operations = self.workload, []
+        for name in w.some(w.consumer_names + [SQS_CONSUMER] * w.is_queue, 5):
+            items = [settle_item(w, lease) for lease in w.take_leases(name, takes_all=True)]
+            operations += [Settle(0, w.topic, name, items)] if items else []
+            operations.append(LeasePull(0, w.topic, name, w.pick(1, 2, 5), 1 << 20, 0, 0, w.nonce(), 0))
+        return operations
+
+    def _header(self):
+        """Returns the origin of a command. A few commands repeat a sequence or skip one, and must change nothing."""
+        w = self.workload
+        name = w.pick(*NODES)
+        origin = self.node.machine.origin(name)
+        if origin is None:
+            return {}
+        return {"origin": name, "epoch": origin.epoch, "sequence": origin.last_sequence + w.pick(*[1] * 30, 0, 2)}
+
+    def _read(self):
+        """Reads from the running replica only. Views fill caches and move cursors, which must change no later entry."""
+        w, views = self.workload, self.node.views
+        topic, consumer = w.topic, w.consumer()
+        views.consumers.consumer(topic, consumer)
+        views.consumers.keys(topic, consumer, 3)
+        views.next_offset(topic, consumer, 0)
+        views.next_return_ms(topic, consumer)
+        views.leasable_count(topic, consumer, 0, self.node.elapsed_ms)
+
+    # The end.
+
+    def _consumers(self):
+        topics = self.model.topics
+        return [(name, *each) for name, topic in topics.items() for each in topic.consumers.items()]
+
+    def _catch_up(self):
+        """Does the leader's upkeep for delays and consumers until nothing is due."""
+        state = self.node.machine.state
+        for _ in range(1000):
+            due = [
+                (topic, name)
+                for topic, name, consumer in self._consumers()
+                if is_due(state, state.topics[topic], consumer.state, self.node.elapsed_ms)
+            ]
+            if due:
+                self._apply(Expire(due, []))
+            elif state.delays.next_ms is not None and state.delays.next_ms <= self.node.now_ms:
+                self._apply(ReleaseScheduled())
+            else:
+                return
+        raise AssertionError("the upkeep never ends")
+
+    def _drain(self):
+        """Lets every consumer receive and acknowledge all that it is owed."""
+        w, state = self.workload, self.node.machine.state
+        directory = state.directory
+        self.restart_rate = min(self.restart_rate, 0.1)
+        families = dict.fromkeys(map(directory.family_of, self.model.topics))
+        if directory.layout is not None and families:
+            own = directory.copy.number
+            self._apply(write_directory(w, own, [Home(0, family, own) for family in families]))
+        self._apply(*(PauseConsumer(0, topic, name, is_paused=False) for topic, name, _ in self._consumers()))
+        idle_count, acks = 0, []
+        while self._owed():
+            if not acks:
+                self.node.now_ms += 40_000
+                self._catch_up()
+            pulls = [LeasePull(0, *owed, 50, 1 << 20, 1000, 0, w.nonce(), 50) for owed in self._owed()]
+            held_count = state.held_count.value
+            results = self._apply(*acks, *pulls)
+            acks = [_acknowledgement(each) for each in results if isinstance(each, Leased) and each.ranges]
+            idle_count = 0 if acks or state.held_count.value != held_count else idle_count + 1
+            assert idle_count < 100, f"these messages are never delivered: {self._owed()}"
+        assert problems_of(self.node) == []
+
+    def _owed(self):
+        """Returns the messages that consumers have yet to settle, by (topic, consumer)."""
+        owed = {}
+        for topic, name, consumer in self._consumers():
+            messages = [each for each in consumer.waiting if not each.is_expired(self.node.now_ms)]
+            if messages := [*consumer.in_flight, *messages, *self.model.topics[topic].scheduled.values()]:
+                owed[topic, name] = messages
+        return owed
+
+    def _delete_everything(self):
+        state = self.node.machine.state
+        for name in list(self.model.topics):
+            self._apply(DeleteTopic(0, name, ANY_VERSION))
+        self.node.now_ms += 10_000
+        self._catch_up()
+        for _ in range(5000):
+            if state.deletions:
+                self._apply(EraseDeleted())
+        assert [name_of(key) for key in self.node.store.scan_keys(keys.TOPIC, b"\xff")] == []
+        assert state.held_count.value == state.attempt_count.value == state.delays.count == len(state.dedupe) == 0
+
+
+def _acknowledgement(leased):
+    ranges = [each.messages for each in leased.ranges]
+    positions = [(each.partition, each.offset + n) for each in ranges for n in range(each.count)]
+    return Settle(0, leased.topic, leased.consumer, [SettleItem(SettleKind.ACK, *at, leased.nonce) for at in positions])

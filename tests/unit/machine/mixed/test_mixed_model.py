@@ -1,0 +1,38 @@
+"""A few seeds of the mixed model test, and proof that it can fail. `make model-fixed` runs many more."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.sim.ablations.ablations import guard_disabled
+from tests.unit.machine.mixed.operations import GENERATORS
+from tests.unit.machine.mixed.replicas import DivergenceError
+from tests.unit.machine.mixed.run import OPERATIONS, Run
+
+SEARCHED_SEEDS = range(1, 201)
+
+
+def run_until_a_seed_fails():
+    for seed in SEARCHED_SEEDS:
+        Run(seed).run()
+
+
+def test_every_operation_of_the_codec_has_a_generator():
+    assert set(GENERATORS) == set(OPERATIONS)
+
+
+@pytest.mark.parametrize("seed", range(1, 9))
+def test_a_restarting_twin_writes_the_same_rows_and_every_promise_holds(seed):
+    Run(seed).run()
+
+
+def test_a_seed_repeats_exactly():
+    first, second = Run(1), Run(1)
+    first.run()
+    second.run()
+    assert first.node.entries == second.node.entries
+
+
+def test_the_twin_notices_rows_that_are_written_in_the_order_of_memory():
+    with guard_disabled("P18-order"), pytest.raises(DivergenceError):
+        run_until_a_seed_fails()
