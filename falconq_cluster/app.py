@@ -70,6 +70,7 @@ from falconq_cluster.raft.ports import PeerEvents
 from falconq_cluster.raft.snapshots.legacy import is_legacy
 from falconq_cluster.raft.transport.connection import TransportLimits
 from falconq_cluster.raft.transport.transport import PeerTransport
+from falconq_cluster.sqs.native import NativeQueues
 from falconq_cluster.storage.disk_errors import stop_for
 from falconq_cluster.storage.files import RealFileSystem
 from falconq_cluster.storage.lock import DirectoryLock
@@ -213,6 +214,7 @@ class _Process:
             tls=None if settings.http_tls is None else open_tls("http", settings.http_tls, monotonic_ms).server,
             tracing=self._tracing,
             shards=self._shards,
+            sqs_queues=NativeQueues(QueueService(self._node.proposals, asyncio.get_running_loop())),
         )
         gateway.access.refusals.limit(settings.refusal_lines_max, self._clock)
         return gateway

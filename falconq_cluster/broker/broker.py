@@ -36,6 +36,7 @@ from falconq_cluster.broker.api.reading import PeekRequest, ReplayRequest
 from falconq_cluster.broker.api.shares import Share, ShareLimits
 from falconq_cluster.broker.api.streams import StreamPart, StreamRequest
 from falconq_cluster.broker.consumers import consumer_info, consumers_page, offsets_at, seek_operation, set_operation
+from falconq_cluster.broker.dead_letter_queues import dead_letter_queue_of, with_queue
 from falconq_cluster.broker.dead_letters import dead_letter_page, redrive_info, redrive_operation
 from falconq_cluster.broker.delivery.dispatcher import Dispatcher
 from falconq_cluster.broker.delivery.lease_ids import key_of, leases_of
@@ -276,7 +277,7 @@ class Broker:
         elif request.quotas is not None:
             operation = SetLimitedTopic.of(operation, request.quotas)
         outcome = await self._waits.outcome(operation, request.deadline_ms)
-        return topic_set(accepted(outcome, TopicSet), outcome.index)
+        return with_queue(self._proposals.views().state, topic_set(accepted(outcome, TopicSet), outcome.index))
 
     async def delete_topic(self, topic: str, *, if_version: int, deadline_ms: int) -> int:
         """Deletes the topic and its messages; returns the log index of the deletion."""
@@ -297,12 +298,13 @@ class Broker:
             await self._waits.fresh()
             index = self._proposals.raft.applied_index
             view = known_topic(self._proposals.views(), topic)
-        return topic_info(view, index)
+        return with_queue(self._proposals.views().state, topic_info(view, index))
 
     def topics_after(self, after: str, limit: int, sees: Callable[[str], bool]) -> Sequence[TopicInfo]:
         """The first topics after this name that `sees` admits, sorted by name."""
         index, views = self._proposals.raft.applied_index, self._proposals.views()
-        return [topic_info(view, index) for view in islice(views.topics_after(after, sees), limit)]
+        found = islice(views.topics_after(after, sees), limit)
+        return [with_queue(views.state, topic_info(view, index)) for view in found]
 
     def partitions(self, topic: str) -> Sequence[PartitionInfo]:
         """The topic's partitions. Raises: FalconQError (topic_not_found)."""
@@ -386,7 +388,8 @@ class Broker:
     async def redrive(self, request: RedriveRequest) -> RedriveInfo:
         """Moves dead letters back to the topic."""
         outcome = await self._waits.outcome(redrive_operation(request), request.deadline_ms)
-        return redrive_info(accepted(outcome, Redriven), outcome.index)
+        queue = dead_letter_queue_of(self._proposals.views().state, request.topic)
+        return redrive_info(accepted(outcome, Redriven), outcome.index, None if queue is None else queue.name)
 
     async def redrive_message(self, topic: str, message: MessageId, *, deadline_ms: int) -> RedriveInfo:
         """Moves one dead letter back to the topic."""

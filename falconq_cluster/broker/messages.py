@@ -20,6 +20,7 @@ from falconq_cluster.broker.api.message import (
     MessageDeliveryState,
     MessageId,
 )
+from falconq_cluster.broker.dead_letter_queues import dead_letter_queue_of
 from falconq_cluster.broker.dead_letters import redrive_info
 from falconq_cluster.broker.delivery.results import known_topic
 from falconq_cluster.broker.proposals.futures import AwaitedProposals
@@ -126,7 +127,14 @@ class Messages:
         def redriven(outcome: Outcome) -> RedriveInfo:
             return redrive_info(accepted(outcome, Redriven), outcome.index)
 
-        return await self._edit(await self._retry_if_stale(holder), message, operation, redriven, deadline_ms)
+        try:
+            return await self._edit(await self._retry_if_stale(holder), message, operation, redriven, deadline_ms)
+        except FalconQError as error:
+            queue = dead_letter_queue_of(self._proposals.views().state, topic)
+            if error.code.code != "message_not_found" or queue is None:
+                raise
+            text = f"the messages of the SQS dead-letter queue {queue.name!r} can only be redriven together"
+            raise FalconQError("message_not_found", f"{text}, and the dead-letter topic has no {message}") from error
 
     def delayed(self, topic: str, after: MessageId | None, limit: int) -> tuple[list[ExplainedMessage], bool]:
         """One page of the topic's delayed messages, and whether more follow. Raises: topic_not_found."""

@@ -24,6 +24,7 @@ from falconq_cluster.machine.commands.sqs import (
 )
 from falconq_cluster.machine.commands.topics import SetTopic, TopicSet
 from falconq_cluster.machine.operations.homes import misplaced, not_beside
+from falconq_cluster.machine.state.state import State
 from falconq_cluster.machine.stored_settings import TopicSettings
 from falconq_cluster.machine.views.sqs_queues import QueueCounts, QueueViews
 
@@ -36,9 +37,14 @@ class QueueService(AwaitedProposals):
         """This node's queues. The result is valid until the next `await`."""
         return self._proposals.views().sqs
 
+    @property
+    def state(self) -> State:
+        """This node's state, for reading only. The result is valid until the next `await`."""
+        return self._proposals.views().state
+
     def check_beside(self, topic: str, other: str) -> None:
         """Raises: other_shard unless this shard serves the other topic too. The relay then brings the two together."""
-        state = self._proposals.views().state
+        state = self.state
         if (refused := misplaced(state, topic) or not_beside(state, topic, other)) is not None:
             raise FalconQError(refused.code, refused.detail, details=dict(refused.details))
 
@@ -58,10 +64,19 @@ class QueueService(AwaitedProposals):
         accepted(outcome, Done)
         return outcome.index
 
-    async def keep_at_least(self, topic: str, retention_ms: int, *, deadline_ms: int) -> None:
-        """Lengthens the retention of the topic, if it exists and keeps its messages for a shorter time."""
+    async def apply_retention(self, topic: str, retention_ms: int, *, deadline_ms: int) -> None:
+        """Gives an existing topic the retention of its queue.
+
+        A topic that was there before its queue may have other consumers, so its retention is never shortened.
+        """
         while (found := self._proposals.views().state.topics.get(topic)) is not None:
-            if found.is_dead_letters or not 0 < found.config.retention.ms < retention_ms:
+            current_ms = found.config.retention.ms
+            # The machine sets the retention of a queue's own topic, but only when the attribute changes.
+            is_restored = (
+                found.sqs is not None and found.sqs.owns_topic and found.sqs.config.retention_ms == retention_ms
+            )
+            is_due = current_ms != retention_ms if is_restored else 0 < current_ms < retention_ms
+            if found.is_dead_letters or not is_due:
                 return
             given = TopicSettings(retention=replace(found.config.retention, ms=retention_ms))
             outcome = await self.outcome(SetTopic(NO_DEADLINE, topic, found.version, True, given), deadline_ms)

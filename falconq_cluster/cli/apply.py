@@ -1,4 +1,4 @@
-"""`falconq apply` makes topics and consumers match a file.
+"""`falconq apply` makes topics, consumers and SQS queues match a file.
 
 The whole file is validated, and the changes are shown, before anything is changed. Only the settings that the file
 names are compared, and nothing is ever deleted.
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """A topic or consumer that differs from the file."""
+    """A topic, consumer or queue that differs from the file."""
 
     wanted: Wanted
     before: dict[str, Any] | None
@@ -40,11 +40,18 @@ class Change:
     def lines(self) -> Iterator[str]:
         yield f"{'+' if self.before is None else '~'} {self.wanted.name}"
         for name, value in self.settings.items():
-            old = "" if self.before is None else f"{as_text(self.before.get(name))} -> "
-            yield f"    {name}: {old}{as_text(value)}"
+            old = "" if self.before is None else f"{self._text(name, self.before.get(name))} -> "
+            yield f"    {name}: {old}{self._text(name, value)}"
+
+    def _text(self, name: str, value: object) -> str:
+        from falconq_cluster.cli.queue_declarations import shown
+
+        return as_text(value if self.wanted.queue is None else shown(name, value))
 
     def as_json(self) -> dict[str, Any]:
         names = {"topic": self.wanted.topic, "consumer": self.wanted.consumer}
+        if self.wanted.queue is not None:
+            names["queue"] = self.wanted.queue
         return {**names, "new": self.before is None, "settings": self.settings}
 
 
@@ -62,14 +69,16 @@ def apply(
     as_json: AsJson = False,
     connection: Connection,
 ) -> None:
-    """Create and update topics and consumers from a YAML file.
+    """Create and update topics, consumers and SQS queues from a YAML file.
 
     The file maps each name under 'topics' to its settings, and each name under a topic's 'consumers' to its settings.
-    Settings that the file leaves out stay as they are, and nothing is deleted.
+    It maps each name under 'queues' to its SQS attributes and 'tags'. Settings that the file leaves out stay as they
+    are, and nothing is deleted.
 
     Examples:
         falconq apply -f topics.yaml
         echo 'topics: {jobs: {retention: 7d, consumers: {builder: {leaseMs: 2m}}}}' | falconq apply -f - --yes
+        echo 'queues: {uploads: {VisibilityTimeout: 2m}}' | falconq apply -f - --yes
     """
     from falconq_cluster.cli.topic_file import read_topic_file
 
@@ -97,9 +106,14 @@ def apply(
 
 def _make(client: Client, changes: list[Change]) -> None:
     """Makes the changes in order. If one fails, it reports how many were made."""
+    from falconq_cluster.cli.queue_declarations import TAGS, attributes_of
+    from falconq_cluster.client.calls.sqs_queues import put_queue
+
     for made_count, each in enumerate(changes):
         try:
-            if each.wanted.consumer is None:
+            if each.wanted.queue is not None:
+                client.ask(put_queue(each.wanted.topic, attributes_of(each.settings), each.settings.get(TAGS)))
+            elif each.wanted.consumer is None:
                 client.put_topic(each.wanted.topic, each.settings)
             else:
                 client.put_consumer(each.wanted.topic, each.wanted.consumer, each.settings)
@@ -111,13 +125,20 @@ def _make(client: Client, changes: list[Change]) -> None:
 def _changes(client: Client, wanted: list[Wanted]) -> Iterator[Change]:
     from falconq_cluster.client.calls import consumers
     from falconq_cluster.client.errors import ConsumerNotFound, TopicNotFound
+    from falconq_cluster.machine.commands.deliver import SQS_CONSUMER
 
-    new_topics = set()
-    for each in wanted:
+    queues = [each for each in wanted if each.queue is not None]
+    yield from _queue_changes(client, queues)
+    new_topics, queue_topics = set(), {each.topic for each in queues}
+    for each in wanted[len(queues) :]:
+        if each.consumer == SQS_CONSUMER and each.topic not in queue_topics:
+            warn(f"{each.name} does not make an SQS queue; to get one, name {each.topic} under 'queues'")
         before: dict[str, Any] | None = None
         with contextlib.suppress(TopicNotFound, ConsumerNotFound):
             if each.consumer is None:
-                before = client.topic(each.topic).settings
+                topic = client.topic(each.topic)
+                before = topic.settings
+                queue_topics.update([each.topic] if topic.sqs_queue else [])
             elif each.topic not in new_topics:
                 before = client.ask(as_dictionary(consumers.consumer(each.topic, each.consumer)))
         if before is None:
@@ -125,6 +146,35 @@ def _changes(client: Client, wanted: list[Wanted]) -> Iterator[Change]:
             yield Change(each, None, each.settings)
         elif other := {name: new for name, new in each.settings.items() if not _is_same(each, name, before.get(name))}:
             yield Change(each, before, other)
+
+
+def _queue(client: Client, topic: str) -> dict[str, Any] | None:
+    from falconq_cluster.client.calls import sqs_queues
+    from falconq_cluster.client.errors import TopicNotFound
+
+    try:
+        return client.ask(sqs_queues.queue(topic))
+    except TopicNotFound:
+        return None
+
+
+def _queue_changes(client: Client, wanted: list[Wanted]) -> Iterator[Change]:
+    from falconq_cluster.cli.queue_declarations import TAGS, dead_letter_queue, differences, keeps_longer
+    from falconq_cluster.machine.state.sqs_queues import topic_of
+
+    declared = {each.queue for each in wanted}
+    for each in wanted:
+        target, current = dead_letter_queue(each.settings), _queue(client, each.topic)
+        if target is not None and target not in declared and _queue(client, topic_of(target)) is None:
+            raise stop(f"{each.name}: its dead-letter queue {target} does not exist; add it to 'queues'", EXIT_USAGE)
+        if current is None:
+            yield Change(each, None, each.settings)
+            continue
+        if keeps_longer(current, each.settings):
+            warn(f"{each.name} keeps the longer retention of its topic, which was there first; change that instead")
+        if other := differences(current, each.settings):
+            tags = {key: current[TAGS].get(key) for key in other.get(TAGS, ())}
+            yield Change(each, current["attributes"] | {TAGS: tags}, other)
 
 
 def _is_same(wanted: Wanted, name: str, old: object) -> bool:

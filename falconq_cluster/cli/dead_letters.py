@@ -12,7 +12,7 @@ import typer
 from falconq_cluster.cli.connection import Connection, Topic, with_connection
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.options import AsJson
-from falconq_cluster.cli.output import EXIT_REFUSED, as_text, counted, print_json, show, stop
+from falconq_cluster.cli.output import EXIT_REFUSED, EXIT_USAGE, as_text, counted, print_json, show, stop, warn
 from falconq_cluster.cli.responses import as_stored
 from falconq_cluster.cli.tables import fields, table
 
@@ -33,6 +33,8 @@ def list_dead_letters(
     connection: Connection,
 ) -> None:
     """List a topic's dead letters with their reasons, oldest first.
+
+    Those of an SQS queue are the messages in its dead-letter queue.
 
     Examples:
         falconq dlq list jobs
@@ -69,11 +71,7 @@ def show_dead_letter(
         falconq dlq show jobs
     """
     with connection.client() as client:
-        letters = _oldest_first(client, topic, PAGE if wanted else 1)
-        found = next((each for each in letters if wanted in (None, each.id, each.origin and each.origin.id)), None)
-    if found is None:
-        missing = f"no dead letter {wanted}; 'falconq dlq list {topic}' shows the ids" if wanted else "no dead letters"
-        raise stop(f"topic {topic} has {missing}", EXIT_REFUSED)
+        found = _find(client, topic, wanted)
     if as_json:
         print_json(found)
     else:
@@ -84,6 +82,10 @@ def show_dead_letter(
 @with_connection
 def redrive(
     topic: Topic,
+    wanted: Annotated[
+        str | None,
+        typer.Argument(metavar="ID", help="Move only the dead letter with this id, or with this original id."),
+    ] = None,
     *,
     count: Annotated[
         int | None, typer.Option("--max", min=0, help="Move up to this many messages. 0 stops a running redrive.")
@@ -94,19 +96,41 @@ def redrive(
 ) -> None:
     """Move dead letters back to their topic, for all its consumers.
 
+    An SQS dead-letter queue can only be moved whole, and each of its messages returns to the queue that it came from.
+
     Examples:
         falconq dlq redrive jobs --max 100 --rate 50
+        falconq dlq redrive jobs 36.0
     """
+    from falconq_cluster.client.calls.dead_letters import redrive_one
+
+    if wanted is not None and (count is not None or rate is not None):
+        raise stop("--max and --rate can't be used with the id of one dead letter", EXIT_USAGE)
     with connection.client() as client:
-        moved = client.redrive(topic, count=count, rate=rate)
+        if wanted is None:
+            moved = client.redrive(topic, count=count, rate=rate)
+        else:
+            moved = client.ask(redrive_one(topic, _find(client, topic, wanted).id))
     text = "stopped the redrive" if count == 0 else f"redriving {counted(moved.count, 'message')}"
-    show(moved, as_json=as_json, text=f"{text} to topic {moved.topic}")
+    show(moved, as_json=as_json, text=f"{text if wanted is None else f'redrove {wanted}'} to topic {moved.topic}")
+
+
+def _find(client: Client, topic: str, wanted: str | None) -> DeadLetter:
+    """Returns the dead letter with this id or original id, or the oldest one. Ends the command if there is none."""
+    letters = _oldest_first(client, topic, PAGE if wanted else 1)
+    found = next((each for each in letters if wanted in (None, each.id, each.origin and each.origin.id)), None)
+    if found is None:
+        missing = f"no dead letter {wanted}; 'falconq dlq list {topic}' shows the ids" if wanted else "no dead letters"
+        raise stop(f"topic {topic} has {missing}", EXIT_REFUSED)
+    return found
 
 
 def _oldest_first(client: Client, topic: str, page_count: int) -> Iterator[DeadLetter]:
     after = None
     while True:
         page = client.dead_letters(topic, after=after, count=page_count)
+        if after is None and page.redrive_failure:
+            warn(f"the last redrive of the dead-letter queue {page.dead_letter_queue} stopped: {page.redrive_failure}")
         yield from map(as_stored, page.dead_letters)
         after = page.following
         if after is None:

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 import yaml
 
+from falconq_cluster.cli.queue_declarations import in_order, queue_settings
 from falconq_cluster.cli.values import converted
 from falconq_cluster.config.addresses import check_name
 from falconq_cluster.config.problems import suggestion
@@ -19,27 +20,36 @@ from falconq_cluster.errors import FalconQError, quoted
 from falconq_cluster.gateway.parsing.bodies import read_body
 from falconq_cluster.gateway.parsing.topic_settings import SETTINGS, read_settings
 from falconq_cluster.gateway.routes.consuming.consumer_shapes import ConsumerBody, read_consumer_settings
+from falconq_cluster.machine.state.sqs_queues import topic_of
+from falconq_cluster.sqs.queue_settings import RETENTION
 
 DEPTH_MAX = 64
+_SECTIONS = ("topics", "queues")
 _TAG = "tag:yaml.org,2002:"
 _CONSUMER_EXAMPLE = "{start: latest, leaseMs: 1m}"
 
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """The settings that the file gives to a topic, or to one of its consumers."""
+    """The settings that the file gives to a topic, to one of its consumers, or to its SQS queue."""
 
     topic: str
     consumer: str | None
     settings: dict[str, Any]
+    queue: str | None = None
 
     @property
     def name(self) -> str:
+        if self.queue is not None:
+            return f"queue {self.queue}"
         return f"topic {self.topic}" if self.consumer is None else f"consumer {self.topic}/{self.consumer}"
 
 
 def read_topic_file(text: str, source: str) -> list[Wanted]:
-    """Returns each topic followed by its consumers. Raises ValueError, which names `source` and the mistake."""
+    """Returns the queues, then each topic followed by its consumers. Raises ValueError, which names the mistake.
+
+    Queues come first because only a queue that creates its topic may set that topic's retention and fairness.
+    """
     try:
         documents = [value for node in yaml.compose_all(text, yaml.SafeLoader) if (value := _value(node)) is not None]
         if len(documents) > 1:
@@ -88,17 +98,35 @@ def _mapping(value: object, what: str, example: str = "{name: value}") -> dict[s
 
 
 def _wanted(document: object) -> list[Wanted]:
-    if not isinstance(document, dict) or document.keys() != {"topics"}:
-        raise ValueError("the file must have exactly one top-level key, 'topics'")
-    found = []
-    for topic, given in _mapping(document["topics"], "'topics'", "{orders: {partitions: 4}}").items():
+    if not isinstance(document, dict) or not document:
+        raise ValueError("the file must have the top-level key 'topics', 'queues', or both")
+    for key in document:
+        if key not in _SECTIONS:
+            hint = suggestion(key, _SECTIONS) or "; use 'topics' and 'queues'"
+            raise ValueError(f"{quoted(key)} is not a top-level key{hint}")
+    found = _queues(_mapping(document.get("queues"), "'queues'", "{uploads: {VisibilityTimeout: 2m}}"))
+    retained = {each.topic for each in found if RETENTION in each.settings}
+    for topic, given in _mapping(document.get("topics"), "'topics'", "{orders: {partitions: 4}}").items():
         settings = _mapping(given, f"topic {topic}", "{partitions: 4}")
         consumers = _mapping(settings.pop("consumers", None), f"'consumers' of topic {topic}", "{billing: {}}")
+        if topic in retained and "retention" in settings:
+            raise ValueError(f"topic {topic} has a retention, and its queue a {RETENTION}; keep one of them")
         found.append(_validated(Wanted(topic, None, settings)))
         for consumer, values in consumers.items():
             settings = _mapping(values, f"consumer {topic}/{consumer}", _CONSUMER_EXAMPLE)
             found.append(_validated(Wanted(topic, consumer, settings)))
     return found
+
+
+def _queues(typed: dict[str, Any]) -> list[Wanted]:
+    queues = {}
+    for name, given in typed.items():
+        settings = _mapping(given, f"queue {name}", "{VisibilityTimeout: 2m}")
+        try:
+            queues[name] = queue_settings(name, settings)
+        except (ValueError, FalconQError) as error:
+            raise ValueError(f"queue {name}: {error}") from error
+    return [Wanted(topic_of(name), None, queues[name], name) for name in in_order(queues)]
 
 
 def _validated(typed: Wanted) -> Wanted:

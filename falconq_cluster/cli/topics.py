@@ -2,20 +2,32 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+import contextlib
+from typing import TYPE_CHECKING, Annotated, Any
 
+import msgspec
 import typer
 
 from falconq_cluster.cli.connection import Connection, Topic, with_connection
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.options import AsJson, Yes
-from falconq_cluster.cli.output import confirm, counted, print_json, show
+from falconq_cluster.cli.output import as_text, confirm, counted, echo, print_json, show, warn
 from falconq_cluster.cli.responses import with_verb
 from falconq_cluster.cli.tables import fields, table
 from falconq_cluster.cli.values import settings_of_arguments
 
+if TYPE_CHECKING:
+    from falconq_cluster.client.answers import Topic as TopicAnswer
+
 app = App(help="List, create, change and delete topics.")
 PAGE = 1_000
+QUEUE_ATTRIBUTES = {
+    "leaseMs": "VisibilityTimeout",
+    "retry": "VisibilityTimeout",
+    "maxDeliveries": "RedrivePolicy",
+    "deadLetterTopic": "RedrivePolicy",
+}
+"""The settings of a topic that the clients of its SQS queue ignore, each with the attribute that they follow."""
 
 Settings = Annotated[list[str] | None, typer.Argument(metavar="NAME=VALUE", help="A setting and its new value.")]
 
@@ -44,26 +56,59 @@ def list_topics(*, as_json: AsJson = False, connection: Connection) -> None:
             each.stored_count,
             each.stored_bytes,
             each.dead_letter_count,
+            _kind_of_queue(each.sqs_queue),
         )
         for each in found
     ]
-    table(("topic", "partitions", "levels", "messages", "bytes", "dead letters"), rows, shorten=("topic", "levels"))
+    columns = ["topic", "partitions", "levels", "messages", "bytes", "dead letters", "SQS queue"]
+    count = len(columns) - all(each.sqs_queue is None for each in found)
+    table(columns[:count], [row[:count] for row in rows], shorten=("topic", "levels"))
+
+
+def _kind_of_queue(queue: dict[str, Any] | None) -> str | None:
+    if queue is None:
+        return None
+    return ("FIFO" if queue["fifo"] else "standard") + (", dead letters" if queue["isDeadLetterQueue"] else "")
 
 
 @app.command("show")
 @with_connection
 def show_topic(topic: Topic, *, as_json: AsJson = False, connection: Connection) -> None:
-    """Show a topic's settings.
+    """Show a topic's settings, and the attributes of its SQS queue.
 
     Examples:
         falconq topic show orders
     """
+    from falconq_cluster.client.calls import sqs_queues
+
     with connection.client() as client:
         found = client.topic(topic)
+        queue = None if found.sqs_queue is None else client.ask(sqs_queues.queue(topic))
     if as_json:
-        print_json(found)
-    else:
+        print_json(msgspec.structs.replace(found, sqs_queue=queue))
+    elif queue is None:
         fields(found.settings)
+    else:
+        _show_queue(found, queue)
+
+
+def _show_queue(topic: TopicAnswer, queue: dict[str, Any]) -> None:
+    counts = f"{queue['visible']} visible, {queue['inFlight']} in flight, {queue['delayed']} delayed"
+    target = queue["deadLetterQueue"]
+    facts = {
+        "SQS queue": f"{queue['name']} ({_kind_of_queue(queue)})",
+        "messages": counts,
+        "dead-letter queue": f"{target}, after {counted(queue['maxReceiveCount'], 'receive')}" if target else "none",
+        "dead letters": topic.dead_letter_count,
+        "dead-letter queue of": " ".join(queue["sources"]) or None,
+        **queue["attributes"],
+        "tags": queue["tags"] or None,
+    }
+    fields({name: value for name, value in facts.items() if value is not None})
+    echo("", "Settings of the topic:")
+    fields({name: value for name, value in topic.settings.items() if name not in QUEUE_ATTRIBUTES})
+    echo("", "Settings of the topic that don't apply to SQS clients:")
+    fields({name: value for name, value in topic.settings.items() if name in QUEUE_ATTRIBUTES})
 
 
 @app.command("set")
@@ -80,10 +125,21 @@ def set_topic(topic: Topic, settings: Settings = None, *, as_json: AsJson = Fals
         falconq topic set orders 'retry={"minMs": "1s", "maxMs": "5m"}'
     """
     from falconq_cluster.client.calls import topics
+    from falconq_cluster.client.errors import TopicNotFound
 
     with connection.client() as client:
-        found, verb = client.ask(with_verb(topics.put_topic(topic, settings_of_arguments(settings or []))))
+        given, before = settings_of_arguments(settings or []), {}
+        if given and not as_json:
+            with contextlib.suppress(TopicNotFound):
+                before = client.topic(topic).settings
+        found, verb = client.ask(with_verb(topics.put_topic(topic, given)))
     show(found, as_json=as_json, text=f"{verb} topic {found.name}")
+    for name, old in before.items():
+        if old != (new := found.settings.get(name)):
+            echo(f"    {name}: {as_text(old)} -> {as_text(new)}", err=True)
+    for name in given if found.sqs_queue is not None else ():
+        if name in QUEUE_ATTRIBUTES:
+            warn(f"{name} does not apply to the clients of this SQS queue; they follow its {QUEUE_ATTRIBUTES[name]}")
 
 
 @app.command("delete")

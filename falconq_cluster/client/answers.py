@@ -134,6 +134,8 @@ class Topic(Answer, frozen=True):
     stored_bytes: int = 0
     delayed_count: int = 0
     """Messages that are not due yet. `stored_count` leaves them out."""
+    sqs_queue: dict[str, Any] | None = None
+    """If the topic is an SQS queue, the settings that apply to its clients, by their names in the HTTP API."""
 
 
 class KeyBacklog(Answer, frozen=True):
@@ -254,6 +256,8 @@ class DeadLetter(_WithBody, frozen=True):
     origin: Origin | None = None
     partition_key: str | None = None
     headers: dict[str, str] | None = None
+    stored_in: str | None = None
+    """The dead-letter topic or SQS dead-letter queue that holds it."""
 
 
 class Redriven(Answer, frozen=True):

@@ -12,6 +12,7 @@ from typing import Protocol
 
 import msgspec
 
+from falconq_cluster.auth.caller import Caller
 from falconq_cluster.broker.api.access import Token, TokenRequest
 from falconq_cluster.broker.api.activity import Activity
 from falconq_cluster.broker.api.consumers import ConsumerInfo, ConsumerRequest, SeekRequest
@@ -33,6 +34,7 @@ from falconq_cluster.broker.api.publish import ForwardRequest, PublishBatch, Pub
 from falconq_cluster.broker.api.reading import PeekRequest, ReplayRequest
 from falconq_cluster.broker.api.response_budget import ResponseBudget
 from falconq_cluster.broker.api.shares import Share, ShareLimits
+from falconq_cluster.broker.api.sqs_queues import QueueInfo
 from falconq_cluster.broker.api.streams import StreamPart, StreamRequest
 from falconq_cluster.broker.quotas.token_quotas import Account
 from falconq_cluster.errors import FalconQError
@@ -197,6 +199,24 @@ class Service(Protocol):
 
     async def wait_index(self, index: int, deadline_ms: int) -> None:
         """Returns once this node has applied `index`. Raises: index_not_reached."""
+
+
+class QueueManager(Protocol):
+    """The SQS queues, for the native routes; implemented by sqs/native.py."""
+
+    async def queue(self, caller: Caller, topic: str) -> QueueInfo:
+        """The topic's queue. Raises: topic_not_found."""
+
+    async def declare(
+        self, caller: Caller, topic: str, attributes: Mapping[str, str], tags: Mapping[str, str], *, deadline_ms: int
+    ) -> QueueInfo:
+        """Creates the queue, or changes these attributes and tags. Raises: bad_request, forbidden, other_shard."""
+
+    async def redrive(self, caller: Caller, request: RedriveRequest) -> tuple[int, int | None]:
+        """Returns the messages of the dead-letter queue `request.topic` to their sources.
+
+        The result is their number, and the log index if anything has changed. Raises: bad_request, forbidden.
+        """
 
 
 class TokenService(Protocol):

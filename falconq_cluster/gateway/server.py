@@ -39,7 +39,7 @@ from falconq_cluster.gateway.http.origins import Origins, PageRules
 from falconq_cluster.gateway.http.routing import NO_HEADERS, NO_VARIABLES, Response, Route, Router
 from falconq_cluster.gateway.http.wire import HttpCall, Sender, WireAnswer, WireStream, encode_answer, framing_doubt
 from falconq_cluster.gateway.limits import GatewayLimits
-from falconq_cluster.gateway.ports import Begun, NodeStatus, Service, TokenService
+from falconq_cluster.gateway.ports import Begun, NodeStatus, QueueManager, Service, TokenService
 from falconq_cluster.gateway.rendering.answers import created_answer, published_answer
 from falconq_cluster.gateway.rendering.problems import NO_ROUTE, defect, error_of_defect, problem
 from falconq_cluster.gateway.routes.publish import BASIC_PUBLISH, PUBLISH, LanePublishes
@@ -76,6 +76,7 @@ class Gateway:
         pages: PageRules,
         tokens: TokenService,
         shards: Shards,
+        sqs_queues: QueueManager,
         admin_tokens: Sequence[str] = (),
         key_secret: str = "",
         web_tokens: WebTokenVerifier | None = None,
@@ -123,6 +124,7 @@ class Gateway:
                 limits=limits,
                 is_draining=lambda: self._is_draining,
                 shards=shards,
+                sqs_queues=sqs_queues,
                 key_secret=key_secret,
             )
         )

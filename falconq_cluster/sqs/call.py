@@ -11,8 +11,8 @@ Result = dict[str, object]
 """The members of a response, by their names in the JSON protocol."""
 
 
-class Call(Protocol):
-    """One authenticated request."""
+class QueueCall(Protocol):
+    """One authenticated request about a queue, on any port."""
 
     caller: Caller
     queue_name: str
@@ -20,8 +20,14 @@ class Call(Protocol):
     """The topic of the queue. Both names are empty for ListQueues."""
     deadline_ms: int
     index: int | None
+    """The handler may set this, as in `Response`."""
+
+
+class Call(QueueCall, Protocol):
+    """One authenticated request at the SQS port."""
+
     about: Subject | None
-    """The handler may set these two, as in `Response`."""
+    """The handler may set this, as in `Response`."""
 
     @property
     def region(self) -> str:

@@ -14,7 +14,7 @@ from falconq_cluster.sqs import requests
 from falconq_cluster.sqs.call import Call, Result
 from falconq_cluster.sqs.errors import NO_SUCH_QUEUE, NO_SUCH_RESOURCE
 from falconq_cluster.sqs.names import TaskHandle, arn_of, queue_of_arn, read_task_handle
-from falconq_cluster.sqs.queue_actions import latest_queue
+from falconq_cluster.sqs.queue_changes import latest_queue
 
 _FAILURES = {
     MoveStatus.NO_DESTINATION: NO_SUCH_QUEUE.code,

@@ -26,6 +26,13 @@ _RECEIPT_FORMAT = 0x0101
 _URL_SAFE = b"-_"
 
 
+def check_queue_name(name: str) -> None:
+    """Raises: AwsError."""
+    if not QUEUE_NAME.fullmatch(name):
+        rule = "use up to 80 letters, digits, '_' and '-', and end that of a FIFO queue in .fifo"
+        raise invalid(f"{quoted(name)} is not a valid name for an SQS queue; {rule}")
+
+
 def arn_of(queue: str, region: str) -> str:
     return f"arn:aws:sqs:{region}:{ACCOUNT}:{queue}"
 

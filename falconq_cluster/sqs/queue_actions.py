@@ -6,40 +6,23 @@ from collections.abc import Awaitable, Callable, Collection, Iterator
 from itertools import islice, takewhile
 
 from falconq_cluster.auth.roles import Role
-from falconq_cluster.aws.errors import AwsError, invalid, invalid_value, missing
-from falconq_cluster.broker.reads.freshness import unconfirmed
+from falconq_cluster.aws.errors import AwsError, invalid, missing
 from falconq_cluster.broker.sqs_queues import QueueService
 from falconq_cluster.errors import FalconQError, quoted
 from falconq_cluster.gateway.http.access import forbidden
-from falconq_cluster.gateway.http.moves import check_may_move
 from falconq_cluster.machine.commands.sqs import NO_QUEUE, QueueConfig
-from falconq_cluster.machine.state.sqs_queues import is_fifo, queue_name, topic_of
+from falconq_cluster.machine.state.sqs_queues import is_fifo, topic_of
 from falconq_cluster.machine.views.sqs_queues import QueueView
 from falconq_cluster.sqs import queue_settings as settings
 from falconq_cluster.sqs import requests
 from falconq_cluster.sqs.call import Call, Result
-from falconq_cluster.sqs.errors import QUEUE_EXISTS, no_such_queue
+from falconq_cluster.sqs.errors import QUEUE_EXISTS
 from falconq_cluster.sqs.names import arn_of, page_token, read_page_token
+from falconq_cluster.sqs.queue_changes import QueueChanges, in_force, latest_queue, unconfirmed_queue
 
 PAGE_MAX = 1000
 AllShards = Callable[[str, str], Awaitable[list[str] | None]]
 """Lists the queues of all shards with a prefix and after a name. It returns None if there is only one shard."""
-
-
-async def latest_queue(queues: QueueService, name: str, arn_parameter: str = "") -> QueueView:
-    """Returns the queue after catching up with the leader, since another node may just have changed it.
-
-    Raises: `no_such_queue` if the queue does not exist, or not_ready if this node can't tell.
-    """
-    is_sure = await queues.fresh()
-    queue = queues.views.queue(topic_of(name))
-    if queue is None:
-        raise no_such_queue(arn_parameter) if is_sure else _unconfirmed(name)
-    return queue
-
-
-def _unconfirmed(name: str) -> FalconQError:
-    return unconfirmed(FalconQError("topic_not_found", f"this node does not know the queue {quoted(name)}"))
 
 
 class QueueActions:
@@ -48,6 +31,7 @@ class QueueActions:
     def __init__(self, queues: QueueService, action_names: Callable[[], frozenset[str]], all_shards: AllShards) -> None:
         self._all_shards = all_shards
         self._queues = queues
+        self._changes = QueueChanges(queues)
         self._action_names = action_names
 
     async def create(self, call: Call, request: requests.CreateQueue) -> Result:
@@ -63,21 +47,12 @@ class QueueActions:
                 break
             attributes = settings.with_attributes(settings.default_attributes(is_fifo=is_fifo(name)), given)
             if not call.caller.may(Role.MANAGE, call.topic):
-                raise forbidden(call.caller, Role.MANAGE, call.topic) if is_sure else _unconfirmed(name)
+                raise forbidden(call.caller, Role.MANAGE, call.topic) if is_sure else unconfirmed_queue(name)
             config = settings.config_of(attributes, tags)
-            self._check_target(call, config, is_sure=is_sure)
-            await self._apply_retention(call, given, config)
-            if await self._replace(call, NO_QUEUE, config):
+            self._changes.check_target(call, config, is_sure=is_sure)
+            if await self._changes.store(call, NO_QUEUE, config, given=given):
                 break
         return {"QueueUrl": call.url_of(name)}
-
-    async def _apply_retention(self, call: Call, given: Collection[str], config: QueueConfig) -> None:
-        """Makes an existing topic keep its messages for at least the period that the client names.
-
-        A topic that was there before its queue may have other consumers, so its retention is never shortened.
-        """
-        if settings.RETENTION in given:
-            await self._queues.keep_at_least(call.topic, config.retention_ms, deadline_ms=call.deadline_ms)
 
     async def _change(
         self, call: Call, changed: Callable[[QueueConfig], QueueConfig], given: Collection[str] = ()
@@ -90,35 +65,9 @@ class QueueActions:
             row = (await latest_queue(self._queues, call.queue_name)).row
             config = changed(row.config)
             if config.dead_letter_topic != row.config.dead_letter_topic:
-                self._check_target(call, config, is_sure=True)
-            await self._apply_retention(call, given, config)
-            if await self._replace(call, row.version, config):
+                self._changes.check_target(call, config, is_sure=True)
+            if await self._changes.store(call, row.version, config, given=given):
                 return
-
-    async def _replace(self, call: Call, version: int, config: QueueConfig) -> bool:
-        """Returns False if the queue no longer has this version. The request's deadline ends the caller's retries."""
-        call.index = await self._queues.set_queue(call.topic, version, config, deadline_ms=call.deadline_ms)
-        return call.index is not None
-
-    def _check_target(self, call: Call, config: QueueConfig, *, is_sure: bool) -> None:
-        if not config.dead_letter_topic:
-            return
-        check_may_move(call.caller, call.topic, config.dead_letter_topic)
-        self._queues.check_beside(call.topic, config.dead_letter_topic)
-        name, target = queue_name(config.dead_letter_topic), self._queues.views.queue(config.dead_letter_topic)
-        if name == call.queue_name:
-            problem = "Dead letter target is the queue itself."
-        elif target is None:
-            if not is_sure:
-                raise _unconfirmed(name)
-            problem = "Dead letter target does not exist."
-        elif is_fifo(name) != is_fifo(call.queue_name):
-            problem = "Dead-letter queue must be same type of queue as the source."
-        elif not settings.allows_source(target.row.config.attributes, call.queue_name):
-            problem = "The RedriveAllowPolicy of the dead-letter queue does not allow this queue."
-        else:
-            return
-        raise invalid_value(settings.REDRIVE, config.attributes[settings.REDRIVE], problem)
 
     async def delete(self, call: Call, _request: requests.OfQueue) -> None:
         await latest_queue(self._queues, call.queue_name)
@@ -157,7 +106,7 @@ class QueueActions:
             "ApproximateNumberOfMessagesDelayed": str(counts.delayed),
             "CreatedTimestamp": str(row.created_ms // 1000),
             "LastModifiedTimestamp": str(row.modified_ms // 1000),
-            **_in_force(queue),
+            **in_force(queue),
         }
         wanted = request.attribute_names or []
         for name in wanted:
@@ -213,16 +162,10 @@ class QueueActions:
         await self._change_attributes(call, lambda old: settings.without_permission(old, label))
 
 
-def _in_force(queue: QueueView) -> settings.Attributes:
-    """Returns the queue's attributes, with its topic's retention. One without an end shows as the longest of SQS."""
-    seconds = queue.retention_ms // 1000 or settings.RETENTION_S_MAX
-    return {**queue.row.config.attributes, settings.RETENTION: str(seconds)}
-
-
 def _check_is_same(queue: QueueView, attributes: settings.Attributes, tags: dict[str, str]) -> None:
     """Raises: AwsError unless the existing queue has the attributes and tags that CreateQueue names."""
     config = queue.row.config
-    if attributes.get(settings.RETENTION) == _in_force(queue)[settings.RETENTION]:
+    if attributes.get(settings.RETENTION) == in_force(queue)[settings.RETENTION]:
         attributes = {name: value for name, value in attributes.items() if name != settings.RETENTION}
     different = settings.first_difference(config.attributes, settings.with_attributes(config.attributes, attributes))
     text = "A queue already exists with the same name and"

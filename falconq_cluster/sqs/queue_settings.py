@@ -10,6 +10,7 @@ import msgspec
 
 from falconq_cluster.aws.errors import AwsError, invalid, invalid_value, shown
 from falconq_cluster.aws.query_protocol import NOT_XML
+from falconq_cluster.config.problems import suggestion
 from falconq_cluster.errors import quoted
 from falconq_cluster.machine.commands.sqs import QueueConfig
 from falconq_cluster.machine.state.sqs_queues import topic_of
@@ -26,7 +27,7 @@ ACTIONS_MAX = 7
 TAGS_MAX, TAG_KEY_CHARS_MAX, TAG_VALUE_CHARS_MAX = 50, 128, 256
 
 FIFO, POLICY, REDRIVE, ALLOW = "FifoQueue", "Policy", "RedrivePolicy", "RedriveAllowPolicy"
-_KMS_KEY, _KMS_PERIOD, _MANAGED = "KmsMasterKeyId", "KmsDataKeyReusePeriodSeconds", "SqsManagedSseEnabled"
+KMS_KEY, _KMS_PERIOD, _MANAGED = "KmsMasterKeyId", "KmsDataKeyReusePeriodSeconds", "SqsManagedSseEnabled"
 _DEFAULTS = {
     "VisibilityTimeout": "30",
     "MaximumMessageSize": str(MESSAGE_BYTES_MAX),
@@ -56,8 +57,13 @@ _CHOICES = {
     "DeduplicationScope": ("queue", "messageGroup"),
     "FifoThroughputLimit": ("perQueue", "perMessageGroupId"),
 }
-_DOCUMENTS = (POLICY, REDRIVE, ALLOW)
-_REMOVABLE = (*_DOCUMENTS, _KMS_KEY)
+DOCUMENTS = (POLICY, REDRIVE, ALLOW)
+_REMOVABLE = (*DOCUMENTS, KMS_KEY)
+NAMES = (*_RANGES, *_CHOICES, *_REMOVABLE)
+"""The attributes that can be set."""
+SIZE = "MaximumMessageSize"
+DURATIONS = frozenset(_RANGES.keys() - {SIZE})
+"""These attributes are in seconds."""
 _INTEGER = re.compile(r"[+-]?[0-9]{1,10}")
 _ACCOUNT = re.compile(r"[0-9]{12}")
 
@@ -82,13 +88,13 @@ def with_attributes(current: Attributes, given: Attributes) -> Attributes:
     for name in given:
         check_name(name, current)
     changes = {name: _checked(name, value) for name, value in given.items()}
-    if changes.get(_KMS_KEY) and changes.get(_MANAGED) == "true":
+    if changes.get(KMS_KEY) and changes.get(_MANAGED) == "true":
         rule = "You can use one type of server-side encryption (SSE) at one time."
         raise AwsError(INVALID_ATTRIBUTE_NAME, f"{rule} You can either enable KMS SSE or SQS SSE.")
-    if changes.get(_KMS_KEY):
+    if changes.get(KMS_KEY):
         changes = {_MANAGED: "false", _KMS_PERIOD: current.get(_KMS_PERIOD, "300"), **changes}
-    elif _KMS_KEY in current and (_KMS_KEY in changes or changes.get(_MANAGED) == "true"):
-        changes |= {_KMS_KEY: "", _KMS_PERIOD: ""}
+    elif KMS_KEY in current and (KMS_KEY in changes or changes.get(_MANAGED) == "true"):
+        changes |= {KMS_KEY: "", _KMS_PERIOD: ""}
     merged = {name: value for name, value in {**current, **changes}.items() if value}
     if merged.get("FifoThroughputLimit") == "perMessageGroupId" and merged["DeduplicationScope"] != "messageGroup":
         reason = "To set FifoThroughputLimit to perMessageGroupId, the DeduplicationScope must be messageGroup."
@@ -96,11 +102,32 @@ def with_attributes(current: Attributes, given: Attributes) -> Attributes:
     return merged
 
 
+def with_explained_attributes(current: Attributes, given: Attributes) -> Attributes:
+    """Like `with_attributes`, but an error names the valid values, which Amazon's texts don't."""
+    for name, value in given.items():
+        if name in _FIFO_DEFAULTS and FIFO not in current:
+            raise invalid(f"only a FIFO queue has the attribute {name}, and the name of one ends in .fifo")
+        if name not in NAMES:
+            raise invalid(f"{quoted(name)} is not an attribute that can be set{suggestion(name, NAMES)}")
+        try:
+            _checked(name, value)
+        except AwsError as error:
+            if name in _RANGES:
+                least, most = _RANGES[name]
+                valid = f"{least} to {most} {'seconds' if name in DURATIONS else 'bytes'}"
+            elif name in _CHOICES:
+                valid = " or ".join(_CHOICES[name])
+            else:
+                raise
+            raise invalid(f"{name} is {quoted(value)}; it must be {valid}") from error
+    return with_attributes(current, given)
+
+
 def first_difference(current: Attributes, wanted: Attributes) -> str | None:
     """Returns the name of an attribute that differs. The layout of JSON does not count."""
     for name in sorted({*current, *wanted}):
         one, other = current.get(name), wanted.get(name)
-        if one != other and not (name in _DOCUMENTS and one and other and _object(one) == _object(other)):
+        if one != other and not (name in DOCUMENTS and one and other and _object(one) == _object(other)):
             return name
     return None
 

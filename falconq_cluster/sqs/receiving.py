@@ -24,7 +24,7 @@ from falconq_cluster.sqs.batches import ENTRIES_MAX, Outcome, batch_result, chec
 from falconq_cluster.sqs.call import Call, Result
 from falconq_cluster.sqs.errors import INVALID_HANDLE, no_such_queue
 from falconq_cluster.sqs.names import ACCOUNT, arn_of, read_receipt, receipt_handle
-from falconq_cluster.sqs.queue_actions import latest_queue
+from falconq_cluster.sqs.queue_changes import latest_queue
 from falconq_cluster.sqs.queue_settings import VISIBILITY_S_MAX, WAIT_S_MAX
 from falconq_cluster.sqs.requests import ReceiveMessage, SettleMessage, SettleMessageBatch, in_range
 from falconq_cluster.sqs.sending import TRACE_HEADER, check_identifier, sequence_number

@@ -23,7 +23,7 @@ from falconq_cluster.sqs import message_attributes as attributes
 from falconq_cluster.sqs.batches import Outcome, batch_result, checked_entries
 from falconq_cluster.sqs.call import Call, Result
 from falconq_cluster.sqs.errors import BATCH_TOO_LONG, INVALID_CONTENTS
-from falconq_cluster.sqs.queue_actions import latest_queue
+from falconq_cluster.sqs.queue_changes import latest_queue
 from falconq_cluster.sqs.queue_settings import DELAY_S_MAX, MESSAGE_BYTES_MAX
 from falconq_cluster.sqs.requests import SendMessage, SendMessageBatch, in_range
 

@@ -159,7 +159,16 @@ def test_apply_takes_units_anchors_and_times_in_any_zone(falconq, client):
         (b"topics: &a {valid: *a}", "contains itself"),
         (b"topics:\n\tvalid: {}", "not valid YAML: line 2"),
         (b"topics: {valid: {}} # Zo\xeb", "is not UTF-8"),
-        (b"topic: {}", "one top-level key, 'topics'"),
+        (b"topic: {}", "'topic' is not a top-level key; did you mean topics?"),
+        (b"queues: {valid: {}, a.b: {}}", "'a.b' is not a valid name for an SQS queue"),
+        (b"queues: {valid: {}, q: {visibilityTimeout: 5}}", "did you mean VisibilityTimeout?"),
+        (b"queues: {valid: {}, q: {VisibilityTimeout: 13h}}", "it must be 0 to 43200 seconds"),
+        (b"queues: {valid: {}, q: {DelaySeconds: 1500ms}}", "not a whole number of seconds"),
+        (b"queues: {valid: {}, q: {FifoQueue: true}}", "the name of one ends in .fifo"),
+        (b"queues: {valid: {}, q: {RedrivePolicy: {deadLetterTargetArn: x, maxReceiveCount: 1}}}", "x does not exist"),
+        (b"queues: {valid: {}, q: {RedrivePolicy: {deadLetterTargetArn: q, maxReceiveCount: 1}}}", "circle: q -> q"),
+        (b"queues: {q: {RedrivePolicy: {deadLetterTargetArn: d.fifo, maxReceiveCount: 1}}, d.fifo: }", "same type"),
+        (b"queues: {q: {MessageRetentionPeriod: 1d}}\ntopics: {q: {retention: 2d}}", "keep one of them"),
     ],
 )
 def test_apply_refuses_a_wrong_file_before_it_changes_anything(falconq, client, given, reason):
@@ -168,6 +177,22 @@ def test_apply_refuses_a_wrong_file_before_it_changes_anything(falconq, client, 
     for flag in ("--yes", "--dry-run"):
         assert reason in falconq(f"{line} {flag}", stdin=stdin, code=2).stderr
     assert client.topics(fresh=True) == before
+
+
+def test_topic_set_shows_what_it_has_replaced(falconq):
+    falconq("""topic create work 'retention={"ms": "1h", "acked": true}'""")
+    changes = falconq("topic set work retention=10GB").stderr
+    assert changes == '    retention: {"ms":3600000,"acked":true} -> {"bytes":10000000000}\n'
+
+
+def test_one_dead_letter_is_redriven_by_its_id_or_the_original_one(falconq, client):
+    ids = [client.publish("single", number).id for number in range(3)]
+    for job in client.pull("single", "c", count=3):
+        job.reject("no")
+    falconq(f"dlq redrive single {ids[0]}")
+    falconq(f"dlq redrive single {client.dead_letters('single').dead_letters[-1].id}")
+    assert [each.message for each in client.dead_letters("single").dead_letters] == [1]
+    assert [job.message for job in client.pull("single", "c", count=3)] == [0, 2]
 
 
 def test_settings_and_flags_take_units_and_lists(falconq, client):

@@ -13,7 +13,9 @@ from tests.surface.compare import breaks
 from tests.surface.describe import describe
 
 RECORDS = sorted((Path(__file__).parents[1] / "surface").glob("*.json"))
-HARMLESS: dict[str, str] = {}
+HARMLESS: dict[str, str] = {
+    "route /v1/topics/{topic}/dead-letters get query after: pattern has changed": "It also accepts SQS queues' tokens.",
+}
 """Maps each reported change that breaks no program, such as a pattern that accepts more, to the reason why."""
 GONE = object()
 

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import msgspec
 
 
-class DeadLettersRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+class DeadLettersRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A request for one page of a topic's dead letters."""
 
     topic: str
     after: tuple[int, int]
     """The (offset, partition) of the last message on the previous page, or (0, -1) for the first page."""
     limit: int
+    is_in_queue: bool = False
+    """Whether `after` is a position in the SQS dead-letter queue, which is listed after the dead-letter topic."""
+    may_read: Callable[[str], bool] | None = None
+    """Tells which topics the caller may consume. Of another dead-letter queue, it sees only this topic's messages."""
 
 
 class RedriveRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -34,6 +38,8 @@ class RedriveInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     dead_letter_topic: str
     count: int
     index: int
+    dead_letter_queue: str | None = None
+    """The topic of the SQS dead-letter queue, whose messages `count` leaves out."""
 
 
 class DeadLetter(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -53,6 +59,8 @@ class DeadLetter(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     partition: int | None
     offset: int | None
     original_id: str | None
+    is_in_queue: bool = False
+    """Whether it lies in the SQS dead-letter queue."""
 
 
 class DeadLetterPage(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -65,3 +73,8 @@ class DeadLetterPage(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The `after` of the next page, or None on the last page."""
     index: int
     """Log index of the state shown."""
+    follows_in_queue: bool = False
+    """The `is_in_queue` of the next page."""
+    dead_letter_queue: str | None = None
+    redrive_failure: str | None = None
+    """Why the latest move task of the dead-letter queue has stopped early."""

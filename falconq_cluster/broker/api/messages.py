@@ -14,6 +14,7 @@ from enum import IntEnum
 import msgspec
 
 from falconq_cluster.broker.api.shares import Share
+from falconq_cluster.broker.api.sqs_queues import QueueSummary
 from falconq_cluster.machine.stored_settings import NO_QUOTAS, UNFAIR, Quotas, TopicConfig, TopicSettings
 from falconq_cluster.machine.views.reading import RecordSlice
 
@@ -262,7 +263,7 @@ class TopicInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     is_dead_letters: bool = False
     """It is a dead-letter topic."""
     dead_letter_count: int = 0
-    """Messages in its dead-letter topic."""
+    """Messages in its dead-letter topic, and in its SQS dead-letter queue."""
     retained_count: int = 0
     retained_bytes: int = 0
     """Both are totals over all levels and partitions."""
@@ -270,6 +271,8 @@ class TopicInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     quotas: Quotas = NO_QUOTAS
     fairness: str = UNFAIR
     in_flight_per_key_max: int = 0
+    queue: QueueSummary | None = None
+    """None unless the topic is an SQS queue."""
 
 
 class TopicPurge(msgspec.Struct, frozen=True, gc=False):

@@ -15,6 +15,10 @@ class DeadLetterPage(Answer, frozen=True):
     dead_letters: list[DeadLetter]
     following: str | None = msgspec.field(name="next", default=None)
     """The `after` of the next page, or None on the last page."""
+    dead_letter_queue: str | None = None
+    """The topic of the SQS dead-letter queue, if the topic is a queue that has one."""
+    redrive_failure: str | None = None
+    """Why the latest redrive of that queue has left messages behind."""
 
 
 _read_page = reads_messages(DeadLetterPage, "dead_letters")
@@ -32,3 +36,9 @@ def redrive(topic: str, *, count: int | None = None, rate: int | None = None) ->
     target = path("v1", "topics", topic, "dead-letters:redrive")
     # A retry would move another `count` messages.
     return Call("POST", target, reads(Redriven), body(max=count, rate=rate), JSON, is_repeatable=not count)
+
+
+def redrive_one(topic: str, dead_letter_id: str) -> Call[Redriven]:
+    """Moves the dead letter with this id back to its topic. It is not retried after an unknown outcome."""
+    target = path("v1", "topics", topic, "dead-letters", dead_letter_id, "redrive")
+    return Call("POST", target, reads(Redriven), is_repeatable=False)

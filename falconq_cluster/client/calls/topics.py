@@ -12,7 +12,7 @@ from falconq_cluster.client.calls.building import JSON, nothing, path, reads
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.values import setting
 
-NOT_SETTINGS = frozenset({"topic", "version", "createdAt", "stored", "deadLetters", "holdsDeadLetters"})
+NOT_SETTINGS = frozenset({"topic", "version", "createdAt", "stored", "deadLetters", "holdsDeadLetters", "sqsQueue"})
 
 
 def topics(*, after: str | None = None, count: int = 1000, fresh: bool = False) -> Call[list[Topic]]:
@@ -71,4 +71,5 @@ def _topic(shown: dict[str, Any]) -> Topic:
         stored_count=stored.get("messages", 0),
         stored_bytes=stored.get("bytes", 0),
         delayed_count=stored.get("delayed", 0),
+        sqs_queue=shown.get("sqsQueue"),
     )

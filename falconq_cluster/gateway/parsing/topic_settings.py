@@ -37,6 +37,8 @@ from falconq_cluster.machine.stored_settings import (
     TopicSettings,
 )
 
+SQS_QUEUE = "sqsQueue"
+"""This field of a topic is no setting. Older clients take it for one and send it back, so it is ignored in a body."""
 _MISTAKES_MAX = 20
 _POLICIES = (stored.STRICT, stored.WEIGHTED, stored.AGED)
 _NO_LIMIT = ", or be left out for no limit"
@@ -300,7 +302,7 @@ def read_settings(data: bytes, *, depth_max: int) -> tuple[TopicSettings, dict[s
     mistakes = [
         (quoted(name)[1:-1], f"Setting {quoted(name)} is not known; the settings are {', '.join(SETTINGS)}.")
         for name in names
-        if name not in SETTINGS
+        if name not in SETTINGS and name != SQS_QUEUE
     ]
     code = "unknown_field" if mistakes else "bad_request"
     mistakes += [

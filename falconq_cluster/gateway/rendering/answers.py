@@ -30,6 +30,7 @@ from falconq_cluster.gateway.rendering.shapes import (
     PartitionsAnswer,
     Problem,
     PublishAnswer,
+    QueueSummaryAnswer,
     QuorumAnswer,
     RangeAnswer,
     ReadyAnswer,
@@ -147,6 +148,7 @@ def shown_topic(topic: TopicInfo) -> TopicAnswer:
         stored=StoredAnswer(topic.retained_count, topic.retained_bytes, topic.delayed_count),
         dead_letter_count=topic.dead_letter_count,
         is_dead_letters=topic.is_dead_letters,
+        queue=msgspec.UNSET if topic.queue is None else QueueSummaryAnswer(**msgspec.structs.asdict(topic.queue)),
     )
 
 

@@ -12,7 +12,7 @@ import msgspec
 
 from falconq_cluster.broker.api.messages import EMPTY, IN_FLIGHT_FULL, PAUSED
 from falconq_cluster.gateway.declarations import describe, reference
-from falconq_cluster.gateway.parsing.topic_settings import NamedSettings
+from falconq_cluster.gateway.parsing.topic_settings import SQS_QUEUE, NamedSettings
 from falconq_cluster.gateway.rendering.cluster_shapes import DiskAnswer, ReportAnswer
 
 REASONS = (EMPTY, PAUSED, IN_FLIGHT_FULL)
@@ -152,17 +152,36 @@ class StoredAnswer(msgspec.Struct, frozen=True):
     delayed: Annotated[int, describe("Number of delayed messages, which `messages` and `bytes` leave out.")]
 
 
+class QueueSummaryAnswer(msgspec.Struct, frozen=True, rename="camel"):
+    """An SQS queue. Its clients follow these settings instead of the topic's lease, retry and dead-letter settings."""
+
+    name: Annotated[str, describe("Name of the queue.")]
+    is_fifo: Annotated[bool, describe("Whether it is a FIFO queue.")] = msgspec.field(name="fifo")
+    visibility_ms: Annotated[int, describe("Its visibility timeout, in ms.")] = msgspec.field(
+        name="visibilityTimeoutMs"
+    )
+    delay_ms: Annotated[int, describe("Its delivery delay, in ms.")]
+    dead_letter_queue: Annotated[str | None, describe("Topic of its dead-letter queue; null without one.")]
+    receives_max: Annotated[int | None, describe("Receives after which a message moves there; null without one.")] = (
+        msgspec.field(name="maxReceiveCount")
+    )
+    is_dead_letter_queue: Annotated[bool, describe("Whether the redrive policy of a queue names this one.")]
+
+
 class TopicAnswer(NamedSettings, frozen=True):  # type: ignore[misc,call-arg]  # mypy can't see a generated base class.
     """A topic with its settings."""
 
     created_at: Annotated[str, describe("Time of creation.", format="date-time")] = msgspec.field(name="createdAt")
     version: Annotated[str, describe("Version of the settings, new after each change; in quotes, it is the ETag.")]
     stored: Annotated[StoredAnswer, describe("What the topic keeps now, as `retention` limits it.")]
-    dead_letter_count: Annotated[int, describe("Number of messages in its dead-letter topic.")] = msgspec.field(
-        name="deadLetters"
+    dead_letter_count: Annotated[int, describe("Number of messages in its dead-letter topic and queue.")] = (
+        msgspec.field(name="deadLetters")
     )
     is_dead_letters: Annotated[bool, describe("Whether it is a dead-letter topic.")] = msgspec.field(
         name="holdsDeadLetters"
+    )
+    queue: Annotated[QueueSummaryAnswer | msgspec.UnsetType, describe("Present if the topic is an SQS queue.")] = (
+        msgspec.field(name=SQS_QUEUE, default=msgspec.UNSET)
     )
 
 

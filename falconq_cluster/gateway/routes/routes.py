@@ -8,7 +8,7 @@ from falconq_cluster.clock import Clock
 from falconq_cluster.gateway.http.gate import LoadGate
 from falconq_cluster.gateway.http.routing import Route
 from falconq_cluster.gateway.limits import GatewayLimits
-from falconq_cluster.gateway.ports import NodeStatus, Service, TokenService
+from falconq_cluster.gateway.ports import NodeStatus, QueueManager, Service, TokenService
 from falconq_cluster.gateway.routes.ack import AckRoutes
 from falconq_cluster.gateway.routes.ack_and_publish import ForwardRoutes
 from falconq_cluster.gateway.routes.basic import BasicRoutes
@@ -30,6 +30,7 @@ from falconq_cluster.gateway.routes.operating.watching import WatchRoutes
 from falconq_cluster.gateway.routes.publish import PublishRoutes
 from falconq_cluster.gateway.routes.publish_batch import BatchRoutes
 from falconq_cluster.gateway.routes.pull import PullRoutes
+from falconq_cluster.gateway.routes.sqs_queues import QueueRoutes
 from falconq_cluster.gateway.routes.topics import TopicRoutes
 from falconq_cluster.gateway.shards.shards import Shards
 from falconq_cluster.telemetry import Metrics
@@ -45,6 +46,7 @@ def all_routes(
     limits: GatewayLimits,
     is_draining: Callable[[], bool],
     shards: Shards,
+    sqs_queues: QueueManager,
     key_secret: str = "",
 ) -> list[Route]:
     """Creates each route with its handler."""
@@ -65,13 +67,14 @@ def all_routes(
     acks = AckRoutes(service, json_depth_max=limits.json_depth_max)
     forward = ForwardRoutes(service, json_depth_max=limits.json_depth_max)
     consumers = ConsumerRoutes(service, gate, json_depth_max=limits.json_depth_max)
-    dead_letters = DeadLetterRoutes(service, gate, json_depth_max=limits.json_depth_max)
+    dead_letters = DeadLetterRoutes(service, sqs_queues, gate, json_depth_max=limits.json_depth_max)
     queues = (consumers, HeldLeaseRoutes(service), KeyRoutes(service), dead_letters, pulls, acks, forward, events)
     tokens = TokenRoutes(tokens_service, service, json_depth_max=limits.json_depth_max, key_secret=key_secret)
     groups = (
         publishes,
         basic,
         topics,
+        QueueRoutes(service, sqs_queues, json_depth_max=limits.json_depth_max),
         message,
         DelayedRoutes(service, gate),
         batches,

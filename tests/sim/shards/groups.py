@@ -20,6 +20,7 @@ from falconq_cluster.assembly import page_rules
 from falconq_cluster.broker.access import AccessTokens
 from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.shards.local import LocalShard
+from falconq_cluster.broker.sqs_queues import QueueService
 from falconq_cluster.config.settings import Settings
 from falconq_cluster.config.shards import FIRST_SHARD
 from falconq_cluster.gateway.limits import GatewayLimits
@@ -30,6 +31,7 @@ from falconq_cluster.machine.commands.directory import Member
 from falconq_cluster.machine.events import DirectoryChanged
 from falconq_cluster.machine.state.state import State
 from falconq_cluster.machine.versions import SHARDS_VERSION
+from falconq_cluster.sqs.native import NativeQueues
 from falconq_cluster.telemetry import Metrics
 from tests.sim.faults.backups import Backups
 from tests.sim.models.invariants import Committed, Invariants
@@ -204,6 +206,7 @@ class Groups:
             pages=page_rules(_defaults()),
             tokens=AccessTokens(proposals, loop),
             shards=shards,
+            sqs_queues=NativeQueues(QueueService(proposals, loop)),
             admin_tokens=[ADMIN],
         )
         self.world.listeners[port] = loop, gateway._shared_server()

@@ -24,6 +24,7 @@ from aiohttp import web
 from prometheus_client import CollectorRegistry
 
 from falconq_cluster.assembly import page_rules
+from falconq_cluster.broker.api.sqs_queues import QueueInfo, QueueSummary
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.clock import Clock, LoopClock
@@ -41,6 +42,7 @@ from falconq_cluster.gateway.shards.shards import Shards, ShardSettings
 from falconq_cluster.gateway.telemetry.requests import RequestTracing
 from falconq_cluster.machine.commands.directory import Member
 from falconq_cluster.machine.state.state import State
+from falconq_cluster.machine.views.sqs_queues import QueueCounts
 from falconq_cluster.telemetry import Metrics
 from tests.unit.gateway.described import Described
 from tests.unit.gateway.node_status import SetStatus
@@ -122,6 +124,28 @@ def only_shard(service: Service, proposals: Any = None, metrics: Metrics | None 
     return Shards(local, service, ShardSettings(), metrics or Metrics(CollectorRegistry()))
 
 
+class EmptyQueues:
+    """Implements `gateway.ports.QueueManager`: every topic is an empty queue without a dead-letter queue."""
+
+    async def queue(self, caller, topic):
+        summary = QueueSummary(
+            name=topic,
+            is_fifo=False,
+            visibility_ms=30_000,
+            delay_ms=0,
+            dead_letter_queue=None,
+            receives_max=None,
+            is_dead_letter_queue=False,
+        )
+        counts = QueueCounts(0, 0, 0)
+        return QueueInfo(
+            topic=topic, summary=summary, attributes={}, tags={}, owns_topic=True, counts=counts, sources=[]
+        )
+
+    async def declare(self, caller, topic, attributes, tags, *, deadline_ms):
+        return await self.queue(caller, topic)
+
+
 def make_gateway(
     service: Service,
     node: SetStatus,
@@ -150,6 +174,7 @@ def make_gateway(
         has_lane=has_lane,
         tokens=tokens or SetTokens(),
         shards=only_shard(service, metrics=metrics),
+        sqs_queues=EmptyQueues(),
         admin_tokens=admin_tokens,
         key_secret=key_secret,
         web_tokens=web_tokens,

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import ANY
+
 import pytest
 
 from falconq_cluster.broker.api.dead_letters import DeadLettersRequest
@@ -20,6 +22,7 @@ PUBLISHED = {
     "deliveryCount": None,
     "diedAt": "2026-01-01T00:00:00.123Z",
     "origin": None,
+    "storedIn": "orders.dead",
 }
 DIED = {
     "id": "9.0",
@@ -32,6 +35,7 @@ DIED = {
     "deliveryCount": 3,
     "diedAt": "2026-01-01T00:00:00.123Z",
     "origin": {"topic": "orders", "id": "5.0", "partitionID": 2, "offset": 17},
+    "storedIn": "orders.dead",
 }
 
 
@@ -43,6 +47,8 @@ async def test_dead_letters_are_listed_with_why_for_whom_and_from_where(rig: Rig
         "deadLetterTopic": "orders.dead",
         "deadLetters": [DIED, PUBLISHED],
         "next": None,
+        "deadLetterQueue": None,
+        "redriveFailure": None,
     }
     assert rig.service.confirmed_count == 1
 
@@ -52,7 +58,7 @@ async def test_a_page_says_where_the_next_one_begins(rig: Rig) -> None:
     assert shown["next"] == "4-1"
     assert headers["Link"] == f'<{PATH}?max=1&after=4-1>; rel="next"'
     await ask(rig, "GET", f"{PATH}?max=5&after=4-1")
-    assert rig.service.asked[-1] == DeadLettersRequest(topic="orders", after=(4, 1), limit=5)
+    assert rig.service.asked[-1] == DeadLettersRequest(topic="orders", after=(4, 1), limit=5, may_read=ANY)
 
 
 @pytest.mark.parametrize("after", ["", "4", "4-", "-1", "a-b", "4-1-1", "1" * 19 + "-1"])

@@ -24,6 +24,7 @@ REPEATS = [
     (Sent("PATCH", TOPIC, {"leaseMs": 5_000}, {"If-Match": "VERSION"}), "precondition_failed"),
     (Sent("PUT", "/v1/topics/new", {}, {"If-None-Match": "*"}), "precondition_failed"),
     (Sent("DELETE", TOPIC), "topic_not_found"),
+    (Sent("PUT", "/v1/topics/new/sqs-queue", {"attributes": {"DelaySeconds": "5"}}), SAME),
     (Sent("POST", f"{TOPIC}/purge"), "count"),
     (Sent("PATCH", f"{TOPIC}/messages/MESSAGE", {"priority": "high"}), SAME),
     (Sent("PATCH", f"{TOPIC}/messages/MESSAGE", {"dueAt": rfc3339(START_MS + 3_600_000)}), SAME),

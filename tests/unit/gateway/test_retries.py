@@ -15,6 +15,7 @@ from prometheus_client import CollectorRegistry
 from falconq_cluster.assembly import page_rules
 from falconq_cluster.auth.caller import Caller
 from falconq_cluster.broker.access import AccessTokens
+from falconq_cluster.broker.sqs_queues import QueueService
 from falconq_cluster.config.settings import Settings
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.heads import Head
@@ -24,6 +25,7 @@ from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.parsing.cloudevents import CLOUDEVENT_BATCH_JSON, CLOUDEVENT_JSON
 from falconq_cluster.gateway.server import Gateway
 from falconq_cluster.machine.versions import LATEST_VERSION
+from falconq_cluster.sqs.native import NativeQueues
 from falconq_cluster.telemetry import Metrics
 from tests.unit.broker.service_rig import Rig
 from tests.unit.gateway.node_status import SetStatus
@@ -61,6 +63,7 @@ class Http:
                 metrics=Metrics(CollectorRegistry()),
                 limits=LIMITS,
                 pages=page_rules(DEFAULTS),
+                sqs_queues=NativeQueues(QueueService(self._rig.cluster[name].proposals, asyncio.get_running_loop())),
                 tokens=AccessTokens(self._rig.cluster[name].proposals, asyncio.get_running_loop()),
             )
             for name, service in self._rig.services.items()

@@ -3,13 +3,22 @@
 from __future__ import annotations
 
 import re
+from functools import partial
+from http import HTTPStatus
 from typing import Annotated
 
 import msgspec
+from msgspec.structs import replace
 
 from falconq_cluster.auth.roles import Role
-from falconq_cluster.broker.api.dead_letters import DeadLetter, DeadLetterPage, DeadLettersRequest, RedriveRequest
-from falconq_cluster.errors import bad_field, quoted
+from falconq_cluster.broker.api.dead_letters import (
+    DeadLetter,
+    DeadLetterPage,
+    DeadLettersRequest,
+    RedriveInfo,
+    RedriveRequest,
+)
+from falconq_cluster.errors import FalconQError, bad_field, quoted
 from falconq_cluster.gateway.declarations import (
     JSON,
     MIN_INDEX,
@@ -28,7 +37,7 @@ from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.bodies import read_body
 from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
 from falconq_cluster.gateway.parsing.query import Query
-from falconq_cluster.gateway.ports import Service
+from falconq_cluster.gateway.ports import QueueManager, Service
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.times import rfc3339
 from falconq_cluster.gateway.routes.consistency import CONSISTENCY, large_read, next_page, wait_min_index
@@ -41,13 +50,13 @@ COUNT_DEFAULT = 100
 COUNT_MAX = 1000
 REDRIVEN_MAX = 2**31 - 1
 REDRIVEN = "dead letters redriven"
-_PAGE_TOKEN = re.compile("([0-9]{1,18})-([0-9]{1,9})")
-"""A page token is an offset and a partition."""
+_PAGE_TOKEN = re.compile("([0-9]{1,18})-([0-9]{1,9})(q)?|q")
+"""A page token is an offset and a partition. With `q`, they are those of the SQS dead-letter queue, or its start."""
 
 MAX = Number(
     name="max", text="Maximum number of dead letters in the response.", least=1, most=COUNT_MAX, default=COUNT_DEFAULT
 )
-AFTER = Text(name="after", text="`next` of the previous page.", pattern=f"^{_PAGE_TOKEN.pattern}$")
+AFTER = Text(name="after", text="`next` of the previous page.", pattern=f"^(?:{_PAGE_TOKEN.pattern})$")
 
 
 class OriginAnswer(msgspec.Struct, frozen=True):
@@ -62,7 +71,7 @@ class OriginAnswer(msgspec.Struct, frozen=True):
 class DeadLetterAnswer(msgspec.Struct, frozen=True):
     """A message that could not be processed."""
 
-    id: Annotated[str, describe("Message id in the dead-letter topic.")]
+    id: Annotated[str, describe("Message id in the topic `storedIn`.")]
     message: Annotated[msgspec.Raw, describe("The JSON body, byte for byte as published.")]
     priority: Annotated[str, describe("Name of its priority level.")]
     partition_key: Annotated[str | None, describe("Key that determined its partition.")] = msgspec.field(
@@ -84,19 +93,28 @@ class DeadLetterAnswer(msgspec.Struct, frozen=True):
         name="diedAt"
     )
     origin: Annotated[OriginAnswer | None, describe("Where it was before; null if it was published here.")]
+    stored_in: Annotated[str, describe("The dead-letter topic or SQS dead-letter queue that holds it.")] = (
+        msgspec.field(name="storedIn")
+    )
 
 
 class DeadLetterPageAnswer(msgspec.Struct, frozen=True):
-    """One page of dead letters, the oldest first."""
+    """One page of dead letters, the oldest first. Those of an SQS dead-letter queue follow those of the topic."""
 
     topic: Annotated[str, describe("Topic name.")]
-    dead_letter_topic: Annotated[str, describe("Topic that holds them.")] = msgspec.field(name="deadLetterTopic")
+    dead_letter_topic: Annotated[str, describe("Its dead-letter topic.")] = msgspec.field(name="deadLetterTopic")
     dead_letters: Annotated[
         list[DeadLetterAnswer], describe("Dead letters on this page; can be fewer than `max` even if more follow.")
     ] = msgspec.field(name="deadLetters")
     following: Annotated[str | None, describe("Value of `after` for the next page; null on the last page.")] = (
         msgspec.field(name="next")
     )
+    dead_letter_queue: Annotated[str | None, describe("Topic of its SQS dead-letter queue; null without one.")] = (
+        msgspec.field(name="deadLetterQueue")
+    )
+    redrive_failure: Annotated[
+        str | None, describe("Why the latest redrive of that queue has left messages behind; null if it has not.")
+    ] = msgspec.field(name="redriveFailure")
 
 
 class RedriveBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -117,7 +135,7 @@ class RedrivenAnswer(msgspec.Struct, frozen=True):
 
     status: Annotated[str, describe("Outcome of the request.", const=REDRIVEN)]
     topic: Annotated[str, describe("Topic that receives them.")]
-    dead_letter_topic: Annotated[str, describe("Topic that held them.")] = msgspec.field(name="deadLetterTopic")
+    dead_letter_topic: Annotated[str, describe("Its dead-letter topic.")] = msgspec.field(name="deadLetterTopic")
     count: Annotated[int, describe("Number of messages that move.")]
 
 
@@ -138,11 +156,11 @@ REDRIVE = HttpOperation(
     tag="Consumers",
     role=Role.MANAGE,
     text="Each dead letter moves once, keeps its level, and is delivered to all consumers of the topic. A new redrive "
-    "replaces the one in progress.",
+    "replaces the one in progress. An SQS dead-letter queue is redriven whole, by a move task.",
     headers=(MIN_INDEX,),
     body=Body(content={JSON: RedriveBody}, is_required=False, examples={JSON: {"max": 100, "rate": 10}}),
     replies=(HttpReply(text="The dead letters are moved.", body=RedrivenAnswer),),
-    problems=("topic_not_found", *PROBLEMS_OF_WRITES),
+    problems=("topic_not_found", "already_exists", *PROBLEMS_OF_WRITES),
 )
 REDRIVE_ONE = HttpOperation(
     id="redriveDeadLetter",
@@ -162,8 +180,9 @@ _NULL = msgspec.Raw(b"null")
 class DeadLetterRoutes:
     """Handles the dead-letter routes."""
 
-    def __init__(self, service: Service, gate: LoadGate, *, json_depth_max: int) -> None:
+    def __init__(self, service: Service, queues: QueueManager, gate: LoadGate, *, json_depth_max: int) -> None:
         self._service = service
+        self._queues = queues
         self._gate = gate
         self._json_depth_max = json_depth_max
 
@@ -178,8 +197,13 @@ class DeadLetterRoutes:
         """Returns one page of dead letters, with a link to the next page."""
         topic = read_name(call.topic, "topic")
         query = Query(call.query, call.operation.parameters)
+        after, is_in_queue = _read_after(query.text(AFTER))
         request = DeadLettersRequest(
-            topic=topic, after=_read_after(query.text(AFTER)), limit=query.number_or_default(MAX)
+            topic=topic,
+            after=after,
+            limit=query.number_or_default(MAX),
+            is_in_queue=is_in_queue,
+            may_read=partial(call.caller.may, Role.CONSUME),
         )
         async with large_read(self._service, self._gate, call, query, request.limit):
             page = await self._service.dead_letters(request)
@@ -202,11 +226,26 @@ class DeadLetterRoutes:
             body = read_body(data, RedriveBody, depth_max=self._json_depth_max, example=_REDRIVE_EXAMPLE)
         await wait_min_index(self._service, call)
         await self._check_may_redrive(call, topic)
-        info = await self._service.redrive(
-            RedriveRequest(topic=topic, count_max=body.count, rate=body.rate or 0, deadline_ms=call.deadline_ms)
-        )
-        answer = RedrivenAnswer(REDRIVEN, info.topic, info.dead_letter_topic, info.count)
-        return Response(encode(answer), index=info.index)
+        request = RedriveRequest(topic=topic, count_max=body.count, rate=body.rate or 0, deadline_ms=call.deadline_ms)
+        info = await self._service.redrive(request)
+        count, index = await self._redrive_queue(call, request, info)
+        answer = RedrivenAnswer(REDRIVEN, info.topic, info.dead_letter_topic, info.count + count)
+        return Response(encode(answer), index=index or info.index)
+
+    async def _redrive_queue(self, call: Request, request: RedriveRequest, info: RedriveInfo) -> tuple[int, int | None]:
+        """Continues a redrive with the SQS dead-letter queue, if there is one. Returns as `QueueManager.redrive`."""
+        if info.dead_letter_queue is None or (info.count and info.count == request.count_max):
+            return 0, None
+        count_max = None if request.count_max is None else request.count_max - info.count
+        try:
+            return await self._queues.redrive(
+                call.caller, replace(request, topic=info.dead_letter_queue, count_max=count_max)
+            )
+        except FalconQError as error:
+            # A refusal would hide what has been done to the dead-letter topic. The next redrive reports it.
+            if (info.count or request.count_max == 0) and error.code.status < HTTPStatus.INTERNAL_SERVER_ERROR:
+                return 0, None
+            raise
 
     async def redrive_one(self, call: Request) -> Response:
         """Moves one dead letter back to its topic."""
@@ -226,22 +265,28 @@ class DeadLetterRoutes:
             check_may_return(call.caller, dead_letter_topic(topic, (await self._service.topic(topic)).config), topic)
 
 
-def _read_after(value: str | None) -> tuple[int, int]:
-    """Returns (offset, partition) of the last message on the previous page. Raises: bad_request."""
-    if value is None:
-        return 0, -1
+def _read_after(value: str | None) -> tuple[tuple[int, int], bool]:
+    """Returns `after` and `is_in_queue` of the request. Raises: bad_request."""
+    if value is None or value == "q":
+        return (0, -1), value is not None
     found = _PAGE_TOKEN.fullmatch(value)
     if found is None:
         raise bad_field("after", f"parameter 'after' is {quoted(value)}; copy it from 'next' of the previous page")
-    return int(found[1]), int(found[2])
+    return (int(found[1]), int(found[2])), bool(found[3])
 
 
 def _shown_page(page: DeadLetterPage) -> DeadLetterPageAnswer:
-    following = None if page.following is None else "-".join(map(str, page.following))
-    return DeadLetterPageAnswer(page.topic, page.dead_letter_topic, [_shown(each) for each in page.letters], following)
+    following = None
+    if page.following is not None:
+        offset, partition = page.following
+        following = ("" if partition < 0 else f"{offset}-{partition}") + ("q" if page.follows_in_queue else "")
+    letters = [_shown(each, page) for each in page.letters]
+    return DeadLetterPageAnswer(
+        page.topic, page.dead_letter_topic, letters, following, page.dead_letter_queue, page.redrive_failure
+    )
 
 
-def _shown(letter: DeadLetter) -> DeadLetterAnswer:
+def _shown(letter: DeadLetter, page: DeadLetterPage) -> DeadLetterAnswer:
     origin = None
     if letter.topic is not None:
         origin = OriginAnswer(letter.topic, letter.original_id, letter.partition, letter.offset)
@@ -256,4 +301,5 @@ def _shown(letter: DeadLetter) -> DeadLetterAnswer:
         delivery_count=letter.delivery_count,
         died_at=rfc3339(letter.died_ms),
         origin=origin,
+        stored_in=(letter.is_in_queue and page.dead_letter_queue) or page.dead_letter_topic,
     )

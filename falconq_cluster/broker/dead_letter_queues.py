@@ -1,0 +1,114 @@
+"""Finds the dead letters of SQS queues, which lie in another queue instead of a dead-letter topic.
+
+A dead-letter queue is an ordinary queue, so its topic may still store messages that a client has deleted. Only those
+that its consumer `sqs` has not settled are dead letters.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from heapq import nsmallest
+
+from msgspec.structs import replace
+
+from falconq_cluster.broker.api.messages import TopicInfo
+from falconq_cluster.broker.api.sqs_queues import QueueSummary
+from falconq_cluster.machine.commands.deliver import SQS_CONSUMER
+from falconq_cluster.machine.format.rows import MoveStatus
+from falconq_cluster.machine.operations.dead_letters.dead_letters import dead_letter_queue
+from falconq_cluster.machine.state.sqs_queues import is_fifo, queue_name
+from falconq_cluster.machine.state.state import State, TopicState
+from falconq_cluster.machine.views.delivery_state import MessagePosition
+from falconq_cluster.machine.views.reading import DeliveredMessage
+from falconq_cluster.machine.views.sqs_queues import QueueViews
+from falconq_cluster.machine.views.topics import Views
+
+_FAILURES = {
+    MoveStatus.NO_DESTINATION: "the queue that a message came from no longer exists",
+    MoveStatus.NO_SOURCE: "a message did not come from a queue that uses it; receive and delete that message",
+    MoveStatus.OVER_QUOTA: "a quota is used up",
+}
+
+
+def dead_letter_queue_of(state: State, name: str) -> TopicState | None:
+    """Returns the topic of the queue's dead-letter queue, or None if it has none or is no queue."""
+    topic = state.topics.get(name)
+    if topic is None or topic.sqs is None:
+        return None
+    return dead_letter_queue(state, topic, topic.consumers[SQS_CONSUMER])
+
+
+def is_dead_letter_queue(state: State, topic: TopicState) -> bool:
+    return topic.sqs is not None and topic.name in state.sqs_queues.sources
+
+
+def undeleted_count(state: State, queue: TopicState) -> int:
+    """Counts the queue's visible and hidden messages, whose sum does not depend on the time."""
+    counts = QueueViews(state).counts(queue.name, queue.consumers[SQS_CONSUMER].in_flight.now_ms)
+    return counts.visible + counts.hidden
+
+
+def move_failure(queue: TopicState) -> str | None:
+    """Explains why the queue's latest move task has stopped early, if it has."""
+    return _FAILURES.get(queue.sqs.tasks[0].status) if queue.sqs is not None and queue.sqs.tasks else None
+
+
+def queue_summary(state: State, name: str) -> QueueSummary | None:
+    """Returns None unless the topic is a queue."""
+    topic, target = state.topics.get(name), dead_letter_queue_of(state, name)
+    if topic is None or topic.sqs is None:
+        return None
+    config = topic.sqs.config
+    return QueueSummary(
+        name=queue_name(name),
+        is_fifo=is_fifo(name),
+        visibility_ms=config.visibility_ms,
+        delay_ms=config.delay_ms,
+        dead_letter_queue=None if target is None else target.name,
+        receives_max=None if target is None else config.receives_max,
+        is_dead_letter_queue=is_dead_letter_queue(state, topic),
+    )
+
+
+def with_queue(state: State, topic: TopicInfo) -> TopicInfo:
+    """Adds the topic's queue and that queue's dead letters."""
+    summary, target = queue_summary(state, topic.topic), dead_letter_queue_of(state, topic.topic)
+    if summary is None:
+        return topic
+    count = topic.dead_letter_count + (0 if target is None else undeleted_count(state, target))
+    return replace(topic, queue=summary, dead_letter_count=count)
+
+
+def stored_after(views: Views, queue: TopicState, after: tuple[int, int], count: int) -> Iterator[DeliveredMessage]:
+    """Yields up to `count` stored messages after this (offset, partition), which include all undeleted ones among them.
+
+    Before the first undelivered message, only those in flight are read: one of them may keep millions of deleted ones.
+    """
+    name, partitions = queue.name, range(len(queue.partitions))
+    undelivered = min(views.next_offset(name, SQS_CONSUMER, partition) or 0 for partition in partitions)
+    start = (undelivered, -1)
+    while count > 0 and after < start:
+        held = ((each.offset, each.partition) for each in queue.consumers[SQS_CONSUMER].in_flight)
+        places = nsmallest(count, (place for place in held if after < place < start))
+        after = places[-1] if len(places) == count else start
+        for offset, partition in places:
+            for message in views.peek(name, partition=partition, offset=offset, count=1):
+                if message.offset == offset:  # Retention may have removed it.
+                    count -= 1
+                    yield message
+    while count > 0:
+        part = views.peek(name, partition=None, offset=after[0], count=count, after_partition=after[1])
+        if not part:
+            return
+        yield from part
+        after, count = (part[-1].offset, part[-1].partition), count - len(part)
+
+
+def is_undeleted(views: Views, queue: TopicState, message: DeliveredMessage) -> bool:
+    """Whether the queue still holds this stored message."""
+    log_index, number = map(int, message.id.split("."))
+    place = MessagePosition(message.partition, message.level, message.offset)
+    view = views.messages.explain(
+        queue.name, log_index, number, place, log_time_ms=0, elapsed_ms=0, consumer=SQS_CONSUMER
+    )
+    return view is not None and view.together.state not in ("acked", "dead")

@@ -1,0 +1,120 @@
+"""The route that shows and declares a topic's SQS queue: /v1/topics/{topic}/sqs-queue."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+from falconq_cluster.auth.roles import Role
+from falconq_cluster.broker.api.sqs_queues import QueueInfo
+from falconq_cluster.gateway.declarations import (
+    JSON,
+    MIN_INDEX,
+    PROBLEMS_OF_READS,
+    PROBLEMS_OF_WRITES,
+    Body,
+    HttpOperation,
+    HttpReply,
+    describe,
+)
+from falconq_cluster.gateway.http.routing import Request, Response, Route
+from falconq_cluster.gateway.parsing.bodies import read_body
+from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
+from falconq_cluster.gateway.parsing.query import Query
+from falconq_cluster.gateway.ports import QueueManager, Service
+from falconq_cluster.gateway.rendering.answers import encode
+from falconq_cluster.gateway.rendering.shapes import QueueSummaryAnswer
+from falconq_cluster.gateway.routes.consistency import CONSISTENCY, wait_min_index, wait_to_read
+
+_EXAMPLE = {"attributes": {"VisibilityTimeout": "120"}, "tags": {"team": "media"}}
+
+
+class QueueBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """Some attributes and tags of an SQS queue. The others keep their values, or take their defaults on creation."""
+
+    attributes: Annotated[dict[str, str], describe("Attributes as in `SetQueueAttributes`.")] = {}
+    tags: Annotated[dict[str, str], describe("Tags as in `TagQueue`.")] = {}
+
+
+class QueueAnswer(QueueSummaryAnswer, frozen=True):
+    """An SQS queue with its attributes and counts."""
+
+    topic: Annotated[str, describe("Topic name.")]
+    attributes: Annotated[dict[str, str], describe("The attributes that can be set, with the values in force.")]
+    tags: Annotated[dict[str, str], describe("Its tags.")]
+    owns_topic: Annotated[bool, describe("Whether the topic was created with the queue, and is deleted with it.")]
+    visible: Annotated[int, describe("Number of messages that can be received.")]
+    in_flight: Annotated[int, describe("Number of messages that a receive has hidden.")]
+    delayed: Annotated[int, describe("Number of delayed messages.")]
+    sources: Annotated[list[str], describe("Topics of the first 100 queues whose dead-letter queue this is.")]
+
+
+QUEUE: dict[str, HttpOperation] = {
+    "GET": HttpOperation(
+        id="getSqsQueue",
+        summary="Get the SQS queue of a topic",
+        tag="Topics",
+        role=Role.ANY,
+        parameters=(CONSISTENCY,),
+        headers=(MIN_INDEX,),
+        replies=(HttpReply(text="The queue.", body=QueueAnswer),),
+        problems=("topic_not_found", *PROBLEMS_OF_READS),
+    ),
+    "PUT": HttpOperation(
+        id="putSqsQueue",
+        summary="Create an SQS queue, or change some of its attributes and tags",
+        tag="Topics",
+        role=Role.MANAGE,
+        text="An existing topic becomes a queue. A name that ends in `.fifo` makes a FIFO queue.",
+        headers=(MIN_INDEX,),
+        body=Body(content={JSON: QueueBody}, is_required=False, examples={JSON: _EXAMPLE}),
+        replies=(
+            HttpReply(text="The queue with its new attributes.", body=QueueAnswer),
+            HttpReply(text="The queue was created.", status=201, body=QueueAnswer),
+        ),
+        problems=("topic_not_found", "other_shard", "operation_unknown", *PROBLEMS_OF_WRITES),
+    ),
+}
+
+
+class QueueRoutes:
+    """Handles the route of SQS queues."""
+
+    def __init__(self, service: Service, queues: QueueManager, *, json_depth_max: int) -> None:
+        self._service = service
+        self._queues = queues
+        self._json_depth_max = json_depth_max
+
+    def routes(self) -> list[Route]:
+        return [Route(("GET", "HEAD", "PUT"), "/v1/topics/{topic}/sqs-queue", self.queue, QUEUE)]
+
+    async def queue(self, call: Request) -> Response:
+        """Reads, creates or updates the queue, by method."""
+        topic, query = read_name(call.topic, "topic"), Query(call.query, call.operation.parameters)
+        if call.method != "PUT":
+            await wait_to_read(self._service, call, query)
+            return _shown(await self._queues.queue(call.caller, topic))
+        body, data = QueueBody(), await call.body()
+        if data:
+            check_content_type(call.header("Content-Type"), call.header("Content-Encoding"))
+            body = read_body(data, QueueBody, depth_max=self._json_depth_max, example=encode(_EXAMPLE).decode())
+        await wait_min_index(self._service, call)
+        return _shown(
+            await self._queues.declare(call.caller, topic, body.attributes, body.tags, deadline_ms=call.deadline_ms)
+        )
+
+
+def _shown(queue: QueueInfo) -> Response:
+    answer = QueueAnswer(
+        **msgspec.structs.asdict(queue.summary),
+        topic=queue.topic,
+        attributes=dict(sorted(queue.attributes.items())),
+        tags=dict(sorted(queue.tags.items())),
+        owns_topic=queue.owns_topic,
+        visible=queue.counts.visible,
+        in_flight=queue.counts.hidden,
+        delayed=queue.counts.delayed,
+        sources=list(queue.sources),
+    )
+    return Response(encode(answer), status=201 if queue.is_new else 200, index=queue.index)

@@ -1,0 +1,77 @@
+"""Checks and stores the settings of queues, for the SQS port and the native one."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from falconq_cluster.aws.errors import invalid_value
+from falconq_cluster.broker.reads.freshness import unconfirmed
+from falconq_cluster.broker.sqs_queues import QueueService
+from falconq_cluster.errors import FalconQError, quoted
+from falconq_cluster.gateway.http.moves import check_may_move
+from falconq_cluster.machine.commands.sqs import QueueConfig
+from falconq_cluster.machine.state.sqs_queues import is_fifo, queue_name, topic_of
+from falconq_cluster.machine.views.sqs_queues import QueueView
+from falconq_cluster.sqs import queue_settings as settings
+from falconq_cluster.sqs.call import QueueCall
+from falconq_cluster.sqs.errors import no_such_queue
+
+
+async def latest_queue(queues: QueueService, name: str, arn_parameter: str = "") -> QueueView:
+    """Returns the queue after catching up with the leader, since another node may just have changed it.
+
+    Raises: `no_such_queue` if the queue does not exist, or not_ready if this node can't tell.
+    """
+    is_sure = await queues.fresh()
+    queue = queues.views.queue(topic_of(name))
+    if queue is None:
+        raise no_such_queue(arn_parameter) if is_sure else unconfirmed_queue(name)
+    return queue
+
+
+def unconfirmed_queue(name: str) -> FalconQError:
+    return unconfirmed(FalconQError("topic_not_found", f"this node does not know the queue {quoted(name)}"))
+
+
+def in_force(queue: QueueView) -> settings.Attributes:
+    """Returns the queue's attributes, with its topic's retention. One without an end shows as the longest of SQS."""
+    seconds = queue.retention_ms // 1000 or settings.RETENTION_S_MAX
+    return {**queue.row.config.attributes, settings.RETENTION: str(seconds)}
+
+
+class QueueChanges:
+    """The steps that every change of a queue takes."""
+
+    def __init__(self, queues: QueueService) -> None:
+        self._queues = queues
+
+    async def store(self, call: QueueCall, version: int, config: QueueConfig, *, given: Collection[str]) -> bool:
+        """Returns False if the queue no longer has this version. The request's deadline ends the caller's retries.
+
+        `given` names the attributes that the client sets.
+        """
+        if settings.RETENTION in given:
+            await self._queues.apply_retention(call.topic, config.retention_ms, deadline_ms=call.deadline_ms)
+        call.index = await self._queues.set_queue(call.topic, version, config, deadline_ms=call.deadline_ms)
+        return call.index is not None
+
+    def check_target(self, call: QueueCall, config: QueueConfig, *, is_sure: bool) -> None:
+        """Raises: FalconQError unless the queue may have the dead-letter queue that its settings name."""
+        if not config.dead_letter_topic:
+            return
+        check_may_move(call.caller, call.topic, config.dead_letter_topic)
+        self._queues.check_beside(call.topic, config.dead_letter_topic)
+        name, target = queue_name(config.dead_letter_topic), self._queues.views.queue(config.dead_letter_topic)
+        if name == call.queue_name:
+            problem = "Dead letter target is the queue itself."
+        elif target is None:
+            if not is_sure:
+                raise unconfirmed_queue(name)
+            problem = "Dead letter target does not exist."
+        elif is_fifo(name) != is_fifo(call.queue_name):
+            problem = "Dead-letter queue must be same type of queue as the source."
+        elif not settings.allows_source(target.row.config.attributes, call.queue_name):
+            problem = "The RedriveAllowPolicy of the dead-letter queue does not allow this queue."
+        else:
+            return
+        raise invalid_value(settings.REDRIVE, config.attributes[settings.REDRIVE], problem)
