@@ -7,7 +7,6 @@ import inspect
 import itertools
 import math
 import pickle
-import re
 import subprocess
 import sys
 from array import array
@@ -20,21 +19,12 @@ import pytest
 
 from falconq_cluster.client import AsyncClient, Client, NewMessage, ProxyError, UnknownOutcome, Unreachable
 from falconq_cluster.client.errors import BadRequest, BodyTooLarge, LeaseLost, Overloaded, UnknownPriority
-from tests.cluster.nginx import nginx
 from tests.cluster.processes import free_ports
+from tests.cluster.proxy_faults import LOSSES, faulty_proxy, in_chunks
 from tests.cluster.relay import cut_at, relay, respond, rewrite
 from tests.cluster.single import single_node
 from tests.cluster.waiting import DEADLINE_SECONDS
 
-LOCATIONS = """
-location /plain/ { proxy_pass http://falconq/; }
-location /moved/ { return 301 /plain/v1/topics; }
-location /login/ { default_type text/html; return 200 "<form>Sign in</form>"; }
-location /small/ { client_max_body_size 10k; proxy_pass http://falconq/; }
-location /limited/ { limit_req zone=all; limit_req_status 429; add_header Retry-After 0 always;
-                     proxy_pass http://falconq/; }
-location /hiding/ { proxy_hide_header FalconQ-Node; proxy_pass http://falconq/; }
-"""
 TYPED = b'{"price": 19.90, "exact": 0.1234567890123456789012, "large": 1e400}'
 _numbers = itertools.count()
 
@@ -77,9 +67,7 @@ def node(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def proxy(node):
-    with nginx(
-        node.directory, [node.url], LOCATIONS, http="limit_req_zone $server_port zone=all:32k rate=10r/s;"
-    ) as url:
+    with faulty_proxy(node) as url:
         yield url
 
 
@@ -188,24 +176,6 @@ def test_the_rate_limit_of_a_proxy_is_waited_for(connect, proxy, between, client
     between.actions = [respond(429, "Retry-After: 3600")]
     with pytest.raises(Overloaded, match="a proxy"):
         connect(between.url).publish(topic, 3)
-
-
-def in_chunks(response):
-    head, _, body = response.partition(b"\r\n\r\n")
-    head = re.sub(rb"Content-Length: \d+", b"Transfer-Encoding: chunked", head)
-    return head + b"\r\n\r\n" + b"".join(b"1\r\n%c\r\n" % byte for byte in body) + b"0\r\n\r\n"
-
-
-LOSSES = {
-    "before the head": cut_at(b"HTTP"),
-    "in the head": cut_at(b"Date:"),
-    "in the body": rewrite(lambda response: response[:-5]),
-    "before the last chunk": rewrite(lambda response: in_chunks(response)[:-5]),
-    "without a length": rewrite(lambda response: re.sub(rb"Content-Length: \d+\r\n", b"", response)[:-5]),
-    "not HTTP": rewrite(lambda _: b"SSH-2.0\r\n"),
-    "502": respond(502, after_forwarding=True),
-    "504": respond(504, body=b"<html>", after_forwarding=True),
-}
 
 
 @pytest.mark.parametrize("loss", LOSSES)
