@@ -14,6 +14,8 @@ QUICK := tests/unit/machine tests/unit/broker tests/sim/test_stories.py --ignore
 .PHONY: help run test quick prove prove-fixed fuzz chaos power-loss soak stress bench bench-compare lint format site audit clean
 .PHONY: first-run interpreters celery-suites celery-kills task-outage rolling-update shard-faults sqs-tofu
 .PHONY: model model-fixed properties full-load release-check
+.PHONY: typescript-types
+.PHONY: properties full-load release-check
 
 help: ## What can be made
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST)
@@ -84,6 +86,10 @@ full-load: $(VENV)/.installed ## The fault tests of real processes, with publish
 
 sqs-tofu: $(VENV)/.installed ## OpenTofu applies examples/sqs, then plans no change; PLUGINS=DIR has its AWS provider
 	$(BIN)/python -m tests.clients.tofu $(PLUGINS)
+
+typescript-types: $(VENV)/.installed ## The TypeScript client's types, from the OpenAPI document; needs npm
+	test -x clients/typescript/node_modules/.bin/openapi-typescript || (cd clients/typescript && npm install --silent)
+	$(BIN)/python -m tests.clients.typescript_types
 
 prove: $(VENV)/.installed ## The simulation for SECONDS (default an hour): the kept seeds, then those from FROM on; fails if a feature never ran
 	$(BIN)/python -m tests.sim --complete --kept all --seeds $(or $(FROM),5000000)-$$(( $(or $(FROM),5000000) + 1000000 )) --seconds $(or $(SECONDS),3600)

@@ -4,11 +4,11 @@ from nodes import send
 
 for number in range(1, 1001):
     payment = {"message": {"payment": number}, "producer": {"id": "till-4", "sequence": number}}
-    send("POST", "/v1/topics/payments/messages", payment)
+    send("POST", "/v1/topics/takings/messages", payment)
 
 stored, start = [], "offset:0"
 while start:
-    page = send("GET", f"/v1/topics/payments/messages?from={start}&max=1000&consistency=linearizable")
+    page = send("GET", f"/v1/topics/takings/messages?from={start}&max=1000&consistency=linearizable")
     stored += [message["message"]["payment"] for message in page["messages"]]
     start = page["next"]
 print("each once and in order:", stored == list(range(1, 1001)))

@@ -4,7 +4,7 @@ import random
 from collections import defaultdict
 from threading import Thread
 
-from nodes import send
+from nodes import send, settle
 
 CONSUMER = "/v1/topics/entries/consumers/ledger"
 booked = defaultdict(list)
@@ -15,17 +15,18 @@ def work():
         for delivery in response["deliveries"]:
             entry, lease = delivery["message"], delivery["lease"]["id"]
             if random.random() < 0.05:
-                send("POST", f"{CONSUMER}/ack", {"nack": [{"id": lease, "delayMs": 50}]})
+                settle(CONSUMER, {"nack": [{"id": lease, "delayMs": 50}]})
             else:
                 booked[entry["account"]].append(entry["number"])
-                send("POST", f"{CONSUMER}/ack", {"ack": [lease]})
+                settle(CONSUMER, {"ack": [lease]})
 
 
 send("PUT", "/v1/topics/entries", {"partitions": 4})
 send("PUT", CONSUMER, {"ordering": "key"})
 entries = [{"account": number % 8, "number": number // 8} for number in range(160)]
 batch = [{"message": entry, "partitionKey": f"account {entry['account']}"} for entry in entries]
-send("POST", "/v1/topics/entries/messages:batch", batch, key="entries-of-today")
+# An atomic batch succeeds or fails as a whole. In any other, each result must be checked.
+send("POST", "/v1/topics/entries/messages:batch?atomic=true", batch, key="entries-of-today")
 workers = [Thread(target=work) for _ in range(6)]
 for worker in workers:
     worker.start()

@@ -2,9 +2,9 @@
 
 from threading import Thread
 
-from nodes import Refused, send
+from nodes import send, settle
 
-CONSUMER = "/v1/topics/jobs/consumers/builder"
+CONSUMER = "/v1/topics/chores/consumers/builder"
 done = []
 
 
@@ -20,22 +20,18 @@ def work():
             else:
                 done.append(job)
                 result["ack"].append(lease)
-        try:
-            send("POST", f"{CONSUMER}/ack", result)
-        except Refused as refused:
-            if refused.args[0] != "lease_lost":  # settled by the first try, or the time was over
-                raise
+        settle(CONSUMER, result)
 
 
-send("PUT", "/v1/topics/jobs", {"maxDeliveries": 3, "retry": {"minMs": 100, "maxMs": 1000, "factor": 2}})
+send("PUT", "/v1/topics/chores", {"maxDeliveries": 3, "retry": {"minMs": 100, "maxMs": 1000, "factor": 2}})
 for job in range(20):
-    send("POST", "/v1/topics/jobs/messages", {"message": job}, key=f"job-{job}")
-send("POST", "/v1/topics/jobs/messages", {"message": "later", "delayMs": 2000}, key="job-for-later")
+    send("POST", "/v1/topics/chores/messages", {"message": job}, key=f"job-{job}")
+send("POST", "/v1/topics/chores/messages", {"message": "later", "delayMs": 2000}, key="job-for-later")
 workers = [Thread(target=work) for _ in range(4)]
 for worker in workers:
     worker.start()
 for worker in workers:
     worker.join()
 print(len(done), "jobs are done")
-for letter in send("GET", "/v1/topics/jobs/dead-letters")["deadLetters"]:
+for letter in send("GET", "/v1/topics/chores/dead-letters")["deadLetters"]:
     print("dead:", letter["message"], "after", letter["deliveryCount"], "deliveries")

@@ -1,6 +1,6 @@
 """Clients generated from /v1/openapi.json work as they come, against real nodes.
 
-What lives here: one test for each generator but that of test_scenario.py, and one for the linters of such documents.
+What lives here: one test for each generator, and one for the linters of such documents.
 Rules: generators and linters run with their defaults; each program publishes, receives, acknowledges, and meets a 404
 and a 429 whose codes are typed.
 """
@@ -62,6 +62,13 @@ def test_a_client_of_openapi_typescript_works(served: Served) -> None:
     (served.directory / "fetch.ts").write_bytes((HERE / "fetch.ts").read_bytes())
     programs = compile_typescript(served.directory, "fetch.ts")
     assert run(served.directory, "node", str(programs / "fetch.js"), served.url) == "done\n"
+
+
+def test_a_client_of_hey_api_works(served: Served) -> None:
+    run(served.directory, tool("openapi-ts"), "-i", "openapi.json", "-o", "client", "-c", "@hey-api/client-fetch")
+    (served.directory / "hey.ts").write_bytes((HERE / "hey.ts").read_bytes())
+    programs = compile_typescript(served.directory, "hey.ts")
+    assert run(served.directory, "node", str(programs / "hey.js"), served.url) == "done\n"
 
 
 def test_the_document_is_clean_for_redocly_and_spectral(served: Served) -> None:

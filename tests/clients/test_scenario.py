@@ -7,7 +7,6 @@ Rules: a trouble begins while every client publishes and works, and ends when al
 from __future__ import annotations
 
 import asyncio
-import json
 import random
 import re
 from collections.abc import AsyncIterator, Callable
@@ -20,8 +19,9 @@ import pytest_asyncio
 
 from tests.clients.scenario import EARLY, Story, Way, play, seen
 from tests.clients.streams import TOPIC, Streams
-from tests.clients.tools import HERE, compile_typescript, compiler, run, tool
-from tests.clients.ways import LEASE_MS, Async, Command, Curl, Plain, TypeScript, running
+from tests.clients.tools import HERE, compiler, run
+from tests.clients.typescript import compile_programs, install
+from tests.clients.ways import Async, Command, Curl, Plain, TypeScript, running
 from tests.cluster.clients import Http
 from tests.cluster.harness import Cluster
 from tests.cluster.pages import example
@@ -48,18 +48,12 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clu
             made.close()
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def programs(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Those of examples/typescript and hey.ts, compiled with a client that is generated as the page says."""
-    folder = tmp_path_factory.mktemp("typescript")
-    (folder / "openapi.json").write_text(json.dumps((await cluster.http.get(cluster["n1"], "/v1/openapi.json")).body))
-    for name in ("nodes", "publish", "worker", "build"):
-        text = example(f"typescript/{name}.ts", cluster)
-        (folder / f"{name}.ts").write_text(text.replace("LEASE_MS = 30_000", f"LEASE_MS = {LEASE_MS}"))
-    (folder / "hey.ts").write_bytes((HERE / "hey.ts").read_bytes())
-    generate = (tool("openapi-ts"), "-i", "openapi.json", "-o", "client", "-c", "@hey-api/client-fetch")
-    await asyncio.to_thread(run, folder, *generate)
-    return await asyncio.to_thread(compile_typescript, folder, "hey.ts", "publish.ts", "build.ts")
+@pytest.fixture(scope="module")
+def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """scenario.ts, compiled beside the installed TypeScript client."""
+    project = install(tmp_path_factory.mktemp("typescript"))
+    compile_programs(project, {"scenario": (HERE / "scenario.ts").read_text()})
+    return project / "scenario.js"
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module", autouse=True)
@@ -117,7 +111,7 @@ async def takes_no_more(cluster: Cluster, _: Node) -> AsyncIterator[None]:
     ids=("dies", "is-drained", "is-slow", "takes-no-more"),
 )  # fmt: skip
 async def test_each_job_is_stored_once_and_done_through_any_client_while_the_leader(
-    trouble: Trouble, settings: dict[str, Any], cluster: Cluster, programs: Path, monkeypatch: pytest.MonkeyPatch
+    trouble: Trouble, settings: dict[str, Any], cluster: Cluster, program: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await cluster.wait_ready()
     leader = await cluster.leader()
@@ -128,22 +122,13 @@ async def test_each_job_is_stored_once_and_done_through_any_client_while_the_lea
         "plain": Plain(urls),
         "command": Command(urls),
         "curl": Curl(urls),
-        "typescript": TypeScript(urls, programs / "hey.js"),
+        "typescript": TypeScript(urls, program),
     }
     stories = [Story(name, way, f"{name}-{trouble.__name__}") for name, way in ways.items()]
     for story in stories:
         body = {"maxDeliveries": 0, **settings}
         assert (await cluster.http.call("PUT", f"{leader.url}/v1/topics/{story.topic}", json=body)).status == 201
     await play(stories, cluster, trouble(cluster, leader))
-
-
-async def test_the_programs_in_typescript_do_what_their_page_says(cluster: Cluster, programs: Path) -> None:
-    await cluster.wait_ready()
-    async with running("node", programs / "publish.js") as publish, running("node", programs / "build.js") as build:
-        assert publish.stdout is not None
-        assert build.stdout is not None
-        assert await publish.stdout.readline() == b"published\n"
-        assert await build.stdout.readline() == b"building 17\n"
 
 
 async def test_the_program_in_go_does_what_its_page_says_though_a_node_is_gone(
@@ -154,7 +139,7 @@ async def test_the_program_in_go_does_what_its_page_says_though_a_node_is_gone(
     await cluster.wait_ready()
     async with dies(cluster, cluster["n1"]), running(tmp_path / "jobs") as jobs:
         assert jobs.stdout is not None
-        assert await jobs.stdout.readline() == b'building {"build":18}\n'
+        assert await jobs.stdout.readline() == b"building 18\n"
 
 
 async def test_what_was_produced_during_all_this_was_stored_once_and_read(cluster: Cluster, streams: Streams) -> None:

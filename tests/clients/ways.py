@@ -1,4 +1,4 @@
-"""Five clients as their users write with them: two of Python, the command line, curl, and generated TypeScript.
+"""Five clients as their users write with them: two of Python, the command line, curl, and the TypeScript client.
 
 Rules: each is given all nodes, the leader first, and repeats as its guide says; none knows of any trouble.
 """
@@ -183,7 +183,7 @@ class Curl:
 
 @dataclass(frozen=True, slots=True)
 class TypeScript:
-    """The compiled program of hey.ts."""
+    """The compiled program of scenario.ts."""
 
     urls: list[str]
     program: Path
@@ -200,4 +200,4 @@ class TypeScript:
             raise AssertionError(f"the worker ended with {await node.wait()}")
 
     def _node(self, *words: str) -> AbstractAsyncContextManager[Process]:
-        return running("node", self.program, *words, FALCONQ_URL=",".join(self.urls))
+        return running("node", self.program, *words, FALCONQ_URL=",".join(self.urls), LEASE_MS=str(LEASE_MS))

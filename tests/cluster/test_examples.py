@@ -50,7 +50,7 @@ async def test_the_programs_in_plain_http_do_what_they_say_though_the_leader_die
     done, *dead = await run(work, tmp_path, cluster)
     assert (done, sorted(dead)) == ("19 jobs are done", ["dead: 13 after 1 deliveries", "dead: 7 after 3 deliveries"])
     assert await run(ordered, tmp_path, cluster) == ["each account in order: True 8"]
-    assert await run(once, tmp_path, cluster, kills_after="payments") == ["each once and in order: True"]
+    assert await run(once, tmp_path, cluster, kills_after="takings") == ["each once and in order: True"]
 
 
 async def test_each_node_says_its_version_since_when_it_runs_and_what_room_its_disk_has(

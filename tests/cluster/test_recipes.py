@@ -37,14 +37,15 @@ async def test_each_recipe_does_what_it_promises(cluster: Cluster, tmp_path: Pat
         text for _, text in fenced("recipes.md", cluster)
     )
     [trigger] = [text for language, text in fenced("cloudevents.md", cluster) if language == "yaml"]
-    source = example("knative_source.py", cluster)
+    source = example("python/knative_source.py", cluster)
+    (tmp_path / "nodes.py").write_text(example("python/nodes.py", cluster))
     async with AsyncClient([node.url for node in cluster.nodes.values()]) as client:
         await a_long_job_keeps_its_lease(long_job, client, cluster, tmp_path)
         await a_job_of_several_crontabs_is_stored_once(crontab, client, cluster, tmp_path)
         await a_large_message_is_a_file(large, tidy, cluster, tmp_path)
         await a_monthly_job_bills_each_message_once(once, monthly, client, cluster, tmp_path)
         await the_backup_of_a_night_is_whole(backup, cluster, tmp_path)
-        await an_event_passes_through_a_topic_unchanged(trigger, source, client)
+        await an_event_passes_through_a_topic_unchanged(trigger, source, client, tmp_path)
         await each_order_has_one_invoice(pipeline, client, cluster, tmp_path)
 
 
@@ -113,7 +114,9 @@ async def the_backup_of_a_night_is_whole(crontab: str, cluster: Cluster, folder:
     assert json.loads(written.splitlines()[-1])["index"] >= index
 
 
-async def an_event_passes_through_a_topic_unchanged(trigger: str, source: str, client: AsyncClient) -> None:
+async def an_event_passes_through_a_topic_unchanged(
+    trigger: str, source: str, client: AsyncClient, folder: Path
+) -> None:
     """It is sent twice, as after a lost answer. The source's sink is another topic."""
     uri = yaml.safe_load(trigger)["spec"]["subscriber"]["uri"]
     attributes = {"id": "1", "source": "/depot", "type": "parcel.late", "datacontenttype": "application/json"}
@@ -127,7 +130,8 @@ async def an_event_passes_through_a_topic_unchanged(trigger: str, source: str, c
     async def is_passed_on() -> bool:
         return is_done(await client.consumer("parcels", "knative"))
 
-    with running([sys.executable, "-c", source], env=os.environ | {"K_SINK": uri.replace("parcels", "passed")}):
+    variables = {"K_SINK": uri.replace("parcels", "passed"), "PYTHONPATH": str(folder)}
+    with running([sys.executable, "-c", source], env=os.environ | variables):
         await until("the source has acknowledged the event", is_passed_on)
     assert await stored(client, "parcels") == await stored(client, "passed") == [{"parcel": 5}]
     assert (await client.peek("parcels")).messages[0].headers == (await client.peek("passed")).messages[0].headers

@@ -15,7 +15,7 @@ import pytest
 from falconq_cluster import __version__
 from tests.deploy.tools import ROOT, run, tool
 
-FOLDERS = (".ci", "bench", "chaos", "deploy", "docs", "falconq_cluster", "k8s", "tests")
+FOLDERS = (".ci", "bench", "chaos", "clients/typescript/src", "deploy", "docs", "falconq_cluster", "k8s", "tests")
 TOP = ("CHANGELOG.md", "CONTRIBUTING.md", "LICENSE", "Makefile", "README.md", "mkdocs.yml", "pyproject.toml")
 
 

@@ -1,0 +1,118 @@
+/** The calls that programs make. */
+
+import type { components } from "./api.js";
+import { segment, toJson } from "./encoding.js";
+import { BatchError, errorOfProblem, FalconQError, isTransient, UnknownOutcome } from "./errors.js";
+import { isProblem } from "./responses.js";
+import { type ClientOptions, Transport } from "./transport.js";
+import type {
+  BatchOptions,
+  CallOptions,
+  Delivery,
+  NewMessage,
+  Published,
+  PublishOptions,
+  PullOptions,
+  Settled,
+  Settlement,
+} from "./types.js";
+import { type Handler, Worker, type WorkerOptions } from "./worker.js";
+
+export type { ClientOptions };
+
+type Schemas = components["schemas"];
+
+/** A client of one cluster. It holds no resources, so it needs no closing, and a whole program can share it. */
+export class Client {
+  readonly #transport: Transport;
+
+  /** `urls` names some or all nodes, or a load balancer. It may be one comma-separated string. */
+  constructor(urls: string | readonly string[], options: ClientOptions = {}) {
+    this.#transport = new Transport(urls, options);
+  }
+
+  /** Publishes a JSON value exactly once. The message is on the disks of a majority when this resolves. */
+  async publish(topic: string, message: unknown, options: PublishOptions = {}): Promise<Published> {
+    const { idempotencyKey = crypto.randomUUID(), timeoutMs, signal, ...fields } = options;
+    const path = `/v1/topics/${segment(topic)}/messages`;
+    const json = toJson({ ...fields, message });
+    return (await this.#transport.post({ path, json, idempotencyKey, timeoutMs, signal })) as Published;
+  }
+
+  /**
+   * Publishes up to 10,000 messages, each exactly once, and returns their results in the same order.
+   *
+   * Unless the batch is atomic, each message succeeds or fails alone. Transient failures are retried. If any message
+   * fails for good, this throws a `BatchError` with all results.
+   */
+  async publishBatch(topic: string, messages: readonly NewMessage[], options: BatchOptions = {}): Promise<Published[]> {
+    const { idempotencyKey = crypto.randomUUID(), atomic, timeoutMs, signal } = options;
+    const path = `/v1/topics/${segment(topic)}/messages:batch${atomic ? "?atomic=true" : ""}`;
+    if (!Array.isArray(messages)) throw new TypeError("messages must be an array, such as [{ message: 1 }]");
+    if (messages.length === 0) return [];
+    let results: (Published | FalconQError)[] = [];
+    const check = (body: unknown, mayBeDone: boolean) => {
+      const answers = (body as Required<Schemas["BatchResultsAnswer"]>).results;
+      results = answers.map((answer, index) => {
+        const earlier = results[index];
+        if (earlier && !(earlier instanceof FalconQError)) return earlier;
+        if (!isProblem(answer)) return answer;
+        const error = errorOfProblem(answer);
+        return mayBeDone && error.retryable ? new UnknownOutcome(error.message, { cause: error }) : error;
+      });
+      // With the same key, a retry stores only the messages that have failed.
+      const transient = answers.filter(isProblem).map(errorOfProblem).filter(isTransient);
+      const reason = transient.find((error) => error instanceof UnknownOutcome) ?? transient[0];
+      if (reason) throw reason;
+    };
+    try {
+      await this.#transport.post({ path, json: toJson(messages), idempotencyKey, timeoutMs, signal, check });
+    } catch (error) {
+      if (!(error instanceof FalconQError) || results.length === 0) throw error;
+      if (error instanceof UnknownOutcome) results = results.map((result) => (isTransient(result) ? error : result));
+    }
+    if (results.some((result) => result instanceof FalconQError)) throw new BatchError(results, idempotencyKey);
+    return results as Published[];
+  }
+
+  /** Leases up to 400 messages. A message is delivered again unless it is settled before its lease ends. */
+  async pull<T = unknown>(topic: string, consumer: string, options: PullOptions = {}): Promise<Delivery<T>[]> {
+    const { timeoutMs, signal, ...fields } = options;
+    const path = `${consumerPath(topic, consumer)}/pull`;
+    const body = await this.#transport.post({ path, json: toJson(fields), waitMs: fields.waitMs, timeoutMs, signal });
+    const deliveries = (body as Schemas["DeliveriesAnswer"] | undefined)?.deliveries ?? [];
+    return deliveries.map((delivery) => ({ ...delivery, headers: delivery.headers ?? {} }) as Delivery<T>);
+  }
+
+  /**
+   * Settles or extends up to 400 leases. Each succeeds or fails alone, and those that failed are in `failed`.
+   *
+   * If a response is lost, its retry reports `lease_lost` for the leases that the first request has settled.
+   */
+  async settle(topic: string, consumer: string, settlement: Settlement, options: CallOptions = {}): Promise<Settled> {
+    const path = `${consumerPath(topic, consumer)}/ack`;
+    try {
+      return (await this.#transport.post({ ...options, path, json: toJson(settlement) })) as Settled;
+    } catch (error) {
+      // If no lease was settled, the response is a problem whose details have the usual fields.
+      const refusal = error instanceof UnknownOutcome ? error.cause : error;
+      if (refusal instanceof FalconQError && refusal.code === "lease_lost") return refusal.details as Settled;
+      throw error;
+    }
+  }
+
+  /** Returns a worker that calls the handler for each message once it is `run`. */
+  worker<T = unknown>(topic: string, consumer: string, handler: Handler<T>, options: WorkerOptions = {}): Worker<T> {
+    const queue = {
+      name: `${segment(topic)}/${segment(consumer)}`,
+      timeoutMs: this.#transport.timeoutMs,
+      pull: (pull: PullOptions) => this.pull<T>(topic, consumer, pull),
+      settle: (settlement: Settlement, call: CallOptions) => this.settle(topic, consumer, settlement, call),
+    };
+    return new Worker(queue, handler, options);
+  }
+}
+
+function consumerPath(topic: string, consumer: string): string {
+  return `/v1/topics/${segment(topic)}/consumers/${segment(consumer)}`;
+}

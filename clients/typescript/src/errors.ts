@@ -1,0 +1,86 @@
+/** The errors of calls. Only after an `UnknownOutcome` may the request have taken effect. */
+
+import type { Problem, Published } from "./types.js";
+
+interface Facts {
+  status?: number;
+  retryable?: boolean;
+  details?: Record<string, unknown>;
+  cause?: unknown;
+}
+
+export class FalconQError extends Error {
+  override name = "FalconQError";
+  /** An error code of the HTTP API, such as `topic_full`, or that of a subclass. */
+  readonly code: string;
+  /** The HTTP status, if there was a response. */
+  readonly status: number | undefined;
+  /** Whether nothing was done and the same call may succeed later. */
+  readonly retryable: boolean;
+  readonly details: Record<string, unknown>;
+
+  constructor(code: string, message: string, { status, retryable = false, details = {}, cause }: Facts = {}) {
+    super(message, cause === undefined ? undefined : { cause });
+    this.code = code;
+    this.status = status;
+    this.retryable = retryable;
+    this.details = details;
+  }
+}
+
+/** The request may have taken effect. Retrying a publish with `details.idempotencyKey` stores it once. */
+export class UnknownOutcome extends FalconQError {
+  override name = "UnknownOutcome";
+
+  constructor(message: string, facts?: Facts) {
+    super("unknown_outcome", message, facts);
+  }
+}
+
+/** No node could be reached, so nothing was done. */
+export class Unreachable extends FalconQError {
+  override name = "Unreachable";
+
+  constructor(message: string, facts?: Facts) {
+    super("unreachable", message, { ...facts, retryable: true });
+  }
+}
+
+/** Something other than a node responded, for example with a redirect or a sign-in page. */
+export class ProxyError extends FalconQError {
+  override name = "ProxyError";
+
+  constructor(message: string, facts?: Facts) {
+    super("proxy_error", message, facts);
+  }
+}
+
+/** Some messages of a batch failed. The others are stored. */
+export class BatchError extends FalconQError {
+  override name = "BatchError";
+  /** The result of each message, in the order of the batch. */
+  readonly results: (Published | FalconQError)[];
+
+  constructor(results: (Published | FalconQError)[], idempotencyKey: string) {
+    const errors = results.filter((result) => result instanceof FalconQError);
+    const cause = errors[0];
+    const first = `the first is at index ${results.indexOf(cause as FalconQError)}: ${cause?.message}`;
+    super("batch_failed", `${errors.length} of ${results.length} messages failed; ${first}`, {
+      cause,
+      details: { idempotencyKey },
+    });
+    this.results = results;
+  }
+}
+
+export function errorOfProblem({ code, detail, status, retryable, details }: Problem): FalconQError {
+  return code === "unknown_outcome"
+    ? new UnknownOutcome(detail, { status, details })
+    : new FalconQError(code, detail, { status, retryable, details });
+}
+
+/** Whether the error may go away by itself, as an outage or an overload does. A misconfigured proxy does not. */
+export function isTransient(error: unknown): error is FalconQError {
+  if (error instanceof UnknownOutcome) return !(error.cause instanceof ProxyError);
+  return error instanceof FalconQError && error.retryable;
+}

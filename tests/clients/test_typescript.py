@@ -1,0 +1,600 @@
+"""The TypeScript client, installed from its package, against real nodes and the proxy faults of the Python client."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import re
+import signal
+import subprocess
+from contextlib import AsyncExitStack
+
+import pytest
+import pytest_asyncio
+
+from falconq_cluster import __version__
+from falconq_cluster.client import Client
+from tests.clients import typescript_types
+from tests.clients.tools import HERE, run, tool
+from tests.clients.typescript import SOURCE, compile_programs, install
+from tests.clients.ways import running
+from tests.cluster.clients import Http
+from tests.cluster.harness import Cluster
+from tests.cluster.nginx import nginx
+from tests.cluster.pages import fenced
+from tests.cluster.processes import free_ports
+from tests.cluster.proxy_faults import LOSSES, faulty_proxy, in_chunks
+from tests.cluster.relay import relay, respond, rewrite
+from tests.cluster.single import single_node
+from tests.cluster.waiting import DEADLINE_SECONDS, until
+
+PRELUDE = f"""
+import assert from "node:assert/strict";
+import {{ once }} from "node:events";
+import {{ setTimeout as sleep }} from "node:timers/promises";
+import {{ Client, RejectMessage, RetryLater }} from "falconq-cluster";
+const connect = (url, options) => new Client(url, {{ timeoutMs: {DEADLINE_SECONDS * 500:.0f}, ...options }});
+const until = async (isTrue) => {{ while (!(await isTrue())) await sleep(10); }};
+const logged = [];
+const logger = {{ warn: (text) => logged.push(text), error: (text) => logged.push(text) }};
+const put = (path, body, method = "PUT") => fetch(`${{url}}/v1/topics/${{topic}}${{path}}`,
+  {{ method, headers: {{ "Content-Type": "application/json" }}, body: JSON.stringify(body) }});
+const consumer = async () => (await fetch(`${{url}}/v1/topics/${{topic}}/consumers/c`)).json();
+"""
+MESSAGE_COUNT = 1_000
+_numbers = itertools.count()
+
+
+@pytest.fixture(scope="module")
+def project(tmp_path_factory):
+    return install(tmp_path_factory.mktemp("typescript"))
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    with single_node(tmp_path_factory.mktemp("node"), http_hosts="falconq") as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+def proxy(node):
+    with faulty_proxy(node) as url:
+        yield url
+
+
+@pytest.fixture
+def between(node):
+    with relay(node.http_port) as started:
+        yield started
+
+
+@pytest.fixture
+def client(node):
+    with Client(node.url, timeout_s=DEADLINE_SECONDS) as connected:
+        yield connected
+
+
+@pytest.fixture
+def topic(client):
+    return client.put_topic(f"t{next(_numbers)}", {"retry": {"minMs": 1, "maxMs": 1, "factor": 1}}).name
+
+
+def program(text, **values):
+    """Returns the command that runs JavaScript, in which the values are constants and `client` is a client of `url`."""
+    constants = f"const {{ {', '.join(values)} }} = {json.dumps(values)};"
+    return "node", "--input-type=module", "-e", f"{constants}{PRELUDE}const client = connect(url);\n{text}"
+
+
+@pytest.fixture
+def script(project, node, topic):
+    """Runs a program, which must end by itself and without a warning, and returns what it printed."""
+
+    def run_script(text, **values):
+        command = program(text, **{"url": node.url, "topic": topic, **values})
+        done = subprocess.run(
+            command, cwd=project, capture_output=True, text=True, check=False, timeout=DEADLINE_SECONDS
+        )
+        assert (done.returncode, done.stderr) == (0, ""), done.stderr
+        return done.stdout
+
+    return run_script
+
+
+def stored(client, topic):
+    return [each.message for each in client.replay(topic, count=1000).messages]
+
+
+def unsettled(client, topic):
+    consumer = client.consumer(topic, "c")
+    return consumer.lag_count + consumer.in_flight + consumer.returned
+
+
+# The package.
+
+
+def test_the_source_is_clean_for_the_linter():
+    run(SOURCE, tool("biome"), "check", "--error-on-warnings")
+
+
+def test_the_types_are_those_of_the_openapi_document():
+    texts = typescript_types.TYPES.read_text(), typescript_types.generated(tool("openapi-typescript"))
+    committed, generated = (re.sub(r" */\*\*.*?\*/\n", "", text, flags=re.DOTALL) for text in texts)
+    assert committed == generated, "run `make typescript-types`"
+
+
+def test_the_package_has_the_release_number_no_dependency_and_the_tested_tools(project):
+    installed = project / "node_modules/falconq-cluster"
+    package = json.loads((installed / "package.json").read_text())
+    assert (package["version"], package.get("dependencies")) == (__version__.replace(".dev", "-dev"), None)
+    assert package["devDependencies"].items() <= json.loads((HERE / "package.json").read_text())["dependencies"].items()
+    assert {path.name for path in installed.iterdir()} == {"LICENSE", "README.md", "dist", "package.json"}
+    assert run(project, "node", "-p", 'require("falconq-cluster").Client.name') == "Client\n"
+
+
+# Proxies and lost responses.
+
+
+@pytest.mark.parametrize(("prefix", "says"), [("moved", "redirected .* to .*/plain/v1/topics"), ("login", "sign-in")])
+def test_a_redirect_or_a_sign_in_page_is_never_a_success(script, proxy, client, topic, prefix, says):
+    text = """
+    const expected = { name: "ProxyError", message: new RegExp(says) };
+    await assert.rejects(client.publish(topic, 1), expected);
+    await assert.rejects(client.publishBatch(topic, [{ message: 1 }]), expected);
+    await assert.rejects(client.pull(topic, "c"), expected);
+    await assert.rejects(client.settle(topic, "c", { ack: ["lease"] }), expected);
+    await assert.rejects(client.worker(topic, "c", () => {}).run(), expected);
+    """
+    script(text, url=f"{proxy}/{prefix}", says=says)
+    assert stored(client, topic) == []
+
+
+def test_no_redirect_is_followed(script, between, node, client, topic):
+    statuses = [302, 303, 307, 308]
+    between.actions = [respond(status, f"Location: {node.url}/v1/topics/{topic}/messages") for status in statuses]
+    text = """
+    for (const status of statuses) await assert.rejects(client.publish(topic, 1), { name: "ProxyError", status });
+    """
+    script(text, url=between.url, statuses=statuses)
+    assert stored(client, topic) == []
+
+
+def test_a_response_that_lacks_the_node_header_has_an_unknown_outcome_and_stops_a_worker(script, proxy, client, topic):
+    text = """
+    const expected = { name: "UnknownOutcome", message: /FalconQ-Node/ };
+    const { details } = await client.publish(topic, 1).catch((error) => error);
+    await assert.rejects(client.publish(topic, 1, details), expected);
+    await assert.rejects(client.worker(topic, "c", () => {}).run(), expected);
+    """
+    script(text, url=f"{proxy}/hiding")
+    assert stored(client, topic) == [1]
+
+
+def test_calls_work_under_a_path_prefix_and_a_name_never_becomes_another_route(script, proxy):
+    text = """
+    await client.publish(topic, "a");
+    const [{ message, headers, lease }] = await client.pull(topic, "c");
+    assert.deepEqual([message, headers], ["a", {}]);
+    assert.deepEqual(await client.settle(topic, "c", { ack: [lease.id] }), { ok: 1, failed: [] });
+    assert.equal((await client.settle(topic, "c", { ack: [lease.id] })).failed[0].code, "lease_lost");
+    assert.deepEqual(await client.pull(topic, "c"), []);
+    for (const name of ["x/../../../other", "..", ".", "", "a\\n", undefined]) {
+      await assert.rejects(client.pull(topic, name), /not a valid name/);
+    }
+    """
+    script(text, url=f"{proxy}/plain/")
+
+
+def test_the_size_limit_of_a_proxy_is_named(script, proxy):
+    text = """
+    const expected = { code: "body_too_large", message: /a proxy .* refused .*client_max_body_size/ };
+    await assert.rejects(client.publish(topic, "x".repeat(2_000_000)), expected);
+    """
+    script(text, url=f"{proxy}/small")
+
+
+def test_the_rate_limit_of_a_proxy_is_waited_for(script, proxy, between, client, topic):
+    between.actions = [respond(429, f"Retry-After: {wait}") for wait in ("3600", "Fri, 31 Dec 2100 00:00:00 GMT")]
+    text = """
+    for (const number of [0, 1, 2]) await client.publish(topic, number);
+    for (const _ of [0, 1]) await assert.rejects(connect(relay).publish(topic, 3), { code: "overloaded" });
+    """
+    script(text, url=f"{proxy}/limited", relay=between.url)
+    assert stored(client, topic) == [0, 1, 2]
+
+
+@pytest.mark.parametrize("loss", LOSSES)
+def test_a_lost_response_is_retried_without_a_second_effect(script, between, client, topic, loss):
+    passed = rewrite(bytes)
+    between.actions = [LOSSES[loss], passed, LOSSES[loss], passed, passed, LOSSES[loss]]
+    text = """
+    assert.equal((await client.publish(topic, "once")).offset, 0);
+    assert.equal((await client.publishBatch(topic, [{ message: "too" }]))[0].offset, 1);
+    const ack = (await client.pull(topic, "c", { max: 5 })).map(({ lease }) => lease.id);
+    const { ok, failed } = await client.settle(topic, "c", { ack });
+    assert.equal(ok + failed.filter(({ code }) => code === "lease_lost").length, 2);
+    """
+    script(text, url=between.url)
+    assert (stored(client, topic), unsettled(client, topic)) == (["once", "too"], 0)
+
+
+def test_interim_and_chunked_responses_are_read(script, between):
+    between.actions = [rewrite(lambda response: b"HTTP/1.1 103 Early Hints\r\n\r\n" + in_chunks(response))]
+    script("assert(!(await client.publish(topic, 1)).duplicate);", url=between.url)
+
+
+def test_a_refusal_of_the_retry_leaves_the_first_outcome_unknown(script, between):
+    of_a_gateway = respond(403, "Content-Type: application/json", body=b'{"code": "denied", "retryable": true}')
+    between.actions = [of_a_gateway, LOSSES["502"], of_a_gateway]
+    text = """
+    await assert.rejects(client.publish(topic, 1), { name: "ProxyError", status: 403 });
+    await assert.rejects(client.publish(topic, 1), { name: "UnknownOutcome", message: /retry failed: .* 403/ });
+    """
+    script(text, url=between.url)
+
+
+def test_a_password_in_the_address_goes_to_the_proxy_and_into_no_error(script, between):
+    between.actions = [respond(401)]
+    text = """
+    const error = await client.publish(topic, 1).catch((error) => error);
+    assert.equal(error.name, "ProxyError");
+    console.log(error, client);
+    assert.throws(() => connect("ftp://user:secret@host"), { message: /^"host" is not the address/ });
+    """
+    printed = script(text, url=between.url.replace("//", "//user:se%40cret@"))
+    assert b"Authorization: Basic dXNlcjpzZUBjcmV0\r\n" in between.heads[0]
+    assert "cret" not in printed
+
+
+def test_a_dead_or_silent_node_is_passed_over_and_no_call_outlives_its_timeout_or_signal(script, client, topic):
+    (port,) = free_ports(1)
+    text = """
+    import { createServer } from "node:net";
+    const server = createServer((socket) => socket.unref()).listen(0, "127.0.0.1").unref();
+    await once(server, "listening");
+    const silent = `127.0.0.1:${server.address().port}`;
+    Math.random = () => 0;
+    const asked = [];
+    const failing = connect([dead, silent, url], { fetch: (url, init) => asked.push(url) && fetch(url, init) });
+    await Promise.all([
+      failing.publish(topic, 1).then(() => failing.publish(topic, 2)),
+      assert.rejects(connect(dead).publish(topic, 3, { timeoutMs: 4000 }), RegExp(`Unreachable: .*${dead}`)),
+      assert.rejects(connect(silent).publish(topic, 4, { timeoutMs: 500 }), { name: "UnknownOutcome" }),
+      assert.rejects(connect(silent).publish(topic, 5, { signal: AbortSignal.timeout(500) }), { name: "TimeoutError" }),
+    ]);
+    assert.deepEqual(asked.map((each) => each.startsWith(url)), [false, false, true, true]);
+    """
+    script(text, dead=f"127.0.0.1:{port}")
+    assert stored(client, topic) == [1, 2]
+
+
+# Publishing.
+
+
+def test_a_value_that_json_would_change_is_refused_before_it_is_sent(script, client, topic):
+    text = """
+    const values = [NaN, { a: [-Infinity] }, { file: Buffer.from("a") }, new Map(), 1n, Promise.resolve(), () => 1];
+    for (const message of values) {
+      await assert.rejects(client.publish(topic, message), TypeError);
+      await assert.rejects(client.publishBatch(topic, [{ message: 1 }, { message }]), TypeError);
+    }
+    await assert.rejects(client.publish(topic, 1, { dueAt: new Date("never") }), /"dueAt" is an invalid date/);
+    await assert.rejects(client.publish(topic, 1, { idempotencyKey: "a\\r\\nFalconQ-Priority: high" }), TypeError);
+    await assert.rejects(client.publish(topic, 1, { delay: 5 }), { code: "unknown_field" });
+    await assert.rejects(client.publish(topic, undefined), { code: "bad_request" });
+    assert.throws(() => client.worker(topic, "c", () => {}, { concurrency: 0 }), RangeError);
+    assert.throws(() => connect(undefined), /no node is named/);
+    const dueAt = new Date(Date.now() + 3_600_000);
+    assert.deepEqual(new Date((await client.publish(topic, 1, { dueAt })).dueAt), dueAt);
+    """
+    script(text)
+    assert stored(client, topic) == []
+
+
+def test_a_batch_throws_for_a_refused_message_and_an_atomic_one_stores_nothing(script, client, topic):
+    text = """
+    const batch = [{ message: 1 }, { message: 2, priority: "typo" }, { message: 3 }];
+    await assert.rejects(client.publishBatch(topic, batch, { atomic: true }), { code: "unknown_priority" });
+    const error = await client.publishBatch(topic, batch).catch((error) => error);
+    assert.match(String(error), /^BatchError: 1 of 3 messages failed; the first is at index 1: .*typo/);
+    assert.deepEqual(error.results.map((each) => each.code ?? each.offset), [0, "unknown_priority", 1]);
+    assert.deepEqual(await client.publishBatch(topic, []), []);
+    """
+    script(text)
+    assert stored(client, topic) == [1, 3]
+
+
+def test_a_batch_retries_the_messages_that_found_no_room(script, client, topic):
+    client.put_topic(topic, {"retention": {"messages": 1}, "overflow": "reject"})
+    text = """
+    const batch = [{ message: 1 }, { message: 2, priority: "high" }];
+    async function makeRoomAfterwards(...request) {
+      const response = await fetch(...request);
+      console.log((await response.clone().json()).results.map((each) => each.code ?? "stored").sort().join());
+      await put("", { retention: { messages: 9 } });
+      return response;
+    }
+    const results = await connect(url, { fetch: makeRoomAfterwards }).publishBatch(topic, batch);
+    assert.deepEqual(results.map((each) => each.duplicate), [false, false]);
+    """
+    assert script(text).split() == ["stored,topic_full", "stored,stored"]
+    assert sorted(stored(client, topic)) == [1, 2]
+
+
+def test_a_token_is_renewed_appears_in_no_error_and_its_revocation_stops_a_worker(script, tmp_path):
+    admin = "a-token-of-the-administrator"
+    (tmp_path / "admin").write_text(admin)
+    with (
+        single_node(tmp_path, token=admin, admin_token_file=tmp_path / "admin") as node,
+        Client(node.url, token=admin) as client,
+    ):
+        token = client.create_token("app", ["publish", "consume"]).token
+        text = """
+        await assert.rejects(client.publish(topic, 1), { code: "unauthenticated", status: 401 });
+        const malformed = connect(url, { token: "sec\\nret" });
+        await assert.rejects(malformed.publish(topic, 1), ({ message }) => !/ret/.test(message));
+        const tokens = [`${token}\\n`, "outdated"];
+        const renewing = connect(url, { token: async () => tokens.pop() });
+        await assert.rejects(renewing.publish(topic, 1), { code: "unauthenticated" });
+        await renewing.publish(topic, 1);
+        const headers = { Authorization: `Bearer ${admin}` };
+        const revoke = () => fetch(`${url}/v1/tokens/app`, { method: "DELETE", headers });
+        const worker = connect(url, { token }).worker(topic, "c", revoke, { logger });
+        await assert.rejects(worker.run(), { code: "unauthenticated" });
+        """
+        script(text, url=node.url, token=token, admin=admin)
+
+
+# The worker.
+
+
+def test_each_end_of_a_handler_settles_its_message(script, client, topic):
+    client.publish_batch(topic, ["good", "fails", "throws null", "later", "hopeless"])
+    text = """
+    const seen = [];
+    const worker = client.worker(topic, "c", async ({ message }) => {
+      const isFirst = !seen.includes(message);
+      if (seen.push(message) === 8) worker.stop();
+      if (message === "hopeless") throw new RejectMessage(`\\ud83d${"😀".repeat(2000)}`);
+      if (message === "fails" && isFirst) throw new Error("no database");
+      if (message === "throws null" && isFirst) throw Object.create(null);
+      if (message === "later" && isFirst) throw new RetryLater(20.5);
+    }, { logger });
+    await worker.run();
+    assert.deepEqual(seen.slice(5).sort(), ["fails", "later", "throws null"]);
+    assert.deepEqual(logged.map((line) => /^The handler of .* failed for message/.test(line)), [true, true]);
+    """
+    script(text)
+    (letter,) = client.dead_letters(topic).dead_letters
+    assert (letter.message, letter.reason, unsettled(client, topic)) == ("hopeless", "\ufffd" + "😀" * 1023, 0)
+
+
+def test_many_long_reasons_do_not_make_a_request_too_large(script, client, topic):
+    client.publish_batch(topic, range(400))
+    text = """
+    const worker = client.worker(topic, "c", () => {
+      queueMicrotask(() => ++count === 400 && worker.stop());
+      throw new RejectMessage("語".repeat(1024));
+    }, { concurrency: 500 });
+    let count = 0;
+    await worker.run();
+    """
+    script(text)
+    assert unsettled(client, topic) == 0
+
+
+def test_a_worker_leases_only_what_it_can_begin_and_a_stop_waits_for_its_handlers(script, client, topic):
+    client.publish_batch(topic, range(10))
+    text = """
+    const ends = [];
+    const worker = client.worker(topic, "c", () => new Promise((end) => ends.push(end)), { concurrency: 3 });
+    const running = worker.run();
+    await until(() => ends.length === 3);
+    ends[0]();
+    await until(async () => ends.length === 4 && (await consumer()).inFlight === 3);
+    worker.stop();
+    assert.equal(await Promise.race([running, sleep(100, "running")]), "running");
+    for (const end of ends) end();
+    await running;
+    assert.equal(ends.length, 4);
+    """
+    script(text)
+    assert unsettled(client, topic) == 6
+
+
+def test_a_lease_is_extended_and_its_loss_aborts_the_signal(script, client, topic):
+    client.publish(topic, "long")
+    text = """
+    const worker = client.worker(topic, "c", async ({ id, lease, signal }) => {
+      worker.stop();
+      const state = async () => (await fetch(`${url}/v1/topics/${topic}/messages/${id}`)).text();
+      await until(async () => !(await state()).includes(lease.expiresAt));
+      assert.match(await state(), /"leaseExpiresAt":"/);
+      await put("/consumers/c/seek", { to: "earliest" }, "POST");
+      await until(() => signal.aborted);
+      console.log(signal.reason.code);
+    }, { concurrency: 1, leaseMs: 4000, logger });
+    await worker.run();
+    assert.match(logged.join(), /lost their leases/);
+    """
+    assert (script(text), unsettled(client, topic)) == ("lease_lost\n", 1)
+
+
+def test_a_stop_releases_what_a_handler_gives_up_and_what_the_last_pull_brings(script, client, topic):
+    client.publish(topic, "begun")
+    text = """
+    let pullCount = 0;
+    async function stopDuringSecondPull(url, init) {
+      if (url.endsWith("/pull") && ++pullCount === 2) {
+        worker.stop();
+        await client.publish(topic, "late");
+      }
+      return fetch(url, init);
+    }
+    const worker = connect(url, { fetch: stopDuringSecondPull }).worker(topic, "c", async ({ message, signal }) => {
+      console.log(message);
+      await once(signal, "abort");
+    }, { stopTimeoutMs: 50, waitMs: 20_000, leaseMs: 600_000 });
+    await worker.run();
+    """
+    assert script(text) == "begun\n"
+    assert {job.message: job.delivery_count for job in client.pull(topic, "c", count=9)} == {"begun": 1, "late": 1}
+
+
+def test_a_worker_outlasts_an_outage_and_then_settles_what_it_has_done(script, client, topic):
+    client.publish(topic, "first")
+    text = """
+    let isDown = false;
+    const behindProxy = async (...request) => isDown ? new Response("", { status: 502 }) : fetch(...request);
+    const worker = connect(url, { fetch: behindProxy, timeoutMs: 2000 }).worker(topic, "c", ({ message }) => {
+      console.log(message);
+      isDown = message === "first";
+    }, { logger, waitMs: 50, leaseMs: 600_000 });
+    const running = worker.run();
+    await until(() => /will be retried/.test(logged) && /will be settled later/.test(logged));
+    isDown = false;
+    await client.publish(topic, "second");
+    await until(async () => { const { inFlight, lag } = await consumer(); return inFlight + lag.low === 0; });
+    worker.stop();
+    await running;
+    """
+    assert script(text) == "first\nsecond\n"
+
+
+@pytest.mark.parametrize("ordering", ["key", "partition"])
+def test_a_worker_handles_a_key_in_order_and_a_failure_counts_for_one_message(script, client, topic, ordering):
+    client.put_consumer(topic, "c", {"ordering": ordering, "messagesPerKey": 5})
+    text = """
+    const numbers = [...Array(12).keys()];
+    const batch = numbers.flatMap((message) => [..."ab"].map((partitionKey) => ({ message, partitionKey })));
+    await client.publishBatch(topic, batch);
+    const done = { a: [], b: [] };
+    const worker = client.worker(topic, "c", async ({ message, partitionKey, deliveryCount }) => {
+      await sleep(5 - (message % 5));
+      if (message === 1 && deliveryCount === 1) throw new Error("not yet");
+      done[partitionKey].push([message, deliveryCount]);
+      if (done.a.length + done.b.length === 24) worker.stop();
+    }, { logger, waitMs: 100 });
+    await worker.run();
+    const expected = numbers.map((number) => [number, number === 1 ? 2 : 1]);
+    assert.deepEqual(done, { a: expected, b: expected });
+    """
+    script(text)
+    assert unsettled(client, topic) == 0
+
+
+def test_a_key_that_is_delivered_again_waits_for_the_handler_that_lost_its_lease(script, client, topic):
+    client.put_consumer(topic, "c", {"ordering": "key", "messagesPerKey": 5})
+    text = """
+    await client.publishBatch(topic, [1, 2].map((message) => ({ message, partitionKey: "k" })));
+    const events = [];
+    const worker = client.worker(topic, "c", async ({ message }) => {
+      if (events.push(`begin ${message}`) === 1) {
+        await put("/consumers/c/seek", { to: "earliest" }, "POST");
+        await until(() => /may be redelivered/.test(logged)); // The worker has the key again, and released the old 2.
+      }
+      events.push(`end ${message}`);
+      if (message === 2) worker.stop();
+    }, { logger, waitMs: 100, leaseMs: 600_000 });
+    await worker.run();
+    assert.equal(events.join(), "begin 1,end 1,begin 1,end 1,begin 2,end 2");
+    """
+    script(text)
+    assert unsettled(client, topic) == 0
+
+
+def test_a_stopping_worker_releases_the_rest_of_a_key_while_its_handler_still_runs(script, client, topic):
+    client.put_consumer(topic, "c", {"ordering": "key", "messagesPerKey": 5})
+    text = """
+    await client.publishBatch(topic, [1, 2, 3].map((message) => ({ message, partitionKey: "k" })));
+    const worker = client.worker(topic, "c", async () => {
+      worker.stop();
+      await until(async () => (await consumer()).inFlight === 1);
+    }, { waitMs: 100 });
+    await worker.run();
+    """
+    script(text)
+    assert [(job.message, job.delivery_count) for job in client.pull(topic, "c", count=9)] == [(2, 1), (3, 1)]
+
+
+# Three nodes.
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def cluster(tmp_path_factory):
+    async with Http() as http:
+        made = Cluster(tmp_path_factory.mktemp("cluster"), http, http_hosts="falconq")
+        try:
+            made.start()
+            await made.wait_ready()
+            yield made
+        finally:
+            made.close()
+
+
+@pytest.mark.asyncio(loop_scope="module")
+async def test_the_programs_of_the_guide_compile_and_print_what_it_shows(project, cluster):
+    blocks = [text for _, text in fenced("typescript.md", cluster)]
+    programs = {f"guide{number}": text for number, text in enumerate(blocks[::2])}
+    await asyncio.to_thread(compile_programs, project, programs)
+    for (name, text), shown in zip(programs.items(), blocks[1::2], strict=True):
+        async with asyncio.timeout(DEADLINE_SECONDS), running("node", project / f"{name}.js") as process:
+            assert [(await process.stdout.readline()).decode() for _ in shown.splitlines()] == shown.splitlines(True)
+            if "SIGTERM" in text:
+                process.send_signal(signal.SIGTERM)
+            assert (await process.stdout.read(), await process.wait()) == (b"", 0)
+
+
+PRODUCER = """
+const numbers = [...Array(count).keys()];
+async function produce() {
+  while (numbers.length > 0) {
+    if (numbers[0] % 50 === 0) await client.publishBatch(topic, numbers.splice(0, 10).map((message) => ({ message })));
+    else await client.publish(topic, numbers.shift());
+  }
+}
+async function killLeader() {
+  await until(() => numbers.length < count * 0.7);
+  process.kill(leader, "SIGSTOP"); // Requests gather at the leader, so that its death certainly breaks some.
+  await sleep(200);
+  process.kill(leader, "SIGKILL");
+}
+await Promise.all([killLeader(), ...Array.from({ length: 16 }, produce)]);
+"""
+WORKER = """
+const worker = client.worker(topic, "c", ({ message }) => console.log(message), { concurrency: 20, leaseMs: 5000 });
+process.once("SIGTERM", () => worker.stop());
+await worker.run();
+"""
+
+
+@pytest.mark.asyncio(loop_scope="module")
+async def test_a_thousand_messages_pass_through_nginx_once_though_the_leader_is_killed(project, cluster, monkeypatch):
+    monkeypatch.chdir(project)
+    leader = await cluster.leader()
+    survivor = next(node for node in cluster.running if node is not leader)
+    async with AsyncExitStack() as stack:
+        url = stack.enter_context(nginx(cluster.directory, [node.url for node in cluster.running]))
+        await stack.enter_async_context(asyncio.timeout(DEADLINE_SECONDS))
+        values = {"url": url, "topic": "load", "count": MESSAGE_COUNT, "leader": leader.process.pid}
+        worker = await stack.enter_async_context(running(*program(WORKER, **values)))
+        await cluster.http.call("PUT", f"{leader.url}/v1/topics/load", json={})
+
+        async def consumer():
+            answer = await cluster.http.ask(survivor, "/v1/topics/load/consumers/c?consistency=linearizable")
+            return answer.body if answer is not None and answer.status == 200 else None
+
+        async def is_all_settled():
+            seen = await consumer()
+            return seen is not None and not any([*seen["lag"].values(), seen["inFlight"], seen["returned"]])
+
+        await until("the worker pulls", consumer)
+        producer = await stack.enter_async_context(running(*program(PRODUCER, **values)))
+        assert (await producer.wait(), leader.is_running) == (0, False)
+        await until("all messages are settled", is_all_settled)
+        worker.send_signal(signal.SIGTERM)
+        handled, _ = await worker.communicate()
+    assert (worker.returncode, set(map(int, handled.split()))) == (0, set(range(MESSAGE_COUNT)))
+    assert sorted(each["message"] for each in await cluster.read_all(survivor, "load")) == [*range(MESSAGE_COUNT)]
+    (log,) = cluster.directory.glob("nginx-*/access.log")
+    assert re.search(r'" 50[234] ', log.read_text()), "the kill broke no request"

@@ -1,0 +1,34 @@
+"""The TypeScript client as its users get it: packed by npm, and installed in a project outside the checkout."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+from tests.clients.tools import HERE, modules_with, run, tool
+
+SOURCE = HERE.parents[1] / "clients/typescript"
+OFFLINE = ("--offline", "--no-audit", "--no-fund", "--no-update-notifier", "--silent")
+
+
+def install(directory: Path) -> Path:
+    """Returns a new project in this directory, whose only package is the client. Packing type-checks the client."""
+    source, project = directory / "source", directory / "project"
+    shutil.copytree(SOURCE, source, ignore=shutil.ignore_patterns("node_modules", "dist", "*.tgz"))
+    (source / "node_modules").symlink_to(modules_with("typescript"))
+    cache = ("--cache", str(directory / "cache"))
+    package = run(source, "npm", "pack", *OFFLINE, *cache).split()[-1]
+    project.mkdir()
+    (project / "package.json").write_text(json.dumps({"private": True, "type": "module"}))
+    run(project, "npm", "install", *OFFLINE, *cache, str(source / package))
+    return project
+
+
+def compile_programs(project: Path, programs: dict[str, str]) -> None:
+    """Compiles each text to `NAME.js`, with strict rules."""
+    for name, text in programs.items():
+        (project / f"{name}.ts").write_text(text)
+    types = ("--typeRoots", str(modules_with("@types/node") / "@types"), "--types", "node", "--lib", "es2022")
+    options = ("--strict", "--skipLibCheck", "--module", "nodenext", "--target", "es2022", *types)
+    run(project, tool("tsc"), *options, *(f"{name}.ts" for name in programs))

@@ -1,0 +1,41 @@
+"""`make typescript-types`: generates the TypeScript client's types from the schemas of the OpenAPI document."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import tempfile
+from pathlib import Path
+
+from tests.clients.tools import run
+from tests.clients.typescript import SOURCE
+from tests.unit.gateway.rig import document_text
+
+TYPES = SOURCE / "src/api.ts"
+USED = ("PublishBody", "BatchResultsAnswer", "PullBody", "DeliveriesAnswer", "AckBody", "SettledAnswer")
+"""The client needs these schemas and those that they refer to. All types of the document would take a megabyte."""
+REFERENCE = re.compile(r'"#/components/schemas/(\w+)"')
+
+
+async def _document() -> dict:
+    return json.loads(document_text())
+
+
+def generated(generator: str) -> str:
+    """Returns the text of the types. `generator` is the path of openapi-typescript."""
+    document = asyncio.run(_document())
+    schemas = document["components"]["schemas"]
+    used, missing = set(), set(USED)
+    while missing:
+        used |= missing
+        missing = set(REFERENCE.findall(json.dumps([schemas[name] for name in missing]))) - used
+    part = {name: document[name] for name in ("openapi", "info")}
+    part["components"] = {"schemas": {name: schemas[name] for name in sorted(used)}}
+    with tempfile.TemporaryDirectory() as directory:
+        Path(directory, "openapi.json").write_text(json.dumps(part))
+        return run(Path(directory), generator, "openapi.json", "--empty-objects-unknown")
+
+
+if __name__ == "__main__":
+    TYPES.write_text(generated(str(SOURCE / "node_modules/.bin/openapi-typescript")))
