@@ -24,6 +24,10 @@ LOOK_MS = 1000
 """How often the files are looked at, at most."""
 BUFFER_BYTES = 256 * 1024
 """As much as the loop reads from a socket at a time."""
+RECORD_BYTES = 16 * 1024
+"""The largest TLS record has this much plain text."""
+READ_COPIES = 3
+"""The loop's TLS layer keeps buffers of up to this many times a connection's largest read, until it closes."""
 
 
 class TlsFiles(msgspec.Struct, frozen=True):

@@ -312,6 +312,9 @@ class Settings(FromAllSources):
         le=1000,
         description="Batches and large reads that one iteration of the event loop works on; others wait.",
     )
+    request_buffer_bytes_max: int = Field(
+        64 * MIB, ge=MIB, description="Bytes of requests that arrive or are in progress, on all ports (429 beyond it)."
+    )
     unread_bytes_max: int = Field(
         256 * MIB,
         ge=MIB,

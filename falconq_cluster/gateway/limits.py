@@ -23,6 +23,7 @@ class GatewayLimits:
     publishes_max: int
     publish_wait_ms_max: int
     heavy_requests_max: int
+    request_buffer_bytes_max: int
     keepalive_ms: int
     slow_request_ms: int
     watchers_max: int

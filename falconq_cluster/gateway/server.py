@@ -36,8 +36,10 @@ from falconq_cluster.gateway.http.heads import HEADERS_MAX, Head, Heads
 from falconq_cluster.gateway.http.lane import Lane, LaneCall, LaneConnection
 from falconq_cluster.gateway.http.listener import ClientListener
 from falconq_cluster.gateway.http.origins import Origins, PageRules
+from falconq_cluster.gateway.http.request_budget import RequestBudget
 from falconq_cluster.gateway.http.routing import NO_HEADERS, NO_VARIABLES, Response, Route, Router
-from falconq_cluster.gateway.http.wire import HttpCall, Sender, WireAnswer, WireStream, encode_answer, framing_doubt
+from falconq_cluster.gateway.http.sender import Sender
+from falconq_cluster.gateway.http.wire import HttpCall, WireAnswer, WireStream, encode_answer, framing_doubt
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.ports import Begun, NodeStatus, QueueManager, Service, TokenService
 from falconq_cluster.gateway.rendering.answers import created_answer, published_answer
@@ -111,6 +113,7 @@ class Gateway:
             stall_ms=limits.request_timeout_ms,
             in_progress=self._in_progress,
         )
+        self.request_budget = RequestBudget(limits.request_buffer_bytes_max, clock.monotonic_ms)
         self._listeners: list[ClientListener] = []
         self._server: BoundedServer | None = None
         self._has_operators_address = False
@@ -209,6 +212,7 @@ class Gateway:
             self._answer_unparsed,
             limits.connections_max,
             make=partial(LaneConnection, lane=self._lane),
+            request_budget=self.request_budget,
             handler_cancellation=True,
             keepalive_timeout=limits.keepalive_ms / 1000,
             max_line_size=limits.request_line_bytes_max,
@@ -522,6 +526,7 @@ class Gateway:
     def _update_gauges(self) -> None:
         self._metrics.http_inflight.set(self.inflight_count)
         self._metrics.http_unread.set(self._service.responses.unread_bytes)
+        self._metrics.http_request_buffer.set(self.request_budget.held_bytes)
         self._metrics.http_open.set(self.connections_count)
 
 

@@ -108,6 +108,9 @@ class Metrics:
         self.http_unread = Gauge(
             "falconq_http_unread_bytes", "Bytes of answers that wait for clients to read them.", registry=registry
         )
+        self.http_request_buffer = Gauge(
+            "falconq_http_request_buffer_bytes", "Bytes of requests that arrive or are in progress.", registry=registry
+        )
         self.http_open = Gauge("falconq_http_open_connections", "Open client connections.", registry=registry)
 
     def _messages(self) -> None:

@@ -27,6 +27,16 @@ class ResponseBudget:
     def has_room(self) -> bool:
         return self.unread_bytes + self.reserved_bytes < self.bytes_max
 
+    @property
+    def is_nearly_full(self) -> bool:
+        """Whether clients that do not read must give way to others."""
+        return self.unread_bytes >= self.bytes_max - self.bytes_max // 4
+
+    @property
+    def is_overdrawn(self) -> bool:
+        """Whether responses that were admitted earlier have gone so far beyond the budget that further ones are cut."""
+        return self.unread_bytes >= self.bytes_max + self.bytes_max // 8
+
     def check(self) -> None:
         """Raises: overloaded if unread responses use up the budget."""
         if self.unread_bytes >= self.bytes_max:

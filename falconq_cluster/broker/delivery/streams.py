@@ -137,6 +137,7 @@ class Stream:
             has_deliveries = taken is not None and bool(taken.slices)
             if taken is not None and has_deliveries:
                 yield taken
+                del taken  # The messages must not stay in memory while the stream waits.
             elif self._is_ending() or not self._proposals.is_running:
                 yield StreamEnd(DRAINING)
                 return

@@ -231,6 +231,7 @@ class Access:
                 except FalconQError:
                     return  # The client reconnects and then learns the reason.
                 yield part
+                del part  # It must not stay in memory while the stream waits.
 
     async def _admit(self, call: Request, caller: Caller | None, headers: Mapping[str, str], address: str) -> Caller:
         """Authenticates the caller and checks the role. Logs and raises: unauthenticated, forbidden, not_ready."""

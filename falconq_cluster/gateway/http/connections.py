@@ -19,6 +19,7 @@ from aiohttp.web_protocol import RequestHandler
 
 from falconq_cluster.broker.quotas.token_quotas import Usage, disown
 from falconq_cluster.broker.shards.hop import Waits
+from falconq_cluster.gateway.http.request_budget import RequestBudget
 
 log = structlog.get_logger(__name__)
 
@@ -39,6 +40,7 @@ class BoundedServer(web.Server):
         """`make` creates a connection from the server and `kwargs`."""
         super().__init__(handler, handler_cancellation=kwargs.pop("handler_cancellation"))
         self._make = make
+        self.request_budget: RequestBudget = kwargs.pop("request_budget")
         self._handler_arguments = kwargs
         self.answer_unparsed = answer_unparsed
         self._free = {False: connections_max, True: OPERATORS_MAX}
@@ -93,6 +95,7 @@ class ClientConnection(RequestHandler):
     __slots__ = (
         "_bounded",
         "_dismissal",
+        "has_tls",
         "is_for_endpoint",
         "is_for_operators",
         "is_half_closed",
@@ -106,6 +109,7 @@ class ClientConnection(RequestHandler):
     def __init__(self, server: BoundedServer, **kwargs: Any) -> None:
         super().__init__(server, loop=asyncio.get_running_loop(), **kwargs)
         self._bounded = server
+        self.has_tls = False
         self.is_for_operators = False
         """Whether the client connected to the operators' address."""
         self.is_for_endpoint = False
@@ -125,6 +129,9 @@ class ClientConnection(RequestHandler):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
+        self.has_tls = transport.get_extra_info("ssl_object") is not None
+        # Writing pauses as soon as a byte has to wait, so that every unread response is counted.
+        cast(asyncio.Transport, transport).set_write_buffer_limits(high=1, low=0)
         self._bounded.made(self)
 
     @property
@@ -133,9 +140,6 @@ class ClientConnection(RequestHandler):
         transport = self.transport
         peer = None if transport is None else transport.get_extra_info("peername")
         return "" if peer is None else str(peer[0])
-
-    def returned(self) -> None:
-        """This is called when the response to a request that aiohttp parsed has been written."""
 
     async def drained(self) -> None:
         """Returns when the client has read enough to be written to. Raises: ConnectionError when it is gone."""
@@ -168,13 +172,7 @@ class ClientConnection(RequestHandler):
         A client that has only closed its sending side looks like one that is gone. So the wait is short, and no
         messages are handed to such a client. asyncio cannot keep a TLS connection half open.
         """
-        transport = self.transport
-        if (
-            transport is None
-            or transport.get_extra_info("ssl_object")
-            or self.needs_open_client
-            or not self.has_request
-        ):
+        if self.transport is None or self.has_tls or self.needs_open_client or not self.has_request:
             return False
         self.is_half_closed = True
         self.dismiss()

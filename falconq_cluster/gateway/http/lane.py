@@ -14,13 +14,13 @@ from enum import IntEnum
 from typing import Any, Protocol
 
 from falconq_cluster.auth.caller import ANYONE, Caller
-from falconq_cluster.gateway.http.connections import BoundedServer, ClientConnection
+from falconq_cluster.gateway.http.budgeted import HEAD_END, BudgetedConnection
+from falconq_cluster.gateway.http.connections import BoundedServer
 from falconq_cluster.gateway.http.heads import HEAD_BYTES_MAX, Head, Heads
+from falconq_cluster.gateway.http.request_budget import UNCOUNTED_BYTES
 
 BODY_WAIT_SECONDS = 1.0
-"""A body that takes longer to arrive is left to aiohttp, which enforces the request timeout."""
-BODIES_BYTES_MAX = 32 * 1024 * 1024
-"""The limit on incomplete bodies, over all connections of the node."""
+"""A body that takes longer to get its turn and to arrive is left to aiohttp, which enforces the request timeout."""
 LATER_BYTES_MAX = 65_536
 """If a client pipelines more than this, it is not read until the current response has been written."""
 
@@ -97,7 +97,6 @@ class Lane:
         self.serve = serve
         self.gone = gone
         """This is called when a client disconnects before its response. No response is written then."""
-        self.partial_bytes = 0
 
 
 class _State(IntEnum):
@@ -111,22 +110,20 @@ class _State(IntEnum):
     """aiohttp keeps the connection until it closes."""
 
 
-class LaneConnection(ClientConnection):
+class LaneConnection(BudgetedConnection):
     """A client connection whose ordinary requests the lane serves."""
 
-    __slots__ = ("_data", "_lane", "_later", "_later_bytes", "_missing", "_size", "_state", "_timer", "_work")
+    __slots__ = ("_data", "_lane", "_later", "_missing", "_state", "_timer", "_work")
 
     def __init__(self, server: BoundedServer, lane: Lane, **kwargs: Any) -> None:
         super().__init__(server, **kwargs)
         self._lane = lane
         self._state = _State.IDLE
         self._data: list[bytes] = []
-        self._size = 0
-        """The size of the request whose body is still arriving."""
+        """The reads of the request whose body is still arriving."""
         self._missing = 0
         """The bytes of that body which have not arrived."""
-        self._later: list[bytes] = []
-        self._later_bytes = 0
+        self._later = bytearray()
         self._work: Work | None = None
         self._timer: asyncio.TimerHandle | None = None
 
@@ -135,6 +132,9 @@ class LaneConnection(ClientConnection):
         self.is_for_endpoint, self._lane = True, lane
 
     def data_received(self, data: bytes) -> None:
+        self._request_bytes += len(data)
+        if (self._request_bytes > UNCOUNTED_BYTES or self.is_refused) and not self._admits(data):
+            return
         state = self._state
         if state is _State.IDLE:
             self._begin(data)
@@ -147,11 +147,11 @@ class LaneConnection(ClientConnection):
                 self._begin(self._end_body())
         else:
             self._state = _State.LEFT  # The client pipelines, so aiohttp must keep the order.
-            super().data_received(data)
+            self._parse(data)
 
     def _begin(self, data: bytes) -> None:
         """Handles the bytes with which a request begins."""
-        end = data.find(b"\r\n\r\n", 0, HEAD_BYTES_MAX) + 4
+        end = data.find(HEAD_END, 0, HEAD_BYTES_MAX) + 4
         head = self._lane.heads.read(data[:end]) if end > 3 and not self.is_spare else None  # noqa: PLR2004
         if head is None or self.writing_paused:
             self._leave(data)
@@ -159,44 +159,55 @@ class LaneConnection(ClientConnection):
         size = end + head.body_bytes
         if not self._lane.takes(head):
             self._state = _State.LENT if len(data) == size else _State.LEFT
-            super().data_received(data)
-        elif len(data) >= size:
+            self._parse(data)
+        elif len(data) < size:
+            self._await_body(data, size)
+        elif self._tls_bytes > self._kept_bytes and not self.may_stay_open():
+            self._leave(data)  # The lane's responses keep the connection open.
+        else:
             self._state = _State.ANSWERING
             if len(data) > size:
                 self._keep(data[size:])
             self._work = self._lane.serve(self, head, data[end:size])
-        else:
-            self._await_body(data, size)
 
     def _leave(self, data: bytes) -> None:
         self._state = _State.LEFT
-        super().data_received(data)
+        self._parse(data)
 
     def _await_body(self, data: bytes, size: int) -> None:
-        lane = self._lane
-        if lane.partial_bytes + size > BODIES_BYTES_MAX:
-            self._leave(data)
-            return
-        self._state = _State.BODY
-        self._data, self._size, self._missing = [data], size, size - len(data)
-        lane.partial_bytes += size
-        self._timer = self._loop.call_later(BODY_WAIT_SECONDS, lambda: self._leave(self._end_body()))
+        self._state, self._is_counted = _State.BODY, True
+        self._data, self._missing = [data], size - len(data)
+        self._timer = self._loop.call_later(BODY_WAIT_SECONDS, self.let_go)
+        if not self._budget.expect(self, size) and self.transport is not None:
+            self.transport.pause_reading()
 
     def _end_body(self) -> bytes:
         """Stops waiting for a body, and returns what has arrived of its request."""
         data = b"".join(self._data)
         self._data = []
-        self._lane.partial_bytes -= self._size
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
         return data
 
     def _keep(self, data: bytes) -> None:
-        self._later.append(data)
-        self._later_bytes += len(data)
-        if self._later_bytes > LATER_BYTES_MAX and self.transport is not None:
+        self._later += data
+        if len(self._later) > LATER_BYTES_MAX and self.transport is not None:
             self.transport.pause_reading()
+
+    @property
+    def has_whole_request(self) -> bool:
+        return self._state is _State.ANSWERING or super().has_whole_request
+
+    def _parsed_bytes(self, size: int) -> int:
+        return super()._parsed_bytes(size) if self._state >= _State.LENT else 0
+
+    def refuse(self, data: bytes = b"") -> None:
+        """Leaves the response to aiohttp, unless the lane is serving an earlier request."""
+        if self._state <= _State.BODY:
+            data, self._state = self._end_body() or data, _State.LEFT
+            self.take_turn()
+        super().refuse(data)
 
     def continue_with(self, work: Work) -> None:
         """Passes the request in progress to other work."""
@@ -206,19 +217,21 @@ class LaneConnection(ClientConnection):
         """Records that the response has been written, and begins the next request."""
         self._work = None
         self.needs_open_client = False
-        if closes:
+        if closes or self.is_refused:
             self.close()
             if self.transport is not None:
                 self.transport.close()  # The transport first sends what was written.
             return
         self._next_keepalive_close_time = self._loop.time() + self._keepalive_timeout
         self._state = _State.IDLE
+        self._request_bytes = 0
+        if self._is_counted:
+            self._end_request()
         if self._later:
-            data = b"".join(self._later)
-            if self._later_bytes > LATER_BYTES_MAX and self.transport is not None:
+            data, self._later = bytes(self._later), bytearray()
+            if len(data) > LATER_BYTES_MAX and self.transport is not None:
                 self.transport.resume_reading()
-            self._later, self._later_bytes = [], 0
-            self.data_received(data)
+            LaneConnection.data_received(self, data)  # A subclass has unpacked these bytes already.
         if self.is_half_closed and not self.has_request:
             self.force_close()
 
@@ -227,13 +240,16 @@ class LaneConnection(ClientConnection):
         return self._state is _State.ANSWERING or (self._state >= _State.LENT and super().has_request)
 
     def let_go(self) -> None:
-        """Passes a request whose body is still arriving to aiohttp, which completes it while the node drains."""
+        """Passes a request whose body is still arriving to aiohttp, because it is slow or the node drains."""
         if self._state is _State.BODY:
+            self._budget.end_turn(self)
+            self.take_turn()
             self._leave(self._end_body())
 
-    def returned(self) -> None:
+    def returned(self, *, closes: bool) -> None:
         """Takes the connection back once aiohttp has served its request."""
-        if self._state is _State.LENT:
+        super().returned(closes=closes)
+        if self._state is _State.LENT and not closes:
             self._state = _State.IDLE
 
     def _process_keepalive(self) -> None:
@@ -243,8 +259,8 @@ class LaneConnection(ClientConnection):
             super()._process_keepalive()
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        if self._state is _State.BODY:
-            self._end_body()
+        self._end_body()
+        self._later.clear()
         self._state = _State.LEFT
         work, self._work = self._work, None
         if work is not None:

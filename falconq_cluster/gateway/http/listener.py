@@ -26,6 +26,9 @@ HANDSHAKES_MAX = 1024
 """The limit on connections that are being set up. A client may draw out a TLS handshake."""
 HANDSHAKE_SECONDS = 10.0
 SHUTDOWN_SECONDS = 2.0
+UNSENT_BYTES_MAX = 65_536
+"""The kernel takes only this much beyond what it can send. By default it would hold up to 4 MB for each client that
+does not read, which no budget sees, but a container's memory limit does."""
 
 
 class ClientListener:
@@ -65,6 +68,7 @@ class ClientListener:
                 listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 if family == socket.AF_INET6:
                     listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+                listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
                 listening.bind(address)
                 listening.listen(BACKLOG)
         except OSError:

@@ -8,7 +8,7 @@ Rules:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, aclosing
 from http import HTTPStatus
 from typing import cast
@@ -17,10 +17,10 @@ from aiohttp import HttpVersion10, HttpVersion11, web
 from aiohttp.helpers import rfc822_formatted_time
 
 from falconq_cluster.auth.caller import ANYONE, Caller
-from falconq_cluster.broker.api.response_budget import ResponseBudget
 from falconq_cluster.errors import FalconQError, quoted
-from falconq_cluster.gateway.http.connections import ClientConnection
+from falconq_cluster.gateway.http.budgeted import BudgetedConnection
 from falconq_cluster.gateway.http.routing import Response, Route
+from falconq_cluster.gateway.http.sender import Sender
 
 CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 WITHOUT_BODY = (204, 304)
@@ -101,13 +101,14 @@ class HttpCall:
         return [(name, value) for name, value in named if name.startswith(prefix)]
 
     async def body(self) -> bytes:
-        """Returns the whole body, and limits it while it arrives. Raises: body_too_large, request_timeout."""
+        """Returns the whole body, limited while it arrives. Raises: body_too_large, request_timeout, overloaded."""
         if self._body is None:
             self._body = await self._receive()
         return self._body
 
     async def _receive(self) -> bytes:
         request = self._request
+        connection = cast(BudgetedConnection, request.protocol)
         if (codings := ", ".join(request.headers.getall("Transfer-Encoding", ()))).lower() not in ("", "chunked"):
             text = f"Transfer-Encoding is {quoted(codings)}; only 'chunked' is supported, so send the body uncompressed"
             raise FalconQError("unsupported_transfer_coding", text)
@@ -119,22 +120,30 @@ class HttpCall:
                 data = request.content.read_nowait()
                 self._check_size(len(data))
                 return data
-            if request.headers.get("Expect", "").lower() == "100-continue":
-                await request.writer.write(CONTINUE)
-            async with asyncio.timeout(self._body_timeout_ms / 1000):
+            connection.check_not_refused()
+            async with asyncio.timeout(self._body_timeout_ms / 1000) as connection.body_timeout:
+                if request.headers.get("Expect", "").lower() == "100-continue":
+                    await request.writer.write(CONTINUE)
                 return await self._read()
         except TimeoutError as error:
+            connection.check_not_refused()
             message = f"the body did not arrive in full within {self._body_timeout_ms} ms; send it faster"
             raise FalconQError("request_timeout", message) from error
         except web.RequestPayloadError as error:
             raise FalconQError("bad_request", f"the body ended early or is not valid HTTP: {error}") from error
+        finally:
+            connection.body_timeout = None
 
     async def _read(self) -> bytes:
         data = bytearray()
-        while chunk := await self._request.content.readany():
-            data += chunk
-            self._check_size(len(data))
-        return bytes(data)
+        try:
+            while chunk := await self._request.content.readany():
+                data += chunk
+                self._check_size(len(data))
+                del chunk
+            return bytes(data)
+        finally:
+            data.clear()  # The traceback of an error would keep it.
 
     def _check_size(self, size: int) -> None:
         if size > self._body_bytes_max:
@@ -182,6 +191,7 @@ class WireAnswer(web.StreamResponse):
         self._wire_request = request
         self._sender = sender
         self._answer = answer
+        self._status = answer.status
         self._wire_head = head
         # The rest of such a body may never be sent, and the next request would then be read in its place.
         lacks_body = not request.content.is_eof() and ("Expect" in request.headers or answer.status in BODY_REFUSED)
@@ -189,7 +199,7 @@ class WireAnswer(web.StreamResponse):
 
     @property
     def status(self) -> int:
-        return self._answer.status
+        return self._status
 
     @property
     def keep_alive(self) -> bool:
@@ -201,17 +211,17 @@ class WireAnswer(web.StreamResponse):
 
     async def write_eof(self, data: bytes = b"") -> None:
         """Writes head and body, joined if the body is small."""
-        answer = self._answer
         request = self._wire_request
-        connection = cast(ClientConnection, request.protocol)
-        self._closes = self._closes or (connection.is_half_closed and not connection.has_next_request)
+        connection = cast(BudgetedConnection, request.protocol)
+        is_last = connection.is_half_closed and not connection.has_next_request
+        self._closes = self._closes or is_last or not connection.may_stay_open()
         kept = "" if request.version[1] else "Connection: keep-alive\r\n"
         if self._closes:
             kept = "Connection: close\r\n"
-        parts = encode_answer(answer, self._wire_head + kept, data, is_head=request.method == "HEAD")
+        parts = encode_answer(self._answer, self._wire_head + kept, data, is_head=request.method == "HEAD")
+        del self._answer  # aiohttp keeps this object until the connection's next request.
         await self._sender.write(connection, *parts)
-        if not self._closes:
-            connection.returned()
+        connection.returned(closes=self._closes)
 
 
 class WireStream(WireAnswer):
@@ -242,63 +252,13 @@ class WireStream(WireAnswer):
                 async for part in parts:
                     if part:
                         await self._write(b"%x\r\n%b\r\n" % (len(part), part) if is_chunked else part)
+                    del part  # It must not stay in memory while the stream waits.
             if is_chunked:
                 await self._write(b"0\r\n\r\n")
 
     async def _write(self, data: bytes) -> None:
-        request = self._wire_request
-        await self._sender.write(cast(ClientConnection, request.protocol), data)
+        await self._sender.write_part(cast(BudgetedConnection, self._wire_request.protocol), data)
 
 
 APART_BYTES = 65_536
 """From this body size on, head and body are written separately; below it, a copy costs less than a second write."""
-LEAST_BYTES = 65_536
-"""A client that reads fewer bytes than this within the stall time counts as stalled."""
-
-
-class Sender:
-    """Writes the responses of one node, and limits the bytes that clients leave unread."""
-
-    def __init__(
-        self,
-        *,
-        budget: ResponseBudget,
-        stall_ms: int,
-        in_progress: Callable[[ClientConnection], AbstractContextManager[None]],
-    ) -> None:
-        self._budget = budget
-        self._stall_ms = stall_ms
-        self._in_progress = in_progress
-
-    async def write(self, connection: ClientConnection, *parts: bytes) -> None:
-        """Returns once the client has read all but a small rest. Raises: ConnectionError when it stalls."""
-        transport = connection.transport
-        if transport is None or transport.is_closing():
-            raise ConnectionResetError("the client is gone")
-        for part in parts:
-            transport.write(part)
-        if connection.writing_paused:
-            with self._in_progress(connection):
-                await self._wait_taken(connection, transport, sum(map(len, parts)))
-
-    async def _wait_taken(self, connection: ClientConnection, transport: asyncio.Transport, size: int) -> None:
-        # The whole response stays in memory until all of it is read.
-        left = transport.get_write_buffer_size()
-        size = max(size, left)
-        if self._budget.unread_bytes + size > 2 * self._budget.bytes_max:
-            transport.abort()
-            raise ConnectionResetError("too many responses wait for clients that do not read them")
-        self._budget.unread_bytes += size
-        taken = asyncio.ensure_future(connection.drained())
-        try:
-            while not (await asyncio.wait((taken,), timeout=self._stall_ms / 1000))[0]:
-                before, left = left, transport.get_write_buffer_size()
-                if before - left < LEAST_BYTES:
-                    raise ConnectionResetError("the client has stopped reading")
-            taken.result()
-        except ConnectionResetError:
-            transport.abort()  # close() would wait until the client has read the rest.
-            raise
-        finally:
-            taken.cancel()
-            self._budget.unread_bytes -= size

@@ -13,7 +13,9 @@ import msgspec
 
 from falconq_cluster.broker.shards.hop import WAITS, Hop, Waits
 from falconq_cluster.gateway.http.connections import BoundedServer
+from falconq_cluster.gateway.http.heads import HEAD_BYTES_MAX
 from falconq_cluster.gateway.http.lane import Lane, LaneConnection
+from falconq_cluster.gateway.http.request_budget import UNCOUNTED_BYTES
 from falconq_cluster.gateway.shards.calls import Call
 from falconq_cluster.gateway.shards.wire import (
     FRAME,
@@ -46,7 +48,7 @@ class Port:
 class ShardConnection(LaneConnection):
     """A connection from a node of any shard."""
 
-    __slots__ = ("_buffer", "_call", "_handshake", "_lanes", "_nonce", "_port")
+    __slots__ = ("_buffer", "_call", "_counted_bytes", "_handshake", "_lanes", "_nonce", "_port")
 
     def __init__(self, server: BoundedServer, lanes: tuple[Lane, Lane], port: Port, **kwargs: Any) -> None:
         """The second lane is that of the SQS endpoint."""
@@ -56,6 +58,8 @@ class ShardConnection(LaneConnection):
         self._port = port
         self._nonce = secrets.token_bytes(NONCE_BYTES)
         self._buffer = bytearray()
+        self._counted_bytes = 0
+        """The bytes of the incomplete frame that count toward the request budget."""
         self._handshake: asyncio.TimerHandle | None = None
         """The time limit of the handshake. It is None once the dialler has proved itself."""
         self._call: asyncio.Task[None] | None = None
@@ -71,6 +75,14 @@ class ShardConnection(LaneConnection):
         self._write(self._nonce)
 
     def data_received(self, data: bytes) -> None:
+        if not data:
+            super().data_received(data)  # This is how aiohttp resumes its parser.
+            return
+        if self._handshake is None and (self.is_refused or len(self._buffer) + len(data) > UNCOUNTED_BYTES):
+            self._request_bytes += len(data)
+            self._counted_bytes += len(data)
+            if not self._admits(data):
+                return
         buffer = self._buffer
         buffer += data
         while len(buffer) >= FRAME.size and self.transport is not None:
@@ -82,20 +94,42 @@ class ShardConnection(LaneConnection):
                 return
             if len(buffer) < end:
                 return
-            meta, data = buffer[FRAME.size : middle], bytes(buffer[middle:end])
+            with memoryview(buffer) as view:
+                meta, data = buffer[FRAME.size : middle], bytes(view[middle:end])
             del buffer[:end]
+            self._uncount_frame()
             try:
                 self._frame_received(kind, meta, data)
             except msgspec.DecodeError:
                 self.force_close()
 
+    def _uncount_frame(self) -> None:
+        if self._counted_bytes:
+            self._request_bytes -= self._counted_bytes
+            self._counted_bytes = 0
+            self._end_request()
+
+    def refuse(self, data: bytes = b"") -> None:
+        """Refuses a relayed request by its head, as that of a client. A call is safe to retry, and is cut off."""
+        if self._counted_bytes:
+            begun, self._buffer, self._counted_bytes = self._buffer + data, bytearray(), 0
+            kind, meta_size, _ = FRAME.unpack_from(begun)
+            middle = FRAME.size + meta_size
+            data = bytes(begun[middle : middle + HEAD_BYTES_MAX]) if kind == Kind.REQUEST else b""
+            if data:
+                self._begin_request(begun[FRAME.size : middle])
+        super().refuse(data)
+
+    def _begin_request(self, meta: bytearray) -> None:
+        self.waits = Waits(_hops.decode(meta))
+        self.is_for_endpoint = self.waits.hop.signer is not None
+        self._lane = self._lanes[self.is_for_endpoint]
+
     def _frame_received(self, kind: int, meta: bytearray, data: bytes) -> None:
         if self._handshake is not None:
             self._greet(msgspec.msgpack.decode(meta, type=Hello), data)
         elif kind == Kind.REQUEST:
-            self.waits = Waits(_hops.decode(meta))
-            self.is_for_endpoint = self.waits.hop.signer is not None
-            self._lane = self._lanes[self.is_for_endpoint]
+            self._begin_request(meta)
             super().data_received(data)
         elif kind == Kind.CALL and self._call is None:
             self.waits = Waits(Hop())

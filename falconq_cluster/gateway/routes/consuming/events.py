@@ -14,6 +14,7 @@ from contextlib import aclosing
 import msgspec
 
 from falconq_cluster.auth.roles import Role
+from falconq_cluster.broker.api.messages import Deliveries
 from falconq_cluster.broker.api.streams import SeenDelivery, StreamEnd, StreamFull, StreamPart, StreamRequest
 from falconq_cluster.errors import bad_field, quoted
 from falconq_cluster.gateway.declarations import (
@@ -151,10 +152,15 @@ async def _written(parts: AsyncGenerator[StreamPart, None], retry: bytes) -> Asy
             elif isinstance(part, StreamFull):
                 yield _full(part)
             elif part.slices:
-                numbered = enumerate(json_messages(part, shows_leases=True), part.first_number)
-                yield b"".join(_message(text, number, part.stream) for number, text in numbered)
+                yield _messages(part)
             else:
                 yield HEARTBEAT
+            del part  # It must not stay in memory while the stream waits.
+
+
+def _messages(taken: Deliveries) -> bytes:
+    numbered = enumerate(json_messages(taken, shows_leases=True), taken.first_number)
+    return b"".join(_message(text, number, taken.stream) for number, text in numbered)
 
 
 def _goodbye(end: StreamEnd) -> bytes:
