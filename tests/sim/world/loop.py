@@ -185,6 +185,9 @@ class Socket(asyncio.Transport):
     def is_closing(self) -> bool:
         return self._is_closed
 
+    def set_write_buffer_limits(self, high=None, low=None) -> None:
+        pass
+
     def pause_reading(self) -> None:
         pass
 

@@ -51,6 +51,9 @@ class Line(asyncio.Transport):
         del name
         return default
 
+    def set_write_buffer_limits(self, high=None, low=None) -> None:
+        pass
+
     def get_write_buffer_size(self) -> int:
         return 0
 
