@@ -30,6 +30,8 @@ settings.register_profile("fixed", derandomize=True, max_examples=200, stateful_
 settings.register_profile("long", derandomize=False, max_examples=1000, stateful_step_count=40, **_UNTIMED)
 settings.load_profile("short")
 
+collect_ignore = ["kube"]  # These tests need a Kubernetes cluster; `make kube-test` names them.
+
 ROOT = Path(__file__).parent
 WHOLE_FOLDERS = ("deploy", "e2e", "chaos")
 """The tests of each of these share a browser or network namespaces, so one worker runs them all."""

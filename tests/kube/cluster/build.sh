@@ -1,0 +1,31 @@
+#!/usr/bin/env bash
+# Builds an image from an unchanged Dockerfile, and loads it into the running cluster. Run prepare.sh first.
+#
+#   build.sh node TAG [SOURCE]      builds localhost/falconq-cluster:TAG from the directory SOURCE, or from this repository
+#   build.sh judge TAG [SOURCE]     builds localhost/falconq-judge:TAG on the node image with that tag
+#
+# If no cluster runs, the next one loads the image when it starts.
+set -euo pipefail
+source "$(dirname "$0")/common.sh"
+
+tag=${2:?name the kind of image and its tag, such as: node test}
+source=${3:-$repository}
+node=localhost/falconq-cluster:$tag
+certificates=/etc/ssl/certs/ca-certificates.crt
+
+case $1 in
+  node)
+    image=$node
+    # pip trusts the authorities that this machine trusts.
+    build_image "$image" --layers -v "$certificates:$certificates:ro" -f "$source/deploy/docker/Dockerfile" "$source"
+    ;;
+  judge)
+    image=localhost/falconq-judge:$tag
+    build_image "$image" --build-arg "NODE=$node" -f "$source/deploy/docker/judge.Dockerfile" "$source"
+    ;;
+  *) sed -n '2,7p' "$0" >&2; exit 2 ;;
+esac
+archive=$KUBE_DIR/images/$1-$tag.tar
+save_image "$image" "$archive"
+[ ! -e "$KUBE_DIR/state/ready" ] || "$here/cluster.sh" load "$archive"
+echo "Built $image in $SECONDS s."
