@@ -100,7 +100,7 @@ def run(settings: Settings) -> int:
         if nesting := check_start(settings.data_dir):
             log.warning("setting_doubtful", reason=nesting)
         _make_data_dir(settings)
-        with DirectoryLock(settings.data_dir):
+        with DirectoryLock(settings.data_dir, wait_ms=settings.lock_wait_ms):
             uvloop.run(_Process(settings, raise_limit()).run())
     except (ConfigurationError, CorruptionError) as error:
         log.error("start_refused", reason=str(error))
@@ -157,7 +157,7 @@ class _Process:
         self._service = Broker(self._node.proposals, loop)
         limits = {"topics_max": settings.metrics_topics_max, "consumers_max": settings.metrics_consumers_max}
         NodeMetrics(self._node, self._service, self._metrics, **limits)
-        vitals = Vitals(self._node, self._metrics, self._clock, advertised_admin(settings))
+        vitals = Vitals(self._node, self._metrics, self._clock, advertised_admin(settings), settings.host_name)
         node, workers = self._node, Workers(self._service.take_pulling, self._clock)
         self._sampler = Sampler(lambda: node.machine, node.raft, workers, self._clock, settings.history_series_max)
         node.proposals.listen(self._sampler.applied, SAMPLED_EVENTS)

@@ -104,7 +104,7 @@ def bench(
         load = Load(
             plan=plan,
             urls=addresses(used.located.url),
-            credentials=Credentials(used.target.token, used.target.ca_file),
+            credentials=Credentials(used.located.token, used.located.ca_file),
             connections=connections,
             rate=rate,
             warm_up_s=warm_up_s,

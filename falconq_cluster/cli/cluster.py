@@ -30,8 +30,12 @@ def status(*, shard: ShardName = None, as_json: AsJson = False, connection: Conn
     if as_json:
         print_json(found)
         return
-    echo(f"cluster {found.cluster_id}, leader {found.leader or 'unknown'}, term {found.term}, seen by {found.node}")
-    if found.awaited_upgrades:
+    name = f"cluster {found.cluster_id}" if found.cluster_id else "cluster not formed yet"
+    echo(f"{name}, leader {found.leader or 'unknown'}, term {found.term}, seen by {found.node}")
+    if found.cluster_id is None:
+        if missing := [each.id for each in found.nodes if not each.connected]:
+            echo(f"it forms when all members are connected; not started or not reachable: {', '.join(missing)}")
+    elif found.awaited_upgrades:
         echo(f"cluster version {found.cluster_version}; it rises after upgrading {', '.join(found.awaited_upgrades)}")
     rows = [
         (each.id, each.state, each.version, each.http_address, each.match_index, each.lag_ms) for each in found.nodes

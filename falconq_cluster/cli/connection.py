@@ -50,6 +50,8 @@ FLAGS = {
     "reason": "--reject",
     "roles": "--role",
     "replaces": "--replaces",
+    "force": "--force",
+    "without": "--without",
 }
 """Maps a field of the HTTP API to the flags that can set it."""
 
@@ -66,14 +68,11 @@ class Connection:
     @functools.cached_property
     def located(self) -> Target:
         """The target with its addresses. If none were given, a local cluster is looked for, or the command ends."""
-        if self.target.url:
-            return self.target
+        if located := _locate(self.target):
+            return located
         from falconq_cluster.cli import discovery
 
-        url = discovery.find_local_cluster()
-        if url is None:
-            raise stop(discovery.nothing_local(), EXIT_UNAVAILABLE)
-        return replace(self.target, url=url)
+        raise stop(discovery.nothing_local(), EXIT_UNAVAILABLE)
 
     @contextmanager
     def client(self) -> Iterator[Client]:
@@ -99,7 +98,7 @@ class Connection:
         topic, consumer = self.arguments.get("topic"), self.arguments.get("consumer")
         match error.code.code:
             case "unreachable":
-                return self._why_no_connection() or f"{error} (the address comes from {self.target.source})"
+                return self._why_no_connection() or f"{error} (the address comes from {self.located.source})"
             case "unauthenticated":
                 return self.target.why_unauthenticated()
             case "topic_not_found" if topic:
@@ -132,7 +131,7 @@ class Connection:
         reason = why_no_connection(targets.addresses(self.located.url))
         return (
             reason
-            and f"can't connect to {targets.without_passwords(self.located.url)} (from {self.target.source}): {reason}"
+            and f"can't connect to {targets.without_passwords(self.located.url)} (from {self.located.source}): {reason}"
         )
 
 
@@ -143,10 +142,23 @@ def exit_code_of(error: FalconQError) -> int:
     return EXIT_REFUSED if error.code.status in REFUSALS else EXIT_UNAVAILABLE
 
 
+def _locate(target: Target) -> Target | None:
+    """Fills in missing addresses with those of the node that the environment describes, or of a local cluster."""
+    if target.url:
+        return target
+    from falconq_cluster.cli.discovery import find_local_cluster
+    from falconq_cluster.cli.own_node import find_own_node
+
+    if own := find_own_node(target):
+        return own
+    url = find_local_cluster()
+    return None if url is None else replace(target, url=url)
+
+
 def _client(target: Target, timeout_s: float) -> Client:
     from falconq_cluster.client import Client
 
-    return Client(target.url, token=target.token, ca_file=target.ca_file, timeout_s=timeout_s)
+    return Client(target.url, token=target.token, ca_file=target.ca_file, timeout_s=timeout_s, direct=target.is_direct)
 
 
 def _target_of(ctx: typer.Context) -> Target:
@@ -202,11 +214,9 @@ def with_connection(command: Callable[..., None]) -> Callable[..., None]:
 
 def _completions(ctx: typer.Context, incomplete: str, fetch: Callable[[Client, str | None], list[str]]) -> list[str]:
     """Returns the names that start with `incomplete`. Errors are dropped: they would garble the shell's prompt."""
-    from falconq_cluster.cli.discovery import find_local_cluster
-
     try:
         target = _target_of(ctx)
-        with _client(replace(target, url=target.url or find_local_cluster() or ""), COMPLETION_TIMEOUT_S) as client:
+        with _client(_locate(target) or target, COMPLETION_TIMEOUT_S) as client:
             # Starting just before the prefix finds names beyond the first page.
             return [name for name in fetch(client, incomplete[:-1] or None) if name.startswith(incomplete)]
     except (FalconQError, ValueError):

@@ -42,11 +42,12 @@ def restore(
         from falconq_cluster.node import nested_directories, offline
 
         doubt = nested_directories.check_restore(data_dir)
-        head = offline.restore_backup(file, data_dir).head
+        checked = offline.restore_backup(file, data_dir)
     if doubt is not None:
         warn(doubt)
+    head, shard = checked.head, f" ({checked.shard})" if checked.shard else ""
     echo(
-        f"Restored cluster {head.cluster_id} up to index {head.index} into {data_dir}.",
+        f"Restored cluster {head.cluster_id}{shard} up to index {head.index} into {data_dir}.",
         "Start all members, the others empty or restored from the same file. They will form a new cluster.",
         "Tokens that were revoked after the backup are valid again.",
     )

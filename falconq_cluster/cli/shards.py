@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -16,11 +16,13 @@ from falconq_cluster.cli.output import confirm, echo, print_json, show, warn
 from falconq_cluster.cli.tables import table
 
 if TYPE_CHECKING:
-    from falconq_cluster.client.calls.shards import Shard, ShardMember
+    from falconq_cluster.client.answers import Cluster
+    from falconq_cluster.client.calls.shards import Shard
 
 app = App(help="Add shards, and choose which topics they hold.")
 
 Name = Annotated[str, typer.Argument(metavar="SHARD", help="Name of the shard.")]
+Force = Annotated[bool, typer.Option("--force", help="Delete its topics whose families live elsewhere now.")]
 SEPARATED = (
     "new families may now get different homes; topics that are joined by forward or deadLetterTopic need the same "
     "one, so name them alike or use 'falconq shard place'"
@@ -178,18 +180,15 @@ def balance(
 ) -> None:
     """Spread the shards' leaders evenly over the hosts.
 
-    Members count as sharing a host if their addresses have the same host name.
+    Members share a host if they have the same host_name, which defaults to the host in their addresses.
 
     Examples:
         falconq shard balance --dry-run
     """
     with connection.client() as client:
         shards = [shard for shard in client.shards().shards if shard.status and shard.status.leader]
-        reachable = {
-            shard.name: {node.id for node in client.cluster(shard=shard.name).nodes if node.connected}
-            for shard in shards
-        }
-        transfers = plan_transfers(shards, reachable)
+        hosts = {shard.name: _reachable_hosts(shard, client.cluster(shard=shard.name)) for shard in shards}
+        transfers = plan_transfers(shards, hosts)
         for name, leader in transfers.items():
             if not dry_run:
                 client.move_leader(leader, shard=name)
@@ -201,32 +200,38 @@ def balance(
         echo("the leaders are balanced")
 
 
-def plan_transfers(shards: Sequence[Shard], reachable: dict[str, set[str]]) -> dict[str, str]:
-    """Returns new leaders by shard. A leader moves only to a host that has at least two leaders fewer."""
+def plan_transfers(shards: Sequence[Shard], hosts: Mapping[str, Mapping[str, str]]) -> dict[str, str]:
+    """Returns new leaders by shard. A leader moves only to a host that has at least two leaders fewer.
+
+    `hosts` maps each shard's name to the hosts of its reachable members.
+    """
     before = {
-        shard.name: member
+        shard.name: leader
         for shard in shards
-        for member in shard.members
-        if shard.status and member.id == shard.status.leader
+        if shard.status and (leader := shard.status.leader or "") in hosts[shard.name]
     }
     leaders = dict(before)
-    counts = Counter(map(_host, leaders.values()))
+    counts = Counter(hosts[name][leader] for name, leader in leaders.items())
     has_moved = True
     while has_moved:
         has_moved = False
-        for shard in shards:
-            leader = leaders.get(shard.name)
-            candidates = [member for member in shard.members if member.id in reachable[shard.name]]
-            best = min(candidates, key=lambda member: counts[_host(member)], default=None)
-            if leader and best and counts[_host(best)] + 1 < counts[_host(leader)]:
-                counts[_host(leader)] -= 1
-                counts[_host(best)] += 1
-                leaders[shard.name], has_moved = best, True
-    return {name: leader.id for name, leader in leaders.items() if leader != before[name]}
+        for name, leader in leaders.items():
+            best, host = min(hosts[name].items(), key=lambda candidate: counts[candidate[1]])
+            if counts[host] + 1 < counts[hosts[name][leader]]:
+                counts[hosts[name][leader]] -= 1
+                counts[host] += 1
+                leaders[name], has_moved = best, True
+    return {name: leader for name, leader in leaders.items() if leader != before[name]}
 
 
-def _host(member: ShardMember) -> str:
-    return (member.shard_address or member.http_address or "").rpartition(":")[0]
+def _reachable_hosts(shard: Shard, cluster: Cluster) -> dict[str, str]:
+    """Returns the host of each connected member. A pod's address does not tell its machine, but its report does."""
+    reported = {node.id: node.report and node.report.host_name for node in cluster.nodes if node.connected}
+    return {
+        member.id: reported[member.id] or (member.shard_address or member.http_address or "").rpartition(":")[0]
+        for member in shard.members
+        if member.id in reported
+    }
 
 
 @app.command()
@@ -251,9 +256,7 @@ def remove(shard: Name, *, yes: Yes = False, as_json: AsJson = False, connection
 def accept(
     shards: Annotated[list[str], typer.Argument(metavar="SHARD", help="Names of the shards.")],
     *,
-    force: Annotated[
-        bool, typer.Option("--force", help="Delete its topics whose families live elsewhere now.")
-    ] = False,
+    force: Force = False,
     as_json: AsJson = False,
     connection: Connection,
 ) -> None:
@@ -274,18 +277,19 @@ def adopt(
     without: Annotated[
         list[str] | None, typer.Option(metavar="SHARD", help="Mark this shard as lost instead of waiting for it.")
     ] = None,
+    force: Force = False,
     as_json: AsJson = False,
     connection: Connection,
 ) -> None:
     """Reconnect a restored shard-0 with the other shards.
 
-    It merges their copies of the homes and tokens. --url must name a node of shard-0.
+    It merges their copies of the homes and tokens. Run it at a node of shard-0, or name one with --url.
 
     Examples:
         falconq shard adopt
     """
     with connection.client() as client:
-        found = client.adopt_shards(without=without or ())
+        found = client.adopt_shards(without=without or (), force=force)
     show(
         found, as_json=as_json, text="shard-0 serves again; 'falconq shard list' shows shards that wait to be accepted"
     )

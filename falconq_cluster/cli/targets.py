@@ -37,6 +37,8 @@ class Target:
     source: str = "the default"
     """Where the addresses came from, for error messages."""
     context: str | None = None
+    is_direct: bool = True
+    """Whether messages may go straight to the nodes of their shard."""
 
     def why_unauthenticated(self) -> str:
         """Explains a refused or missing token, and where to put a valid one."""

@@ -165,7 +165,8 @@ def frame(seen: Overview, *, row_count: int, width: int | None) -> list[tuple[st
         for each in seen.consumers[:row_count]
     ]
     leader = cluster.leader or "unknown"
-    lines = [(f"cluster {cluster.cluster_id}, leader {leader}, term {cluster.term}, index {cluster.commit_index}", "")]
+    name = cluster.cluster_id or "not formed yet"
+    lines = [(f"cluster {name}, leader {leader}, term {cluster.term}, index {cluster.commit_index}", "")]
     for columns, rows in (
         (("node", "state", "term", "lag ms", "disk free"), nodes),
         (("topic", "messages/s", "messages", "MiB", "dead letters"), topics),

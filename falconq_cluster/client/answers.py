@@ -195,6 +195,13 @@ class Consumer(Answer, frozen=True):
         return max((age for age in self.oldest_age_ms.values() if age is not None), default=None)
 
 
+class MemberReport(Answer, frozen=True):
+    """What a member reports about itself."""
+
+    host_name: str | None = None
+    """The machine that it runs on, or None unless its setting `host_name` is set."""
+
+
 class Member(Answer, frozen=True):
     """A member of the cluster, as the responding node sees it."""
 
@@ -208,6 +215,8 @@ class Member(Answer, frozen=True):
     """The member's release, or None while it is not connected."""
     leaving: bool = False
     """Whether the member is being removed."""
+    report: MemberReport | None = None
+    """The member's latest report, or None if it has sent none."""
 
 
 class Disk(Answer, frozen=True):

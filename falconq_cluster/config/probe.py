@@ -1,13 +1,15 @@
-"""Finds the address of the local node for `falconq ready` and `falconq may-stop`."""
+"""Reads the settings of the local node, for commands that run beside it."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
 
+from pydantic import SecretStr
 from pydantic_settings import SettingsConfigDict
 
 from falconq_cluster.config.addresses import Address
+from falconq_cluster.config.secret import read_secrets
 from falconq_cluster.config.sources import AddressField, FromAllSources, load_from_all_sources
 
 
@@ -21,6 +23,35 @@ class ProbeSettings(FromAllSources):
     http_cert_file: Path | None = None
 
 
+class AccessSettings(ProbeSettings):
+    """The settings that a command needs to operate the node."""
+
+    http_advertise: AddressField | None = None
+    admin_address: AddressField | None = None
+    raft_ca_file: Path | None = None
+    admin_token: SecretStr = SecretStr("")
+    admin_token_file: Path | None = None
+
+    @property
+    def url(self) -> str:
+        """The address that serves every route. With TLS it has the advertised name, which the certificate lists."""
+        address = self.admin_address or self.http_address
+        has_tls = self.http_cert_file is not None
+        if address.is_wildcard:
+            loopback = "::1" if ":" in address.host else "127.0.0.1"
+            address = Address(self.http_advertise.host if has_tls and self.http_advertise else loopback, address.port)
+        return f"{'https' if has_tls else 'http'}://{address}"
+
+    def read_admin_token(self) -> str | None:
+        """Returns the admin token, or the first of two during a rotation. Raises ValueError."""
+        return next(iter(read_secrets("admin_token", self.admin_token.get_secret_value(), self.admin_token_file)), None)
+
+
 def load_probe_settings(flags: Mapping[str, object] | None = None) -> ProbeSettings:
     """Reads only the settings that locate the node. Raises ConfigurationError."""
     return load_from_all_sources(ProbeSettings, flags)
+
+
+def load_access_settings() -> AccessSettings:
+    """Reads only the settings that a command needs to operate the node. Raises ConfigurationError."""
+    return load_from_all_sources(AccessSettings, None)

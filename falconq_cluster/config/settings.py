@@ -120,6 +120,9 @@ class Settings(FromAllSources):
     )
     insecure: bool = Field(default=False, description="Allow public addresses without TLS or access control.")
     auto_create: bool = Field(default=True, description="Create a missing topic when a message is published to it.")
+    lock_wait_ms: int = Field(
+        5000, ge=0, description="Time that a starting node waits for an earlier process to release data_dir."
+    )
     drain_ms: int = Field(5000, ge=0, description="Time that a stopping node has to finish its requests.")
     log_level: Literal["debug", "info", "warning", "error"] = Field(
         "info", description="Lowest level that is logged: debug, info, warning or error."
@@ -185,6 +188,11 @@ class Settings(FromAllSources):
     )
     shard_advertise: AddressField | None = Field(
         None, description="Address to report to other shards. For a wildcard it defaults to this node's host in peers."
+    )
+    host_name: str = Field(
+        "",
+        max_length=253,
+        description="Machine that this node runs on, for `falconq shard balance`. Defaults to the host in its address.",
     )
     directory: AddressesField = Field(
         (), description="Shard addresses of the members of shard-0, with commas. Every other shard needs them."

@@ -22,7 +22,10 @@ WINDOW_MS = 1000
 class Vitals:
     """Reads one node."""
 
-    def __init__(self, node: Node, metrics: Metrics, clock: Clock, admin_address: str | None) -> None:
+    def __init__(
+        self, node: Node, metrics: Metrics, clock: Clock, admin_address: str | None, host_name: str = ""
+    ) -> None:
+        self._host_name = host_name or None
         self._admin_address = admin_address
         self._node = node
         self._clock = clock
@@ -51,6 +54,7 @@ class Vitals:
             journal_bytes=node.journal.bytes_on_disk,
             disk=self._disk,
             admin_address=self._admin_address,
+            host_name=self._host_name,
         )
 
 

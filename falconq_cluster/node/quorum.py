@@ -19,6 +19,8 @@ def reasons_to_stay(raft: NodeView, bulletins: Bulletins) -> list[str]:
     others = [name for name in raft.members if name != raft.node_id]
     if not others:
         return [ONLY_MEMBER]
+    if raft.is_forming:
+        return []
     obstacles = {name: obstacle for name in others if (obstacle := _obstacle(name, raft, bulletins))}
     serving_count, majority = len(others) - len(obstacles), len(raft.members) // 2 + 1
     if serving_count >= majority:

@@ -85,6 +85,11 @@ class NodeView:
             self._catch_up_index = known
         return self.applied_index >= self._catch_up_index and known - self.applied_index <= LAG_ENTRIES_MAX
 
+    @property
+    def is_forming(self) -> bool:
+        """Whether this node knows of no formed cluster and no leader, so that no write can depend on it."""
+        return not self._core.membership.record().cluster_id and self.leader is None
+
     def awaited_upgrades(self) -> list[str]:
         membership = self._core.membership
         return membership.versions.missing(membership.members)

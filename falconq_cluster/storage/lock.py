@@ -7,19 +7,25 @@ Rules:
 from __future__ import annotations
 
 import fcntl
+import time
 from pathlib import Path
 from typing import IO
 
 from falconq_cluster.errors import ConfigurationError
 
 FILE_NAME = "lock"
+RETRY_MS = 100
 
 
 class DirectoryLock:
     """Holds the directory, which must exist, from enter to exit. Raises: ConfigurationError when it is taken."""
 
-    def __init__(self, directory: Path, *, is_for_reading: bool = False) -> None:
-        """For reading, nothing is created: a directory without a lock file never had a process."""
+    def __init__(self, directory: Path, *, is_for_reading: bool = False, wait_ms: int = 0) -> None:
+        """For reading, nothing is created: a directory without a lock file never had a process.
+
+        Entering blocks for up to `wait_ms`, because an orchestrator may start a node before its predecessor has exited.
+        """
+        self._wait_ms = wait_ms
         self._directory = directory
         self._is_for_reading = is_for_reading
         self._file: IO[str] | None = None
@@ -29,15 +35,24 @@ class DirectoryLock:
         if self._is_for_reading and not path.exists():
             return
         file = path.open("r" if self._is_for_reading else "a+")
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError as error:
-            file.close()
-            raise ConfigurationError(
-                f"{self._directory} is in use by another process: stop it, or name another --data-dir"
-            ) from error
+        waited_ms = 0
+        while not _try_lock(file):
+            if waited_ms >= self._wait_ms:
+                file.close()
+                text = f"{self._directory} is in use by another process: stop it, or name another --data-dir"
+                raise ConfigurationError(text)
+            time.sleep(RETRY_MS / 1000)
+            waited_ms += RETRY_MS
         self._file = file
 
     def __exit__(self, *_: object) -> None:
         if self._file is not None:
             self._file.close()
+
+
+def _try_lock(file: IO[str]) -> bool:
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True

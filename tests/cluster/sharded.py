@@ -79,6 +79,10 @@ class Sharded(Shards):
             proxies.heal()
 
 
+async def check_backup(file: str | Path, *options: str) -> str:
+    return (await _invoke(["backup", "check", str(file), *options], 0)).stdout
+
+
 async def _invoke(words: list[str], code: int) -> Result:
     result = await asyncio.to_thread(CliRunner().invoke, app, words, catch_exceptions=False)
     assert result.exit_code == code, result.output

@@ -6,6 +6,7 @@ Rules: the shim kills a node in place of its N-th durable step, for every N unti
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections import deque
 from collections.abc import Callable
@@ -36,6 +37,12 @@ async def test_two_of_three_form_nothing_and_say_whom_they_miss(
     told = [line for line in lines if line["event"] == "readiness_changed"]
     assert not told[0]["is_ready"], "so does the log"
     assert "has not heard" in told[0]["reasons"][0]
+    status = await asyncio.to_thread(cluster.cli, "cluster", "status", "--url", cluster["n1"].url)
+    assert status.stdout.startswith("cluster not formed yet")
+    assert "not started or not reachable: n3" in status.stdout
+    assert "upgrading" not in status.stdout
+    stop = await asyncio.to_thread(cluster.cli, "may-stop", "--http-address", f"127.0.0.1:{cluster['n1'].http_port}")
+    assert stop.stdout == "it may be stopped\n", "no write depends on it"
     cluster.start("n3")
     await cluster.wait_ready()
 

@@ -17,7 +17,7 @@ from falconq_cluster.client import AsyncClient, Client, Spread
 from falconq_cluster.tasks.dramatiq import DramatiqBroker
 from falconq_cluster.tasks.taskiq import TaskiqBroker
 from tests.cluster.clients import Http
-from tests.cluster.sharded import sharded
+from tests.cluster.sharded import check_backup, sharded
 from tests.cluster.task_apps.work import recorded, worker
 from tests.cluster.waiting import DEADLINE_SECONDS, until
 
@@ -184,7 +184,11 @@ async def test_all_shards_are_backed_up_and_restored_and_a_dead_one_does_not_kee
     for shard in cluster.clusters.values():
         shard.kill_all()
     for name, file in files.items():
-        await cluster.restore(name, file)
+        assert json.loads(await check_backup(file, "--json"))["shard"] == name
+        await cluster.restore(name, files["shard-2"] if name == "shard-0" else file)
+    refused = await cluster.run("shard", "adopt", "--force", code=65)
+    assert "shard-0 was restored from a backup of shard-2" in refused.stderr
+    await cluster.restore("shard-0", files["shard-0"])
     for name in NAMES[1:]:
         await cluster.wait_pending(name)
     await cluster.run("shard", "adopt")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from tests.cluster.clients import Answer, Http
+from tests.cluster.sharded import check_backup
 from tests.cluster.shards import FIRST, Shards, running_shards
 from tests.cluster.waiting import until
 
@@ -46,6 +47,8 @@ async def test_a_split_moves_families_with_their_leases_and_keys_and_can_be_abor
         assert (await shards.insist("POST", "/v1/shards/shard-1/split", split)).status == 200
         assert (await publish(shards, "shop.orders", "refused")).body["code"] == "family_moving"
         outdated = await shards.backup(FIRST)
+        (file := tmp_path / "split.backup").write_bytes(outdated)
+        assert "It holds shard-0. It can also start the split into shard-1." in await check_backup(file)
         await shards.insist("DELETE", "/v1/shards/shard-1")
         assert (await publish(shards, "shop.orders", 2)).status == 201
 

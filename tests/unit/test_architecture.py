@@ -128,9 +128,10 @@ CLOCK_READERS = (
     "dev",
     "raft/disk_worker",
     "node/probe",
+    "storage/lock",
 )
-"""`node/probe` and `dev` wait for other processes, `raft/disk_worker` times a job on another thread, `client`,
-`celery`, `cli` and `bench` run in programs of others; all else asks the Clock."""
+"""`node/probe`, `storage/lock` and `dev` wait for other processes, `raft/disk_worker` times a job on another thread,
+`client`, `celery`, `cli` and `bench` run in programs of others; all else asks the Clock."""
 ELSEWHERE = re.compile(r"/work/|/tmp/venv|/root/|/home/\w|\bTODO\b|\bFIXME\b|\bXXX\b")
 METRIC_NAME = re.compile(r"(falconq|process)(_[a-z]+){2,}")
 

@@ -14,7 +14,7 @@ def plan(leaders, reachable="abc"):
         Shard(f"s{number}", "active", open=True, families=0, members=members, status=ShardStatus("a", leader, *[0] * 5))
         for number, leader in enumerate(leaders)
     ]
-    return plan_transfers(shards, {shard.name: set(reachable) for shard in shards})
+    return plan_transfers(shards, {shard.name: {host: host for host in reachable} for shard in shards})
 
 
 def test_leaders_on_one_host_are_spread_and_balanced_ones_stay():

@@ -152,6 +152,7 @@ def accept_shard(name: str, *, force: bool = False) -> Call[Shard]:
     return Call("POST", path("v1", "shards", name, "accept"), reads(Shard), body(force=force), JSON)
 
 
-def adopt_shards(*, without: Sequence[str] = ()) -> Call[Shards]:
+def adopt_shards(*, without: Sequence[str] = (), force: bool = False) -> Call[Shards]:
     """Merges all copies of the directory into a restored first shard. It must be sent to a node of that shard."""
-    return Call("POST", path("v1", "shards:adopt"), reads(Shards), body(without=listed(without, "without")), JSON)
+    sent = body(without=listed(without, "without"), force=force)
+    return Call("POST", path("v1", "shards:adopt"), reads(Shards), sent, JSON)

@@ -37,6 +37,7 @@ class ReportAnswer(msgspec.Struct, frozen=True, rename="camel"):
     journal_bytes: Annotated[int, describe("Size of its journal files.")]
     disk: Annotated[DiskAnswer, describe("File system of its data.")]
     admin_address: Annotated[str | None, describe("Its address for operators; null if it has none.")] = None
+    host_name: Annotated[str | None, describe("The machine that it runs on; null unless `host_name` is set.")] = None
 
 
 class EventAnswer(msgspec.Struct, frozen=True):

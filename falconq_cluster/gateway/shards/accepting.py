@@ -109,8 +109,7 @@ class Accepting:
         deadline_ms: int,
     ) -> None:
         local, name = self._local, candidate.name
-        if status.copy.shard not in ("", name):
-            raise refused(f"{name} was restored from a backup of {status.copy.shard}; restore its own backup")
+        _check_own_backup(name, status.copy.shard)
         # A shard that was missing when shard 0 was restored may know homes that the directory has forgotten.
         later = (entry for entry in changes.later_entries(local.directory, copy) if isinstance(entry, Home))
         shard = local.directory.shard_named(name)
@@ -144,6 +143,7 @@ class Accepting:
             raise FalconQError("not_ready", "this node has no contact with the leader of shard 0; retry")
         if local.state.shard_number == FIRST:
             return
+        _check_own_backup(local.name, local.directory.copy.shard)
         await local.rest(max(0, self._started_ms + HEARING_MS - local.clock.monotonic_ms()))
         copies = await self._read_copies()
         whole = changes.merged(local.directory, *map(_directory_of, copies.values()))
@@ -222,6 +222,12 @@ def _directory_of(pages: Sequence[Page]) -> Directory:
 
 def _serving(shard: Shard, candidate: Candidate) -> Shard:
     return replace(shard, state=ShardState.ACTIVE, cluster_id=candidate.cluster_id, members=candidate.members)
+
+
+def _check_own_backup(shard: str, written_by: str) -> None:
+    """Refuses another shard's data, with which this shard would serve without its topics."""
+    if written_by not in ("", shard):
+        raise refused(f"{shard} was restored from a backup of {written_by}; restore its own backup")
 
 
 def _check_foreign(shard: str, families: Sequence[str], *, force: bool) -> None:

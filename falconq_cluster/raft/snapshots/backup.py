@@ -24,6 +24,7 @@ import msgspec
 from msgspec.structs import replace
 
 from falconq_cluster.errors import ConfigurationError, CorruptionError
+from falconq_cluster.machine.commands.directory import ShardState
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import ClusterRow, decode_row, encode_row, unformed
 from falconq_cluster.machine.legacy import batch_keys, converted_rows, is_legacy_meta
@@ -85,6 +86,10 @@ class Checked(msgspec.Struct, frozen=True):
     digest: bytes
     version: int = FIRST_VERSION
     """The cluster version of its data."""
+    shard: str = ""
+    """The shard that wrote it. It is empty in a cluster that never had shards, and unless the machine was loaded."""
+    splits: tuple[str, ...] = ()
+    """The new shards that were being split off from that shard, and can start from this backup."""
 
 
 class Source(Protocol):
@@ -161,10 +166,13 @@ def check_restorable(source: Source, reads_version: int = LATEST_VERSION) -> Che
         if is_legacy:
             checked = replace(checked, version=LEGACY_DATA_VERSION)
             state.write(converted_rows(state))
-        Machine.load(state)
+        directory = Machine.load(state).state.directory
     except (LookupError, ValueError, struct.error) as error:
         raise CorruptionError(f"the backup has a row that does not fit the others: {error!r}") from error
-    return checked
+    targets = {home.moving_to for home in directory.moving.values() if home.shard == directory.copy.number}
+    splits = (each for each in directory.shards.values() if each.number in targets)
+    names = tuple(each.name for each in splits if each.state is ShardState.SPLITTING)
+    return replace(checked, shard=directory.copy.shard, splits=names)
 
 
 class _StateRows:

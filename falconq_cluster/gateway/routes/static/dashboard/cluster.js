@@ -119,7 +119,7 @@ export const clusterPage = {
   view() {
     const { cluster } = store;
     const reached = cluster.nodes.filter((member) => member.connected).length;
-    const awaited = cluster.awaitedUpgrades.join(", ");
+    const awaited = cluster.clusterID ? cluster.awaitedUpgrades.join(", ") : "";
     return [
       pageTitle("Cluster"),
       tiles(

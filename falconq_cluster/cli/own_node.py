@@ -1,0 +1,39 @@
+"""Finds the node whose settings are in this command's environment, as inside a node's container.
+
+The node's admin token is sent only to the address in the same settings.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+
+from falconq_cluster.cli.discovery import why_no_connection
+from falconq_cluster.cli.targets import Target, variable
+from falconq_cluster.errors import ConfigurationError
+
+MARKS = ("FALCONQ_HTTP_ADDRESS", "FALCONQ_CONFIG")
+"""Either variable shows that the environment describes a node."""
+
+
+def find_own_node(given: Target) -> Target | None:
+    """Returns the node as a target, or None if there is no such node or it does not listen.
+
+    A token or an authority in `given` takes precedence over the node's.
+    """
+    if not any(map(variable, MARKS)):
+        return None
+    from falconq_cluster.config.probe import load_access_settings
+
+    try:
+        node = load_access_settings()
+    except ConfigurationError:
+        return None
+    if why_no_connection([node.url]):
+        return None
+    token = given.token
+    with suppress(ValueError):  # A user who may not read the node's token gets the usual refusal.
+        token = token or node.read_admin_token()
+    ca_file = given.ca_file or (str(node.raft_ca_file) if node.http_cert_file and node.raft_ca_file else None)
+    # Network policies keep a node from reaching the HTTP ports of other shards.
+    return replace(given, url=node.url, token=token, ca_file=ca_file, source="the node's settings", is_direct=False)
