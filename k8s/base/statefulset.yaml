@@ -11,6 +11,10 @@ spec:
   podManagementPolicy: Parallel
   updateStrategy:
     type: RollingUpdate
+    # Without this block, a deleted pod that the rollout has not reached comes back with the old template. A wrong first
+    # install could then never be repaired, because no single corrected pod becomes ready.
+    rollingUpdate:
+      partition: 0
   minReadySeconds: 5
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: Retain
@@ -71,8 +75,13 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
+            - name: POD_NAMESPACE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.namespace
+            # Clients in other namespaces must be able to resolve it, or they can't send straight to a shard.
             - name: FALCONQ_HTTP_ADVERTISE
-              value: "$(FALCONQ_NODE_ID).falconq-peers:8080"
+              value: "$(FALCONQ_NODE_ID).falconq-peers.$(POD_NAMESPACE).svc:8080"
             # The members are named one by one, beside the number of replicas and nowhere derived from it: a pod that
             # kubectl scale adds is none of them and refuses to start. Names are looked up anew at each connection, so
             # a pod may come back with another IP.
@@ -80,6 +89,10 @@ spec:
               value: "falconq-0=falconq-0.falconq-peers:7000,falconq-1=falconq-1.falconq-peers:7000,falconq-2=falconq-2.falconq-peers:7000"
             - name: FALCONQ_CLUSTER_SECRET_FILE
               value: /run/secrets/falconq/secret
+            - name: FALCONQ_HOST_NAME
+              valueFrom:
+                fieldRef:
+                  fieldPath: spec.nodeName
           ports:
             - name: http
               containerPort: 8080

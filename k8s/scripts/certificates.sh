@@ -20,6 +20,6 @@ fi
 
 [ -e "$directory/ca.crt" ] || falconq certs init --dir "$directory"
 falconq certs issue falconq --dir "$directory" --force \
-  --host=falconq.falconq{,.svc,.svc.cluster.local} --host=falconq-{0..4}.falconq-peers "$@"
+  --host=falconq.falconq{,.svc,.svc.cluster.local} --host=falconq-{0..4}.falconq-peers{,.falconq.svc} "$@"
 k create secret generic falconq-tls --dry-run=client -o yaml --from-file="ca.crt=$directory/ca.crt" \
   --from-file="tls.crt=$directory/falconq.crt" --from-file="tls.key=$directory/falconq.key" | k apply --server-side -f -

@@ -11,16 +11,16 @@
   path: /spec/template/spec/topologySpreadConstraints/0/labelSelector/matchLabels/app.kubernetes.io~1name
   value: falconq-shard
 - op: test
-  path: /spec/template/spec/containers/0/env/1/name
+  path: /spec/template/spec/containers/0/env/2/name
   value: FALCONQ_HTTP_ADVERTISE
 - op: replace
-  path: /spec/template/spec/containers/0/env/1/value
-  value: "$(FALCONQ_NODE_ID).falconq-peers-$(FALCONQ_SHARD):8080"
+  path: /spec/template/spec/containers/0/env/2/value
+  value: "$(FALCONQ_NODE_ID).falconq-peers-$(FALCONQ_SHARD).$(POD_NAMESPACE).svc:8080"
 - op: test
-  path: /spec/template/spec/containers/0/env/2/name
+  path: /spec/template/spec/containers/0/env/3/name
   value: FALCONQ_PEERS
 - op: replace
-  path: /spec/template/spec/containers/0/env/2/value
+  path: /spec/template/spec/containers/0/env/3/value
   value: "falconq-$(FALCONQ_SHARD)-0=falconq-$(FALCONQ_SHARD)-0.falconq-peers-$(FALCONQ_SHARD):7000,\
     falconq-$(FALCONQ_SHARD)-1=falconq-$(FALCONQ_SHARD)-1.falconq-peers-$(FALCONQ_SHARD):7000,\
     falconq-$(FALCONQ_SHARD)-2=falconq-$(FALCONQ_SHARD)-2.falconq-peers-$(FALCONQ_SHARD):7000"

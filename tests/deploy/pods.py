@@ -255,10 +255,12 @@ class Pods:
     def add(self, ordinal: int) -> Pod:
         """Start the pod of this ordinal; a known one gets a new address, as a rescheduled pod does."""
         name = f"falconq-{ordinal}"
-        service = only(self.resources, "StatefulSet")["spec"]["serviceName"]
+        stateful = only(self.resources, "StatefulSet")
+        host = f"{name}.{stateful['spec']['serviceName']}"
+        names = [host, f"{host}.{stateful['metadata']['namespace']}.svc"]
         is_known = name in self._known
         self._known.add(name)
-        address = self.network.move(name) if is_known else self.network.add(name, names=[f"{name}.{service}"])
+        address = self.network.move(name) if is_known else self.network.add(name, names=names)
         spec = pod_spec(self.resources, name, secrets=self.secrets, address=address)
         pod = self.pods[name] = Pod(spec, self.network, self.directory, address, self.image)
         pod.start()

@@ -62,6 +62,7 @@ def pod_spec(resources: Resources, name: str, *, secrets: dict[str, dict[str, st
     (container,) = pod["containers"]
     mounts = {mount["name"]: mount["mountPath"] for mount in container["volumeMounts"]}
     fields = {"metadata.name": name, "metadata.namespace": stateful["metadata"]["namespace"], "status.podIP": address}
+    fields["spec.nodeName"] = f"machine-of-{name}"
     ports = {port["name"]: int(port["containerPort"]) for port in container["ports"]}
     grace = float(pod["terminationGracePeriodSeconds"])
     return PodSpec(

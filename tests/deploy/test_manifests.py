@@ -368,7 +368,7 @@ def test_prometheus_uses_a_token_and_the_certificate_where_there_are_any(tmp_pat
     has_tokens = "access" in secured or "service-accounts" in secured
     token = {"type": "Bearer", "credentials": {"name": "falconq-metrics-token", "key": "token"}}
     assert endpoint.get("authorization") == (token if has_tokens else None)
-    trust = {"serverName": "falconq.falconq.svc", "ca": {"secret": {"name": "falconq-tls", "key": "ca.crt"}}}
+    trust = {"serverName": "falconq", "ca": {"secret": {"name": "falconq-tls", "key": "ca.crt"}}}
     assert (endpoint.get("scheme"), endpoint.get("tlsConfig")) == (
         ("https", trust) if "tls" in secured else (None, None)
     )

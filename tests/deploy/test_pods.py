@@ -52,7 +52,8 @@ async def test_pods_as_rendered_form_a_cluster_and_one_that_moves_to_another_add
     print(f"ready after {await pods.wait_ready(members):.1f} s")
     await publish(http, first, "before")
     view = (await cluster_view(http, second)).body
-    assert {node["httpAddress"] for node in view["nodes"]} == {f"{pod.spec.name}.falconq-peers:8080" for pod in members}
+    advertised = {f"{pod.name}.falconq-peers.falconq.svc:8080" for pod in members}
+    assert {node["httpAddress"] for node in view["nodes"]} == advertised
     old, started = third.address, time.monotonic()
     assert await third.delete() == 0
     stopped = time.monotonic() - started
@@ -243,5 +244,7 @@ async def test_secured_pods_form_a_cluster_that_wants_a_token(make_pods: MakePod
     token = "FALCONQ_TOKEN_FILE=/run/secrets/falconq-admin/token"
     code, said = await members[0].execute("sh", "-c", f"{shared} {token} falconq publish orders hello")
     assert code == 0, said
+    code, said = await members[0].execute("falconq", "token", "list")
+    assert code == 0, f"inside a pod, a command needs no flags: {said}"
     assert await members[1].delete() == 0
     assert members[1].pre_stopped == (0, "it may be stopped\n")

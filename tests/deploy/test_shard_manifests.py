@@ -16,14 +16,21 @@ from tests.deploy.tools import ROOT, only, render, rendered_with, run, settings_
 
 SETS = {"shard-0": "falconq", "shard-1": "falconq-shard-1", "shard-2": "falconq-shard-2"}
 COMPONENTS = ["monitoring", "backup", "access", "tls", "shard-names", "tracing", "sqs", "operators"]
+NAMESPACE = "queues"
 Resources = list[dict[str, Any]]
 
 
-@pytest.fixture(scope="module")
-def resources(tmp_path_factory: pytest.TempPathFactory) -> Resources:
+@pytest.fixture(scope="module", params=[[], ["five"]], ids=["three", "five"])
+def resources(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Resources:
     directory = tmp_path_factory.mktemp("overlay")
-    overlay = os.path.relpath(ROOT / "k8s/overlays/shards", directory.resolve())
-    return rendered_with(directory, components=COMPONENTS, resources=[overlay])
+    up = os.path.relpath(ROOT / "k8s", directory.resolve())
+    return rendered_with(
+        directory,
+        components=[*request.param, *COMPONENTS],
+        resources=[f"{up}/overlays/shards"],
+        namespace=NAMESPACE,
+        transformers=[f"{up}/certificate-namespace"],
+    )
 
 
 def of_kind(resources: Resources, kind: str) -> Iterator[dict[str, Any]]:
@@ -104,9 +111,11 @@ def test_a_node_takes_the_settings_of_its_pod_and_the_certificate_names_its_peer
     assert container["envFrom"] == [{"configMapRef": {"name": shared["metadata"]["name"]}}]
     assert template["spec"]["serviceAccountName"] == only(resources, "ServiceAccount")["metadata"]["name"]
     fields = {f"metadata.labels['{name}']": value for name, value in template["metadata"]["labels"].items()}
-    fields["metadata.name"] = f"{SETS[shard]}-1"
+    fields |= {"metadata.name": f"{SETS[shard]}-1", "metadata.namespace": NAMESPACE, "spec.nodeName": "machine-7"}
     values = shared["data"] | {"FALCONQ_CLUSTER_SECRET": SECRET}
     for entry in container["env"]:
+        if entry.get("valueFrom", {}).get("secretKeyRef", {}).get("optional"):
+            continue
         written = entry.get("value") or fields[entry["valueFrom"]["fieldRef"]["fieldPath"]]
         values[entry["name"]] = VARIABLE.sub(lambda found: values[found[1]], written)
     assert {"FALCONQ_ADMIN_TOKEN_FILE", "FALCONQ_RAFT_CA_FILE", "FALCONQ_TRACES_URL"} <= values.keys()
@@ -114,11 +123,13 @@ def test_a_node_takes_the_settings_of_its_pod_and_the_certificate_names_its_peer
         if not name.endswith("_FILE"):
             monkeypatch.setenv(name, value)
     settings = load_settings({})
-    service = only(resources, "StatefulSet", SETS[shard])["spec"]["serviceName"]
-    hosts = [f"{SETS[shard]}-{number}.{service}" for number in range(3)]
+    stateful = only(resources, "StatefulSet", SETS[shard])["spec"]
+    service = stateful["serviceName"]
+    hosts = [f"{SETS[shard]}-{number}.{service}" for number in range(stateful["replicas"])]
     assert (settings.shard, [address.host for address in settings.peers.values()]) == (shard, hosts)
-    assert str(settings.http_advertise) == f"{hosts[1]}:8080"
-    assert set(hosts) <= set(only(resources, "Certificate")["spec"]["dnsNames"])
+    assert (str(settings.http_advertise), settings.host_name) == (f"{hosts[1]}.{NAMESPACE}.svc:8080", "machine-7")
+    names = {*hosts, f"*.{service}.{NAMESPACE}.svc", f"falconq.{NAMESPACE}", f"falconq.{NAMESPACE}.svc", "localhost"}
+    assert names <= set(only(resources, "Certificate")["spec"]["dnsNames"])
 
 
 def test_a_running_cluster_becomes_shard_0_without_changing_what_kubernetes_keeps_fixed(tmp_path) -> None:

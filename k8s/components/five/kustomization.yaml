@@ -1,4 +1,4 @@
-# All that five members need, in one place. Name it under components: in an overlay of yours.
+# Five members, in each shard. Name it under components: in an overlay of yours.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:
@@ -6,3 +6,8 @@ patches:
     target:
       kind: StatefulSet
       name: falconq
+  - path: shard-peers.yaml
+    target:
+      kind: StatefulSet
+      name: falconq
+      labelSelector: falconq.io/shard

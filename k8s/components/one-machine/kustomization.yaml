@@ -8,3 +8,7 @@ patches:
     patch: |-
       - op: remove
         path: /spec/template/spec/affinity
+      # The members of all shards must fit on two cores, beside the control plane.
+      - op: add
+        path: /spec/template/spec/containers/0/resources/requests/cpu
+        value: 50m

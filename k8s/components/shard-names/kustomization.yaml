@@ -6,9 +6,15 @@ patches:
       kind: Certificate
       name: falconq
     patch: |-
+      - {op: add, path: /spec/dnsNames/-, value: "*.falconq-peers-shard-1.falconq.svc"}
       - {op: add, path: /spec/dnsNames/-, value: falconq-shard-1-0.falconq-peers-shard-1}
       - {op: add, path: /spec/dnsNames/-, value: falconq-shard-1-1.falconq-peers-shard-1}
       - {op: add, path: /spec/dnsNames/-, value: falconq-shard-1-2.falconq-peers-shard-1}
+      - {op: add, path: /spec/dnsNames/-, value: falconq-shard-1-3.falconq-peers-shard-1}
+      - {op: add, path: /spec/dnsNames/-, value: falconq-shard-1-4.falconq-peers-shard-1}
+      - {op: add, path: /spec/dnsNames/-, value: "*.falconq-peers-shard-2.falconq.svc"}
       - {op: add, path: /spec/dnsNames/-, value: falconq-shard-2-0.falconq-peers-shard-2}
       - {op: add, path: /spec/dnsNames/-, value: falconq-shard-2-1.falconq-peers-shard-2}
       - {op: add, path: /spec/dnsNames/-, value: falconq-shard-2-2.falconq-peers-shard-2}
+      - {op: add, path: /spec/dnsNames/-, value: falconq-shard-2-3.falconq-peers-shard-2}
+      - {op: add, path: /spec/dnsNames/-, value: falconq-shard-2-4.falconq-peers-shard-2}

@@ -12,6 +12,17 @@ patches:
         value:
           name: FALCONQ_SQS_ADDRESS
           value: 0.0.0.0:9324
+      # With this secret, key pairs survive a rotation of the cluster secret; k8s/scripts/rotate-secret.sh creates it if it
+      # is missing. It is a variable, because a node refuses to start when a secret's file is missing.
+      - op: add
+        path: /spec/template/spec/containers/0/env/-
+        value:
+          name: FALCONQ_SQS_SECRET
+          valueFrom:
+            secretKeyRef:
+              name: falconq-sqs-secret
+              key: secret
+              optional: true
       - op: add
         path: /spec/template/spec/containers/0/ports/-
         value:

@@ -93,7 +93,7 @@ patches:
       - op: add
         path: /spec/endpoints/0/tlsConfig
         value:
-          serverName: falconq.falconq.svc
+          serverName: falconq
           ca:
             secret:
               name: falconq-tls

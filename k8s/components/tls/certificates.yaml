@@ -58,6 +58,8 @@ spec:
     - falconq.falconq
     - falconq.falconq.svc
     - falconq.falconq.svc.cluster.local
+    - "*.falconq-peers.falconq.svc"
+    - localhost # for kubectl port-forward
     - falconq-0.falconq-peers
     - falconq-1.falconq-peers
     - falconq-2.falconq-peers
