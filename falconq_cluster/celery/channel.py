@@ -379,6 +379,8 @@ def payload_of(message: Message, queue: str) -> dict[str, Any] | None:
         return None
     if not isinstance(headers, dict):
         return None
+    if message.partition_key is not None and "task" in headers:
+        headers.setdefault(KEY_OPTION, message.partition_key)  # The retries of an HTTP client's task need it too.
     info = {"exchange": "", "routing_key": queue, **_object(properties, "delivery_info")}
     own = {
         "body_encoding": "utf-8",

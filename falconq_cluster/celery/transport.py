@@ -273,6 +273,9 @@ def _prepare_worker(sender: Any, **_: Any) -> None:
 
 
 with suppress(ImportError):  # Kombu can be used without Celery.
-    from celery.signals import worker_init
+    from celery.signals import before_task_publish, worker_init
 
+    from falconq_cluster.celery.keys import pass_key_on
+
+    before_task_publish.connect(pass_key_on)
     worker_init.connect(_prepare_worker)

@@ -26,6 +26,7 @@ from falconq_cluster.client.workers.leases import Source, is_transient, lease_of
 from falconq_cluster.client.workers.outcomes import Released
 from falconq_cluster.tasks.leases import LEASE_MS, LeaseKeeper
 from falconq_cluster.tasks.queues import (
+    KEY_OPTION,
     count_unfinished,
     ensure_queue,
     keep_consumer,
@@ -68,8 +69,12 @@ class DramatiqBroker(dramatiq.Broker):
     def enqueue(self, message: dramatiq.Message[Any], *, delay: int | None = None) -> dramatiq.Message[Any]:
         """Returns once a majority of nodes has the message on disk.
 
-        Raises `BrokerConnectionError` for a transient error, and `ProblemError` for a refusal.
+        Raises `BrokerConnectionError` for a transient error, and `ProblemError` for a refusal. A callback or
+        pipeline step that names no key gets that of the message that it follows.
         """
+        finishing = _finishing.get()
+        if finishing is not None and KEY_OPTION in finishing.options and KEY_OPTION not in message.options:
+            message = message.copy(options={KEY_OPTION: finishing.options[KEY_OPTION]})
         try:
             self.emit_before("enqueue", message, delay)
             with _as_connection_errors():
@@ -81,7 +86,7 @@ class DramatiqBroker(dramatiq.Broker):
                     delay_ms=max(int(delay or 0), 0) or None,
                 )
         except BaseException as error:
-            if (finishing := _finishing.get()) is not None:
+            if finishing is not None:
                 finishing.enqueue_failed(message, delay, error)
             raise
         self.emit_after("enqueue", message, delay)

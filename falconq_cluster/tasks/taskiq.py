@@ -14,14 +14,14 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
-from taskiq import AckableMessage, AsyncBroker, BrokerMessage
+from taskiq import AckableMessage, AsyncBroker, BrokerMessage, TaskiqMessage, TaskiqMiddleware
 
 from falconq_cluster.client import AsyncClient, Client, Message, ProblemError, RejectMessage
 from falconq_cluster.client.workers.async_worker import WAIT_MS
 from falconq_cluster.client.workers.leases import PAUSE_S, Source, is_transient, lease_of
 from falconq_cluster.client.workers.outcomes import Released
 from falconq_cluster.tasks.leases import LEASE_MS, LeaseKeeper
-from falconq_cluster.tasks.queues import ensure_queue, keep_consumer, key_of, message_of, task_of
+from falconq_cluster.tasks.queues import KEY_OPTION, ensure_queue, keep_consumer, key_of, message_of, task_of
 
 log = logging.getLogger(__name__)
 
@@ -31,6 +31,8 @@ PULL_TIMEOUT_S = 5.0
 
 _processing: ContextVar[_Delivery | None] = ContextVar("processing", default=None)
 """The delivery that the current asyncio task processes."""
+_finished_key: ContextVar[str | None] = ContextVar("finished_key", default=None)
+"""The key of the task whose function has ended, while middleware may send tasks on its behalf."""
 
 
 class TaskiqBroker(AsyncBroker):
@@ -85,6 +87,9 @@ class TaskiqBroker(AsyncBroker):
             raise
 
     async def listen(self) -> AsyncGenerator[AckableMessage, None]:
+        if not any(isinstance(each, _KeyInheritance) for each in self.middlewares):
+            # The hooks that follow a task run in reverse order, so the last middleware sees it end first.
+            self.add_middlewares(_KeyInheritance())
         is_prepared = False
         while True:
             try:
@@ -144,6 +149,21 @@ class TaskiqBroker(AsyncBroker):
         if self.find_task(task.task_name) is None:
             raise ValueError(f"the worker has no task named {task.task_name!r}")
         return task.task_id
+
+
+class _KeyInheritance(TaskiqMiddleware):
+    """Gives a task's key to the tasks that other middleware sends after it, such as the next step of a pipeline."""
+
+    def post_execute(self, message: TaskiqMessage, *_: Any) -> None:
+        _finished_key.set(key_of(message.labels))
+
+    def on_error(self, message: TaskiqMessage, *_: Any) -> None:
+        _finished_key.set(key_of(message.labels))
+
+    def pre_send(self, message: TaskiqMessage) -> TaskiqMessage:
+        if (key := _finished_key.get()) is not None:
+            message.labels.setdefault(KEY_OPTION, key)
+        return message
 
 
 class _Delivery:

@@ -7,7 +7,7 @@ from celery import Celery
 
 from tests.cluster.task_apps.work import record, wait_for_file, work
 
-app = Celery(broker=os.environ["NODES"].replace("http", "falconq"))
+app = Celery(broker=os.environ["NODES"].replace("http", "falconq"), backend=os.environ.get("BACKEND"))
 app.conf.update(
     task_acks_late=os.environ.get("ACKS", "late") == "late",
     broker_transport_options={"visibility_timeout": float(os.environ.get("LEASE_S", "10"))},
@@ -22,6 +22,27 @@ def celery_work(number):
 @app.task(name="note")
 def note(name):
     record(name)
+
+
+@app.task(name="fails")
+def fails(name):
+    raise ValueError(name)
+
+
+@app.task(name="retries", bind=True)
+def retries(self, name):
+    if not self.request.retries:
+        raise self.retry(countdown=0)
+
+
+@app.task(name="replaces", bind=True)
+def replaces(self, name):
+    return self.replace(note.si(f"{name[:-1]}b"))
+
+
+@app.task(name="sends")
+def sends(name):
+    note.delay(f"{name[:-1]}b")
 
 
 @app.task(name="wait")
