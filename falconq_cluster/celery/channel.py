@@ -24,9 +24,10 @@ from kombu.utils import json as kombu_json
 from falconq_cluster.celery.names import CONSUMER, name_of
 from falconq_cluster.celery.session import ConnectionLost, Session
 from falconq_cluster.client import Message, ProblemError
+from falconq_cluster.client.calls.queues import describe
 from falconq_cluster.client.errors import ConsumerNotFound, Forbidden, TopicNotFound, UnknownPriority
 from falconq_cluster.client.workers.leases import Source
-from falconq_cluster.client.workers.outcomes import RejectMessage, Released, RetryLater
+from falconq_cluster.client.workers.outcomes import Failed, RejectMessage, Released
 from falconq_cluster.tasks.queues import (
     KEY_OPTION,
     PRIORITIES,
@@ -45,6 +46,13 @@ MAILBOX = ".pidbox"
 """The names of kombu's exchanges for remote control end with this."""
 DELAY_MS_MAX = 31_536_000_000
 """A year is the longest delay of the cluster. After that, a worker holds the task until it is due."""
+FAILURE = "falconq_failure"
+"""The attribute of a kombu message that tells why it failed."""
+
+
+def note_failure(message: Any, error: BaseException) -> None:
+    """Makes the error the reason that is sent if the message is rejected or requeued."""
+    setattr(message, FAILURE, describe(error))
 
 
 class QoS(virtual.QoS):
@@ -55,12 +63,13 @@ class QoS(virtual.QoS):
 
     def reject(self, delivery_tag: str, requeue: bool = False) -> None:  # noqa: FBT001, FBT002 (kombu)
         """A requeued message is redelivered at once the first time, and then as the topic's `retry` says."""
-        error: Exception = RejectMessage("a worker rejected it")
-        if requeue:
-            message = self._delivered.get(delivery_tag)
-            is_first = message is not None and not message.delivery_info["redelivered"]
-            error = RetryLater(0) if is_first else Exception("requeued")
-        self.settle(delivery_tag, error)
+        message = self._delivered.get(delivery_tag)
+        failure: str | None = getattr(message, FAILURE, None)
+        if not requeue:
+            self.settle(delivery_tag, RejectMessage("a worker rejected it" + (f": {failure}" if failure else "")))
+            return
+        is_first = message is not None and not message.delivery_info["redelivered"]
+        self.settle(delivery_tag, Failed(failure or "a worker requeued it", delay_s=0 if is_first else None))
 
     def settle(self, delivery_tag: str, error: BaseException | None) -> None:
         session = self.channel.session

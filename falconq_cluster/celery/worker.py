@@ -9,10 +9,13 @@ from celery.concurrency.thread import TaskPool as ThreadPool
 from celery.worker import state
 from celery.worker.consumer.mingle import Mingle
 
+from falconq_cluster.celery.failures import ReportFailures
+
 
 def prepare(worker: Any) -> None:
     """Adapts a worker before its boot steps are created."""
     worker.app.steps["worker"].add(ReleasePrefetched)
+    worker.app.steps["consumer"].add(ReportFailures)
     if worker.app.conf.worker_enable_remote_control:
         # Mingle is how a new worker learns which tasks are revoked.
         Mingle.compatible_transports.add("falconq")

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from falconq_cluster import environment
 from falconq_cluster.cli import targets
 from falconq_cluster.cli.options import duration_option
 from falconq_cluster.cli.output import EXIT_REFUSED, EXIT_UNAVAILABLE, EXIT_UNKNOWN, EXIT_USAGE, stop, warn
@@ -31,7 +32,9 @@ TIMEOUT_S_MAX = 365 * 86_400
 COMPLETION_TIMEOUT_S = 1.0
 REFUSALS = range(400, 429)
 PANEL = "Connection options"
-URL_HELP = f"Comma-separated addresses of nodes. Defaults to {targets.URL}, the current context, or a local cluster."
+URL_HELP = (
+    f"Comma-separated addresses of nodes. Defaults to {environment.URL}, the current context, or a local cluster."
+)
 CONTEXT_HELP = "Use the cluster that was saved under this name with 'falconq context add'."
 FLAGS = {
     "partitionID": "--partition",
@@ -173,7 +176,7 @@ def _target_of(ctx: typer.Context) -> Target:
     return targets.choose(url=given("url"), context=given("context"))
 
 
-Url = Annotated[str | None, typer.Option(envvar=targets.URL, metavar="URLS", help=URL_HELP, rich_help_panel=PANEL)]
+Url = Annotated[str | None, typer.Option(envvar=environment.URL, metavar="URLS", help=URL_HELP, rich_help_panel=PANEL)]
 ContextName = Annotated[
     str | None,
     typer.Option(

@@ -12,6 +12,7 @@ from typing import Annotated
 
 import typer
 
+from falconq_cluster import environment
 from falconq_cluster.cli import targets
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.options import AsJson
@@ -28,22 +29,22 @@ def add(
     name: Annotated[str, typer.Argument(metavar="NAME", help="A name for the cluster.")],
     *,
     url: Annotated[
-        str, typer.Option("--url", envvar=targets.URL, metavar="URLS", help="Comma-separated addresses of nodes.")
+        str, typer.Option("--url", envvar=environment.URL, metavar="URLS", help="Comma-separated addresses of nodes.")
     ],
     token_file: Annotated[
         Path | None,
         typer.Option(
-            envvar=targets.TOKEN_FILE,
+            envvar=environment.TOKEN_FILE,
             exists=True,
             dir_okay=False,
             resolve_path=True,
-            help=f"Read the token from this file each time. Without it, {targets.TOKEN} is saved.",
+            help=f"Read the token from this file each time. Without it, {environment.TOKEN} is saved.",
         ),
     ] = None,
     ca_file: Annotated[
         Path | None,
         typer.Option(
-            envvar=targets.CA_FILE,
+            envvar=environment.CA_FILE,
             exists=True,
             dir_okay=False,
             resolve_path=True,
@@ -59,7 +60,7 @@ def add(
     """
     from falconq_cluster.client.connections.credentials import Credentials
 
-    token = None if token_file else targets.variable(targets.TOKEN)
+    token = None if token_file else environment.variable(environment.TOKEN)
     with _explained():
         if not targets.NAME.fullmatch(name):
             raise ValueError(f"{name!r} is not a valid name; use letters, digits, '.', '_' and '-'")
@@ -89,7 +90,7 @@ def use(name: Name, *, as_json: AsJson = False) -> None:
         as_json=as_json,
         text=f"switched to context {name} ({targets.without_passwords(url)})",
     )
-    if overriding := next(filter(targets.variable, (targets.URL, targets.CONTEXT)), None):
+    if overriding := next(filter(environment.variable, (environment.URL, targets.CONTEXT)), None):
         warn(f"{overriding} is set and takes precedence; unset it to use this context")
 
 

@@ -16,10 +16,10 @@ from pathlib import Path
 import msgspec
 import typer
 
+from falconq_cluster.environment import TOKEN, TOKEN_FILE, URL, credentials, variable
 from falconq_cluster.text import decode
 
-URL, CONTEXT = "FALCONQ_URL", "FALCONQ_CONTEXT"
-TOKEN, TOKEN_FILE, CA_FILE = "FALCONQ_TOKEN", "FALCONQ_TOKEN_FILE", "FALCONQ_CA_FILE"
+CONTEXT = "FALCONQ_CONTEXT"
 FILE = "contexts.json"
 NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,99}")
 FOR_OTHERS = stat.S_IRWXG | stat.S_IRWXO
@@ -49,11 +49,6 @@ class Target:
             return f"the cluster requires a token; {where}"
         source = f"context {self.context}" if self.context else TOKEN_FILE if isinstance(self.token, Path) else TOKEN
         return f"the cluster refused the token from {source}: it is unknown, revoked or expired"
-
-
-def variable(name: str) -> str | None:
-    """Returns a variable without surrounding white space, such as a carriage return, or None if it is empty."""
-    return os.environ.get(name, "").strip() or None
 
 
 def choose(*, url: str | None, context: str | None) -> Target:
@@ -86,14 +81,7 @@ def without_passwords(url: str) -> str:
 
 
 def _from_environment(url: str, source: str) -> Target:
-    token, token_file, ca_file = variable(TOKEN), variable(TOKEN_FILE), variable(CA_FILE)
-    if token and token_file:
-        raise ValueError(f"{TOKEN} and {TOKEN_FILE} are both set; unset one of them")
-    return Target(url, Path(_at_home(token_file)) if token_file else token, ca_file and _at_home(ca_file), source)
-
-
-def _at_home(path: str) -> str:
-    return os.path.expanduser(path)  # noqa: PTH111 (Path.expanduser raises for an unknown user)
+    return Target(url, *credentials(), source)
 
 
 class Context(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True, forbid_unknown_fields=True):

@@ -14,7 +14,7 @@ from falconq_cluster.client.answers import (
 )
 from falconq_cluster.client.async_client import AsyncClient
 from falconq_cluster.client.calls.messages import NewMessage
-from falconq_cluster.client.calls.queues import Extend, Nack, Reject
+from falconq_cluster.client.calls.queues import Extend, Nack, Postponement, Reject
 from falconq_cluster.client.client import Client
 from falconq_cluster.client.errors import ProblemError, ProxyError, UnknownOutcome, Unreachable
 from falconq_cluster.client.leased import AsyncLeasedMessage, LeasedMessage
@@ -22,7 +22,8 @@ from falconq_cluster.client.producers.async_producer import AsyncProducer
 from falconq_cluster.client.producers.producer import Producer
 from falconq_cluster.client.spread import AsyncSpreadProducer, Spread, SpreadProducer
 from falconq_cluster.client.workers.async_worker import AsyncWorker
-from falconq_cluster.client.workers.outcomes import RejectMessage, RetryLater
+from falconq_cluster.client.workers.job import Job
+from falconq_cluster.client.workers.outcomes import Postpone, RejectMessage, RetryLater
 from falconq_cluster.client.workers.worker import Worker
 
 __all__ = (
@@ -35,6 +36,7 @@ __all__ = (
     "Consumer",
     "DeadLetter",
     "Extend",
+    "Job",
     "KeyBacklog",
     "Keys",
     "Lease",
@@ -43,6 +45,8 @@ __all__ = (
     "Nack",
     "NewMessage",
     "Page",
+    "Postpone",
+    "Postponement",
     "ProblemError",
     "Producer",
     "ProxyError",

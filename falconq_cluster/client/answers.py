@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from base64 import b64decode
 from functools import cached_property
-from typing import Any
+from typing import Any, overload
 
 import msgspec
 
@@ -30,10 +30,19 @@ class _WithBody(Answer, frozen=True, dict=True):
         """The JSON text of `message` as it is stored. Publish `msgspec.Raw(raw)` to pass it on unchanged."""
         return msgspec.json.encode(self.message)
 
+    @overload
+    def header(self, name: str) -> str | None: ...
+    @overload
+    def header(self, name: str, default: str) -> str: ...
+    def header(self, name: str, default: str | None = None) -> str | None:
+        """Returns one header or the default, also for a message whose `headers` are None."""
+        headers: dict[str, str] = getattr(self, "headers", None) or {}
+        return headers.get(name, default)
+
     @property
     def data(self) -> bytes:
         """The bytes of a binary message. Raises: TypeError for any other message."""
-        if not isinstance(self.message, str) or (getattr(self, "headers", None) or {}).get("encoding") != "base64":
+        if not isinstance(self.message, str) or self.header("encoding") != "base64":
             raise TypeError(f"message {self.id} was not published as bytes; read its value from `message`")
         return b64decode(self.message)
 
@@ -42,7 +51,7 @@ class Published(Answer, frozen=True):
     """A message that is on the disks of a majority."""
 
     topic: str
-    id: str | None = None
+    id: str = ""
     partition: int | None = msgspec.field(name="partitionID", default=None)
     offset: int | None = None
     """The offset is None while the message is delayed."""
@@ -163,6 +172,14 @@ class Keys(Answer, frozen=True):
     exact: bool
 
 
+class ReportedError(Answer, frozen=True):
+    """An error that workers of a consumer have reported, with the time of the last report."""
+
+    error: str
+    at: str
+    count: int
+
+
 class Consumer(Answer, frozen=True):
     """A consumer, its settings and how far it is behind."""
 
@@ -183,6 +200,9 @@ class Consumer(Answer, frozen=True):
     returned: int = 0
     lost: dict[str, int] = {}
     messages_per_key: int = 1
+    failed: int = 0
+    """The number of failed deliveries since the consumer was created or moved."""
+    last_errors: list[ReportedError] = []
 
     @property
     def lag_count(self) -> int:
@@ -267,6 +287,11 @@ class DeadLetter(_WithBody, frozen=True):
     headers: dict[str, str] | None = None
     stored_in: str | None = None
     """The dead-letter topic or SQS dead-letter queue that holds it."""
+
+    @property
+    def error(self) -> str | None:
+        """The error that a worker last reported for the message, if one did."""
+        return self.header("falconq-dead-error")
 
 
 class Redriven(Answer, frozen=True):

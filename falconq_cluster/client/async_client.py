@@ -12,11 +12,11 @@ import copy
 import random
 import time
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
-from functools import wraps
 from pathlib import Path
-from types import TracebackType
+from types import TracebackType, UnionType
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
+from falconq_cluster import environment
 from falconq_cluster.client.answers import Consumed, Message
 from falconq_cluster.client.attempts import OpenAttempts
 from falconq_cluster.client.calls import cluster as of_cluster
@@ -34,6 +34,7 @@ from falconq_cluster.client.connections.nodes import Nodes
 from falconq_cluster.client.errors import BadRequest, ProblemError, TopicNotFound
 from falconq_cluster.client.event_stream import PAUSE_S, Following
 from falconq_cluster.client.leased import AsyncLeasedMessage, leased
+from falconq_cluster.client.methods import described_as
 from falconq_cluster.client.producers.accumulator import OnDelivery, log_failures
 from falconq_cluster.client.producers.async_producer import AsyncProducer
 from falconq_cluster.client.spread import AsyncSpreadProducer, Spread
@@ -46,6 +47,8 @@ from falconq_cluster.client.workers.async_worker import (
     AsyncWorker,
     WorkerOptions,
 )
+from falconq_cluster.client.workers.job import Body
+from falconq_cluster.client.workers.middleware import Handling
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -61,7 +64,7 @@ MEMORY_BYTES_MAX = 32 * 1024 * 1024
 def _asks(build: Callable[P, Call[T]]) -> Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]]:
     """Returns a client method that builds this call and sends it."""
 
-    @wraps(build)
+    @described_as(build)
     async def ask(self: AsyncClient, /, *args: P.args, **kwargs: P.kwargs) -> T:
         return await self.ask(build(*args, **kwargs))
 
@@ -73,7 +76,7 @@ def _pulls(
 ) -> Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, list[AsyncLeasedMessage]]]:
     """Like `_asks`, for a call whose messages can then settle themselves."""
 
-    @wraps(build)
+    @described_as(build, returns=list[AsyncLeasedMessage])
     async def pull(self: AsyncClient, /, *args: P.args, **kwargs: P.kwargs) -> list[AsyncLeasedMessage]:
         return leased(AsyncLeasedMessage, await self.ask(build(*args, **kwargs)), self.ask)
 
@@ -105,6 +108,15 @@ class AsyncClient:
         self._timeout_s = seconds(timeout_s)
         self._attempts = OpenAttempts()
         self._unfinished: dict[AsyncProducer, asyncio.AbstractEventLoop] = {}
+
+    @classmethod
+    def from_env(cls, *, timeout_s: Duration = TIMEOUT_S, direct: bool = True) -> Self:
+        """Returns a client for `FALCONQ_URL`, with `FALCONQ_TOKEN` or `FALCONQ_TOKEN_FILE`, and `FALCONQ_CA_FILE`.
+
+        Raises: ValueError if `FALCONQ_URL` is not set.
+        """
+        token, ca_file = environment.credentials()
+        return cls(environment.required_urls(), token=token, ca_file=ca_file, timeout_s=timeout_s, direct=direct)
 
     async def __aenter__(self) -> Self:
         return self
@@ -244,12 +256,16 @@ class AsyncClient:
         wait_ms: Duration = WAIT_MS,
         stop_s: Duration = STOP_S,
         pull_max: int = LEASES_MAX,
-    ) -> AsyncWorker:
+        message_type: type[Body] | UnionType | None = None,
+    ) -> AsyncWorker[Body]:
         """Returns a worker, which runs a handler for each message of a consumer, `concurrency` at a time.
 
         If this process dies, other workers get its messages after `lease_ms`. A pull waits up to `wait_ms` for
         messages. After a stop, handlers may run for another `stop_s`. One pull requests at most `pull_max` messages,
         so a higher `concurrency` uses several pulls at a time.
+
+        With a `message_type`, such as a Pydantic model, a dataclass or a `msgspec.Struct`, each job's `message` is
+        decoded into it. A message that does not fit becomes a dead letter with the reason.
         """
         options = WorkerOptions(
             concurrency=concurrency,
@@ -258,7 +274,9 @@ class AsyncClient:
             stop_s=seconds(stop_s),
             pull_max=pull_max,
         )
-        return AsyncWorker(self._transport.ask, topic, consumer, options, timeout_s=self._timeout_s)
+        return AsyncWorker(
+            self._transport.ask, topic, consumer, options, timeout_s=self._timeout_s, handling=Handling(message_type)
+        )
 
     async def events(
         self, topic: str, consumer: str, *, lease_ms: Duration | None = None, shared: bool = False

@@ -11,11 +11,11 @@ import copy
 import random
 import time
 from collections.abc import Callable, Generator, Sequence
-from functools import wraps
 from pathlib import Path
-from types import TracebackType
+from types import TracebackType, UnionType
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
+from falconq_cluster import environment
 from falconq_cluster.client.answers import Consumed, Message
 from falconq_cluster.client.async_client import DELIVERY_S, LOCAL, TIMEOUT_S
 from falconq_cluster.client.attempts import OpenAttempts
@@ -34,11 +34,14 @@ from falconq_cluster.client.connections.transport import Transport
 from falconq_cluster.client.errors import BadRequest, ProblemError, TopicNotFound
 from falconq_cluster.client.event_stream import PAUSE_S, Following
 from falconq_cluster.client.leased import LeasedMessage, leased
+from falconq_cluster.client.methods import described_as
 from falconq_cluster.client.producers.accumulator import OnDelivery, log_failures
 from falconq_cluster.client.producers.producer import Producer, Sender
 from falconq_cluster.client.spread import Spread, SpreadProducer
 from falconq_cluster.client.values import Duration, milliseconds, seconds
 from falconq_cluster.client.workers.async_worker import CONCURRENCY, LEASE_MS, STOP_S, WAIT_MS, WorkerOptions
+from falconq_cluster.client.workers.job import Body
+from falconq_cluster.client.workers.middleware import Handling
 from falconq_cluster.client.workers.worker import Worker
 
 P = ParamSpec("P")
@@ -48,7 +51,7 @@ T = TypeVar("T")
 def _asks(build: Callable[P, Call[T]]) -> Callable[Concatenate[Client, P], T]:
     """Returns a client method that builds this call and sends it."""
 
-    @wraps(build)
+    @described_as(build)
     def ask(self: Client, /, *args: P.args, **kwargs: P.kwargs) -> T:
         return self.ask(build(*args, **kwargs))
 
@@ -58,7 +61,7 @@ def _asks(build: Callable[P, Call[T]]) -> Callable[Concatenate[Client, P], T]:
 def _pulls(build: Callable[P, Call[list[Message]]]) -> Callable[Concatenate[Client, P], list[LeasedMessage]]:
     """Like `_asks`, for a call whose messages can then settle themselves."""
 
-    @wraps(build)
+    @described_as(build, returns=list[LeasedMessage])
     def pull(self: Client, /, *args: P.args, **kwargs: P.kwargs) -> list[LeasedMessage]:
         return leased(LeasedMessage, self.ask(build(*args, **kwargs)), self.ask)
 
@@ -87,6 +90,15 @@ class Client:
         self._timeout_s = seconds(timeout_s)
         self._attempts = OpenAttempts()
         self._unfinished: dict[Sender, None] = {}
+
+    @classmethod
+    def from_env(cls, *, timeout_s: Duration = TIMEOUT_S, direct: bool = True) -> Self:
+        """Returns a client for `FALCONQ_URL`, with `FALCONQ_TOKEN` or `FALCONQ_TOKEN_FILE`, and `FALCONQ_CA_FILE`.
+
+        Raises: ValueError if `FALCONQ_URL` is not set.
+        """
+        token, ca_file = environment.credentials()
+        return cls(environment.required_urls(), token=token, ca_file=ca_file, timeout_s=timeout_s, direct=direct)
 
     def __enter__(self) -> Self:
         return self
@@ -226,12 +238,16 @@ class Client:
         wait_ms: Duration = WAIT_MS,
         stop_s: Duration = STOP_S,
         pull_max: int = LEASES_MAX,
-    ) -> Worker:
+        message_type: type[Body] | UnionType | None = None,
+    ) -> Worker[Body]:
         """Returns a worker, which runs a handler for each message of a consumer, `concurrency` at a time.
 
         If this process dies, other workers get its messages after `lease_ms`. A pull waits up to `wait_ms` for
         messages. After a stop, handlers may run for another `stop_s`. One pull requests at most `pull_max` messages,
         so a higher `concurrency` uses several pulls at a time.
+
+        With a `message_type`, such as a Pydantic model, a dataclass or a `msgspec.Struct`, each job's `message` is
+        decoded into it. A message that does not fit becomes a dead letter with the reason.
         """
         options = WorkerOptions(
             concurrency=concurrency,
@@ -247,6 +263,8 @@ class Client:
             options,
             self._transport.credentials,
             direct=self._transport.homes is not None,
+            timeout_s=self._timeout_s,
+            handling=Handling(message_type),
         )
 
     def events(

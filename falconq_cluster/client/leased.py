@@ -10,12 +10,13 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from datetime import datetime
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
+import msgspec
 from msgspec.structs import astuple
 
 from falconq_cluster.client.answers import Lease, Message
-from falconq_cluster.client.calls.queues import Extend, Nack, Reject, settle_one
+from falconq_cluster.client.calls.queues import Extend, Nack, Postponement, Reject, settle_one
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.values import Duration
 
@@ -25,21 +26,20 @@ EXTENSION_S_MIN = 30.0
 class _Leased(Message, frozen=True):
     """The part that both kinds share. Its `__dict__` holds the client's `ask` and the time of the pull."""
 
+    if TYPE_CHECKING:
+        lease: Lease = msgspec.field(default=Lease("", ""))
+
     def _settle(self, action: str, entry: Callable[[str], object]) -> Any:
         ask: Callable[[Call[None]], Any] | None = vars(self).get("ask")
         if ask is None:
             raise TypeError(f"message {self.id} is a copy, which has no client; pass its lease id to Client.settle")
         assert self.topic is not None
         assert self.consumer is not None
-        return ask(settle_one(self.topic, self.consumer, action, entry(self._lease().id)))
-
-    def _lease(self) -> Lease:
-        assert self.lease is not None
-        return self.lease
+        return ask(settle_one(self.topic, self.consumer, action, entry(self.lease.id)))
 
     def _extension(self, lease_id: str, lease_ms: Duration | None) -> Extend:
         if lease_ms is None:
-            first_s = datetime.fromisoformat(self._lease().expires_at).timestamp() - vars(self)["pulled_at"]
+            first_s = datetime.fromisoformat(self.lease.expires_at).timestamp() - vars(self)["pulled_at"]
             lease_ms = int(max(first_s, EXTENSION_S_MIN)) * 1000
         return Extend(lease_id, lease_ms)
 
@@ -51,9 +51,18 @@ class LeasedMessage(_Leased, frozen=True):
         """Marks the message as processed. This consumer never gets it again."""
         self._settle("ack", str)
 
-    def nack(self, delay_ms: Duration | None = None, *, priority: str | int | None = None) -> None:
-        """Marks the delivery as failed. The message returns after `delay_ms`, or as the topic's `retry` says."""
-        self._settle("nack", lambda lease_id: Nack(lease_id, delay_ms, priority))
+    def nack(
+        self,
+        delay_ms: Duration | None = None,
+        *,
+        priority: str | int | None = None,
+        error: str | BaseException | None = None,
+    ) -> None:
+        """Marks the delivery as failed. The message returns after `delay_ms`, or as the topic's `retry` says.
+
+        `error` tells what went wrong. The dead letter shows the last one.
+        """
+        self._settle("nack", lambda lease_id: Nack(lease_id, delay_ms, priority, error))
 
     def reject(self, reason: str | None = None) -> None:
         """Moves the message to the dead letters."""
@@ -62,6 +71,10 @@ class LeasedMessage(_Leased, frozen=True):
     def release(self) -> None:
         """Returns the message at once, without counting a failed delivery."""
         self._settle("release", str)
+
+    def postpone(self, delay_ms: Duration) -> None:
+        """Returns the message after `delay_ms`, without counting a failed delivery."""
+        self._settle("postpone", lambda lease_id: Postponement(lease_id, delay_ms))
 
     def extend(self, lease_ms: Duration | None = None) -> None:
         """Lets the lease end `lease_ms` from now. The default is its first duration, and at least 30 seconds."""
@@ -75,9 +88,18 @@ class AsyncLeasedMessage(_Leased, frozen=True):
         """Marks the message as processed. This consumer never gets it again."""
         await self._settle("ack", str)
 
-    async def nack(self, delay_ms: Duration | None = None, *, priority: str | int | None = None) -> None:
-        """Marks the delivery as failed. The message returns after `delay_ms`, or as the topic's `retry` says."""
-        await self._settle("nack", lambda lease_id: Nack(lease_id, delay_ms, priority))
+    async def nack(
+        self,
+        delay_ms: Duration | None = None,
+        *,
+        priority: str | int | None = None,
+        error: str | BaseException | None = None,
+    ) -> None:
+        """Marks the delivery as failed. The message returns after `delay_ms`, or as the topic's `retry` says.
+
+        `error` tells what went wrong. The dead letter shows the last one.
+        """
+        await self._settle("nack", lambda lease_id: Nack(lease_id, delay_ms, priority, error))
 
     async def reject(self, reason: str | None = None) -> None:
         """Moves the message to the dead letters."""
@@ -86,6 +108,10 @@ class AsyncLeasedMessage(_Leased, frozen=True):
     async def release(self) -> None:
         """Returns the message at once, without counting a failed delivery."""
         await self._settle("release", str)
+
+    async def postpone(self, delay_ms: Duration) -> None:
+        """Returns the message after `delay_ms`, without counting a failed delivery."""
+        await self._settle("postpone", lambda lease_id: Postponement(lease_id, delay_ms))
 
     async def extend(self, lease_ms: Duration | None = None) -> None:
         """Lets the lease end `lease_ms` from now. The default is its first duration, and at least 30 seconds."""

@@ -18,6 +18,7 @@ from typing import Any, Generic, Self, TypeVar, Unpack
 from falconq_cluster.client.calls.messages import Beside, NewMessage, new_message
 from falconq_cluster.client.producers.async_producer import AsyncProducer
 from falconq_cluster.client.producers.producer import Producer
+from falconq_cluster.client.values import Key
 
 P = TypeVar("P")
 
@@ -39,12 +40,12 @@ class Spread:
     def __repr__(self) -> str:
         return f"Spread({self.name!r}, {len(self.topics)})"
 
-    def topic_of(self, key: str) -> str:
+    def topic_of(self, key: Key) -> str:
         """Returns the topic of a key, by the jump consistent hash of the first eight bytes of its SHA-256 digest.
 
         When the count grows by one, a key either stays or moves to the new topic.
         """
-        state = int.from_bytes(hashlib.sha256(key.encode()).digest()[:8], "big")
+        state = int.from_bytes(hashlib.sha256(str(key).encode()).digest()[:8], "big")
         number = following = 0
         while following < len(self.topics):
             number = following

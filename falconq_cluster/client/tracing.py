@@ -21,7 +21,7 @@ else:
     HAS_TRACES = True
 
 TRACEPARENT = "traceparent"
-Handle = Callable[[Message], Any]
+Handle = Callable[[Any], Any]
 
 
 def trace_headers() -> Mapping[str, str]:

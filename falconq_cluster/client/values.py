@@ -11,6 +11,7 @@ import math
 from collections.abc import Collection, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Any, overload
+from uuid import UUID
 
 import msgspec
 
@@ -18,11 +19,33 @@ Duration = int | float | timedelta
 """A number in the unit that the argument's name ends with, or a `timedelta`."""
 Moment = datetime | str
 """A `datetime` with a time zone, or an RFC 3339 string."""
+Key = str | int | UUID
+"""A partition key or an idempotency key. A number or a UUID stands for its text."""
 BINARY = (bytes, bytearray, memoryview)
 
 _ALWAYS_VALID = frozenset((str, int, bool, type(None)))
 _SEQUENCES = (list, tuple, set, frozenset)
 _check_json = msgspec.json.Decoder(msgspec.Raw).decode
+
+
+def is_model(value: object) -> bool:
+    """Returns whether Pydantic serializes the value. This needs no import of Pydantic."""
+    return hasattr(type(value), "__pydantic_serializer__")
+
+
+def dump_model(value: Any) -> Any:
+    """Returns a Pydantic model as a JSON value, with the aliases that its validation expects. Raises: TypeError."""
+    if not is_model(value):
+        advice = "publish a JSON value, a dataclass, a msgspec.Struct or a Pydantic model"
+        raise TypeError(f"JSON has no {type(value).__name__}; {advice}")
+    return value.__pydantic_serializer__.to_python(value, mode="json", by_alias=True)
+
+
+encode_json = msgspec.json.Encoder(enc_hook=dump_model).encode
+
+
+def key_text(key: Key | None) -> str | None:
+    return str(key) if isinstance(key, int | UUID) else key
 
 
 def check_json(value: object) -> None:
@@ -46,7 +69,7 @@ def check_json(value: object) -> None:
         raise TypeError("JSON has no bytes; publish them as the whole message, or encode them as a string")
     else:
         # Structs and dataclasses declare their bytes, so a reader can decode them. Unknown types fail when encoded.
-        plain = msgspec.to_builtins(value, enc_hook=lambda _: None)
+        plain = msgspec.to_builtins(value, enc_hook=lambda each: dump_model(each) if is_model(each) else None)
         items = (plain,) if isinstance(plain, dict | list | tuple | float) else ()
     for item in items:
         if type(item) not in _ALWAYS_VALID:

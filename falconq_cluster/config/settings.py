@@ -381,11 +381,11 @@ class Settings(FromAllSources):
             raise ValueError("election_timeout_max_ms must be larger than election_timeout_min_ms, or elections tie")
         if self.is_cluster and self.http_address == self.raft_bind:
             raise ValueError(f"http_address and raft_address are both {self.http_address}: give each a port of its own")
-        if self.admin_address is not None and self.admin_address in (self.http_address, self.raft_bind):
+        if _is_taken(self.admin_address, self.http_address, self.raft_bind):
             raise ValueError(
                 f"admin_address is {self.admin_address}, which is also the HTTP or Raft address: choose another port"
             )
-        if self.sqs_address is not None and self.sqs_address in (self.http_address, self.admin_address, self.raft_bind):
+        if _is_taken(self.sqs_address, self.http_address, self.admin_address, self.raft_bind):
             raise ValueError(f"sqs_address is {self.sqs_address}, which is also another address of the node: change it")
         self._check_files()
         self._check_shard()
@@ -506,3 +506,8 @@ class Settings(FromAllSources):
 def load_settings(flags: Mapping[str, object] | None = None) -> Settings:
     """Reads all settings; a flag that is None was not set. Raises ConfigurationError."""
     return load_from_all_sources(Settings, flags)
+
+
+def _is_taken(address: Address | None, *others: Address | None) -> bool:
+    """Port 0 collides with nothing, because the system chooses a free port each time."""
+    return address is not None and address.port != 0 and address in others

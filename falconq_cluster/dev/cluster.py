@@ -90,8 +90,12 @@ class LocalNode:
         assert self.process is not None
         self.process.kill()
 
+    def started_event(self) -> dict[str, object] | None:
+        """Returns the log event that names the node's addresses, or None until it listens."""
+        return next((event for event in self._events() if event.get("event") == "node_started"), None)
+
     def is_ready(self) -> bool:
-        if self.exit_code is not None or not any(event.get("event") == "node_started" for event in self._events()):
+        if self.exit_code is not None or self.started_event() is None:
             return False
         return call("GET", self.http_port, "/readyz").status == OK
 

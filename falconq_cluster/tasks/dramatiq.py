@@ -19,11 +19,12 @@ import dramatiq
 from dramatiq.common import join_all
 from dramatiq.errors import BrokerConnectionError, DecodeError, QueueJoinTimeout
 
-from falconq_cluster.client import Client, Message, ProblemError, RejectMessage, RetryLater
+from falconq_cluster.client import Client, Message, Postpone, ProblemError, RejectMessage
+from falconq_cluster.client.calls.queues import describe
 from falconq_cluster.client.errors import Forbidden, TopicNotFound
 from falconq_cluster.client.workers.async_worker import WAIT_MS
 from falconq_cluster.client.workers.leases import Source, is_transient, lease_of
-from falconq_cluster.client.workers.outcomes import Released
+from falconq_cluster.client.workers.outcomes import Failed, Released
 from falconq_cluster.tasks.leases import LEASE_MS, LeaseKeeper
 from falconq_cluster.tasks.queues import (
     KEY_OPTION,
@@ -158,16 +159,24 @@ class _LeasedMessage(dramatiq.MessageProxy):
         self.room = room
         """The semaphore of the consumer that pulled it. After an error, Dramatiq settles it through a new consumer."""
         self.instead_of_ack: Exception | None = None
+        self.failure = ""
+        """The actor's exception, as the end of a sentence."""
+
+    def stuff_exception(self, exception: BaseException) -> None:
+        super().stuff_exception(exception)
+        self.failure = f": {describe(exception)}"
 
     def enqueue_failed(self, unsent: dramatiq.Message[Any], delay: int | None, error: BaseException) -> None:
         """Replaces the ack, which would lose the retry or follow-up that could not be sent."""
         if unsent.message_id == self.message_id:
-            self.instead_of_ack = RetryLater((delay or 0) / 1000)
+            self.instead_of_ack = Failed(
+                f"the actor {self.actor_name} failed{self.failure}", delay_s=(delay or 0) / 1000
+            )
         elif isinstance(error, Exception) and not isinstance(error, BrokerConnectionError):
             # The actor would only run again to meet the same refusal.
             self.instead_of_ack = RejectMessage(f"the follow-up {unsent.actor_name} was refused: {error}")
         else:
-            self.instead_of_ack = Exception(f"the follow-up {unsent.actor_name} could not be sent")
+            self.instead_of_ack = Failed(f"the follow-up {unsent.actor_name} could not be sent: {describe(error)}")
 
 
 class _QueueConsumer(dramatiq.Consumer):
@@ -184,7 +193,7 @@ class _QueueConsumer(dramatiq.Consumer):
         for _, each in pulled:
             try:
                 return _LeasedMessage(self._decode(each), lease_of(each), self._room)
-            except (RejectMessage, RetryLater) as outcome:
+            except (RejectMessage, Postpone) as outcome:
                 self._leases.finish(lease_of(each), outcome)
         self._room.release()
         return None
@@ -193,7 +202,7 @@ class _QueueConsumer(dramatiq.Consumer):
         self._settle(message, message.instead_of_ack)
 
     def nack(self, message: dramatiq.MessageProxy) -> None:
-        self._settle(message, RejectMessage(f"the actor {message.actor_name} failed"))
+        self._settle(message, RejectMessage(f"the actor {message.actor_name} failed{message.failure}"))
 
     def requeue(self, messages: Iterable[dramatiq.MessageProxy]) -> None:
         for message in messages:
@@ -211,7 +220,7 @@ class _QueueConsumer(dramatiq.Consumer):
         except (ValueError, TypeError, AttributeError, DecodeError) as error:
             raise RejectMessage(str(error)) from error
         if early_s > 0:
-            raise RetryLater(early_s)
+            raise Postpone(early_s)
         # The worker finds the consumer that settles a message by this name.
         return message if message.queue_name == self._source.topic else message.copy(queue_name=self._source.topic)
 

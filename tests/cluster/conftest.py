@@ -15,6 +15,12 @@ from typing import Any
 
 import pytest
 
+from falconq_cluster.testing import (  # noqa: F401 (fixtures)
+    falconq_async_client,
+    falconq_client,
+    falconq_node,
+    falconq_url,
+)
 from tests.cluster.clients import Http
 from tests.cluster.harness import Cluster
 from tests.cluster.ledger import Ledger

@@ -38,7 +38,7 @@ def blocks(page: str, cluster: Cluster) -> list[str]:
 async def test_the_programs_of_the_clients_guide_do_what_they_say(
     cluster: Cluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    publish, work, produce, follow, fail, pull, forward = (
+    publish, work, typed, produce, follow, fail, pull, forward = (
         block for block in blocks("client.md", cluster) if "falconq_cluster.client import" in block
     )
     assert len([line for line in work.splitlines() if line]) <= WORKER_LINES_MAX
@@ -52,16 +52,17 @@ async def test_the_programs_of_the_clients_guide_do_what_they_say(
     ):
         await asyncio.to_thread(exec, compile(program, "docs/client.md", "exec"), {"__name__": "__main__"})
         assert capsys.readouterr().out.startswith(printed)
-    command = [sys.executable, "-c", work]
-    worker = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE, env=node_environment({}))
-    assert worker.stdout is not None
-    async with asyncio.timeout(DEADLINE_SECONDS):
-        assert await worker.stdout.readline() == b"building 17\n"
-        worker.send_signal(signal.SIGTERM)
-        assert await worker.wait() == 0
-    async with AsyncClient([node.url for node in cluster.nodes.values()]) as client:
-        consumer = await client.consumer("jobs", "builder")
-    assert (consumer.lag_count, consumer.in_flight) == (0, 0)
+    for program, name, line in ((work, "builder", b"building 17\n"), (typed, "tester", b"testing 17\n")):
+        command = [sys.executable, "-c", program]
+        worker = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE, env=node_environment({}))
+        assert worker.stdout is not None
+        async with asyncio.timeout(DEADLINE_SECONDS):
+            assert await worker.stdout.readline() == line
+            worker.send_signal(signal.SIGTERM)
+            assert await worker.wait() == 0
+        async with AsyncClient([node.url for node in cluster.nodes.values()]) as client:
+            consumer = await client.consumer("jobs", name)
+        assert (consumer.lag_count, consumer.in_flight) == (0, 0)
 
 
 def test_all_methods_are_in_the_clients_guide() -> None:

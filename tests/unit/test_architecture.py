@@ -23,6 +23,7 @@ LAYERS = (
     # be placed here.
     "errors",
     "text",
+    "environment",
     "client",
     "tasks",
     "celery",
@@ -53,6 +54,7 @@ LAYERS = (
     "sqs",
     "node",
     "dev",
+    "testing",
     "bench",
     "assembly",
     "app",
@@ -68,9 +70,10 @@ ONLY_IN: dict[str, tuple[str, ...]] = {
     "plyvel_next": ("storage/library",),
     "pysyncobj": ("raft",),
     "prometheus_client": ("telemetry", "app"),
+    "pytest": ("testing",),
     "typer": ("cli",),
     "rich": ("cli", "dev"),
-    "pydantic": ("config", "cli/serve"),
+    "pydantic": ("config", "cli/serve", "client/workers/decoding"),
     "pydantic_settings": ("config",),
     "uvloop": ("app", "bench/load"),
     "yaml": ("cli/topic_file",),
@@ -126,12 +129,13 @@ CLOCK_READERS = (
     "cli/shard_split",
     "bench/load",
     "dev",
+    "testing",
     "raft/disk_worker",
     "node/probe",
     "storage/lock",
 )
-"""`node/probe`, `storage/lock` and `dev` wait for other processes, `raft/disk_worker` times a job on another thread,
-`client`, `celery`, `cli` and `bench` run in programs of others; all else asks the Clock."""
+"""`node/probe`, `storage/lock`, `dev` and `testing` wait for other processes, `raft/disk_worker` times a job on another
+thread, `client`, `celery`, `cli` and `bench` run in programs of others; all else asks the Clock."""
 ELSEWHERE = re.compile(r"/work/|/tmp/venv|/root/|/home/\w|\bTODO\b|\bFIXME\b|\bXXX\b")
 METRIC_NAME = re.compile(r"(falconq|process)(_[a-z]+){2,}")
 

@@ -16,6 +16,7 @@ import msgspec
 from falconq_cluster.client.connections.exchange import Reply
 from falconq_cluster.client.errors import BadRequest
 from falconq_cluster.client.reading import messages_reader, reader
+from falconq_cluster.client.values import Key, key_text
 from falconq_cluster.errors import quoted
 
 T = TypeVar("T")
@@ -71,6 +72,11 @@ def nothing(_: Reply) -> None:
 def new_key() -> str:
     """Returns a random idempotency key."""
     return secrets.token_hex(16)
+
+
+def key_header(idempotency_key: Key | None) -> Mapping[str, str]:
+    """Returns the header with the caller's idempotency key, or with a random one."""
+    return {"Idempotency-Key": key_text(idempotency_key) or new_key()}
 
 
 def index_header(min_index: str | None) -> Mapping[str, str]:

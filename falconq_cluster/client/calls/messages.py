@@ -20,6 +20,7 @@ from falconq_cluster.client.calls.building import (
     JSON,
     body,
     index_header,
+    key_header,
     listed,
     new_key,
     nothing,
@@ -29,7 +30,20 @@ from falconq_cluster.client.calls.building import (
 )
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.errors import ProblemError, problem_of
-from falconq_cluster.client.values import BINARY, Duration, Moment, check_json, milliseconds, rfc3339
+from falconq_cluster.client.tracing import trace_headers
+from falconq_cluster.client.values import (
+    BINARY,
+    Duration,
+    Key,
+    Moment,
+    check_json,
+    dump_model,
+    encode_json,
+    is_model,
+    key_text,
+    milliseconds,
+    rfc3339,
+)
 
 MINIMAL = {"Prefer": "return=minimal"}
 LINES = {"Content-Type": "application/x-ndjson"}
@@ -37,16 +51,17 @@ COMPACT = {"Content-Type": "application/vnd.falconq.records"}
 _BINARY_RECORD = struct.Struct("<IHIx")
 """The lengths of a record's message, key and headers, and the zero byte that begins a binary message."""
 _NO_KEY, _NO_HEADERS = 0xFFFF, 0xFFFFFFFF
+_KEY_AS_SENT = (str, type(None))
 
 
 class NewMessage(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
     """A message to publish, with its options."""
 
     message: Any
-    """A JSON value, bytes, or a `msgspec.Raw` with JSON text that is stored unchanged."""
+    """A JSON value, a dataclass, a Pydantic model, bytes, or a `msgspec.Raw` whose JSON text is stored unchanged."""
     priority: str | int | None = None
     """The name or number of a level. None is the least urgent level."""
-    partition_key: str | None = None
+    partition_key: Key | None = None
     headers: dict[str, str] | None = None
     delay_ms: Duration | None = None
     ttl_ms: Duration | None = None
@@ -60,7 +75,7 @@ class Beside(TypedDict, total=False):
     """The options of a message, as keyword arguments."""
 
     priority: str | int | None
-    partition_key: str | None
+    partition_key: Key | None
     headers: dict[str, str] | None
     delay_ms: Duration | None
     ttl_ms: Duration | None
@@ -83,13 +98,23 @@ def encode_message(new: NewMessage) -> bytes:
         headers = {"contentType": "application/octet-stream", **(new.headers or {}), "encoding": "base64"}
         new = replace(new, headers=headers)
     else:
+        if type(new.message) is not dict and is_model(new.message):
+            new = replace(new, message=dump_model(new.message))
         check_json(new.message)
+    if not isinstance(new.partition_key, _KEY_AS_SENT):
+        new = replace(new, partition_key=key_text(new.partition_key))
     if not (new.delay_ms is None and new.ttl_ms is None and new.due_at is None and new.expires_at is None):
         delay_ms, ttl_ms = milliseconds(new.delay_ms), milliseconds(new.ttl_ms)
         new = replace(
             new, delay_ms=delay_ms, ttl_ms=ttl_ms, due_at=rfc3339(new.due_at), expires_at=rfc3339(new.expires_at)
         )
-    return msgspec.json.encode(new)
+    return encode_json(new)
+
+
+def in_current_trace(new: NewMessage) -> NewMessage:
+    """Puts the current span into the headers of a message that is sent later, outside that span."""
+    trace = trace_headers()
+    return replace(new, headers={**trace, **(new.headers or {})}) if trace else new
 
 
 def _encode_messages(messages: Sequence[Any]) -> bytes:
@@ -102,7 +127,7 @@ def publish(
     message: Any,
     *,
     priority: str | int | None = None,
-    partition_key: str | None = None,
+    partition_key: Key | None = None,
     headers: dict[str, str] | None = None,
     delay_ms: Duration | None = None,
     ttl_ms: Duration | None = None,
@@ -110,9 +135,9 @@ def publish(
     expires_at: Moment | None = None,
     partition: int | None = None,
     expected_last_offset: int | None = None,
-    idempotency_key: str | None = None,
+    idempotency_key: Key | None = None,
 ) -> Call[Published]:
-    """Publishes a JSON value or bytes, exactly once. The message is on the disks of a majority when this returns."""
+    """Publishes a JSON value, a model or bytes, exactly once. It is on the disks of a majority when this returns."""
     new = new_message(
         message,
         priority=priority,
@@ -130,12 +155,12 @@ def publish(
         path("v1", "topics", topic, "messages"),
         _published,
         encode_message(new),
-        {**JSON, "Idempotency-Key": idempotency_key or new_key()},
+        {**JSON, **key_header(idempotency_key)},
     )
 
 
 def publish_batch(
-    topic: str, messages: Sequence[Any], *, atomic: bool = False, idempotency_key: str | None = None
+    topic: str, messages: Sequence[Any], *, atomic: bool = False, idempotency_key: Key | None = None
 ) -> Call[list[Published | ProblemError]]:
     """Publishes values or `NewMessage`s, each exactly once, and returns their results in the same order.
 
@@ -146,7 +171,7 @@ def publish_batch(
         path("v1", "topics", topic, "messages:batch", atomic=atomic or None),
         _results,
         _encode_messages(messages),
-        {**JSON, "Idempotency-Key": idempotency_key or new_key()},
+        {**JSON, **key_header(idempotency_key)},
     )
 
 
@@ -156,7 +181,7 @@ def publish_bytes(
     *,
     priority: str | int | None = None,
     atomic: bool = False,
-    idempotency_key: str | None = None,
+    idempotency_key: Key | None = None,
 ) -> Call[list[Published | ProblemError]]:
     """Like `publish_batch`, but the bytes are sent and stored without base64. `Message.data` returns them."""
     # The length of an array or a memoryview counts items, which need not be bytes.
@@ -166,7 +191,7 @@ def publish_bytes(
         path("v1", "topics", topic, "messages:batch", priority=priority, atomic=atomic or None),
         _results,
         b"".join(_BINARY_RECORD.pack(1 + len(each), _NO_KEY, _NO_HEADERS) + each for each in payloads),
-        {**COMPACT, "Idempotency-Key": idempotency_key or new_key()},
+        {**COMPACT, **key_header(idempotency_key)},
     )
 
 
@@ -177,11 +202,18 @@ def forward(
 
     `leases` holds up to 400 lease ids, and `messages` up to 400 values or `NewMessage`s. Raises: LeaseLost.
     """
+    return forward_encoded(topic, consumer, listed(leases, "leases"), to, _encode_messages(messages))
+
+
+def forward_encoded(
+    topic: str, consumer: str, leases: Sequence[str], to: str, messages: bytes
+) -> Call[list[Published | ProblemError]]:
+    """Like `forward`, for a JSON array of encoded messages."""
     return Call(
         "POST",
         path("v1", "topics", topic, "consumers", consumer, "forward"),
         _results,
-        body(ack=listed(leases, "leases"), topic=to, messages=msgspec.Raw(_encode_messages(messages))),
+        body(ack=leases, topic=to, messages=msgspec.Raw(messages)),
         JSON,
     )
 

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import re
+import traceback
 from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
 
 import msgspec
-from msgspec.structs import force_setattr
+from msgspec.structs import force_setattr, replace
 
 from falconq_cluster.client.answers import Answer, Batch, Message, Settled
 from falconq_cluster.client.calls.building import JSON, body, listed, path, reads, reads_messages
@@ -17,6 +20,10 @@ OK = 200
 LEASE_LOST = frozenset({"lease_lost"})
 LEASES_MAX = 400
 """The number of leases that one request can take or settle."""
+ERROR_BYTES_MAX = 500
+"""Nodes keep this much of an error."""
+_CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0b-\x1f]")
+"""Each takes six bytes in JSON, so a full request of them would exceed a node's limit."""
 
 
 class Nack(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
@@ -26,6 +33,24 @@ class Nack(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
     delay_ms: Duration | None = None
     """If this is None, the topic's `retry` setting decides."""
     priority: str | int | None = None
+    error: str | BaseException | None = None
+    """What went wrong. The consumer lists its last errors, and a dead letter shows its own."""
+
+    def __post_init__(self) -> None:
+        force_setattr(self, "delay_ms", milliseconds(self.delay_ms))
+        if self.error is not None:
+            text = self.error if isinstance(self.error, str) else describe(self.error)
+            text = _CONTROL_CHARACTERS.sub(" ", text[:ERROR_BYTES_MAX])
+            force_setattr(
+                self, "error", text.encode(errors="replace")[:ERROR_BYTES_MAX].decode(errors="ignore") or None
+            )
+
+
+class Postponement(msgspec.Struct, frozen=True, rename="camel"):
+    """A message that is to be delivered again after `delay_ms`, without counting as a failed delivery."""
+
+    id: str
+    delay_ms: Duration
 
     def __post_init__(self) -> None:
         force_setattr(self, "delay_ms", milliseconds(self.delay_ms))
@@ -50,6 +75,13 @@ class Extend(msgspec.Struct, frozen=True, rename="camel"):
 
 class _Deliveries(Answer, frozen=True):
     deliveries: list[Message]
+
+
+def describe(error: BaseException) -> str:
+    """Returns the type and text of an exception as a traceback ends with them, even if its `__str__` fails."""
+    if isinstance(error, BaseExceptionGroup):  # The text of a task group only counts its errors.
+        return "; ".join(map(describe, error.exceptions))
+    return "".join(traceback.format_exception_only(error)).strip()
 
 
 def pull(
@@ -133,6 +165,7 @@ def settle(
     reject: Iterable[Reject] = (),
     extend: Iterable[Extend] = (),
     release: Iterable[str] = (),
+    postpone: Iterable[Postponement] = (),
 ) -> Call[Settled]:
     """Settles or extends up to 400 leases.
 
@@ -144,14 +177,16 @@ def settle(
         "reject": listed(reject, "reject"),
         "extend": listed(extend, "extend"),
         "release": listed(release, "release"),
+        "postpone": listed(postpone, "postpone"),
     }
     return Call(
         "POST",
         path("v1", "topics", topic, "consumers", consumer, "ack"),
         _settled,
-        msgspec.json.encode({name: group for name, group in groups.items() if group}),
+        _encode_groups(groups),
         JSON,
         result_codes=LEASE_LOST,
+        older_body=_older_body(groups),
     )
 
 
@@ -168,7 +203,22 @@ def settle_one(topic: str, consumer: str, action: str, entry: object) -> Call[No
         JSON,
         result_codes=LEASE_LOST,
         ambiguous_codes=ambiguous,
+        older_body=_older_body({action: [entry]}),
     )
+
+
+def _encode_groups(groups: Mapping[str, Sequence[object]]) -> bytes:
+    return msgspec.json.encode({name: group for name, group in groups.items() if group})
+
+
+def _older_body(groups: Mapping[str, Sequence[Any]]) -> bytes | None:
+    """Nodes before 0.3.0 know no errors, and the closest they have to a postponement is a nack with a delay."""
+    nacks, postponements = groups.get("nack", ()), groups.get("postpone", ())
+    if not postponements and not any(getattr(each, "error", None) for each in nacks):
+        return None
+    plain = [replace(each, error=None) if isinstance(each, Nack) else each for each in nacks]
+    delayed = [Nack(each.id, each.delay_ms) for each in postponements]
+    return _encode_groups({**groups, "nack": plain + delayed, "postpone": ()})
 
 
 def events(topic: str, consumer: str, *, lease_ms: Duration | None = None, shared: bool = False) -> Call[None]:

@@ -30,6 +30,7 @@ from falconq_cluster.client.errors import (
     ProxyError,
     RequestTimeout,
     Unauthenticated,
+    UnknownField,
     UnknownHost,
     UnknownOutcome,
     Unreachable,
@@ -101,6 +102,8 @@ class Call(Generic[T]):
     """Error codes that a retry gets both when the first request worked and when it could not have worked."""
     is_anonymous: bool = False
     """Whether the token is withheld, because the address may belong to somebody else."""
+    older_body: bytes | None = None
+    """The body to send instead if a node of an earlier release does not know a field."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,6 +155,9 @@ def exchange(
         reply = yield Send(node, call, min(left_s, TRY_S + call.wait_s) if call.is_repeatable else left_s)
         assert reply is not None
         error = error_of(reply, call, node)
+        if call.older_body is not None and isinstance(error, UnknownField):
+            call = replace(call, body=call.older_body, older_body=None)
+            continue
         if error is None or error.code.code in call.result_codes | (call.done_codes if may_be_done else set()):
             assert isinstance(reply, Reply)
             if HOME not in reply.headers:

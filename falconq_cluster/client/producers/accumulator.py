@@ -21,10 +21,9 @@ from typing import cast
 import msgspec
 
 from falconq_cluster.client.calls.building import new_key
-from falconq_cluster.client.calls.messages import NewMessage, encode_message, publish_lines
+from falconq_cluster.client.calls.messages import NewMessage, encode_message, in_current_trace, publish_lines
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import BadRequest, BodyTooLarge, ProblemError, UnknownOutcome
-from falconq_cluster.client.tracing import trace_headers
 
 log = logging.getLogger("falconq.client")
 
@@ -56,8 +55,7 @@ class Collected:
 
     def add(self, new: NewMessage) -> None:
         """Raises: TypeError or ValueError if JSON cannot carry the message."""
-        if trace := trace_headers():
-            new = msgspec.structs.replace(new, headers={**trace, **(new.headers or {})})
+        new = in_current_trace(new)
         # A `msgspec.Raw` may have line breaks between its tokens, and they would end the line.
         line = encode_message(new).replace(b"\n", b" ")
         self._waiting.append(Waiting(new, line))

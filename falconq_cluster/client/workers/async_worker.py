@@ -11,31 +11,33 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import signal
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Generic, Protocol, TypeVar, overload
 
 from falconq_cluster.client.answers import Batch, Message, Settled
+from falconq_cluster.client.calls.messages import forward_encoded
 from falconq_cluster.client.calls.queues import LEASES_MAX, next_batch, pull_topics
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import ProblemError
 from falconq_cluster.client.spread import Spread
 from falconq_cluster.client.tracing import in_trace_of_message
 from falconq_cluster.client.workers.handler_threads import Ended, HandlerThreads
+from falconq_cluster.client.workers.job import Body, Job, encoded_forward, job_of
 from falconq_cluster.client.workers.key_order import KeyOrder
 from falconq_cluster.client.workers.leases import PAUSE_S, Leases, Source, is_transient, lease_of
-from falconq_cluster.client.workers.middleware import chained
-from falconq_cluster.client.workers.outcomes import RejectMessage, Released, RetryLater
+from falconq_cluster.client.workers.middleware import Handle, Handling
+from falconq_cluster.client.workers.outcomes import CHOSEN_OUTCOMES, Released
 from falconq_cluster.client.workers.signals import handle_signals
 
 T = TypeVar("T")
 Handler = TypeVar("Handler", bound=Callable[[Message], Any])
-Handle = Callable[[Message], Any]
-Middleware = TypeVar("Middleware", bound=Callable[[Message, Handle], Any])
+Middleware = TypeVar("Middleware", bound=Callable[[Job, Callable[[Any], Any]], Any])
 
 log = logging.getLogger("falconq.client")
 CONCURRENCY = 10
@@ -72,19 +74,25 @@ class WorkerOptions:
             raise ValueError(f"concurrency must be at least 1 and pull_max from 1 to {LEASES_MAX}, {given}")
 
 
-class AsyncWorker:
+class AsyncWorker(Generic[Body]):
     """A worker that shares a consumer's messages with other workers."""
 
     def __init__(
-        self, ask: Ask, topic: str | Spread, consumer: str, options: WorkerOptions, *, timeout_s: float
+        self,
+        ask: Ask,
+        topic: str | Spread,
+        consumer: str,
+        options: WorkerOptions,
+        *,
+        timeout_s: float,
+        handling: Handling | None = None,
     ) -> None:
         self._ask = ask
         self._spread = topic if isinstance(topic, Spread) else None
         self._source = Source(topic.name if isinstance(topic, Spread) else topic, consumer)
         self._options = options
         self._timeout_s = timeout_s
-        self._handler: Handle | None = None
-        self._middleware: list[Callable[[Message, Handle], Any]] = []
+        self._handling = handling or Handling()
         self._handle: Handle | None = None
         """The handler inside its middleware, once the worker runs."""
         self._threads: HandlerThreads | None = None
@@ -99,24 +107,56 @@ class AsyncWorker:
         """This is set when a handler ends or leases are settled."""
         self._gathering: asyncio.TimerHandle | None = None
         self._is_stopped = asyncio.Event()
+        self._is_draining = False
+        self._draining: set[AsyncWorker] = set()
+        self._done_count = 0
+        """The number of messages whose handlers have succeeded."""
 
-    def handler(self, function: Handler) -> Handler:
+    @overload
+    def handler(self, function: Handler) -> Handler: ...
+    @overload
+    def handler(self, function: Callable[[Job[Body]], T]) -> Callable[[Job[Body]], T]: ...
+    def handler(self, function: Handle) -> Handle:
         """Registers the function that processes each message. A plain function runs in `concurrency` threads."""
-        self._handler = function
+        self._handling.set_handler(function)
         return function
 
     def middleware(self, function: Middleware) -> Middleware:
         """Registers a function that is called with each message and with the next middleware or the handler."""
-        self._middleware.append(function)
+        self._handling.middleware.append(function)
         return function
 
     def stop(self) -> None:
-        """Ends `run` once the running handlers finish. It must be called in the event loop."""
-        self._is_stopped.set()
+        """Ends `run` or `drain` once the running handlers finish. It must be called in the event loop."""
+        for worker in (self, *self._draining):
+            worker._is_stopped.set()  # noqa: SLF001 (an instance of this class)
+
+    async def drain(self) -> int:
+        """Works until nothing is left to deliver, and returns how many messages were handled successfully.
+
+        It does not wait for delayed messages, for retries that are not due, or for messages that other workers hold.
+        Raises: ProblemError, also when the cluster can't be reached within the client's timeout.
+        """
+        # A worker runs only once, so a copy does the work. This one can then drain again, also in another event loop.
+        once: AsyncWorker = AsyncWorker(
+            self._ask,
+            self._spread or self._source.topic,
+            self._source.consumer,
+            self._options,
+            timeout_s=self._timeout_s,
+            handling=self._handling,
+        )
+        once._is_draining = True
+        self._draining.add(once)
+        try:
+            await once.run()
+        finally:
+            self._draining.remove(once)
+        return once._done_count
 
     async def run(self, *, signals: Iterable[signal.Signals] = ()) -> None:
         """Runs until `stop` or one of the signals. Raises `ProblemError` for an error that a retry can't fix."""
-        handle, is_async = chained(self._handler, self._middleware)
+        handle, is_async = self._handling.chained()
         self._handle = handle = in_trace_of_message(handle, *self._source, is_async=is_async)
         if not is_async:
             self._threads = HandlerThreads(handle, count=self._options.concurrency, on_ended=self._ended)
@@ -141,7 +181,9 @@ class AsyncWorker:
         It waits for the pulls in progress, because their messages would otherwise be leased to nobody.
         """
         options = self._options
-        pulls = [asyncio.create_task(self._pull()) for _ in range(0, options.concurrency, options.pull_max)]
+        # One of several pulls could not tell whether the others are about to bring more work.
+        pull_count = 1 if self._is_draining else math.ceil(options.concurrency / options.pull_max)
+        pulls = [asyncio.create_task(self._pull()) for _ in range(pull_count)]
         stopped = asyncio.create_task(self._is_stopped.wait())
         try:
             await asyncio.wait((*pulls, stopped, keeping), return_when=asyncio.FIRST_COMPLETED)
@@ -166,10 +208,11 @@ class AsyncWorker:
                 await self._has_moved.wait()
                 continue
             self._requested_count += free_count
+            was_idle = self._is_idle
             try:
                 last = await self._next_batch(last, lease_ids, free_count)
             except ProblemError as error:
-                if not is_transient(error):
+                if self._is_draining or not is_transient(error):
                     raise
                 log.warning("A pull from topic %s failed, and will be retried: %s", self._source.topic, error)
                 await asyncio.sleep(PAUSE_S)
@@ -177,21 +220,37 @@ class AsyncWorker:
             finally:
                 self._requested_count -= free_count
             lease_ids = [lease_of(message) for message in last.deliveries]
-            self._receive(last.deliveries, lease_ids)
+            self._receive(list(map(job_of, last.deliveries)), lease_ids)
             if lease_ids:  # Quick handlers end meanwhile, and then the next pull carries their acks.
                 self._has_moved.clear()
                 self._gather()
                 await self._has_moved.wait()
+            elif self._is_draining:
+                if was_idle:  # Otherwise a handler or an outcome may have made more messages available since.
+                    return
+                await self._wait_for_progress()
+
+    @property
+    def _is_idle(self) -> bool:
+        return not self._running and not self._leases
+
+    async def _wait_for_progress(self) -> None:
+        """Waits until a handler ends or leases are settled, and at most as long as a long poll."""
+        self._has_moved.clear()
+        if not self._is_idle:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._has_moved.wait(), self._options.wait_ms / 1000)
 
     async def _next_batch(self, last: Batch, done: Sequence[str], count: int) -> Batch:
         """Pulls, and acknowledges the last batch, whose leases are `done`, if all its handlers have just returned."""
         options = self._options
+        wait_ms = 0 if self._is_draining else options.wait_ms
         if self._spread is not None:
             of_all = partial(pull_topics, self._spread.topics, self._source.consumer, count=count, fair=True)
-            return Batch(await self._ask(of_all(wait_ms=options.wait_ms, lease_ms=options.lease_ms), self._timeout_s))
+            return Batch(await self._ask(of_all(wait_ms=wait_ms, lease_ms=options.lease_ms), self._timeout_s))
         pull = partial(next_batch, *self._source, count=count, lease_ms=options.lease_ms)
         if not (last.leases and self._leases.take_acks(self._source, done)):
-            return await self._ask(pull(ack=(), wait_ms=options.wait_ms), self._timeout_s)
+            return await self._ask(pull(ack=(), wait_ms=wait_ms), self._timeout_s)
         batch = None
         try:
             batch = await self._ask(pull(ack=last.leases, wait_ms=0), self._timeout_s)
@@ -217,12 +276,12 @@ class AsyncWorker:
         self._has_moved.set()  # The pull wakes first, so that it can carry the acks.
         self._has_outcomes.set()
 
-    def _receive(self, messages: Sequence[Message], lease_ids: Sequence[str]) -> None:
+    def _receive(self, messages: Sequence[Job], lease_ids: Sequence[str]) -> None:
         if self._spread is None:
             self._leases.hold(self._source, lease_ids)
         else:
             for lease_id, message in zip(lease_ids, messages, strict=True):
-                self._leases.hold(self._source._replace(topic=str(message.topic)), [lease_id])
+                self._leases.hold(self._source_of(message), [lease_id])
         if self._is_stopped.is_set():
             self._release(messages)
             self._wake()
@@ -231,7 +290,10 @@ class AsyncWorker:
             self._release(outdated)
             self._begin(ready)
 
-    def _begin(self, messages: Sequence[Message]) -> None:
+    def _source_of(self, message: Job) -> Source:
+        return self._source if self._spread is None else self._source._replace(topic=str(message.topic))
+
+    def _begin(self, messages: Sequence[Job]) -> None:
         if self._threads is not None:
             self._running.update(dict.fromkeys(map(lease_of, messages)))
             self._threads.begin(messages)
@@ -242,11 +304,11 @@ class AsyncWorker:
             self._running[lease_of(message)] = task = loop.create_task(self._handle(message))
             task.add_done_callback(partial(self._task_ended, message))
 
-    def _release(self, messages: Iterable[Message]) -> None:
+    def _release(self, messages: Iterable[Job]) -> None:
         for message in messages:
             self._leases.finish(lease_of(message), Released())
 
-    def _task_ended(self, message: Message, task: asyncio.Task[None]) -> None:
+    def _task_ended(self, message: Job, task: asyncio.Task[None]) -> None:
         if not task.cancelled():
             self._ended([(message, task.exception())])
         elif self._is_stopped.is_set() or task.cancelling():
@@ -261,18 +323,46 @@ class AsyncWorker:
         for message, error in ended:
             lease_id = lease_of(message)
             del self._running[lease_id]
+            if error is None and message.forwarded is not None and lease_id in self._leases:
+                self._begin_forward(message)
+                continue
             if message.ordering is not None:
-                may_continue = error is None and lease_id in self._leases and not self._is_stopped.is_set()
-                following, rest = self._order.ended(message, may_continue=may_continue)
-                self._release(rest)
-                self._begin(following)
+                self._continue_key(message, is_done=error is None and lease_id in self._leases)
+            self._done_count += error is None
             if error is None and self._spread is None:
                 acks.append(lease_id)
                 continue
-            if isinstance(error, Exception) and not isinstance(error, RejectMessage | RetryLater):
+            if isinstance(error, Exception) and not isinstance(error, CHOSEN_OUTCOMES):
                 log.error("The handler of topic %s failed for message %s.", topic, message.id, exc_info=error)
             self._leases.finish(lease_id, error)
         self._leases.acknowledge(self._source, acks)
+        self._gather()
+
+    def _continue_key(self, message: Job, *, is_done: bool) -> None:
+        following, rest = self._order.ended(message, may_continue=is_done and not self._is_stopped.is_set())
+        self._release(rest)
+        self._begin(following)
+
+    def _begin_forward(self, job: Job) -> None:
+        """The job counts as running until the response, so that the next message of its key waits for it."""
+
+        async def forward() -> None:
+            assert job.forwarded is not None
+            call = forward_encoded(*self._source_of(job), [job.lease.id], job.forwarded.topic, encoded_forward(job))
+            await self._ask(call, self._timeout_s)
+
+        self._leases.forget(job.lease.id)  # An extension would find the lease gone, and report it as lost.
+        self._running[job.lease.id] = task = asyncio.create_task(forward())
+        task.add_done_callback(partial(self._forward_ended, job))
+
+    def _forward_ended(self, job: Job, task: asyncio.Task[None]) -> None:
+        if task.cancelled() or task.exception() is not None:
+            self._leases.hold(self._source_of(job), [job.lease.id])
+            self._task_ended(job, task)
+            return
+        del self._running[job.lease.id]
+        self._continue_key(job, is_done=True)
+        self._done_count += 1
         self._gather()
 
     async def _keep_leases(self) -> None:

@@ -13,9 +13,9 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from falconq_cluster.client.answers import Message
+from falconq_cluster.client.workers.job import Job
 
-Ended = tuple[Message, BaseException | None]
+Ended = tuple[Job, BaseException | None]
 """A message, and the exception of its handler if there was one."""
 
 
@@ -25,20 +25,18 @@ class HandlerThreads:
     It needs no lock: each flag is cleared before its queue is read, and checked after that queue is appended to.
     """
 
-    def __init__(
-        self, function: Callable[[Message], Any], *, count: int, on_ended: Callable[[list[Ended]], None]
-    ) -> None:
+    def __init__(self, function: Callable[[Job], Any], *, count: int, on_ended: Callable[[list[Ended]], None]) -> None:
         """The pool must be created in the event loop, where it also calls `on_ended`."""
         self._function = function
         self._on_ended = on_ended
         self._loop = asyncio.get_running_loop()
         self._threads = ThreadPoolExecutor(count, thread_name_prefix="falconq-handler")
-        self._waiting: deque[Message] = deque()
+        self._waiting: deque[Job] = deque()
         self._ended: deque[Ended] = deque()
         self._is_thread_called = False
         self._is_loop_called = False
 
-    def begin(self, messages: Sequence[Message]) -> None:
+    def begin(self, messages: Sequence[Job]) -> None:
         self._waiting.extend(messages)
         self._call_thread()
 

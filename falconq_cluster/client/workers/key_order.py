@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 
 from falconq_cluster.client.answers import Message
+from falconq_cluster.client.workers.job import Job
 from falconq_cluster.client.workers.leases import lease_of
 
 OrderingKey = tuple[str | None, str | int]
@@ -33,14 +34,14 @@ class KeyOrder:
 
     def __init__(self, lease_ms: int) -> None:
         self._lease_s = lease_ms / 1000
-        self._waiting: dict[OrderingKey, deque[Message]] = {}
+        self._waiting: dict[OrderingKey, deque[Job]] = {}
         self._leased_until: dict[str, float] = {}
         """For each waiting message, the monotonic time until which its lease is known to last."""
 
-    def admit(self, messages: Sequence[Message]) -> tuple[list[Message], list[Message]]:
+    def admit(self, messages: Sequence[Job]) -> tuple[list[Job], list[Job]]:
         """Takes the messages of one pull, and returns those to handle now and those to release."""
-        ready: list[Message] = []
-        outdated: list[Message] = []
+        ready: list[Job] = []
+        outdated: list[Job] = []
         pulled: set[OrderingKey] = set()
         for message in messages:
             key = ordering_key(message)
@@ -59,7 +60,7 @@ class KeyOrder:
             pulled.add(key)
         return ready, outdated
 
-    def ended(self, message: Message, *, may_continue: bool) -> tuple[list[Message], list[Message]]:
+    def ended(self, message: Job, *, may_continue: bool) -> tuple[list[Job], list[Job]]:
         """Records the end of a handler, and returns the message to handle next, if any, and those to release."""
         key = ordering_key(message)
         if key is None:
@@ -80,11 +81,11 @@ class KeyOrder:
         for lease_id in self._leased_until.keys() & lost:
             self._leased_until[lease_id] = -math.inf
 
-    def take_all_waiting(self) -> list[Message]:
+    def take_all_waiting(self) -> list[Job]:
         """Removes and returns every message whose handler has not begun."""
         return [message for key in self._waiting for message in self._take_waiting(key)]
 
-    def _take_waiting(self, key: OrderingKey) -> list[Message]:
+    def _take_waiting(self, key: OrderingKey) -> list[Job]:
         taken = list(self._waiting[key])
         self._waiting[key].clear()
         for message in taken:

@@ -107,6 +107,11 @@ class Leases:
                 self._outcomes[source].ack += held
                 self._add_unsettled(len(held))
 
+    def forget(self, lease_id: str) -> None:
+        """Stops extending a lease that another request settles."""
+        with self._lock:
+            self._held.pop(lease_id, None)
+
     def flush(self) -> None:
         """Makes the waiting outcomes due now."""
         with self._lock:
@@ -191,7 +196,9 @@ class Leases:
         taken = self._outcomes[source].take()
         if not any(self._outcomes.values()):
             self._settle_at = math.inf
-        call = settle(*source, ack=taken.ack, nack=taken.nack, reject=taken.reject, release=taken.release)
+        call = settle(
+            *source, ack=taken.ack, nack=taken.nack, reject=taken.reject, release=taken.release, postpone=taken.postpone
+        )
         return LeaseRequest(source, call, taken)
 
     def _settled(self, source: Source, outcomes: Outcomes, result: Settled | Exception) -> None:

@@ -9,27 +9,48 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any
 
-from falconq_cluster.client.answers import Message
+from falconq_cluster.client.workers.decoding import decoder_of, decoding
+from falconq_cluster.client.workers.job import Job
 
-Handle = Callable[[Message], Any]
-Around = Callable[[Message, Handle], Any]
+Handle = Callable[[Job], Any]
+Around = Callable[[Job, Handle], Any]
 
 
-def chained(handler: Handle | None, middleware: Sequence[Around]) -> tuple[Handle, bool]:
-    """Returns the handler wrapped in the middleware, the first one outermost, and whether they are `async`."""
-    if handler is None:
-        raise TypeError("the worker has no handler; put @worker.handler above the function that takes messages")
-    is_async = _is_async(handler)
-    for each in middleware:
-        if _is_async(each) != is_async:
-            raise TypeError(f"the middleware {each} and the handler must both be async, or both be plain functions")
-    chain = _Chain(handler, tuple(middleware))
-    return (chain.handle_async if is_async else chain.handle), is_async
+log = logging.getLogger("falconq.client")
+
+
+class Handling:
+    """What a worker does with each job: it decodes the message, and calls the middleware and the handler."""
+
+    def __init__(self, message_type: Any = None) -> None:
+        """Raises: TypeError if messages can't be decoded into this type."""
+        self._decode = None if message_type is None else decoder_of(message_type)
+        self._handler: Handle | None = None
+        self.middleware: list[Around] = []
+
+    def set_handler(self, handler: Handle) -> None:
+        if self._handler not in (None, handler):
+            names = (getattr(each, "__qualname__", each) for each in (handler, self._handler))
+            log.warning("The handler %s replaces %s, which will not be called: a worker has one handler.", *names)
+        self._handler = handler
+
+    def chained(self) -> tuple[Handle, bool]:
+        """Returns the handler wrapped in the middleware, the first one outermost, and whether they are `async`."""
+        if self._handler is None:
+            raise TypeError("the worker has no handler; put @worker.handler above the function that takes messages")
+        is_async = _is_async(self._handler)
+        for each in self.middleware:
+            if _is_async(each) != is_async:
+                raise TypeError(f"the middleware {each} and the handler must both be async, or both be plain functions")
+        chain = _Chain(self._handler, tuple(self.middleware))
+        handle: Handle = chain.handle_async if is_async else chain.handle
+        return (handle if self._decode is None else decoding(handle, self._decode, is_async=is_async)), is_async
 
 
 class _Chain:
@@ -38,19 +59,19 @@ class _Chain:
     def __init__(self, handler: Handle, middleware: Sequence[Around]) -> None:
         self._handler, self._middleware = handler, middleware
 
-    def handle(self, message: Message) -> None:
+    def handle(self, message: Job) -> None:
         results: list[object] = []
         self._call(results, 0, message)
         _check_started(results, "an async handler needs async decorators and middleware, and no handler may yield")
 
-    async def handle_async(self, message: Message) -> None:
+    async def handle_async(self, message: Job) -> None:
         results: list[object] = []
         await self._await(results, 0, message)
         if results and any(map(_is_unstarted, results)):
             await asyncio.sleep(0)  # Middleware may have handed the message to a task of its own.
         _check_started(results, "middleware must await handle(job), and no handler may yield")
 
-    def _call(self, results: list[object], layer: int, message: Message) -> Any:
+    def _call(self, results: list[object], layer: int, message: Job) -> Any:
         if layer == len(self._middleware):
             result = self._handler(message)
         else:
@@ -59,7 +80,7 @@ class _Chain:
             results.append(result)
         return result
 
-    async def _await(self, results: list[object], layer: int, message: Message) -> Any:
+    async def _await(self, results: list[object], layer: int, message: Job) -> Any:
         if layer == len(self._middleware):
             result = await self._handler(message)
         else:
@@ -70,7 +91,7 @@ class _Chain:
             results.append(result)
         return result
 
-    def _coroutine(self, results: list[object], layer: int, message: Message) -> Coroutine[Any, Any, Any]:
+    def _coroutine(self, results: list[object], layer: int, message: Job) -> Coroutine[Any, Any, Any]:
         coroutine = self._await(results, layer, message)
         results.append(coroutine)
         return coroutine

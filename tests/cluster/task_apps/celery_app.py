@@ -1,9 +1,11 @@
 """A Celery application; see work.py."""
 
 import os
+import signal
 from ctypes import CDLL
 
 from celery import Celery
+from celery.exceptions import Reject
 
 from tests.cluster.task_apps.work import record, wait_for_file, work
 
@@ -43,6 +45,26 @@ def replaces(self, name):
 @app.task(name="sends")
 def sends(name):
     note.delay(f"{name[:-1]}b")
+
+
+@app.task(name="requeues")
+def requeues():
+    raise Reject(ConnectionError("the database is away"), requeue=True)
+
+
+@app.task(name="rejects")
+def rejects():
+    raise Reject("no such branch")
+
+
+@app.task(name="is_killed", reject_on_worker_lost=True)
+def is_killed():
+    signal.raise_signal(signal.SIGKILL)
+
+
+@app.task(name="fails_for_good", acks_on_failure=False)
+def fails_for_good():
+    raise ValueError("no such branch")
 
 
 @app.task(name="wait")

@@ -34,7 +34,7 @@ def test_importing_the_client_pulls_in_no_module_of_the_server() -> None:
 
 def methods_of(client: type) -> dict[str, inspect.Signature]:
     """Public methods with their parameters; what they return differs."""
-    found = {name: inspect.signature(value) for name, value in vars(client).items() if name[0] != "_"}
+    found = {name: inspect.signature(getattr(client, name)) for name in vars(client) if name[0] != "_"}
     return {name: signature.replace(return_annotation=None) for name, signature in found.items()}
 
 

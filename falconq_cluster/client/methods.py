@@ -1,0 +1,31 @@
+"""Gives the clients' methods the documentation and the signatures of the calls that they send."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+Method = TypeVar("Method", bound=Callable[..., Any])
+
+
+def described_as(build: Callable[..., Any], *, returns: object = None) -> Callable[[Method], Method]:
+    """Works like `functools.wraps`, but adds `self`, and returns `T` where `build` returns `Call[T]`."""
+    signature = inspect.signature(build)
+    returns = returns or signature.return_annotation.removeprefix("Call[").removesuffix("]")
+    this = inspect.Parameter("self", inspect.Parameter.POSITIONAL_ONLY)
+
+    def describe(method: Method) -> Method:
+        owner = "AsyncClient" if inspect.iscoroutinefunction(method) else "Client"
+        method.__name__, method.__qualname__ = build.__name__, f"{owner}.{build.__name__}"
+        method.__doc__ = build.__doc__
+        method.__annotations__ = {**build.__annotations__, "return": returns}
+        vars(method).update(
+            __wrapped__=build,  # `typing.get_type_hints` looks up the names of the annotations there.
+            __signature__=signature.replace(
+                parameters=[this, *signature.parameters.values()], return_annotation=returns
+            ),
+        )
+        return method
+
+    return describe

@@ -1,0 +1,87 @@
+"""The message as a worker's handler gets it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, NoReturn, TypeVar
+
+import msgspec
+from msgspec.structs import astuple
+
+from falconq_cluster.client.answers import Lease, Message
+from falconq_cluster.client.calls.building import listed
+from falconq_cluster.client.calls.messages import encode_message, in_current_trace, new_message
+
+if TYPE_CHECKING:
+    import typing_extensions
+
+    # Type checkers read a plain `Job` as `Job[Any]`. Python itself knows such defaults only from 3.13 on.
+    Body = typing_extensions.TypeVar("Body", default=Any)
+else:
+    Body = TypeVar("Body")
+
+
+class Forward(NamedTuple):
+    """The messages that are published together with a job's acknowledgement."""
+
+    topic: str
+    messages: list[Any]
+
+
+def _explained(name: str, advice: str) -> Any:
+    def refuse(_: object) -> NoReturn:
+        raise AttributeError(f"a worker settles its jobs itself, so they have no {name}(); {advice}")
+
+    return property(refuse)
+
+
+class Job(Message, Generic[Body], frozen=True):
+    """A message that a worker hands to its handler. In a `Job[Order]`, `message` is an `Order`."""
+
+    message: Body
+    """The JSON value that was published, or an instance of the worker's `message_type`."""
+
+    if TYPE_CHECKING:
+        lease: Lease = msgspec.field(default=Lease("", ""))
+    else:
+        ack = _explained("ack", "return from the handler")
+        nack = _explained("nack", "raise an exception, such as RetryLater")
+        reject = _explained("reject", "raise RejectMessage")
+        release = _explained("release", "raise Postpone")
+        extend = _explained("extend", "the lease lasts as long as the handler runs")
+
+    def forward(self, to: str, messages: Sequence[Any]) -> None:
+        """Has the worker publish values or `NewMessage`s to the topic `to`, atomically with this job's ack.
+
+        Nothing is sent until the handler returns, so this is not awaited. If the handler raises, nothing is published.
+        A job can forward up to 400 messages, all to one topic.
+        """
+        if "forwarded" not in vars(self):
+            raise TypeError(f"job {self.id} is a copy, which no worker knows; call forward on the original")
+        given = listed(messages, "messages", of_messages=True)
+        before = self.forwarded or Forward(to, [])
+        if before.topic != to:
+            raise ValueError(f"job {self.id} is already forwarded to {before.topic!r}, and can have only one target")
+        # Encoding them now raises in the handler, and keeps later changes of the values out.
+        encoded = [encode_message(in_current_trace(new_message(each))) for each in given]
+        if given:
+            vars(self)["forwarded"] = Forward(to, before.messages + given)
+            vars(self).setdefault("encoded", []).extend(encoded)
+
+    @property
+    def forwarded(self) -> Forward | None:
+        """What the handler has passed to `forward`, as `(topic, messages)`, or None."""
+        forward: Forward | None = vars(self).get("forwarded")
+        return forward
+
+
+def job_of(message: Message) -> Job:
+    """Returns a pulled message as a job."""
+    job: Job = Job(*astuple(message))
+    vars(job).update(vars(message), forwarded=None)
+    return job
+
+
+def encoded_forward(job: Job) -> bytes:
+    """Returns the JSON array of the forwarded messages, as they were when the handler passed them."""
+    return b"[%b]" % b",".join(vars(job)["encoded"])

@@ -1,0 +1,24 @@
+"""Support for the tests of applications. Enable it with `pytest_plugins = ["falconq_cluster.testing"]`.
+
+docs/testing.md shows how to use it.
+"""
+
+from falconq_cluster.testing.fixtures import (
+    falconq_async_client,
+    falconq_client,
+    falconq_node,
+    falconq_sqs_url,
+    falconq_url,
+)
+from falconq_cluster.testing.jobs import make_job
+from falconq_cluster.testing.node import NodeAddresses
+
+__all__ = (
+    "NodeAddresses",
+    "falconq_async_client",
+    "falconq_client",
+    "falconq_node",
+    "falconq_sqs_url",
+    "falconq_url",
+    "make_job",
+)

@@ -1,0 +1,86 @@
+"""One real node for a test session.
+
+The system chooses its ports, so that sessions and xdist workers never collide. A watchdog process removes the node and
+its data when the session ends. It waits for the end of a pipe, so it also does that after pytest was killed.
+"""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+from falconq_cluster.client import Client
+from falconq_cluster.config.platform import why_no_node
+from falconq_cluster.dev.cluster import POLL_SECONDS, READY_SECONDS, LocalNode
+
+_WATCHDOG = 'read _; kill -KILL "$1"; rm -rf "$2" || { sleep 1; rm -rf "$2"; }'
+"""A node that is still dying may create a file while the first `rm` runs."""
+
+
+class NodeAddresses(NamedTuple):
+    """The URLs of a node's HTTP API and of its SQS endpoint."""
+
+    url: str
+    sqs_url: str
+
+
+class NoNode(Exception):
+    """The node could not be started. The text says why."""
+
+
+@contextmanager
+def running_node() -> Iterator[NodeAddresses]:
+    """Yields the addresses of a node that has started. Raises: NoNode."""
+    if (reason := why_no_node()) is not None:
+        advice = "run these tests in Docker or WSL, or override the fixture falconq_node"
+        raise NoNode(reason if sys.platform == "linux" else f"a node runs only on Linux; {advice}")
+    with ExitStack() as stack:
+        folder = Path(tempfile.mkdtemp(prefix="falconq-test-"))
+        stack.callback(shutil.rmtree, folder, ignore_errors=True)
+        node = LocalNode("n1", 0, 0, folder / "data")
+        node.command = [sys.executable, "-m", "falconq_cluster", "serve", "--node-id", node.name]
+        node.command += ["--data-dir", str(node.directory), "--http-address", "127.0.0.1:0"]
+        node.command += ["--sqs-address", "127.0.0.1:0"]
+        node.start()
+        assert node.process is not None
+        stack.callback(_kill, node.process)
+        watchdog = ["/bin/sh", "-c", _WATCHDOG, "falconq-watchdog", str(node.pid), str(folder)]
+        quiet = subprocess.DEVNULL
+        stack.callback(
+            _kill,
+            subprocess.Popen(  # noqa: S603 (our own script)  # nosec B603
+                watchdog, stdin=subprocess.PIPE, stdout=quiet, stderr=quiet, start_new_session=True
+            ),
+        )
+        yield _wait_for_addresses(node)
+
+
+def empty(url: str) -> None:
+    """Deletes every topic, and with it its messages, consumers, SQS queue and idempotency keys."""
+    with Client(url) as client:
+        while topics := client.topics(fresh=True):
+            for topic in topics:
+                client.delete_topic(topic.name)
+
+
+def _wait_for_addresses(node: LocalNode) -> NodeAddresses:
+    deadline = time.monotonic() + READY_SECONDS
+    while (started := node.started_event()) is None:
+        if node.exit_code is not None:
+            raise NoNode(f"the node exited: {node.why_ended()}")
+        if time.monotonic() > deadline:
+            raise NoNode(f"the node did not start within {READY_SECONDS:g} s")
+        time.sleep(POLL_SECONDS)
+    return NodeAddresses(str(started["http"]), f"http://{started['sqs']}")
+
+
+def _kill(process: subprocess.Popen[bytes]) -> None:
+    with process:
+        process.kill()
