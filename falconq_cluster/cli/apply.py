@@ -73,7 +73,7 @@ def apply(
 
     The file maps each name under 'topics' to its settings, and each name under a topic's 'consumers' to its settings.
     It maps each name under 'queues' to its SQS attributes and 'tags'. Settings that the file leaves out stay as they
-    are, and nothing is deleted.
+    are, and nothing is deleted. A consumer in the file never expires, unless the file gives it an expireAfterMs.
 
     Examples:
         falconq apply -f topics.yaml
@@ -144,7 +144,11 @@ def _changes(client: Client, wanted: list[Wanted]) -> Iterator[Change]:
         if before is None:
             new_topics.update([] if each.consumer else [each.topic])
             yield Change(each, None, each.settings)
-        elif other := {name: new for name, new in each.settings.items() if not _is_same(each, name, before.get(name))}:
+            continue
+        other = {name: new for name, new in each.settings.items() if not _is_same(each, name, before.get(name))}
+        if before.get("expireAfterMs") and "expireAfterMs" not in each.settings:
+            other["expireAfterMs"] = 0  # The result must not depend on whether a worker's pull came first.
+        if other:
             yield Change(each, before, other)
 
 

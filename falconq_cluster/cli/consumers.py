@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -85,6 +85,22 @@ def list_keys(
         warn(f"the list leaves out {counted(found.unsorted, 'message')} that the consumer has yet to sort by key")
 
 
+@app.command("create")
+@with_connection
+def create_consumer(
+    topic: Topic, consumer: Consumer, settings: Settings = None, *, as_json: AsJson = False, connection: Connection
+) -> None:
+    """Create a consumer that does not expire, or make an existing one permanent.
+
+    It takes the settings of 'falconq consumer set', of which expireAfterMs defaults to 0.
+
+    Examples:
+        falconq consumer create orders billing start=latest
+    """
+    given = {"expireAfterMs": 0} | settings_of_arguments(settings or [])
+    _put_consumer(connection, topic, consumer, given, as_json=as_json)
+
+
 @app.command("set")
 @with_connection
 def set_consumer(
@@ -95,13 +111,18 @@ def set_consumer(
     'falconq consumer show' lists all settings. Durations take units, such as 30s or 7d.
 
     Examples:
-        falconq consumer create orders billing start=latest
         falconq consumer set orders billing leaseMs=2m ordering=key
     """
+    _put_consumer(connection, topic, consumer, settings_of_arguments(settings or []), as_json=as_json)
+
+
+def _put_consumer(
+    connection: Connection, topic: str, consumer: str, settings: dict[str, Any], *, as_json: bool
+) -> None:
     from falconq_cluster.client.calls import consumers
 
     with connection.client() as client:
-        call = consumers.put_consumer(topic, consumer, settings_of_arguments(settings or []))
+        call = consumers.put_consumer(topic, consumer, settings)
         found, verb = client.ask(with_verb(call))
     show(found, as_json=as_json, text=f"{verb} consumer {topic}/{consumer}")
 

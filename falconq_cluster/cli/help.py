@@ -21,7 +21,7 @@ ALIASES = {
     "info": ("show", "status"),
     "describe": ("show",),
     "create": ("set", "add"),
-    "add": ("set", "create"),
+    "add": ("create", "set"),
     "update": ("set",),
     "rm": ("delete", "remove", "revoke"),
     "delete": ("remove", "revoke"),

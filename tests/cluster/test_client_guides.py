@@ -98,7 +98,8 @@ async def test_the_commands_of_the_guide_are_answered_as_it_says(cluster: Cluste
         'builder +1 +no such branch +{"build":2}',
         "reason +no such branch",
         "redriving 1 message to topic jobs",
-        r"~ topic jobs\n    partitions: 2 -> 4\n~ consumer jobs/builder\n    leaseMs: 60000 -> 120000\n\+ topic mail",
+        r"~ topic jobs\n    partitions: 2 -> 4\n~ consumer jobs/builder\n    leaseMs: 60000 -> 120000\n",
+        r"    expireAfterMs: 604800000 -> 0\n\+ topic",
         "no changes\nn2 is now the leader",
         "cluster.backup is intact",
     ):
