@@ -14,11 +14,13 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTrace
 class TakenSpan:
     """A span as it arrived; ids are in hexadecimal digits."""
 
+    service: str
     node: str
     name: str
     trace: str
     id: str
     parent: str
+    state: str
     attributes: dict[str, str | int]
     links: list[str]
     """Ids of the spans that it links to."""
@@ -37,17 +39,18 @@ class Collector:
         assert request.content_type == "application/x-protobuf"
         for each in ExportTraceServiceRequest.FromString(await request.read()).resource_spans:
             resource = {pair.key: pair.value.string_value for pair in each.resource.attributes}
-            assert resource["service.name"] == "falconq"
             for scope in each.scope_spans:
                 for span in scope.spans:
                     values = {pair.key: getattr(pair.value, pair.value.WhichOneof("value")) for pair in span.attributes}
                     self.spans.append(
                         TakenSpan(
+                            service=resource["service.name"],
                             node=resource["service.instance.id"],
                             name=span.name,
                             trace=span.trace_id.hex(),
                             id=span.span_id.hex(),
                             parent=span.parent_span_id.hex(),
+                            state=span.trace_state,
                             attributes=values,
                             links=[link.span_id.hex() for link in span.links],
                             began_ns=span.start_time_unix_nano,

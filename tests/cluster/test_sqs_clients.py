@@ -6,7 +6,6 @@ import json
 import shutil
 import subprocess
 import sys
-import time
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -22,19 +21,12 @@ from tests.clients.tools import HERE, compiler, modules_with
 from tests.cluster.harness import Cluster
 from tests.cluster.nginx import nginx
 from tests.cluster.sqs import DEBIAN_CLI, NO_QUEUE, Queue, environment, open_endpoints, refused, sqs_client, sqs_url
-from tests.cluster.waiting import DEADLINE_SECONDS, POLL_SECONDS
+from tests.cluster.waiting import DEADLINE_SECONDS, wait_for
 from tests.deploy.tools import leave_out
 
 ROOT = Path(__file__).parents[2]
 KILLS = 3
 PROXY = "location / { proxy_pass http://falconq; proxy_set_header Host $http_host; }"
-
-
-def wait_for(what, is_true):
-    deadline = time.monotonic() + DEADLINE_SECONDS
-    while not is_true():
-        assert time.monotonic() < deadline, what
-        time.sleep(POLL_SECONDS)
 
 
 def leader_when_ready(nodes):

@@ -21,9 +21,9 @@ from celery import Celery
 from falconq_cluster.client import Client
 from tests.cluster.single import single_node
 from tests.cluster.sqs import ENVIRONMENT, Queue, environment, sqs_address, sqs_client, sqs_url
-from tests.cluster.test_sqs_clients import ROOT, wait_for
-from tests.cluster.waiting import DEADLINE_SECONDS
+from tests.cluster.waiting import DEADLINE_SECONDS, wait_for
 
+ROOT = Path(__file__).parents[2]
 ADMIN = "an-admin-token-only-for-these-tests"
 TASKS = "tests.cluster.sqs_tasks"
 RESULTS = {f"{n}.{n * n}" for n in range(12)}

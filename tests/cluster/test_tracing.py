@@ -51,7 +51,7 @@ async def test_the_trace_of_a_publisher_tells_what_became_of_its_message_on_ever
             "  ack orders",
         ]
         [deliver], [entry] = collector.named("deliver orders"), collector.named("log entry")
-        assert (deliver.node, entry.node) == ("n2", "n1")
+        assert (deliver.service, deliver.node, entry.node) == ("falconq", "n2", "n1")
         assert deliver.attributes["messaging.message.id"] == published.body["id"]
         assert deliver.attributes["messaging.consumer.group.name"] == "billing"
         assert entry.attributes["falconq.log.index"] == published.body["index"]

@@ -1,8 +1,4 @@
-"""Waiting for something to become true, with a deadline.
-
-What lives here: `until` and `stays`, the only places of these tests that let time pass.
-Rules: a wait that fails says what it waited for and what it saw last.
-"""
+"""Waits for conditions, with a deadline. A wait that fails says what it waited for."""
 
 from __future__ import annotations
 
@@ -30,6 +26,14 @@ async def until(what: str, probe: Callable[[], Awaitable[T | None]], *, timeout:
         if waited > timeout:
             raise TimeoutError(f"waited {timeout:.0f} s for: {what}")
         await asyncio.sleep(min(POLL_SECONDS + waited / 10, SLOW_POLL_SECONDS))
+
+
+def wait_for(what: str, is_true: Callable[[], object]) -> None:
+    """Blocks until the condition holds. It is `until` for tests without an event loop."""
+    deadline = time.monotonic() + DEADLINE_SECONDS
+    while not is_true():
+        assert time.monotonic() < deadline, what
+        time.sleep(POLL_SECONDS)
 
 
 async def stays(what: str, probe: Callable[[], Awaitable[bool]], *, seconds: float) -> None:
