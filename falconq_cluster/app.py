@@ -130,7 +130,10 @@ class _Process:
 
     def __init__(self, settings: Settings, open_files: OpenFiles) -> None:
         self._settings = settings
-        self._connections_max = open_files.connections(settings.connections_max)
+        self._connections_max = open_files.connections(
+            settings.connections_max, relays=settings.shard_address is not None
+        )
+        self._links_max = open_files.links(self._connections_max)
         log.info("files_counted", was=open_files.was, limit=open_files.limit, connections_max=self._connections_max)
         peers = settings.peers if settings.is_cluster else {}
         self._raft_addresses = {name: str(address) for name, address in peers.items()}
@@ -169,7 +172,7 @@ class _Process:
             workers=workers,
             clock=self._clock,
         )
-        self._shards = open_shards(settings, node.proposals, self._service, self._metrics)
+        self._shards = open_shards(settings, node.proposals, self._service, self._metrics, links_max=self._links_max)
         node.why_unavailable = self._shards.local.why_unavailable
         report = NodeReport(self._node, self._raft_addresses, self._history, self._bulletins, self._sampler)
         self._tracing = open_tracing(settings, self._clock)

@@ -20,6 +20,8 @@ from falconq_cluster.errors import ConfigurationError, CorruptionError
 from falconq_cluster.gateway.http.access import WebTokenVerifier
 from falconq_cluster.gateway.http.origins import PageRules
 from falconq_cluster.gateway.ports import Service
+from falconq_cluster.gateway.routes.operating.overview import REFRESH_MS
+from falconq_cluster.gateway.shards.pool import RelayLimits
 from falconq_cluster.gateway.shards.shards import Shards, ShardSettings
 from falconq_cluster.gateway.telemetry.requests import RequestTracing
 from falconq_cluster.machine.commands.capacity import Capacity, capacity_of
@@ -28,6 +30,9 @@ from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.storage.leveldb import LevelStore
 from falconq_cluster.telemetry import Metrics
 from falconq_cluster.tls import Tls, TlsFiles
+
+MISSED_HEARTBEATS = 3
+"""A relayed event stream ends after this many. Streams of the dashboard have one with each refresh."""
 
 
 def open_tls(what: str, files: TlsFiles, now_ms: Callable[[], int]) -> Tls:
@@ -65,11 +70,15 @@ def open_tracing(settings: Settings, clock: Clock) -> RequestTracing | None:
         ratio=settings.traces_ratio,
         per_second_max=settings.traces_per_second_max,
         node=settings.node_id,
+        shard=settings.shard,
+        has_tls=settings.http_tls is not None,
         clock=clock,
     )
 
 
-def open_shards(settings: Settings, proposals: Proposals, service: Service, metrics: Metrics) -> Shards:
+def open_shards(
+    settings: Settings, proposals: Proposals, service: Service, metrics: Metrics, *, links_max: int
+) -> Shards:
     """Creates the node's part in a cluster with shards. Raises: ConfigurationError."""
     member = Member(settings.node_id, str(settings.advertised_shard or ""), str(settings.advertised_http))
     local = LocalShard(proposals, asyncio.get_running_loop(), name=settings.shard, member=member)
@@ -80,7 +89,12 @@ def open_shards(settings: Settings, proposals: Proposals, service: Service, metr
         tls=None if files is None else open_tls("raft", files, proposals.clock.monotonic_ms),
         connect_timeout_ms=settings.connect_timeout_ms,
         handshake_timeout_ms=settings.handshake_timeout_ms,
-        relay_requests_max=max(1, min(settings.relay_requests_max, settings.requests_max // 2)),
+        relay=RelayLimits(
+            requests_max=max(1, min(settings.relay_requests_max, settings.requests_max // 2)),
+            waits_max=max(1, min(settings.requests_max, links_max) * 3 // 4),
+            links_max=links_max,
+            silence_ms=MISSED_HEARTBEATS * max(settings.stream_heartbeat_ms, REFRESH_MS),
+        ),
     )
     return Shards(local, service, own, metrics)
 

@@ -60,7 +60,6 @@ from falconq_cluster.broker.publish.submission import Wrap
 from falconq_cluster.broker.quotas.token_holdings import share_within
 from falconq_cluster.broker.quotas.token_quotas import Account
 from falconq_cluster.broker.reads.freshness import unconfirmed
-from falconq_cluster.broker.shards.hop import WAITS
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
 from falconq_cluster.machine.commands.consumers import (
@@ -138,7 +137,7 @@ class Broker:
             and not (request.follows_ack or request.is_consume)
         ):
             await request.share.in_flight.refresh(request.count)
-        answer: Deliveries | FalconQError = await self._waits.answer_to(partial(self._begin_pull, request))
+        answer: Deliveries | FalconQError = await self._waits.answer_to(partial(self._pulls.pull, request))
         if request.follows_ack and isinstance(answer, FalconQError) and IN_FLIGHT in answer.details:
             # The acknowledgements were applied, and an error would hide their results.
             topic, consumer, index = request.topic, request.consumer, self._proposals.raft.applied_index
@@ -150,28 +149,8 @@ class Broker:
         if request.options.share is not None and request.options.share.in_flight is not None:
             await request.options.share.in_flight.refresh(request.options.count)
         answer: Sequence[Deliveries] | FalconQError
-        answer = await self._waits.answer_to(partial(self._begin_topics_pull, request))
+        answer = await self._waits.answer_to(partial(TopicsPull, self._pulls, self._proposals, request))
         return _unwrapped(answer)
-
-    def _begin_pull(self, request: PullRequest, done: Callable[[Deliveries | FalconQError], None]) -> Cancellable:
-        waits = WAITS.get()
-        if waits is None:
-            return self._pulls.pull(request, done)
-        poll = self._pulls.pull(waits.hop.shortened(request), done)
-        waits.end = partial(self._pulls.hurry, poll)
-        return poll
-
-    def _begin_topics_pull(
-        self, request: TopicsPullRequest, done: Callable[[Sequence[Deliveries] | FalconQError], None]
-    ) -> Cancellable:
-        waits = WAITS.get()
-        if waits is None:
-            return TopicsPull(self._pulls, self._proposals, request, done)
-        pull = TopicsPull(
-            self._pulls, self._proposals, replace(request, options=waits.hop.shortened(request.options)), done
-        )
-        waits.end = pull.hurry
-        return pull
 
     async def open_stream(self, request: StreamRequest) -> AsyncGenerator[StreamPart, None] | None:
         """Opens or resumes an event stream; its parts come for as long as they are read.

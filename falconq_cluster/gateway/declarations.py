@@ -181,6 +181,14 @@ class HttpOperation:
     """Whether the node serves it even when overloaded."""
     has_large_answers: bool = False
     """Whether it is refused while unread responses use up `unread_bytes_max`."""
+    publishes: bool = False
+    """Whether it counts toward `publishes_max`."""
+    creates_topic: bool = False
+    """Whether it may create the topic in its path, whose family then needs a home."""
+    may_wait: bool = False
+    """Whether it can be a long poll. That wait counts neither toward its deadline nor as slowness."""
+    is_stream: bool = False
+    """Whether its response can be a stream without an end."""
     is_hot: bool = False
     """Whether it is frequent enough for the fast lane (gateway/http/lane.py)."""
     is_open: bool = False

@@ -1,18 +1,16 @@
-"""The HTTP server of a node. It listens, dispatches requests, turns errors into responses, and drains.
+"""The HTTP server of a node. It listens, passes requests to the pipeline, writes its responses, and drains.
 
 Rules:
 - Connections, requests in progress and every part of a request are bounded.
-- An unexpected error is logged and reported as `internal`. Its details are never sent.
 - A client that disconnects cancels only its own wait.
-- Frequent requests take the lane (`http/lane.py`), and aiohttp parses all others. Both use the same handlers.
+- Frequent requests take the lane (`http/lane.py`), and aiohttp parses all others. Neither makes a check of its own.
 - Every response names the node, the leader and the log index that it reflects.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from ssl import SSLContext
 from typing import cast
@@ -21,42 +19,43 @@ import structlog
 from aiohttp import web
 from msgspec.structs import replace
 
-from falconq_cluster.broker.api.publish import Published, PublishResult
 from falconq_cluster.broker.quotas.publishes_in_progress import AdmissionControl
-from falconq_cluster.broker.quotas.token_quotas import Usage, Usages
+from falconq_cluster.broker.quotas.token_quotas import Usages
 from falconq_cluster.clock import Clock
 from falconq_cluster.config.addresses import Address
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.declarations import HttpOperation
 from falconq_cluster.gateway.http.access import Access, WebTokenVerifier
 from falconq_cluster.gateway.http.compression import COMPRESSED_BYTES_MIN, compressed
 from falconq_cluster.gateway.http.connections import BoundedServer, ClientConnection
-from falconq_cluster.gateway.http.endpoints import Endpoint, EndpointRouter, Exchange, with_port_advice
+from falconq_cluster.gateway.http.endpoints import Endpoint, EndpointRouter, with_port_advice
 from falconq_cluster.gateway.http.heads import HEADERS_MAX, Head, Heads
-from falconq_cluster.gateway.http.lane import Lane, LaneCall, LaneConnection
+from falconq_cluster.gateway.http.lane import Lane, LaneConnection, LaneRequest
 from falconq_cluster.gateway.http.listener import ClientListener
 from falconq_cluster.gateway.http.origins import Origins, PageRules
 from falconq_cluster.gateway.http.request_budget import RequestBudget
-from falconq_cluster.gateway.http.routing import NO_HEADERS, NO_VARIABLES, Response, Route, Router
+from falconq_cluster.gateway.http.routing import Request, Response, Router
 from falconq_cluster.gateway.http.sender import Sender
-from falconq_cluster.gateway.http.wire import HttpCall, WireAnswer, WireStream, encode_answer, framing_doubt
+from falconq_cluster.gateway.http.wire import (
+    AiohttpRequest,
+    WireAnswer,
+    WireStream,
+    encode_answer,
+    framing_doubt,
+)
 from falconq_cluster.gateway.limits import GatewayLimits
+from falconq_cluster.gateway.pipeline import Pipeline
 from falconq_cluster.gateway.ports import Begun, NodeStatus, QueueManager, Service, TokenService
-from falconq_cluster.gateway.rendering.answers import created_answer, published_answer
-from falconq_cluster.gateway.rendering.problems import NO_ROUTE, defect, error_of_defect, problem
-from falconq_cluster.gateway.routes.publish import BASIC_PUBLISH, PUBLISH, LanePublishes
+from falconq_cluster.gateway.rendering.problems import NO_ROUTE, problem
 from falconq_cluster.gateway.routes.routes import all_routes
 from falconq_cluster.gateway.shards.port import ShardConnection
 from falconq_cluster.gateway.shards.relay import Relay
 from falconq_cluster.gateway.shards.shards import Shards
 from falconq_cluster.gateway.shards.wire import Relayed
-from falconq_cluster.gateway.telemetry.requests import FAST, GENERAL, RELAYED, AnsweredRequests, RequestTracing
-from falconq_cluster.machine.operations.quota_refusals import QUOTA_EXCEEDED
+from falconq_cluster.gateway.telemetry.requests import FAST, GENERAL, Recorder, RequestTracing
 from falconq_cluster.telemetry import Metrics
 
 log = structlog.get_logger(__name__)
 
-Ending = PublishResult | FalconQError | Response
 LEAVE_MS = 300
 """How long a stopping node still serves open connections. A busy client's next request arrives sooner."""
 LEAVE_POLL_S = 0.02
@@ -88,35 +87,36 @@ class Gateway:
     ) -> None:
         """Without the lane, aiohttp parses all requests. The responses are the same."""
         self._service, self._tls = service, tls
-        self._usages = _usages(limits, clock, service)
-        self.access = Access(tokens, admin_tokens, web_tokens, clock.wall_ms, self._usages)
+        self.access = Access(tokens, admin_tokens, web_tokens, clock.wall_ms, _usages(limits, clock, service))
         self._shards = shards
-        self._relay = Relay(shards.local, shards.peers, self.access, limits)
         self._node, self._clock = node, clock
         self._metrics, self._limits = metrics, limits
         self._pages = pages
         self._origins = self._endpoint_origins = Origins(pages)
-        self._is_draining = False
-        self._answered = AnsweredRequests(
+        self._recorder = Recorder(
             metrics=metrics,
             clock=clock,
             entry_times=service.entry_times,
             slow_ms=limits.slow_request_ms,
             tracing=tracing,
         )
-        self._busy: set[ClientConnection] = set()
-        """The connections with a request in progress. Each has at most one."""
-        self._is_idle = asyncio.Event()
-        self._is_idle.set()
+        self._pipeline = Pipeline(
+            service=service,
+            node=node,
+            access=self.access,
+            relay=Relay(shards.local, shards.peers, self.access, limits, self._recorder.span_of),
+            origins=self._origins,
+            metrics=metrics,
+            limits=limits,
+        )
         self._sender = Sender(
             budget=service.responses,
             stall_ms=limits.request_timeout_ms,
-            in_progress=self._in_progress,
+            in_progress=self._pipeline.in_progress,
         )
         self.request_budget = RequestBudget(limits.request_buffer_bytes_max, clock.monotonic_ms)
         self._listeners: list[ClientListener] = []
         self._server: BoundedServer | None = None
-        self._has_operators_address = False
         self.router = Router(
             all_routes(
                 service,
@@ -125,15 +125,12 @@ class Gateway:
                 clock=clock,
                 metrics=metrics,
                 limits=limits,
-                is_draining=lambda: self._is_draining,
+                is_draining=lambda: self._pipeline.is_draining,
                 shards=shards,
                 sqs_queues=sqs_queues,
                 key_secret=key_secret,
             )
         )
-        self._publishes = LanePublishes(service, json_depth_max=limits.json_depth_max)
-        self._published = {BASIC_PUBLISH.id: published_answer, PUBLISH.id: created_answer}
-        """The function that builds the response, for each operation that publishes one message."""
         self._has_lane = has_lane
         self._lane = self._new_lane(self.router)
         self._endpoint: Endpoint | None = None
@@ -142,12 +139,12 @@ class Gateway:
 
     def _new_lane(self, router: Router) -> Lane:
         heads = Heads(router, line_bytes_max=min(self._limits.request_line_bytes_max, self._limits.header_bytes_max))
-        return Lane(heads, takes=self._takes, serve=self._serve, gone=self._leave)
+        return Lane(heads, takes=self._takes, serve=self._serve, gone=self._pipeline.leave)
 
     @property
     def inflight_count(self) -> int:
         """The number of requests in progress."""
-        return len(self._busy)
+        return len(self._pipeline.busy)
 
     @property
     def unread_bytes(self) -> int:
@@ -161,7 +158,7 @@ class Gateway:
 
     async def start_for_operators(self, address: Address) -> Address:
         """Serves all routes at this address, and only the clients' routes at the other one. Raises: OSError."""
-        self._has_operators_address = True
+        self._pipeline.has_operators_address = True
         return await self._listen(address, self._shared_server().operators_connection, self._tls)
 
     async def start(self, address: Address) -> Address:
@@ -226,7 +223,7 @@ class Gateway:
 
     async def drain(self, within_ms: int) -> None:
         """Refuses new connections, waits at most `within_ms` for requests in progress, then closes everything."""
-        self._is_draining = True
+        self._pipeline.is_draining = True
         self._service.end_waits()
         self._shards.peers.hurry()
         if self._server is None:
@@ -239,11 +236,11 @@ class Gateway:
         await self._let_clients_leave(min(within_ms, LEAVE_MS))
         for connection in self._server.connections:
             # Busy connections stay open: a closed one reads no bytes, and the rest of a body may still arrive.
-            if connection not in self._busy:
+            if connection not in self._pipeline.busy:
                 connection.force_close()
         try:
             async with asyncio.timeout(within_ms / 1000):
-                await self._is_idle.wait()
+                await self._pipeline.is_idle.wait()
         except TimeoutError:
             log.warning("requests_were_cut_off", count=self.inflight_count)
         await self._server.shutdown(timeout=0.2)
@@ -261,230 +258,107 @@ class Gateway:
         while server is not None and server.connections and self._clock.monotonic_ms() < until_ms:  # noqa: ASYNC110
             await asyncio.sleep(LEAVE_POLL_S)
 
-    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def _handle(self, parsed: web.BaseRequest) -> web.StreamResponse:
+        """Serves a request that aiohttp has parsed."""
         started_ns = self._clock.monotonic_ns()
-        connection = cast(ClientConnection, request.protocol)
+        connection, pipeline = cast(ClientConnection, parsed.protocol), self._pipeline
         if connection.is_spare:
             connection.has_asked()
-        if (doubt := framing_doubt(request)) is not None:
-            return self._answer_unparsed(request, 400, doubt)
-        with self._in_progress(connection):
-            route, variables, answer = await self._answer(request, connection, started_ns // 1_000_000)
-            usage = connection.usage
-        lane = GENERAL if connection.waits is None else RELAYED
-        self._answered.add(route, request.method, answer, started_ns, request.headers, variables, lane=lane)
-        if len(answer.body) >= COMPRESSED_BYTES_MIN and connection.waits is None:
-            answer = replace(answer, about=None)  # The stored messages must not wait in memory beside the body.
-            with self._service.responses.holding(len(answer.body)):
-                answer = await compressed(answer, request.headers.get("Accept-Encoding"))
-        head = self._head(answer, connection, request.headers)
-        connection.needs_open_client = answer.stream is not None
-        if answer.stream is not None:
-            held = self._in_progress(connection, usage)
-            return WireStream(request, answer, head, self._sender, held)
-        return WireAnswer(request, answer, head, self._sender, closes=self._is_draining or connection.is_spare)
+        if (doubt := framing_doubt(parsed)) is not None:
+            return self._answer_unparsed(parsed, 400, doubt)
+        request, usage = self._routed(parsed, connection, started_ns), None
+        if isinstance(request, Response):
+            response = request
+        else:
+            with pipeline.in_progress(connection):
+                response = self._recorded(request, await pipeline.serve(request), GENERAL)
+                usage = connection.usage
+            response = await self._compressed(request, response)
+        head = self._head(response, connection, parsed.headers)
+        connection.needs_open_client = response.stream is not None
+        if response.stream is not None:
+            return WireStream(parsed, response, head, self._sender, pipeline.in_progress(connection, usage))
+        return WireAnswer(parsed, response, head, self._sender, closes=pipeline.is_draining or connection.is_spare)
 
-    async def _answer(
-        self, request: web.BaseRequest, connection: ClientConnection, started_ms: int
-    ) -> tuple[Route | None, Mapping[str, str], Response]:
-        """Returns the matched route (None if there is none), its variables, and the response."""
-        route: Route | None = None
-        variables = NO_VARIABLES
-        router = self._endpoint_router if connection.is_for_endpoint else self.router
+    def _routed(self, parsed: web.BaseRequest, connection: ClientConnection, started_ns: int) -> Request | Response:
+        """Returns the request for the pipeline, or the response to a preflight or to a path without a route."""
+        router, limits = self._endpoint_router if connection.is_for_endpoint else self.router, self._limits
+        url, route = parsed.rel_url, None
         try:
-            if request.method == "OPTIONS" and "Origin" in request.headers:
-                route = router.route_of(request.rel_url.raw_path)
-                return route, variables, self._origins.preflight(route, request.headers)
-            route, variables = router.find(request.method, request.rel_url.raw_path)
-            call = HttpCall(
-                request,
-                route,
-                variables,
-                deadline_ms=started_ms + self._limits.request_timeout_ms,
-                body_bytes_max=route.body_bytes_max or self._limits.body_bytes_max,
-                body_timeout_ms=self._limits.request_timeout_ms,
-            )
-            if self._endpoint is not None and route is self._endpoint.route:
-                return await self._exchange(self._endpoint.exchange(call, request.headers), request.headers, connection)
-            self._check_room(connection, route, call.operation)
-            if connection.waits is None:
-                self._origins.judge(call.method, call.operation, request.headers)
-            call.operation.refuse_unknown(request.headers)
-            answer = await self._relay.serve(call, request.headers, connection)
+            if parsed.method != "OPTIONS" or "Origin" not in parsed.headers:
+                found, variables = router.find(parsed.method, url.raw_path)
+                request = AiohttpRequest(
+                    parsed,
+                    found,
+                    variables,
+                    started_ns=started_ns,
+                    timeout_ms=limits.request_timeout_ms,
+                    body_bytes_max=found.body_bytes_max or limits.body_bytes_max,
+                )
+                return self._in_its_protocol(request)
+            route = router.route_of(url.raw_path)
+            response = self._origins.preflight(route, parsed.headers)
         except FalconQError as error:
             is_lost = route is None and not connection.is_for_endpoint
-            query = request.rel_url.raw_query_string
-            answer = self._refusal(with_port_advice(error, request.headers, query) if is_lost else error)
-        except Exception as error:  # noqa: BLE001  # Any defect becomes a 500.
-            answer = defect(request.method, route, error)
-        return route, variables, answer
+            response = problem(with_port_advice(error, parsed.headers, url.raw_query_string) if is_lost else error)
+        self._recorder.count(connection, route, parsed.method, response.status, started_ns)
+        return response
 
-    async def _exchange(
-        self, exchange: Exchange, headers: Mapping[str, str], connection: ClientConnection
-    ) -> tuple[Route, Mapping[str, str], Response]:
-        """Serves a request to the endpoint, and returns what `_answer` does."""
-        try:
-            self._check_room(connection, exchange.route, exchange.operation)  # This comes before the body is read.
-            await exchange.identify(
-                connection.address, None if connection.waits is None else connection.waits.hop.signer
-            )
-            self._check_room(connection, exchange.route, exchange.operation)
-            if connection.waits is None:
-                self._origins.judge(exchange.method, exchange.operation, headers)
-            answer = await self._relay.serve(exchange, headers, connection)
-        except FalconQError as error:
-            answer = exchange.failure(error, self._refusal(error).headers)
-            if connection.waits is None and not self._is_draining and (pause_ms := exchange.pause_ms(error)):
-                self._leave(connection)  # A refused request must not take the room of others.
-                await asyncio.sleep(pause_ms / 1000)
-        except Exception as error:  # noqa: BLE001  # Any defect becomes a 500.
-            answer = exchange.failure(error_of_defect(exchange.method, exchange.route, error), NO_HEADERS)
-        return exchange.route, exchange.variables, answer
+    def _in_its_protocol(self, request: Request) -> Request:
+        endpoint = self._endpoint
+        return endpoint.exchange(request) if endpoint is not None and request.route is endpoint.route else request
 
-    def _check_room(self, connection: ClientConnection, route: Route, operation: HttpOperation) -> None:
-        """Checks that the node can serve this request on this connection now. Raises: FalconQError."""
-        is_trusted = connection.is_for_operators or connection.is_for_endpoint or connection.waits is not None
-        if operation.is_for_operators and self._has_operators_address and not is_trusted:
-            raise FalconQError(
-                "route_not_found", f"{route.pattern} is for operators: send the request to the node's admin_address"
-            )
-        if connection.is_spare and not route.is_probe:
-            raise FalconQError(
-                "too_many_connections",
-                f"the node has {self._limits.connections_max} connections, and serves only health probes beyond that; "
-                "close some, or use another node",
-            )
-        if self.inflight_count > self._limits.requests_max and not route.is_probe:
-            raise FalconQError(
-                "overloaded", f"the node has {self._limits.requests_max} requests in progress; try again shortly"
-            )
-        connection.needs_open_client = operation.changes and operation.has_large_answers
-        if connection.needs_open_client and connection.is_half_closed:
-            text = "the client has closed its sending side; keep the connection open while a request takes messages"
-            raise FalconQError("bad_request", text)
-        if operation.has_large_answers:
-            self._service.responses.check()
+    def _recorded(self, request: Request, response: Response, lane: str) -> Response:
+        """Records a response, and returns it without the stored messages that a large one would keep in memory."""
+        self._recorder.record(request, response, lane)
+        return response if len(response.body) < COMPRESSED_BYTES_MIN else replace(response, about=None)
+
+    async def _compressed(self, request: Request, response: Response) -> Response:
+        if len(response.body) < COMPRESSED_BYTES_MIN or request.hop is not None:
+            return response
+        with self._service.responses.holding(len(response.body)):
+            return await compressed(response, request.all_headers.get("Accept-Encoding"))
 
     # The lane.
 
     def _takes(self, head: Head) -> bool:
         """Whether the lane serves the request."""
         limit = head.route.body_bytes_max or self._limits.body_bytes_max
-        return self._has_lane and not self._is_draining and head.operation.is_hot and head.body_bytes <= limit
+        return self._has_lane and not self._pipeline.is_draining and head.operation.is_hot and head.body_bytes <= limit
 
     def _serve(self, connection: LaneConnection, head: Head, body: bytes) -> Begun:
-        started_ns = self._clock.monotonic_ns()
-        self._busy.add(connection)
-        self._is_idle.clear()
-        deadline_ms = started_ns // 1_000_000 + self._limits.request_timeout_ms
-        if (
-            head.is_plain
-            and head.operation.id in self._published
-            and len(self._busy) <= self._limits.requests_max
-            and (connection.waits is not None or self._origins.is_program(head.headers))
-            and (caller := self.access.let_through(head, connection)) is not None
-        ):
-            done = partial(self._end, connection, head, started_ns)
-            begun: Begun | None = None
-            try:
-                route = self._relay.route_of(head.variables["topic"])
-                if connection.waits is not None:
-                    deadline_ms = min(deadline_ms, started_ns // 1_000_000 + connection.waits.hop.remaining_ms)
-                if route is True:
-                    begun = self._publishes.begin(head, body, caller=caller, deadline_ms=deadline_ms, done=done)
-                elif route and connection.waits is None:
-                    relayed = partial(self._end_relayed, connection, head, body, started_ns)
-                    begun = self._relay.begin(route, head, body, connection.address, relayed)
-            except Exception as error:  # noqa: BLE001  # Any defect becomes a 500.
-                answer = defect(head.method, head.route, error)
-                return asyncio.get_running_loop().call_soon(done, answer)
-            if begun is not None:
-                return begun
-        return self._begin_task(connection, head, body, started_ns)
+        request = LaneRequest(connection, head, body, self._clock.monotonic_ns(), self._limits.request_timeout_ms)
+        self._pipeline.enter(connection)
+        begun = self._pipeline.begin_publish(request, head, body, partial(self._published, connection, request))
+        return begun or asyncio.create_task(self._respond(connection, request))
 
-    def _begin_task(self, connection: LaneConnection, head: Head, body: bytes, started_ns: int) -> Begun:
-        call = LaneCall(head, body, deadline_ms=started_ns // 1_000_000 + self._limits.request_timeout_ms)
-        return asyncio.get_running_loop().create_task(self._answer_call(connection, head, call, started_ns))
+    def _published(self, connection: LaneConnection, request: Request, response: Response | None) -> None:
+        """Writes the response to a publish that has no task. Without a response, a task routes it again."""
+        if response is None:
+            connection.continue_with(asyncio.create_task(self._respond(connection, request)))
+            return
+        self._pipeline.leave(connection)
+        if (transport := connection.transport) is not None:
+            self._recorder.record(request, response, FAST)
+            transport.write(b"".join(self._encoded(request, response)))
+            connection.answered(closes=self._pipeline.is_draining)
 
-    def _end_relayed(
-        self, connection: LaneConnection, head: Head, body: bytes, started_ns: int, ending: Ending | None
-    ) -> None:
-        """Writes the response of another shard. If that shard did nothing, a task routes the publish again."""
-        if ending is None:
-            connection.continue_with(self._begin_task(connection, head, body, started_ns))
-        else:
-            self._end(connection, head, started_ns, ending)
-
-    async def _answer_call(self, connection: LaneConnection, head: Head, call: LaneCall, started_ns: int) -> None:
+    async def _respond(self, connection: LaneConnection, request: Request) -> None:
         try:
-            if self._endpoint is not None and head.route is self._endpoint.route:
-                exchange = self._endpoint.exchange(call, head.headers)
-                route, variables, answer = await self._exchange(exchange, head.headers, connection)
-                head = head.routed(route, variables)
-                del exchange  # It refers to the stored messages too.
-            else:
-                self._check_room(connection, head.route, head.operation)
-                if connection.waits is None:
-                    self._origins.judge(head.method, head.operation, head.headers)
-                head.operation.refuse_unknown(head.headers)
-                answer = await self._relay.serve(call, head.headers, connection)
-        except FalconQError as error:
-            answer = self._refusal(error)
-        except asyncio.CancelledError:
-            self._leave(connection)
-            raise
-        except Exception as error:  # noqa: BLE001  # Any defect becomes a 500.
-            answer = defect(head.method, head.route, error)
-        try:
-            if len(answer.body) >= COMPRESSED_BYTES_MIN and connection.waits is None:
-                with self._service.responses.holding(len(answer.body)):
-                    answer = await compressed(answer, head.headers.get("Accept-Encoding"))
-            parts = self._lane_parts(connection, head, answer, started_ns)
-            del answer  # The stored messages must not wait in memory beside the body.
+            request = self._in_its_protocol(request)
+            response = self._recorded(request, await self._pipeline.serve(request), FAST)
+            parts = self._encoded(request, await self._compressed(request, response))
+            del request, response  # Only the bytes may stay in memory while the client reads.
             await self._sender.write(connection, *parts)
         except ConnectionError:
             return  # The client is gone.
         finally:
-            self._leave(connection)
-        connection.answered(closes=self._is_draining)
+            self._pipeline.leave(connection)
+        connection.answered(closes=self._pipeline.is_draining)
 
-    def _end(self, connection: LaneConnection, head: Head, started_ns: int, ending: Ending) -> None:
-        """Writes the response to a publish that has no task."""
-        answer = ending.single() if isinstance(ending, PublishResult) else ending
-        if isinstance(answer, Published):
-            answer = self._published[head.operation.id](answer)
-        elif isinstance(answer, FalconQError):
-            answer = self._refusal(answer)
-        self._leave(connection)
-        transport = connection.transport
-        if transport is not None:
-            transport.write(b"".join(self._lane_parts(connection, head, answer, started_ns)))
-            connection.answered(closes=self._is_draining)
-
-    def _lane_parts(
-        self, connection: LaneConnection, head: Head, answer: Response, started_ns: int
-    ) -> tuple[bytes, ...]:
-        lane = FAST if connection.waits is None else RELAYED
-        self._answered.add(head.route, head.method, answer, started_ns, head.headers, head.variables, lane=lane)
-        lines = self._head(answer, connection, head.headers)
-        return encode_answer(answer, lines + "Connection: close\r\n" if self._is_draining else lines)
-
-    def _leave(self, connection: ClientConnection) -> None:
-        self._busy.discard(connection)
-        self._usages.end(connection)
-        if not self._busy:
-            self._is_idle.set()
-
-    @contextmanager
-    def _in_progress(self, connection: ClientConnection, usage: Usage | None = None) -> Iterator[None]:
-        self._busy.add(connection)
-        if usage is not None:
-            self._usages.resume(connection, usage)
-        self._is_idle.clear()
-        try:
-            yield
-        finally:
-            self._leave(connection)
+    def _encoded(self, request: Request, response: Response) -> tuple[bytes, ...]:
+        lines = self._head(response, request.connection, request.all_headers)
+        return encode_answer(response, lines + "Connection: close\r\n" if self._pipeline.is_draining else lines)
 
     def _answer_unparsed(self, request: web.BaseRequest, status: int, reason: str) -> web.StreamResponse:
         """Responds to bytes that are not a valid request, and closes the connection because its framing is lost."""
@@ -492,17 +366,9 @@ class Gateway:
             error = FalconQError("internal", "internal error; the node's log has the details")
         else:
             error = FalconQError("bad_request", f"the request is not valid HTTP: {reason[:200]}")
-        answer = problem(error)
-        self._answered.add(None, NO_ROUTE, answer, self._clock.monotonic_ns(), lane=GENERAL)
-        return WireAnswer(
-            request, answer, self._head(answer, cast(ClientConnection, request.protocol)), self._sender, closes=True
-        )
-
-    def _refusal(self, error: FalconQError) -> Response:
-        if error.code.code == QUOTA_EXCEEDED:
-            self._metrics.quota_refusals(quota := next(iter(error.details))).inc()  # The quota's name comes first.
-            self._node.quota_refused(quota)
-        return problem(error)
+        response, connection = problem(error), cast(ClientConnection, request.protocol)
+        self._recorder.count(connection, None, NO_ROUTE, response.status, self._clock.monotonic_ns())
+        return WireAnswer(request, response, self._head(response, connection), self._sender, closes=True)
 
     def _head(self, answer: Response, connection: ClientConnection, asked: Mapping[str, str] | None = None) -> str:
         """Returns the header lines of a response. `asked` has the headers of the request, if it could be parsed."""
@@ -518,8 +384,8 @@ class Gateway:
                 head += shards.naming_lines()
         for name, value in answer.headers.items():
             head += f"{name}: {value}\r\n"
-        if connection.waits is not None:
-            return shards.hop_line(connection.waits.hop.placement) + head
+        if connection.hop is not None:
+            return shards.hop_line(connection.hop.placement) + head
         origins = self._endpoint_origins if connection.is_for_endpoint else self._origins
         return head if asked is None else head + origins.head(asked)
 
@@ -532,13 +398,13 @@ class Gateway:
 
 def _usages(limits: GatewayLimits, clock: Clock, service: Service) -> Usages:
     """Returns the usage accounts of a node with these limits."""
-    intake = AdmissionControl(clock, places_max=limits.publishes_max) if limits.publishes_max else None
+    admission = AdmissionControl(clock, slots_max=limits.publishes_max) if limits.publishes_max else None
     return Usages(
         limits.token_quotas,
         limits.requests_max,
         clock.monotonic_ms,
         service.stored_bytes,
-        intake=intake,
+        admission=admission,
         connections_max=limits.token_connections_max,
         polls_max=limits.token_polls_max,
         new_share=service.share,

@@ -18,6 +18,8 @@ RESERVED = 384
 between members, the journal, and the store, which maps its first 1,000 tables and needs no file for them."""
 CONNECTIONS_MIN = 64
 """Fewer client connections are useless: such a limit is a mistake."""
+LINKS_MIN = 16
+"""The reserve has room for these, which a node without a `shard_address` may need to call other shards."""
 
 
 class OpenFiles(msgspec.Struct, frozen=True):
@@ -26,15 +28,22 @@ class OpenFiles(msgspec.Struct, frozen=True):
     was: int
     limit: int
 
-    def connections(self, wanted: int) -> int:
-        """Client connections to allow: `wanted`, or fewer if the limit requires. Raises: ConfigurationError."""
+    def connections(self, wanted: int, *, relays: bool = False) -> int:
+        """Client connections to allow: `wanted`, or fewer if the limit requires. Raises: ConfigurationError.
+
+        A relayed request takes a second file, so a node that `relays` keeps a third of the files for that.
+        """
         allowed = self.limit - RESERVED
         if allowed < CONNECTIONS_MIN:
             raise ConfigurationError(
                 f"the process may open {self.limit} files, a node needs {RESERVED + CONNECTIONS_MIN}: raise the hard "
                 "limit (ulimit -Hn, LimitNOFILE= of systemd, --ulimit nofile= of a container)"
             )
-        return min(wanted, allowed)
+        return min(wanted, allowed - allowed // 3 if relays else allowed)
+
+    def links(self, connections: int) -> int:
+        """Returns how many connections to other shards fit beside this many of clients."""
+        return max(self.limit - RESERVED - connections, LINKS_MIN)
 
 
 def raise_limit() -> OpenFiles:

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from typing import Protocol
 
+from multidict import MultiMapping
+
 from falconq_cluster.auth.caller import Caller
-from falconq_cluster.gateway.http.routing import Subject
+from falconq_cluster.broker.api.wait import Wait
+from falconq_cluster.gateway.http.routing import Settlement, Subject
+from falconq_cluster.machine.views.sqs_queues import QueueView
 
 Result = dict[str, object]
 """The members of a response, by their names in the JSON protocol."""
@@ -27,7 +31,12 @@ class Call(QueueCall, Protocol):
     """One authenticated request at the SQS port."""
 
     about: Subject | None
-    """The handler may set this, as in `Response`."""
+    settlement: Settlement | None
+    """The handler may set these two, as in `Response`."""
+    queue: QueueView | None
+    """The handler sets it, so that spans can show the ids of its messages."""
+    wait: Wait | None
+    all_headers: MultiMapping[str]
 
     @property
     def region(self) -> str:

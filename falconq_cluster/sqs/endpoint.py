@@ -15,8 +15,6 @@ from typing import Any
 from urllib.parse import urlsplit
 from uuid import uuid4
 
-from multidict import MultiMapping
-
 from falconq_cluster.auth.caller import ANYONE, Caller
 from falconq_cluster.auth.key_pairs import secret_access_key
 from falconq_cluster.auth.roles import Role
@@ -27,20 +25,22 @@ from falconq_cluster.broker.sqs_queues import QueueService
 from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError, quoted
 from falconq_cluster.gateway.declarations import PROBLEMS_OF_WRITES, HttpOperation
-from falconq_cluster.gateway.http.access import REFUSALS, Access, forbidden
-from falconq_cluster.gateway.http.endpoints import PATH, Exchange
+from falconq_cluster.gateway.http.access import REFUSALS, Access
+from falconq_cluster.gateway.http.endpoints import Exchange
 from falconq_cluster.gateway.http.gate import BODY_UNIT, LoadGate, units_of_body
-from falconq_cluster.gateway.http.routing import Request, Response, Route, Subject
+from falconq_cluster.gateway.http.routing import NO_VARIABLES, Request, Response, Route, Settlement, Subject
 from falconq_cluster.gateway.ports import Service, TokenService
 from falconq_cluster.gateway.rendering.problems import retry_ms
+from falconq_cluster.machine.operations.dead_letters.dead_letters import read_headers
 from falconq_cluster.machine.state.sqs_queues import topic_of
+from falconq_cluster.machine.views.sqs_queues import QueueView
 from falconq_cluster.sqs import requests
 from falconq_cluster.sqs.call import Call, Result
 from falconq_cluster.sqs.errors import NAMESPACE, text_of, type_of
 from falconq_cluster.sqs.move_actions import MoveActions
 from falconq_cluster.sqs.names import ACCOUNT, DEFAULT_REGION
 from falconq_cluster.sqs.queue_actions import AllShards, QueueActions
-from falconq_cluster.sqs.receiving import Receiving
+from falconq_cluster.sqs.receiving import Receiving, message_id_of
 from falconq_cluster.sqs.sending import Sending
 
 TARGET_PREFIX = "AmazonSQS."
@@ -147,8 +147,8 @@ class SqsEndpoint:
             needed = Role.ANY if name == "CreateQueue" else role  # Its handler decides whether it needs more.
             self.actions[name] = Action(name, parameters, handler, needed, route)
 
-    def exchange(self, call: Request, headers: MultiMapping[str]) -> SqsExchange:
-        return SqsExchange(self, call, headers)
+    def exchange(self, request: Request) -> SqsExchange:
+        return SqsExchange(self, request)
 
     def next_request_id(self) -> str:
         """Returns a unique text in the form of a UUID, at a fraction of its cost."""
@@ -230,7 +230,9 @@ def _operation(action: str, role: Role) -> HttpOperation:
         role=role,
         replies=(),
         problems=() if role == Role.ANY else PROBLEMS_OF_WRITES,
-        has_large_answers=action == "ReceiveMessage",
+        has_large_answers=action == RECEIVE,
+        may_wait=action == RECEIVE,
+        publishes=role == Role.PUBLISH,
         is_hot=True,
     )
 
@@ -250,54 +252,67 @@ class SqsExchange(Exchange):
     __slots__ = (
         "_action",
         "_endpoint",
-        "_headers",
         "_parameters",
-        "_started_ms",
         "_target",
         "about",
         "index",
+        "queue",
         "queue_name",
+        "settlement",
     )
 
     _action: Action
     _parameters: requests.Parameters
 
-    def __init__(self, endpoint: SqsEndpoint, call: Request, headers: MultiMapping[str]) -> None:
-        super().__init__(call)
-        self._endpoint, self._headers = endpoint, headers
-        self._started_ms = endpoint.clock.monotonic_ms()
+    def __init__(self, endpoint: SqsEndpoint, inner: Request) -> None:
+        super().__init__(inner)
+        self._endpoint, headers = endpoint, self.all_headers
         is_form = headers.get("Content-Type", "").lower().startswith(query_protocol.FORM_TYPE)
         self._target = None if is_form else headers.get(json_protocol.TARGET)
         """It is None for a request of the Query protocol, even if its client sends the header."""
         self.queue_name = ""
         self.index: int | None = None
         self.about: Subject | None = None
+        self.settlement: Settlement | None = None
+        self.queue: QueueView | None = None
+
+    @property
+    def role(self) -> Role:
+        return self._action.role
+
+    def asked_wait_ms(self) -> int | None:
+        assert isinstance(self._parameters, requests.ReceiveMessage)
+        wait_s = self._parameters.wait_time_seconds
+        return None if wait_s is None else wait_s * 1000
+
+    def message_id(self, native_id: str, headers: bytes | None = None) -> str:
+        return native_id if self.queue is None else message_id_of(self.queue, native_id, read_headers(headers))
 
     @property
     def region(self) -> str:
-        return region_of(self._headers, self.query) or DEFAULT_REGION
+        return region_of(self.all_headers, self.query) or DEFAULT_REGION
 
     @property
     def trace_header(self) -> str | None:
-        return self._headers.get("X-Amzn-Trace-Id")
+        return self.all_headers.get("X-Amzn-Trace-Id")
 
     def url_of(self, queue: str) -> str:
-        settings, host = self._endpoint.settings, self._headers.get("Host", "")
-        scheme = "https" if settings.has_tls or self._headers.get("X-Forwarded-Proto") == "https" else "http"
+        settings, host = self._endpoint.settings, self.all_headers.get("Host", "")
+        scheme = "https" if settings.has_tls or self.all_headers.get("X-Forwarded-Proto") == "https" else "http"
         own = f"{scheme}://{host if _HOST.fullmatch(host) else 'localhost'}{self._path_prefix()}"
         return f"{settings.url.rstrip('/') or own}/{ACCOUNT}/{queue}"
 
     def _path_prefix(self) -> str:
         """Returns the path under which a proxy serves the endpoint, if the proxy has passed it on."""
-        path = self.variable(PATH).rstrip("/")
+        path = self.raw_path.rstrip("/")
         if found := _QUEUE_PATH.search(path):
             path = path[: found.start()]
         elif isinstance(self._parameters, requests.OfQueue):
             path = path.removesuffix(f"/{self.queue_name}")
         return path if _PREFIX.fullmatch(path) else ""
 
-    async def identify(self, address: str, signer: bytes | None) -> None:
-        endpoint, path = self._endpoint, self.variable(PATH)
+    async def identify(self) -> None:
+        endpoint, path, signer = self._endpoint, self.raw_path, None if self.hop is None else self.hop.signer
         try:
             claim = await self._claim() if endpoint.access.is_on and signer is None else None
             body = await self.body()
@@ -311,16 +326,16 @@ class SqsExchange(Exchange):
                 self.caller = await endpoint.signer(claim or await self._claim(), path, body)
                 self.signer = endpoint.digest_of(self.caller)
             self._decode(path, body)
-            if not self.caller.may(self._action.role, self.topic):
-                raise forbidden(self.caller, self._action.role, self.topic)
         except FalconQError as error:
             if error.code.code in REFUSALS:
-                endpoint.access.refusals.add(self, error, "" if self.caller is ANYONE else self.caller.name, address)
+                endpoint.access.refusals.add(self, error, "" if self.caller is ANYONE else self.caller.name)
             raise
 
     async def _claim(self) -> Claim:
         """Checks the head, so that the body of an unsigned request is never read. Raises: AwsError, not_ready."""
-        claim = read_claim(self.method, self.query, self._headers, service="sqs", now_ms=self._endpoint.clock.wall_ms())
+        claim = read_claim(
+            self.method, self.query, self.all_headers, service="sqs", now_ms=self._endpoint.clock.wall_ms()
+        )
         await self._endpoint.check_key(claim)
         return claim
 
@@ -328,7 +343,7 @@ class SqsExchange(Exchange):
         if self._target is None and (_JSON_START.match(body) or not (body or self.query)):
             # This is not a form, although curl calls every body one. A signature always covers these parts, so
             # changing the content type can't turn a signed JSON request into a form with another action.
-            self._target = self._headers.get(json_protocol.TARGET)
+            self._target = self.all_headers.get(json_protocol.TARGET)
         if self._target is not None:
             name = self._target.removeprefix(TARGET_PREFIX)
             action = self._choose(name if name != self._target else "", errors.UNKNOWN_OPERATION)
@@ -343,6 +358,7 @@ class SqsExchange(Exchange):
             self._parameters = query_protocol.read_parameters(form, action.parameters, action.name, requests.VOCABULARY)
         self.queue_name = requests.queue_name_of(self._parameters, path)
         self.topic = topic_of(self.queue_name)
+        self.variables = {"topic": self.topic} if self.topic else NO_VARIABLES
 
     def _choose(self, name: str, unknown: errors.ErrorType) -> Action:
         action = self._endpoint.actions.get(name)
@@ -365,19 +381,21 @@ class SqsExchange(Exchange):
     def _is_limited_receive(self, error: FalconQError) -> bool:
         """Whether a receive has met a limit that will pass. Workers would take an error for fatal, so it is empty."""
         # A full node refuses a request before it reads the body, and then only the target names the action.
-        is_receive = self.operation.summary == RECEIVE or self._target == TARGET_PREFIX + RECEIVE
+        is_receive = self.operation.may_wait or self._target == TARGET_PREFIX + RECEIVE
         return is_receive and type_of(error) is errors.THROTTLED
 
     def pause_ms(self, error: FalconQError) -> int:
-        is_small = 0 < int(self._headers.get("Content-Length", 0)) <= BODY_UNIT  # The body stays in memory meanwhile.
+        is_small = (
+            0 < int(self.all_headers.get("Content-Length", 0)) <= BODY_UNIT
+        )  # The body stays in memory meanwhile.
         if not is_small or not self._is_limited_receive(error):
             return 0
-        return max(self._started_ms + LIMITED_RECEIVE_MS - self._endpoint.clock.monotonic_ms(), 0)
+        return max(self.started_ns // 1_000_000 + LIMITED_RECEIVE_MS - self._endpoint.clock.monotonic_ms(), 0)
 
-    def failure(self, error: FalconQError, headers: Mapping[str, str]) -> Response:
+    def failure(self, error: FalconQError, native: Response) -> Response:
         kind, request_id = type_of(error), self._endpoint.next_request_id()
         text = text_of(error, is_query=self._target is None)
-        own = {name: headers[name] for name in _KEPT_HEADERS if name in headers}
+        own = {name: native.headers[name] for name in _KEPT_HEADERS if name in native.headers}
         if self._is_limited_receive(error):
             return self._success(RECEIVE, {}, own)
         own[REQUEST_ID] = request_id
@@ -388,11 +406,12 @@ class SqsExchange(Exchange):
         else:
             body = json_protocol.write_error(NAMESPACE, kind, text)
             own[QUERY_ERROR] = f"{kind.code};{kind.fault}"
-        self.about = None
+        self.about = self.settlement = None
         return self._response(body, kind.status, own)
 
     def _response(self, body: bytes, status: int, headers: dict[str, str]) -> Response:
         if self.method == "GET":
             headers["Cache-Control"] = "no-store"
         content_type = query_protocol.CONTENT_TYPE if self._target is None else json_protocol.CONTENT_TYPE
-        return Response(body, status, content_type, self.index, headers, about=self.about)
+        about, self.about = self.about, None  # The stored messages must not outlast the response in memory.
+        return Response(body, status, content_type, self.index, headers, about=about, settlement=self.settlement)

@@ -2,14 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
 from falconq_cluster.aws.errors import AwsError, invalid_value, missing
-from falconq_cluster.broker.api.messages import DeliveredSlice, PullRequest
+from falconq_cluster.broker.api.messages import (
+    ActionKind,
+    DeliveredSlice,
+    FailedAction,
+    LeaseAction,
+    PullRequest,
+    Settled,
+    SettleRequest,
+    lease_id,
+)
 from falconq_cluster.broker.sqs_queues import QueueService
 from falconq_cluster.errors import FalconQError
+from falconq_cluster.gateway.http.routing import Settlement
 from falconq_cluster.gateway.ports import Service
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, ZERO_LEASE
 from falconq_cluster.machine.commands.sqs import DELETE, FOREIGN_RECEIPT, HIDDEN_TOO_LONG, MESSAGE_GONE, Receipt
@@ -29,6 +39,8 @@ from falconq_cluster.sqs.queue_settings import VISIBILITY_S_MAX, WAIT_S_MAX
 from falconq_cluster.sqs.requests import ReceiveMessage, SettleMessage, SettleMessageBatch, in_range
 from falconq_cluster.sqs.sending import TRACE_HEADER, check_identifier, sequence_number
 
+_KINDS = {DELETE: ActionKind.ACK, 0: ActionKind.NACK}
+"""What a receipt's visibility timeout means for its lease. Any other timeout extends it."""
 _decode_text = msgspec.json.Decoder(str).decode
 
 
@@ -56,6 +68,7 @@ class Receiving:
             consumer=SQS_CONSUMER,
             count=count,
             wait_ms=wait_ms,
+            wait=call.wait,
             lease_ms=None if visibility_s < 0 else visibility_s * 1000 or ZERO_LEASE,
             attempt=(request.receive_request_attempt_id or "") if queue.is_fifo else "",
             may_create=False,
@@ -72,7 +85,7 @@ class Receiving:
             raise
         call.index, call.about = deliveries.index, deliveries
         # The handles need the number of the topic that the pull found, and the queue may have been replaced meanwhile.
-        latest = self._queues.views.queue(call.topic)
+        latest = call.queue = self._queues.views.queue(call.topic)
         if latest is None:
             raise no_such_queue()
         messages = [
@@ -112,7 +125,9 @@ class Receiving:
             except AwsError as error:
                 outcomes.append(error)
         if receipts:
-            failed, call.index = await self._queues.settle(call.topic, [*receipts.values()], call.deadline_ms)
+            sent = list(receipts.values())
+            failed, call.index = await self._queues.settle(call.topic, sent, call.deadline_ms)
+            call.settlement = _settlement(call, sent, failed, call.index)
             for number, reason, text in failed:
                 index = list(receipts)[number]
                 outcomes[index] = _failure(entries[index], reason, text)
@@ -145,14 +160,35 @@ def _raise_if_failed(outcomes: list[Outcome]) -> None:
         raise outcomes[0]
 
 
+def message_id_of(queue: QueueView, native_id: str, headers: Mapping[str, str]) -> str:
+    """Returns the id that SQS clients see. A message that was moved from another queue keeps its id."""
+    kept = headers.get(stored.MESSAGE_ID)
+    return attributes.as_xml_text(kept) if kept else queue.message_id(native_id)
+
+
+def _settlement(
+    call: Call, receipts: Sequence[Receipt], failed: Sequence[tuple[int, str, str]], index: int
+) -> Settlement:
+    """Describes what was done with the receipts as actions on leases, for traces."""
+    actions = [
+        LeaseAction(
+            kind=_KINDS.get(each.visibility_ms, ActionKind.EXTEND),
+            lease_id=lease_id(each.partition, each.offset, each.nonce),
+        )
+        for each in receipts
+    ]
+    refused = [FailedAction(actions[number].lease_id, reason, text) for number, reason, text in failed]
+    request = SettleRequest(topic=call.topic, consumer=SQS_CONSUMER, actions=actions, deadline_ms=call.deadline_ms)
+    return request, Settled(ok_count=len(actions) - len(refused), failed=refused, index=index)
+
+
 def _received(
     call: Call, request: ReceiveMessage, queue: QueueView, delivered: DeliveredSlice, message: DeliveredMessage
 ) -> Result:
     headers = dead_letters.read_headers(message.headers)
     body = attributes.as_xml_text(_body_of(message.message))
-    message_id = headers.get(stored.MESSAGE_ID)
     result: Result = {
-        "MessageId": attributes.as_xml_text(message_id) if message_id else queue.message_id(message.id),
+        "MessageId": message_id_of(queue, message.id, headers),
         "ReceiptHandle": receipt_handle(queue.number, message.partition, message.offset, delivered.nonce),
         "MD5OfBody": attributes.digest(body.encode()),
         "Body": body,

@@ -15,6 +15,7 @@ from falconq_cluster.broker.api.publish import Options, PublishBatch, Published
 from falconq_cluster.broker.sqs_queues import QueueService
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.routing import PublishedBatch
+from falconq_cluster.gateway.parsing.publish import read_traceparent, read_tracestate
 from falconq_cluster.gateway.ports import Service
 from falconq_cluster.machine.format import sqs_messages as stored
 from falconq_cluster.machine.operations.sqs.fifo_delays import FIFO_KEY_PREFIX
@@ -88,6 +89,11 @@ class Sending:
         batch, queue = draft.batch, draft.queue
         if len(batch.errors) == len(entries):
             return list(batch.errors.values())
+        call.queue = queue
+        # Receivers see the trace context as two more attributes, and may send all attributes on.
+        if "traceparent" in call.all_headers and all(map(_has_room_for_trace, entries)):
+            batch.traceparent = read_traceparent(call.all_headers.getall("traceparent"))
+            batch.tracestate = read_tracestate(call.all_headers.getall("tracestate", ()))
         if not queue.is_fifo and not queue.row.has_groups and any(batch.partition_keys):
             await self._queues.use_groups(call.topic, deadline_ms=call.deadline_ms)
         outcome = await self._service.publish(batch, account=call.caller, deadline_ms=call.deadline_ms)
@@ -109,6 +115,10 @@ def _sent(call: Call, queue: QueueView, published: Published, result: Result) ->
         result["SequenceNumber"] = sequence_number(published.id)
     call.index, call.about = published.index, published
     return result
+
+
+def _has_room_for_trace(entry: SendMessage) -> bool:
+    return len(entry.message_attributes or ()) + 2 <= attributes.COUNT_MAX
 
 
 def _size_of(entry: SendMessage) -> int:

@@ -39,7 +39,7 @@ PATHS = {
 }
 VARYING = re.compile(
     r"\d{4}-\d\d-\d\dT[\d:.]+Z|[0-9a-f]{8}-[0-9a-f-]{27}|[0-9a-f]{32}|(?<=\"ReceiptHandle\":\")[^\"]+"
-    r"|(?<=\"id\":\")\d+(?=\.\d+\")|(?<=\"index\":)\d+|(?<=\"version\":)\d+"
+    r"|(?<=\"id\":\")\d+(?=\.\d+\")|(?<=the id )\d+|(?<=\"index\":)\d+|(?<=\"version\":\")[^\"]+"
 )
 """Times, nonces and log indexes differ between any two runs."""
 COMPARED_HEADERS = ("Content-Type", "Retry-After", "WWW-Authenticate", "Allow", "FalconQ-Reason", "x-amzn-query-error")
@@ -124,7 +124,8 @@ class Path:
 
     def send(self, status, name, port, method, target, body, headers):
         trace = token_hex(16)
-        headers = {"traceparent": f"00-{trace}-{'1' * 16}-01", "tracestate": "vendor=1"} | self._headers | headers
+        usual = {"Host": "localhost", "traceparent": f"00-{trace}-{'1' * 16}-01", "tracestate": "vendor=1"}
+        headers = usual | self._headers | headers
         logs = [self.shards.node(each).log for each in (FIRST, HOME)]
         sizes = [log.stat().st_size for log in logs]
         connection = HTTPConnection("127.0.0.1", port, timeout=DEADLINE_SECONDS)
@@ -154,7 +155,7 @@ class Path:
         request = AWSRequest("POST", "http://localhost/", headers, json.dumps(parameters).encode())
         keys = Credentials(self.token.keys.access_key_id, secret or self.token.keys.secret_access_key)
         SigV4Auth(keys, "sqs", "us-east-1").add_auth(request)
-        signed = dict(request.headers) | {"Host": "localhost", "Origin": origin}
+        signed = dict(request.headers) | {"Origin": origin}
         return self.send(status, name, int(address.rpartition(":")[2]), "POST", "/", request.data, signed)
 
     def plain(self, text):
@@ -170,7 +171,7 @@ class Path:
             logged = [each for each in step.events if "request" in each and each["event"] != "request_slow"]
             events = [{name: each.get(name) for name in LOGGED_FIELDS} for each in logged]
             observed = step.status, step.headers, step.text, events, span.name, sorted(attributes.items()), children
-            lines.append((step.name, *(self.plain(str(each)) for each in observed)))
+            lines += [f"{step.name}: {self.plain(str(each))}" for each in observed]
         return lines
 
 
@@ -230,7 +231,7 @@ def native_script(path):
     path.native(204, "empty pull", "POST", f"{worker}/pull", {"waitMs": 1})
     path.native(200, "consume", "GET", "/topic/@/consume?consumerID=other")
     path.native(404, "missing consumer", "GET", "/v1/topics/@/consumers/missing")
-    path.native(204, "delete", "DELETE", "/v1/topics/@")
+    path.native(200, "delete", "DELETE", "/v1/topics/@")
 
 
 def sqs_script(path):
@@ -261,7 +262,8 @@ def test_every_path_gives_the_same_responses_charges_log_events_spans_and_counts
         wait_for_spans(collector, path)
         transcripts[name] = path.transcript(collector)
     for name in PATHS:
-        assert transcripts[name] == transcripts["lane"], name
+        for line, expected in zip(transcripts[name], transcripts["lane"], strict=True):
+            assert line == expected, f"{name}\n{line}\n{expected}"
         assert counts[name] == counts["lane"], name
     assert counts["lane"].total() == len(path.steps)
 

@@ -44,7 +44,7 @@ GUARDS: list[tuple[Story, object, str, object, str]] = [
     (stories.the_hop_is_cut_anywhere, Pool, "_unknown", _unknown_as_refused, "although it was refused"),
     (stories.a_pull_takes_from_three_shards, ShardedPull, "_take_from", _take_all, "has leased"),
     (stories.a_pull_loses_the_response_of_a_shard, Pool, "_unknown", _unknown_as_refused, "has leased"),
-    (stories.a_shard_hangs_under_many_requests, Pool, "_is_full", lambda _: False, "stops the others"),
+    (stories.a_shard_hangs_under_many_requests, Pool, "_is_full", lambda *_, **__: False, "stops the others"),
     (stories.a_shard_restarts_while_shard_0_is_dead, state, "_read_directory", lambda *_: None, "stops another"),
 ]
 

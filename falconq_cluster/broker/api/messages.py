@@ -15,6 +15,7 @@ import msgspec
 
 from falconq_cluster.broker.api.shares import Share
 from falconq_cluster.broker.api.sqs_queues import QueueSummary
+from falconq_cluster.broker.api.wait import Wait
 from falconq_cluster.machine.stored_settings import NO_QUOTAS, UNFAIR, Quotas, TopicConfig, TopicSettings
 from falconq_cluster.machine.views.reading import RecordSlice
 
@@ -40,6 +41,8 @@ class PullRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """Limits the message bytes in the response, but one message always fits. None uses the node's limit."""
     wait_ms: int = 0
     """How long to wait for a message before responding without one. The deadline also ends the wait."""
+    wait: Wait | None = None
+    """It shortens the wait of a request that was relayed or routed again."""
     is_consume: bool = False
     """A consume takes no leases and no redeliveries. It moves the consumer's cursors and reports them."""
     partition: int | None = None
@@ -67,6 +70,10 @@ class PullRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     is_revoked: Callable[[], bool] | None = None
     """Called before messages are taken, because the token may have been revoked while the request waited."""
     deadline_ms: int
+
+    @property
+    def wait_left_ms(self) -> int:
+        return self.wait_ms if self.wait is None else self.wait.left_ms(self.wait_ms)
 
 
 class TopicsPullRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):

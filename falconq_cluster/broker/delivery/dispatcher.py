@@ -91,6 +91,8 @@ class Dispatcher:
     def pull(self, request: PullRequest, done: Done) -> Poll:
         """Starts a pull or consume. `done` is called once, with the deliveries or an error."""
         poll = (ConsumePoll if request.is_consume else LeasePoll)(self._proposals, request, done, self.cancelled)
+        if request.wait is not None:
+            request.wait.end = partial(self.hurry, poll)
         self.begin(poll)
         return poll
 

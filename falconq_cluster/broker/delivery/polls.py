@@ -70,7 +70,7 @@ class Poll(Pending[Deliveries | FalconQError]):
         self.consumer: ConsumerName = (request.topic, request.consumer)
         limit = proposals.limits.pull_bytes_max
         self.bytes_max = min(request.bytes_max or limit, limit)
-        self.until_ms = min(proposals.clock.monotonic_ms() + request.wait_ms, request.deadline_ms)
+        self.until_ms = min(proposals.clock.monotonic_ms() + request.wait_left_ms, request.deadline_ms)
         """When an empty response is due."""
         self.may_create = request.may_create
         """False once the poll has waited for an existing consumer, which it must not bring back after a deletion."""

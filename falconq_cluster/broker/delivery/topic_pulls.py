@@ -14,6 +14,7 @@ from random import Random
 from msgspec.structs import replace
 
 from falconq_cluster.broker.api.messages import EMPTY, Deliveries, PullRequest, TopicsPullRequest
+from falconq_cluster.broker.api.pull_budget import PullBudget
 from falconq_cluster.broker.delivery.dispatcher import Dispatcher
 from falconq_cluster.broker.delivery.polls import ConsumerName, Poll, Watch
 from falconq_cluster.broker.proposals.pipeline import Proposals
@@ -30,9 +31,8 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
     """One such pull. Its result has the consumers that got messages or, if none did, all consumers with reasons."""
 
     __slots__ = (
-        "_bytes_left",
+        "_budget",
         "_consumers",
-        "_count_left",
         "_dispatcher",
         "_error",
         "_existing",
@@ -59,15 +59,16 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
         super().__init__(done)
         self._dispatcher = dispatcher
         self._proposals = proposals
-        self._request = request.options
+        options = request.options
+        self._request = replace(options, wait=None)
         self._only_watches = request.only_watches
         self._consumers = list(request.consumers)
         if request.is_fair:
             Random(proposals.random_bytes(SEED_BYTES)).shuffle(self._consumers)  # noqa: S311 (no secret)  # nosec B311
-        self._until_ms = proposals.clock.monotonic_ms() + request.options.wait_ms
-        self._count_left = request.options.count
-        most = proposals.limits.pull_bytes_max
-        self._bytes_left = min(request.options.bytes_max or most, most)
+        self._until_ms = proposals.clock.monotonic_ms() + options.wait_left_ms
+        if options.wait is not None:
+            options.wait.end = self.hurry
+        self._budget = PullBudget(options.count, options.bytes_max, node_bytes_max=proposals.limits.pull_bytes_max)
         self._results: dict[ConsumerName, Deliveries | FalconQError] = {}
         """The result for each consumer since the topics were last watched."""
         self._watches: list[Watch] = []
@@ -174,10 +175,10 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
 
     def _take(self) -> None:
         """Leases from the next topic, as long as there is room in the response."""
-        if self._found and self._count_left > 0 and self._bytes_left > 0:
+        if self._found and self._budget.has_room:
             consumer = self._found.pop(0)
             request = replace(
-                self._request_for(consumer), count=self._count_left, bytes_max=self._bytes_left, wait_ms=0
+                self._request_for(consumer), count=self._budget.count_left, bytes_max=self._budget.bytes_left, wait_ms=0
             )
             poll = self._dispatcher.pull(request, partial(self._pulled, consumer))
             if poll.done is not None:  # After a refusal, the next topic's poll has begun within that call.
@@ -197,9 +198,8 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
             self._error = result
         elif result.slices:
             self._taken.append(result)
-            self._count_left -= result.count
             size = sum(len(each.stored.records) for each in result.slices)
-            self._bytes_left -= size - result.count * RECORD_BYTES_MIN
+            self._budget.take(result.count, size - result.count * RECORD_BYTES_MIN)
             self._taken_bytes += size
             self._dispatcher.responses.unread_bytes += size
         self._take()

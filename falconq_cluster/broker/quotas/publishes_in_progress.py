@@ -1,9 +1,9 @@
-"""Intake: a bound on the publishes in progress, so that those within it stay fast (docs/quotas.md).
+"""Admission control: a bound on the publishes in progress, so that those within it stay fast (docs/quotas.md).
 
 Rules:
-- A publish of any size enters while a place is free.
-- A publish enters once its body is here, and leaves before its answer is sent: slow clients hold no place.
-- A token with less than an equal share of the places enters even when all are taken.
+- A publish of any size enters while a slot is free.
+- A publish enters once its body is here, and leaves before its answer is sent: slow clients hold no slot.
+- A token with less than an equal share of the slots enters even when all are taken.
 - Refusals take turns, so clients that repeat at once can't keep the loop busy.
 """
 
@@ -15,10 +15,10 @@ from collections import OrderedDict
 from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError
 
-PLACE_BYTES = 1024
+SLOT_BYTES = 1024
 """This much of a batch of small messages costs about as much as a single publish."""
 OVERBOOKING = 2
-"""Small tokens take at most this many times the places, however many of them there are."""
+"""Small tokens take at most this many times the slots, however many of them there are."""
 REFUSALS_COUNT, REFUSALS_MS = 2, 1
 """Refusals of one turn, and the time between two turns: at most a sixth of a core."""
 
@@ -26,27 +26,27 @@ REFUSALS_COUNT, REFUSALS_MS = 2, 1
 class AdmissionControl:
     """The publishes that are in progress at one node."""
 
-    def __init__(self, clock: Clock, *, places_max: int) -> None:
+    def __init__(self, clock: Clock, *, slots_max: int) -> None:
         self._clock = clock
-        self._places_max = places_max
+        self._slots_max = slots_max
         self.taken_count = 0
-        """Places of the publishes in progress."""
+        """Slots of the publishes in progress."""
         self._entered: dict[object, tuple[object, int]] = {}
-        """Connection -> (token, places of its publish)."""
+        """Connection -> (token, slots of its publish)."""
         self._taken: dict[object, int] = {}
-        """Token -> its places, if it has any."""
+        """Token -> its slots, if it has any."""
         self._refused: OrderedDict[asyncio.Future[None], None] = OrderedDict()
         self._is_turn_due = False
 
     def enter(self, connection: object, token: object, body_bytes: int) -> bool:
-        """Whether the connection's publish has its places now, or had them already."""
+        """Whether the connection's publish has its slots now, or had them already."""
         if connection in self._entered:
             return True
-        own_count, most = self._taken.get(token, 0), self._places_max
+        own_count, most = self._taken.get(token, 0), self._slots_max
         has_share = own_count * len(self._taken) >= most
         if self.taken_count >= (most if has_share else OVERBOOKING * most):
             return False
-        count = min(1 + body_bytes // PLACE_BYTES, most)
+        count = min(1 + body_bytes // SLOT_BYTES, most)
         self._entered[connection] = token, count
         self._taken[token] = own_count + count
         self.taken_count += count
@@ -64,7 +64,7 @@ class AdmissionControl:
             del self._taken[token]
 
     async def refusal(self) -> FalconQError:
-        """The answer to a publish without a place, when its turn has come; `requests_max` bounds the wait."""
+        """The answer to a publish without a slot, when its turn has come; `requests_max` bounds the wait."""
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._refused[turn] = None
         if not self._is_turn_due:
@@ -73,7 +73,7 @@ class AdmissionControl:
             await turn
         finally:
             self._refused.pop(turn, None)
-        text = f"the node has as many publishes in progress as publishes_max allows, which is {self._places_max}"
+        text = f"the node has as many publishes in progress as publishes_max allows, which is {self._slots_max}"
         return FalconQError("overloaded", f"{text}; nothing was stored, try again shortly")
 
     def _turn(self) -> None:

@@ -120,7 +120,7 @@ class Usages:
         now_ms: Callable[[], int],
         stored_bytes: Callable[[Sequence[str]], int],
         *,
-        intake: AdmissionControl | None = None,
+        admission: AdmissionControl | None = None,
         connections_max: int = 0,
         polls_max: int = 0,
         new_share: Callable[[ShareLimits], Share] = Share,
@@ -129,7 +129,7 @@ class Usages:
         self._polls_max = polls_max
         self._new_share = new_share
         self._connections_max = connections_max
-        self.intake = intake
+        self.admission = admission
         self._defaults = defaults
         self._requests_max = requests_max
         self._now_ms = now_ms
@@ -190,8 +190,8 @@ class Usages:
 
     def end(self, connection: Counted) -> None:
         """The connection's request is over, if it had one."""
-        if self.intake is not None:
-            self.intake.leave(connection)
+        if self.admission is not None:
+            self.admission.leave(connection)
         if connection.usage is not None:
             connection.usage.requests -= 1
             self._requests -= 1

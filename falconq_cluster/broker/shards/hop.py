@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextvars import ContextVar
 from enum import IntEnum
 
 import msgspec
-from msgspec.structs import replace
-
-from falconq_cluster.broker.api.messages import PullRequest
 
 
 class Placement(IntEnum):
@@ -39,26 +34,5 @@ class Hop(msgspec.Struct, array_like=True):
     """The home sets this for its response."""
     is_hurried: bool = False
     """Whether the relaying node is stopping, so that a long poll must end."""
-
-    def shortened(self, request: PullRequest) -> PullRequest:
-        """Returns the pull with the time that it may still wait."""
-        waited_ms = request.wait_ms if self.is_hurried else self.waited_ms
-        if not waited_ms or not request.wait_ms:
-            return request
-        return replace(request, wait_ms=max(1, request.wait_ms - waited_ms))
-
-
-class Waits:
-    """Lets a hop end the long poll of its request."""
-
-    def __init__(self, hop: Hop) -> None:
-        self.hop = hop
-        self.end: Callable[[], None] = lambda: None
-
-    def hurry(self) -> None:
-        self.hop.is_hurried = True
-        self.end()
-
-
-WAITS: ContextVar[Waits | None] = ContextVar("waits", default=None)
-"""It is set while a task serves a request that was relayed or routed again."""
+    traceparent: str = ""
+    """It names the span of the relaying node, if that node traces the request."""

@@ -23,10 +23,9 @@ from falconq_cluster.auth.caller import ANYONE, Caller
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.access import Token
 from falconq_cluster.broker.quotas.publishes_in_progress import AdmissionControl
-from falconq_cluster.broker.quotas.token_quotas import Counted, Usages
+from falconq_cluster.broker.quotas.token_quotas import Usages
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.audit import RefusalLog, handle_audited
-from falconq_cluster.gateway.http.heads import Head
 from falconq_cluster.gateway.http.routing import Handler, Request, Response
 from falconq_cluster.gateway.ports import TokenService
 
@@ -36,24 +35,12 @@ KNOWN_MAX = 4096
 """The number of cached `Authorization` values. They take 32 MiB at most, and usually 4 MiB."""
 REFUSALS = ("unauthenticated", "forbidden")
 """A handler refuses access with these codes, for a topic in the body or a token that was revoked while it waited."""
+_AUDITED = (Role.MANAGE, Role.ADMIN)
 
 
 def digest_of(secret: str) -> bytes:
     """Returns the digest that is stored and compared in place of a secret."""
     return sha256(secret.encode(errors="surrogateescape")).digest()  # A header may have any bytes.
-
-
-class Connection(Counted, Protocol):
-    """The connection that a request arrived on."""
-
-    is_for_endpoint: bool
-
-    @property
-    def waits(self) -> object:
-        """It is None unless another node has relayed the request. That node counts the request and the connection."""
-
-    @property
-    def address(self) -> str: ...
 
 
 class WebTokenVerifier(Protocol):
@@ -164,98 +151,87 @@ class Access:
     def _is_unknown(self, digest: bytes) -> bool:
         return digest not in self._current()
 
-    def let_through(self, head: Head, connection: Connection) -> Caller | None:
-        """Returns the caller if the request can be admitted at once, or None if it needs `admit_and_handle`."""
-        caller = self.caller(head.headers)
-        if caller is None or not caller.may(head.operation.role, head.variables.get("topic", "")):
-            return None
-        try:
-            if connection.waits is None:
-                self.usages.begin(connection, caller.usage)
-        except FalconQError:
-            return None
-        intake = self.usages.intake
-        if intake is None or head.operation.role != Role.PUBLISH:
-            return caller
-        return caller if intake.enter(connection, caller.usage, head.body_bytes) else None
+    def authorize_at_once(self, request: Request) -> bool:
+        """Authorises and counts a request, once. Returns False if it needs `authorize`, which also refuses.
 
-    async def admit(self, call: Request, headers: Mapping[str, str], connection: Connection) -> Caller:
-        """Checks the caller's role, and counts the request once. Raises: as `admit_and_handle`."""
-        if not connection.is_for_endpoint:  # An endpoint has identified the caller in its own way.
-            caller = self.caller(headers)
-            if caller is None or not caller.may(call.operation.role, call.topic):
-                caller = await self._admit(call, caller, headers, connection.address)
-            call.caller = caller
-        if connection.waits is None:
-            self.usages.begin(connection, call.caller.usage)
-        return call.caller
-
-    async def admit_and_handle(
-        self, call: Request, headers: Mapping[str, str], connection: Connection, handler: Handler | None = None
-    ) -> Response:
-        """Checks the caller's role and runs the route's handler, or for a read or pull the given one.
-
-        Raises: unauthenticated, forbidden, quota_exceeded, overloaded, not_ready, and what the handler raises.
+        Raises: quota_exceeded, overloaded.
         """
-        operation = call.operation
-        if operation.role == Role.EVERYBODY:
-            return await call.route.handler(call)
-        await self.admit(call, headers, connection)
-        answer = await self.handle(call, connection, handler)
-        if answer.stream is None or operation.role != Role.CONSUME:
-            return answer
-        return replace(answer, stream=self._while_admitted(answer.stream, call, headers, connection.address))
+        if not request.is_authorized and request.role != Role.EVERYBODY:
+            caller = request.caller if request.is_signed else self.caller(request.all_headers)
+            if caller is None or not caller.may(request.role, request.topic):
+                return False
+            self._count(request, caller)
+        return True
 
-    async def handle(self, call: Request, connection: Connection, handler: Handler | None = None) -> Response:
-        """Runs the handler of a request that was admitted, and logs it if it is administrative or refused."""
-        operation, caller = call.operation, call.caller
-        try:
-            if self.usages.intake is not None and operation.role == Role.PUBLISH and call.method == "POST":
-                return await _publish_within(self.usages.intake, call, connection)
-            if operation.role in (Role.MANAGE, Role.ADMIN):
-                return await handle_audited(call, connection.address)
-            return await (handler or call.route.handler)(call)
-        except FalconQError as error:
-            if error.code.code in REFUSALS:
-                self.refusals.add(call, error, caller.name, connection.address)
-            raise
+    async def authorize(self, request: Request) -> None:
+        """Authorises and counts a request. Raises: as `_allowed_caller`, and quota_exceeded or overloaded."""
+        self._count(request, await self._allowed_caller(request))
 
-    async def _while_admitted(
-        self, parts: AsyncGenerator[bytes, None], call: Request, headers: Mapping[str, str], address: str
-    ) -> AsyncGenerator[bytes, None]:
-        """Yields the parts of a consumer's event stream until its token is no longer valid."""
-        async with aclosing(parts):
-            async for part in parts:
-                try:
-                    await self._admit(call, self.caller(headers), headers, address)
-                except FalconQError:
-                    return  # The client reconnects and then learns the reason.
-                yield part
-                del part  # It must not stay in memory while the stream waits.
+    def _count(self, request: Request, caller: Caller) -> None:
+        request.caller = caller
+        if request.hop is None:
+            self.usages.begin(request.connection, caller.usage)
+        request.is_authorized = True
 
-    async def _admit(self, call: Request, caller: Caller | None, headers: Mapping[str, str], address: str) -> Caller:
+    async def _allowed_caller(self, request: Request) -> Caller:
         """Authenticates the caller and checks the role. Logs and raises: unauthenticated, forbidden, not_ready."""
-        role = call.operation.role
+        headers = request.all_headers
+        caller = request.caller if request.is_signed else self.caller(headers)
         try:
             caller = caller or await self._look_further(headers)
             if caller is None:
                 raise _unauthenticated(headers)
-            if not caller.may(role, call.topic):
-                raise forbidden(caller, role, call.topic)
+            if not caller.may(request.role, request.topic):
+                raise forbidden(caller, request.role, request.topic)
         except FalconQError as error:
-            self.refusals.add(call, error, "" if caller is None else caller.name, address)
+            self.refusals.add(request, error, "" if caller is None else caller.name)
             raise
         return caller
 
+    def enter_publish(self, request: Request, body_bytes: int) -> bool:
+        """Returns whether admission control has a slot for the publish, which keeps it until the request ends."""
+        admission = self.usages.admission
+        return admission is None or admission.enter(request.connection, request.caller.usage, body_bytes)
 
-async def _publish_within(intake: AdmissionControl, call: Request, connection: Connection) -> Response:
-    """Runs the handler of a publish. Raises: overloaded if admission control has no free slot."""
-    if not intake.enter(connection, call.caller.usage, len(await call.body())):
-        raise await intake.refusal()
-    try:
-        return await call.route.handler(call)
-    finally:
-        intake.leave(connection)
+    async def handle(self, request: Request, handler: Handler | None = None) -> Response:
+        """Runs the handler of an authorised request, or for a read or pull the given one.
+
+        The request is logged if it is administrative, or if the handler refuses access.
+        """
+        operation = request.operation
+        try:
+            if operation.publishes and self.usages.admission is not None:
+                return await self._publish_within(self.usages.admission, request)
+            if operation.role in _AUDITED:
+                return await handle_audited(request)
+            response = await (handler or request.route.handler)(request)
+        except FalconQError as error:
+            if error.code.code in REFUSALS:
+                self.refusals.add(request, error, request.caller.name)
+            raise
+        if response.stream is None or operation.role != Role.CONSUME:
+            return response
+        return replace(response, stream=self._while_allowed(response.stream, request))
+
+    async def _publish_within(self, admission: AdmissionControl, request: Request) -> Response:
+        """Runs the handler of a publish. Raises: overloaded if admission control has no free slot."""
+        if not self.enter_publish(request, len(await request.body())):
+            raise await admission.refusal()
+        try:
+            return await request.route.handler(request)
+        finally:
+            admission.leave(request.connection)
+
+    async def _while_allowed(self, parts: AsyncGenerator[bytes, None], request: Request) -> AsyncGenerator[bytes, None]:
+        """Yields the parts of a consumer's event stream until its token is no longer valid."""
+        async with aclosing(parts):
+            async for part in parts:
+                try:
+                    await self._allowed_caller(request)
+                except FalconQError:
+                    return  # The client reconnects and then learns the reason.
+                yield part
+                del part  # It must not stay in memory while the stream waits.
 
 
 def _secret_in(value: str) -> str:

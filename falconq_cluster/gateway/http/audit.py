@@ -44,7 +44,7 @@ class RefusalLog:
         """Limits the lines per second, so that nobody can fill the disk with them. 0 means no limit."""
         self._lines_max, self._clock = lines_max, clock if lines_max else None
 
-    def add(self, call: Request, error: FalconQError, caller: str, address: str) -> None:
+    def add(self, call: Request, error: FalconQError, caller: str) -> None:
         """Logs or counts a refusal. `caller` is "" if the request had no valid token."""
         if self._clock is not None:
             if self._second is None:
@@ -58,7 +58,7 @@ class RefusalLog:
             topic=error.details.get("topic", call.topic[:NAME_CHARS_MAX]),
             code=error.code.code,
             caller=caller,
-            address=address,
+            address=call.connection.address,
         )
 
     def end_second(self) -> None:
@@ -75,7 +75,7 @@ def acts_on(**fields: str | Sequence[str] | None) -> None:
     _object.get({}).update((name, value) for name, value in fields.items() if value is not None)
 
 
-async def handle_audited(call: Request, address: str) -> Response:
+async def handle_audited(call: Request) -> Response:
     """Runs the handler of an administrative request, and logs it however it ends."""
     fields: dict[str, object] = {
         name: value[:NAME_CHARS_MAX] for name in NAMED_IN_PATH if (value := call.variable(name))
@@ -97,6 +97,6 @@ async def handle_audited(call: Request, address: str) -> Response:
             topic=call.topic[:NAME_CHARS_MAX],
             **fields,
             caller=call.caller.name,
-            address=address,
+            address=call.connection.address,
             status=status,
         )

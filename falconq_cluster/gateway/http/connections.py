@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from enum import Enum, auto
 from typing import Any, cast
 
 import structlog
@@ -17,8 +18,9 @@ from aiohttp import web
 from aiohttp.http_exceptions import LineTooLong
 from aiohttp.web_protocol import RequestHandler
 
+from falconq_cluster.broker.api.wait import Wait
 from falconq_cluster.broker.quotas.token_quotas import Usage, disown
-from falconq_cluster.broker.shards.hop import Waits
+from falconq_cluster.broker.shards.hop import Hop
 from falconq_cluster.gateway.http.request_budget import RequestBudget
 
 log = structlog.get_logger(__name__)
@@ -31,6 +33,17 @@ SPARE_SECONDS = 2.0
 """How long a connection beyond the limit may take to send its request, and a dismissed one stays open."""
 QUOTED_BYTES = re.compile(r"[:\s]*(bytearray\(|\bb['\"]).*", re.DOTALL)
 """The parser's errors quote the line that it refused, which may hold a token."""
+
+
+class Source(Enum):
+    """The address at which a connection has arrived."""
+
+    CLIENT = auto()
+    OPERATOR = auto()
+    ENDPOINT = auto()
+    """This is the address of another protocol (`endpoints.py`)."""
+    SHARD = auto()
+    """Another node relays requests. That node has checked their origin, and counts them and their connections."""
 
 
 class BoundedServer(web.Server):
@@ -55,7 +68,7 @@ class BoundedServer(web.Server):
     def operators_connection(self) -> RequestHandler:
         """Creates the handler of a new connection to the operators' address."""
         connection = cast(ClientConnection, self())
-        connection.is_for_operators = True
+        connection.source = Source.OPERATOR
         return connection
 
     def connection_of(self, make: Any) -> RequestHandler:
@@ -64,8 +77,8 @@ class BoundedServer(web.Server):
 
     def made(self, connection: ClientConnection) -> None:
         """Counts a new connection, or marks it as spare if the limit is reached."""
-        if self._free[connection.is_for_operators] > 0:
-            self._free[connection.is_for_operators] -= 1
+        if self._free[connection.source is Source.OPERATOR] > 0:
+            self._free[connection.source is Source.OPERATOR] -= 1
             return
         connection.is_spare = True
         if len(self._spare) >= SPARE_PLACES:
@@ -86,7 +99,7 @@ class BoundedServer(web.Server):
         if connection.is_spare:
             self.asked(connection)
         else:
-            self._free[connection.is_for_operators] += 1
+            self._free[connection.source is Source.OPERATOR] += 1
 
 
 class ClientConnection(RequestHandler):
@@ -96,24 +109,21 @@ class ClientConnection(RequestHandler):
         "_bounded",
         "_dismissal",
         "has_tls",
-        "is_for_endpoint",
-        "is_for_operators",
+        "hop",
         "is_half_closed",
         "is_spare",
         "needs_open_client",
         "owner",
+        "source",
         "usage",
-        "waits",
+        "wait",
     )
 
     def __init__(self, server: BoundedServer, **kwargs: Any) -> None:
         super().__init__(server, loop=asyncio.get_running_loop(), **kwargs)
         self._bounded = server
         self.has_tls = False
-        self.is_for_operators = False
-        """Whether the client connected to the operators' address."""
-        self.is_for_endpoint = False
-        """Whether the client connected to the address of another protocol (`endpoints.py`)."""
+        self.source = Source.CLIENT
         self.is_spare = False
         """Whether the connection is beyond the limit."""
         self.is_half_closed = False
@@ -123,8 +133,9 @@ class ClientConnection(RequestHandler):
         self.usage: Usage | None = None
         """The usage of the token whose request is in progress."""
         self.owner: Usage | None = None
-        self.waits: Waits | None = None
-        """It is set on a connection from another node, and describes the relayed request."""
+        self.hop: Hop | None = None
+        self.wait: Wait | None = None
+        """These two describe the request that another node has relayed on this connection."""
         self._dismissal: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -140,6 +151,11 @@ class ClientConnection(RequestHandler):
         transport = self.transport
         peer = None if transport is None else transport.get_extra_info("peername")
         return "" if peer is None else str(peer[0])
+
+    @property
+    def is_for_endpoint(self) -> bool:
+        """Whether its request is of another protocol than the native one."""
+        return self.source is Source.ENDPOINT or (self.hop is not None and self.hop.signer is not None)
 
     async def drained(self) -> None:
         """Returns when the client has read enough to be written to. Raises: ConnectionError when it is gone."""

@@ -66,10 +66,6 @@ class Head:
     raw: bytes = b""
     """The head as it arrived."""
 
-    def routed(self, route: Route, variables: Mapping[str, str]) -> Head:
-        """Returns a copy for another route. The head itself is cached for equal requests, so it must not change."""
-        return Head(self.method, route, self.operation, variables, self.query, self.headers, self.body_bytes, False)
-
 
 _Target = tuple[str, Route, HttpOperation, Mapping[str, str], str]
 """The method, route, operation, path variables and query of a request line."""

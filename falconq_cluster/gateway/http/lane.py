@@ -9,15 +9,15 @@ Rules:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from enum import IntEnum
 from typing import Any, Protocol
 
-from falconq_cluster.auth.caller import ANYONE, Caller
 from falconq_cluster.gateway.http.budgeted import HEAD_END, BudgetedConnection
-from falconq_cluster.gateway.http.connections import BoundedServer
+from falconq_cluster.gateway.http.connections import BoundedServer, ClientConnection, Source
 from falconq_cluster.gateway.http.heads import HEAD_BYTES_MAX, Head, Heads
 from falconq_cluster.gateway.http.request_budget import UNCOUNTED_BYTES
+from falconq_cluster.gateway.http.routing import Request
 
 BODY_WAIT_SECONDS = 1.0
 """A body that takes longer to get its turn and to arrive is left to aiohttp, which enforces the request timeout."""
@@ -31,27 +31,16 @@ class Work(Protocol):
     def cancel(self) -> object: ...
 
 
-class LaneCall:
-    """A request of the lane, as handlers see it (`routing.Request`)."""
+class LaneRequest(Request):
+    """A request that the lane has parsed."""
 
-    __slots__ = ("_body", "_head", "caller", "deadline_ms", "method", "operation", "query", "route")
+    __slots__ = ("_body", "_head")
 
-    def __init__(self, head: Head, body: bytes, *, deadline_ms: int) -> None:
-        self._head = head
-        self._body = body
-        self.method = head.method
-        self.route = head.route
-        self.operation = head.operation
-        self.query = head.query
-        self.caller: Caller = ANYONE
-        self.deadline_ms = deadline_ms
-
-    @property
-    def topic(self) -> str:
-        return self._head.variables.get("topic", "")
-
-    def variable(self, name: str) -> str:
-        return self._head.variables.get(name, "")
+    def __init__(self, connection: ClientConnection, head: Head, body: bytes, started_ns: int, timeout_ms: int) -> None:
+        super().__init__(
+            connection, head.method, head.route, head.variables, head.query, head.headers, started_ns, timeout_ms
+        )
+        self._head, self._body = head, body
 
     @property
     def raw_path(self) -> str:
@@ -60,21 +49,6 @@ class LaneCall:
     @property
     def raw_headers(self) -> list[tuple[bytes, bytes]]:
         return [(name.encode(), value.encode()) for name, value in self._head.headers.items()]
-
-    def header(self, name: str) -> str | None:
-        assert name in self.operation.readable_headers, f"{self.route.pattern} does not declare {name}"
-        return self._head.headers.get(name)
-
-    def headers(self, name: str) -> Sequence[str]:
-        assert name in self.operation.readable_headers, f"{self.route.pattern} does not declare {name}"
-        return self._head.headers.getall(name, ())
-
-    def prefixed_headers(self) -> Sequence[tuple[str, str]]:
-        prefix = self.operation.header_prefix
-        if not prefix:
-            return ()
-        named = ((name.lower(), value) for name, value in self._head.headers.items())
-        return [(name, value) for name, value in named if name.startswith(prefix)]
 
     async def body(self) -> bytes:
         return self._body
@@ -129,7 +103,7 @@ class LaneConnection(BudgetedConnection):
 
     def use_for_endpoint(self, lane: Lane) -> None:
         """Makes this a connection to the endpoint's address, whose lane has other routes."""
-        self.is_for_endpoint, self._lane = True, lane
+        self.source, self._lane = Source.ENDPOINT, lane
 
     def data_received(self, data: bytes) -> None:
         self._request_bytes += len(data)

@@ -72,7 +72,7 @@ class Origins:
             for origin in rules.cors_origins
         }
 
-    def judge(self, method: str, operation: HttpOperation, headers: Mapping[str, str]) -> None:
+    def check(self, method: str, operation: HttpOperation, headers: Mapping[str, str]) -> None:
         """Returns if the request may be served. Raises: foreign_page, unknown_host."""
         get = headers.get
         origin, site, host = get("Origin"), get("Sec-Fetch-Site"), get("Host")
@@ -103,10 +103,6 @@ class Origins:
                 f"request takes messages: use POST where the route has it, or a program with its own User-Agent",
                 details={"field": "User-Agent"},
             )
-
-    def is_program(self, headers: Mapping[str, str]) -> bool:
-        """Whether a request without browser headers names a known host, so that `judge` would admit it."""
-        return self._knows(headers.get("Host", ""))
 
     def _allows(self, origin: str) -> bool:
         return ANY in self._allowed or origin.lower() in self._allowed

@@ -8,16 +8,19 @@ Rules:
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import takewhile
 from types import MappingProxyType
-from typing import Protocol
+from typing import ClassVar
 from urllib.parse import unquote
 
 import msgspec
+from multidict import MultiMapping
 
-from falconq_cluster.auth.caller import Caller
+from falconq_cluster.auth.caller import ANYONE
+from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.messages import (
     Deliveries,
     Settled,
@@ -26,6 +29,7 @@ from falconq_cluster.broker.api.messages import (
 from falconq_cluster.broker.api.publish import ForwardRequest, Published
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import JSON, HttpOperation
+from falconq_cluster.gateway.http.connections import ClientConnection
 
 Settlement = tuple[SettleRequest, Settled]
 NO_VARIABLES: Mapping[str, str] = {}
@@ -57,55 +61,146 @@ class Response(msgspec.Struct, frozen=True, gc=False):
     """The leases that an ack or a pull settled, for traces. It is not sent."""
 
 
-class Request(Protocol):
-    """A request as handlers see it."""
+class Request(ABC):
+    """One request and its context, which every listener builds alike. Subclasses know where its bytes are."""
 
-    caller: Caller
-    """The gateway sets this before the handler runs."""
+    __slots__ = (
+        "all_headers",
+        "caller",
+        "connection",
+        "deadline_ms",
+        "hop",
+        "is_authorized",
+        "method",
+        "operation",
+        "query",
+        "route",
+        "span",
+        "started_ns",
+        "topic",
+        "variables",
+        "wait",
+    )
+    is_signed: ClassVar[bool] = False
+    """Whether its operation, topic and caller are known only after `identify`, in place of its path and token."""
+
+    def __init__(  # Keywords cost time on the hot path.
+        self,
+        connection: ClientConnection,
+        method: str,
+        route: Route,
+        variables: Mapping[str, str],
+        query: str,
+        headers: MultiMapping[str],
+        started_ns: int,
+        timeout_ms: int,
+    ) -> None:
+        self.connection, self.method, self.route = connection, method, route
+        self.operation = route.operation(method)
+        self.variables = variables
+        self.topic = variables.get("topic", "")
+        """The path's variables are decoded, but not validated. The topic is empty if the route has none."""
+        self.query = query
+        """The raw query string."""
+        self.all_headers = headers
+        """Handlers use `header` instead, which admits only those that the operation declares."""
+        self.hop = hop = connection.hop
+        """It is None unless another node has relayed the request."""
+        self.wait = connection.wait
+        self.started_ns = started_ns
+        self.deadline_ms = started_ns // 1_000_000 + (timeout_ms if hop is None else min(timeout_ms, hop.remaining_ms))
+        """The deadline by `Clock.monotonic_ms`. A long poll may add its wait."""
+        self.caller = ANYONE
+        self.is_authorized = False
+        self.span: str | None = None
+        """The `traceparent` of its span, or "" for none, if that had to be decided before the request was relayed."""
 
     @property
-    def method(self) -> str: ...
+    def role(self) -> Role:
+        """The role that the caller needs for the topic."""
+        return self.operation.role
 
     @property
-    def route(self) -> Route: ...
-
-    @property
-    def operation(self) -> HttpOperation:
-        """The route's declaration for this method."""
-
-    @property
-    def topic(self) -> str:
-        """The path's topic, decoded but not validated; empty if the route has none."""
-
-    def variable(self, name: str) -> str:
-        """The path's value for `{name}`, decoded but not validated; empty if the route has none."""
-
-    @property
+    @abstractmethod
     def raw_path(self) -> str: ...
 
     @property
+    @abstractmethod
     def raw_headers(self) -> list[tuple[bytes, bytes]]:
         """All headers as they arrived, for the relay."""
 
-    @property
-    def query(self) -> str:
-        """The raw query string."""
+    @abstractmethod
+    async def body(self) -> bytes:
+        """Returns the whole body, and limits it while it arrives. Raises: body_too_large, request_timeout."""
 
-    @property
-    def deadline_ms(self) -> int:
-        """The request's deadline, by `Clock.monotonic_ms`."""
+    def variable(self, name: str) -> str:
+        """Returns the path's value for `{name}`, or "" if the route has none."""
+        return self.variables.get(name, "")
 
     def header(self, name: str) -> str | None:
-        """The first value of a declared header; None if it is absent."""
+        """Returns the first value of a declared header, or None if it is absent."""
+        assert name in self.operation.readable_headers, f"{self.route.pattern} does not declare {name}"
+        return self.all_headers.get(name)
 
     def headers(self, name: str) -> Sequence[str]:
-        """All values of a declared header."""
+        """Returns all values of a declared header."""
+        assert name in self.operation.readable_headers, f"{self.route.pattern} does not declare {name}"
+        return self.all_headers.getall(name, ())
 
     def prefixed_headers(self) -> Sequence[tuple[str, str]]:
         """Returns the lower-case name and the value of each header with the declared prefix."""
+        prefix = self.operation.header_prefix
+        if not prefix:
+            return ()
+        named = ((name.lower(), value) for name, value in self.all_headers.items())
+        return [(name, value) for name, value in named if name.startswith(prefix)]
+
+    # Another protocol overrides the rest.
+
+    async def identify(self) -> None:  # noqa: B027
+        """Sets the caller, route, operation and topic of a signed request. Raises: FalconQError."""
+
+    def failure(self, _error: FalconQError, native: Response) -> Response:
+        """Returns the response to an error, given that of the native API."""
+        return native
+
+    def pause_ms(self, _error: FalconQError) -> int:
+        """Returns how long to hold back the response to an error, for a client that would ask again at once."""
+        return 0
+
+    def message_id(self, native_id: str, _headers: bytes | None = None) -> str:
+        """Returns the id by which the client knows a message."""
+        return native_id
+
+
+class WrappedRequest(Request):
+    """Another view of a request, with the same bytes."""
+
+    __slots__ = ("_inner",)
+
+    def __init__(self, inner: Request) -> None:
+        super().__init__(
+            inner.connection,
+            inner.method,
+            inner.route,
+            NO_VARIABLES,
+            inner.query,
+            inner.all_headers,
+            inner.started_ns,
+            0,
+        )
+        self._inner, self.deadline_ms = inner, inner.deadline_ms
+
+    @property
+    def raw_path(self) -> str:
+        return self._inner.raw_path
+
+    @property
+    def raw_headers(self) -> list[tuple[bytes, bytes]]:
+        return self._inner.raw_headers
 
     async def body(self) -> bytes:
-        """Returns the whole body, and limits it while it arrives. Raises: body_too_large, request_timeout."""
+        return await self._inner.body()
 
 
 Handler = Callable[[Request], Awaitable[Response]]
@@ -135,11 +230,6 @@ class Route:
         if isinstance(self.describes, HttpOperation):
             return self.describes
         return self.describes["GET" if method == "HEAD" else method]
-
-    @property
-    def is_probe(self) -> bool:
-        """Whether the route is served even when the node is overloaded."""
-        return self.operation(self.methods[0]).is_probe
 
 
 @dataclass(slots=True)

@@ -8,7 +8,7 @@ Rules:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import AbstractContextManager, aclosing
 from http import HTTPStatus
 from typing import cast
@@ -16,10 +16,10 @@ from typing import cast
 from aiohttp import HttpVersion10, HttpVersion11, web
 from aiohttp.helpers import rfc822_formatted_time
 
-from falconq_cluster.auth.caller import ANYONE, Caller
 from falconq_cluster.errors import FalconQError, quoted
 from falconq_cluster.gateway.http.budgeted import BudgetedConnection
-from falconq_cluster.gateway.http.routing import Response, Route
+from falconq_cluster.gateway.http.connections import ClientConnection
+from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.http.sender import Sender
 
 CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
@@ -30,22 +30,10 @@ EVENT_STREAM = "text/event-stream"
 PHRASES = {status.value: status.phrase for status in HTTPStatus}
 
 
-class HttpCall:
-    """Implements `Request` over aiohttp's low-level request."""
+class AiohttpRequest(Request):
+    """A request that aiohttp has parsed."""
 
-    __slots__ = (
-        "_body",
-        "_body_bytes_max",
-        "_body_timeout_ms",
-        "_request",
-        "_variables",
-        "caller",
-        "deadline_ms",
-        "method",
-        "operation",
-        "query",
-        "route",
-    )
+    __slots__ = ("_body", "_body_bytes_max", "_body_timeout_ms", "_request")
 
     def __init__(
         self,
@@ -53,28 +41,16 @@ class HttpCall:
         route: Route,
         variables: Mapping[str, str],
         *,
-        deadline_ms: int,
+        started_ns: int,
+        timeout_ms: int,
         body_bytes_max: int,
-        body_timeout_ms: int,
     ) -> None:
+        connection, query = cast(ClientConnection, request.protocol), request.rel_url.raw_query_string
+        super().__init__(connection, request.method, route, variables, query, request.headers, started_ns, timeout_ms)
         self._request = request
         self._body: bytes | None = None
         self._body_bytes_max = body_bytes_max
-        self._body_timeout_ms = body_timeout_ms
-        self.method = request.method
-        self.route = route
-        self.operation = route.operation(request.method)
-        self._variables = variables
-        self.query = request.rel_url.raw_query_string
-        self.caller: Caller = ANYONE
-        self.deadline_ms = deadline_ms
-
-    @property
-    def topic(self) -> str:
-        return self._variables.get("topic", "")
-
-    def variable(self, name: str) -> str:
-        return self._variables.get(name, "")
+        self._body_timeout_ms = timeout_ms
 
     @property
     def raw_path(self) -> str:
@@ -83,22 +59,6 @@ class HttpCall:
     @property
     def raw_headers(self) -> list[tuple[bytes, bytes]]:
         return list(self._request.raw_headers)
-
-    def header(self, name: str) -> str | None:
-        assert name in self.operation.readable_headers, f"{self.route.pattern} does not declare {name}"
-        return self._request.headers.get(name)
-
-    def headers(self, name: str) -> Sequence[str]:
-        assert name in self.operation.readable_headers, f"{self.route.pattern} does not declare {name}"
-        return self._request.headers.getall(name, ())
-
-    def prefixed_headers(self) -> Sequence[tuple[str, str]]:
-        """Returns the lower-case name and the value of each header with the declared prefix."""
-        prefix = self.operation.header_prefix
-        if not prefix:
-            return ()
-        named = ((name.lower(), value) for name, value in self._request.headers.items())
-        return [(name, value) for name, value in named if name.startswith(prefix)]
 
     async def body(self) -> bytes:
         """Returns the whole body, limited while it arrives. Raises: body_too_large, request_timeout, overloaded."""

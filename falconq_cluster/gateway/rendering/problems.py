@@ -23,11 +23,6 @@ RETRY_AFTER_MS = "retryAfterMs"
 RETRY_MS_DEFAULT = 1000
 
 
-def defect(method: str, route: Route | None, error: Exception) -> Response:
-    """Returns the response to an unexpected exception."""
-    return problem(error_of_defect(method, route, error))
-
-
 def error_of_defect(method: str, route: Route | None, error: Exception) -> FalconQError:
     """Logs an unexpected exception, and returns the error that its client may see."""
     if isinstance(error, StoreClosedError):

@@ -13,7 +13,6 @@ from functools import lru_cache
 import msgspec
 from msgspec.structs import replace
 
-from falconq_cluster.auth.caller import Caller
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.publish import Options, PublishBatch, Published, PublishResult
 from falconq_cluster.errors import FalconQError, bad_field, quoted
@@ -28,7 +27,6 @@ from falconq_cluster.gateway.declarations import (
     Text,
 )
 from falconq_cluster.gateway.http.gate import LoadGate, units_of_body
-from falconq_cluster.gateway.http.heads import Head
 from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.bodies import utf8_body
 from falconq_cluster.gateway.parsing.cloudevents import (
@@ -101,6 +99,8 @@ BASIC_PUBLISH = HttpOperation(
     summary="Publish one message",
     tag="Messages",
     role=Role.PUBLISH,
+    publishes=True,
+    creates_topic=True,
     is_hot=True,
     text="A missing topic is created unless `auto_create` is off.",
     headers=(IDEMPOTENCY_KEY, TRACEPARENT, TRACESTATE, MIN_INDEX),
@@ -117,6 +117,8 @@ PUBLISH = HttpOperation(
     summary="Publish one message, as JSON or as a raw body",
     tag="Messages",
     role=Role.PUBLISH,
+    publishes=True,
+    creates_topic=True,
     is_hot=True,
     text="A body of any type but `application/json` is the message itself: text is stored as a JSON string, all else "
     "as a base64 string, and the message's headers `contentType` and `encoding` say which. With the headers "
@@ -265,29 +267,20 @@ class LanePublishes:
         self._json_depth_max = json_depth_max
 
     def begin(
-        self,
-        head: Head,
-        data: bytes,
-        *,
-        caller: Caller,
-        deadline_ms: int,
-        done: Callable[[PublishResult | FalconQError], None],
+        self, request: Request, data: bytes, done: Callable[[PublishResult | FalconQError], None]
     ) -> Begun | None:
-        """Returns None if the request is refused or unusual. The route's handler then responds to it."""
-        topic, headers = head.variables["topic"], head.headers
+        """Returns None if the request is unusual. Raises: FalconQError if it is refused, and nothing was done."""
+        topic, headers = request.topic, request.all_headers
         if len(data) > SLICE_BYTES or not _is_json_publish(topic, headers.get("Content-Type")):
             return None
         batch = PublishBatch(topic)
-        try:
-            key = read_idempotency_key(headers.getall("Idempotency-Key")) if "Idempotency-Key" in headers else None
-            if "traceparent" in headers:
-                batch.traceparent = read_traceparent(headers.getall("traceparent"))
-            if "tracestate" in headers:
-                batch.tracestate = read_tracestate(headers.getall("tracestate"))
-            read_message(batch, data, self._json_depth_max, key=key)
-            return self._service.begin_publish(batch, account=caller, deadline_ms=deadline_ms, done=done)
-        except FalconQError:
-            return None
+        key = read_idempotency_key(headers.getall("Idempotency-Key")) if "Idempotency-Key" in headers else None
+        if "traceparent" in headers:
+            batch.traceparent = read_traceparent(headers.getall("traceparent"))
+        if "tracestate" in headers:
+            batch.tracestate = read_tracestate(headers.getall("tracestate"))
+        read_message(batch, data, self._json_depth_max, key=key)
+        return self._service.begin_publish(batch, account=request.caller, deadline_ms=request.deadline_ms, done=done)
 
 
 @lru_cache(maxsize=1024)

@@ -121,6 +121,8 @@ BATCH = HttpOperation(
     summary="Publish up to 10,000 messages, with one result each",
     tag="Messages",
     role=Role.PUBLISH,
+    publishes=True,
+    creates_topic=True,
     text="Messages of one partition and level are appended in their order. With an `Idempotency-Key`, a retried "
     "batch appends no message twice. The key of a batch is never that of a single message.",
     parameters=(ATOMIC, PRIORITY),

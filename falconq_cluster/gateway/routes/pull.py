@@ -231,6 +231,7 @@ PULL = HttpOperation(
     tag="Queues",
     role=Role.CONSUME,
     has_large_answers=True,
+    may_wait=True,
     text="Leases the consumer's next messages. A leased message is not delivered to the consumer's other clients "
     "until it is nacked or its lease expires. A missing consumer is created, as the topic's `consumerStart` says.",
     headers=(ACCEPT, MIN_INDEX),
@@ -257,6 +258,7 @@ PULL_TOPICS = HttpOperation(
     tag="Queues",
     role=Role.CONSUME,
     has_large_answers=True,
+    may_wait=True,
     text="Works like a pull from each topic, with one `max` and one wait that ends as soon as any topic has a message. "
     "If a topic fails and no other topic has a message, the response is that error. A token needs the role `consume` "
     "for each named topic, and a pattern matches only topics that it may consume.",
@@ -276,6 +278,7 @@ def consume_operation(wait: Number) -> HttpOperation:
         tag="Messages",
         role=Role.CONSUME,
         has_large_answers=True,
+        may_wait=True,
         text="The consumer's position moves before the response is sent, so a lost response loses its messages, "
         "unless there is an `attempt`. With one, retry until a response has messages, then use a new id.",
         parameters=(CONSUMER_ID, BATCH, MAX, PARTITION, wait, ATTEMPT, WORKER),
@@ -398,6 +401,7 @@ class PullRoutes:
             consumer=consumer,
             count=count,
             wait_ms=wait_ms,
+            wait=call.wait,
             share=call.caller.share,
             is_revoked=call.caller.is_revoked,
             deadline_ms=call.deadline_ms + wait_ms,

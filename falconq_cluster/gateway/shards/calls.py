@@ -12,6 +12,11 @@ class _Call(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     position: int = 0
     """The receiver first waits until its copy of the directory has this position."""
 
+    @property
+    def waits(self) -> bool:
+        """Whether the call is part of a client's long poll."""
+        return False
+
 
 class Follow(_Call, frozen=True, kw_only=True):
     """A member of another shard reports to shard 0, and waits for changes. The result is `Followed`."""
@@ -112,6 +117,10 @@ class Watch(_Call, frozen=True, kw_only=True):
 
     consumers: tuple[tuple[str, str], ...]
     wait_ms: int
+
+    @property
+    def waits(self) -> bool:
+        return self.wait_ms > 0
 
 
 class Seen(msgspec.Struct, frozen=True):

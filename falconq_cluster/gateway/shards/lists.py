@@ -10,7 +10,7 @@ import msgspec
 from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import SHARD
-from falconq_cluster.gateway.http.routing import Response
+from falconq_cluster.gateway.http.routing import Request, Response
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.rendering.answers import encode, encode_topics
 from falconq_cluster.gateway.rendering.shapes import TopicNamesAnswer
@@ -18,7 +18,7 @@ from falconq_cluster.gateway.routes.consistency import next_page
 from falconq_cluster.gateway.routes.topics import AFTER, LIST, MAX
 from falconq_cluster.gateway.shards.calls import GetQueues, Queues
 from falconq_cluster.gateway.shards.peers import Peers
-from falconq_cluster.gateway.shards.sending import POSITION, Relayable, Sending, moved_position_of, variant
+from falconq_cluster.gateway.shards.sending import POSITION, Sending, Variant, moved_position_of
 from falconq_cluster.gateway.shards.wire import Relayed
 from falconq_cluster.machine.operations.homes import WRONG_SHARD
 
@@ -42,11 +42,11 @@ class Lists:
         self._peers = peers
         self._sending = sending
 
-    async def merged(self, call: Relayable, client: str) -> Response:
+    async def merged(self, call: Request) -> Response:
         """Raises: wrong_shard if topics moved meanwhile, so that the list may lack them, and other FalconQErrors."""
         position, start = self._local.position, call.query + "&" if call.query else ""
         requests = [
-            self._sending.send(shard, variant(call, query=f"{start}{SHARD.name}={shard.name}"), client)
+            self._sending.send(shard, Variant(call, query=f"{start}{SHARD.name}={shard.name}"))
             for shard in self._peers.serving()
         ]
         responses = []
@@ -89,7 +89,7 @@ def _merged_names(bodies: list[bytes]) -> Response:
     return Response(encode_topics(sorted(names)))
 
 
-def _merged_page(call: Relayable, bodies: list[bytes]) -> Response:
+def _merged_page(call: Request, bodies: list[bytes]) -> Response:
     query = Query(call.query, call.operation.parameters)
     limit = query.number_or_default(MAX)
     pages = [msgspec.json.decode(body, type=_Page) for body in bodies]

@@ -11,7 +11,7 @@ from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.shards.calls import Call
 from falconq_cluster.gateway.shards.links import Dialler
-from falconq_cluster.gateway.shards.pool import Pool
+from falconq_cluster.gateway.shards.pool import Pool, PoolGroup, RelayLimits
 from falconq_cluster.machine.commands.directory import FIRST, Shard, ShardState
 
 T = TypeVar("T")
@@ -21,12 +21,12 @@ class Peers:
     """Keeps the pools in step with the directory."""
 
     def __init__(
-        self, local: LocalShard, dialler: Dialler, *, requests_max: int, serve: Callable[[Call], Awaitable[object]]
+        self, local: LocalShard, dialler: Dialler, *, limits: RelayLimits, serve: Callable[[Call], Awaitable[object]]
     ) -> None:
         """`serve` takes the calls to this node's own shard."""
         self._local = local
         self._dialler = dialler
-        self._requests_max = requests_max
+        self._group = PoolGroup(limits)
         self._serve = serve
         self._pools: dict[tuple[str, str], Pool] = {}
         """Pools of replaced groups stay, with their counts and their requests in progress."""
@@ -36,8 +36,9 @@ class Peers:
         """Returns a pool that the caller closes."""
         # The members of this shard begin with different members of the other one, which spreads the load.
         rank = sum(node < self._local.member.node for node in self._local.state.cluster.members)
-        clock, most = self._local.clock, self._requests_max
-        pool = Pool(shard, cluster_id, dialler=self._dialler, clock=clock, requests_max=most, first_member=rank)
+        pool = Pool(
+            shard, cluster_id, dialler=self._dialler, clock=self._local.clock, group=self._group, first_member=rank
+        )
         pool.set_addresses(addresses)
         return pool
 

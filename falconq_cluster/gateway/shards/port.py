@@ -11,8 +11,9 @@ from typing import Any
 
 import msgspec
 
-from falconq_cluster.broker.shards.hop import WAITS, Hop, Waits
-from falconq_cluster.gateway.http.connections import BoundedServer
+from falconq_cluster.broker.api.wait import Wait
+from falconq_cluster.broker.shards.hop import Hop
+from falconq_cluster.gateway.http.connections import BoundedServer, Source
 from falconq_cluster.gateway.http.heads import HEAD_BYTES_MAX
 from falconq_cluster.gateway.http.lane import Lane, LaneConnection
 from falconq_cluster.gateway.http.request_budget import UNCOUNTED_BYTES
@@ -41,7 +42,7 @@ class Port:
     shard: str
     cluster_id: Callable[[], str]
     handshake_timeout_ms: int
-    respond: Callable[[Call], Awaitable[bytes]]
+    respond: Callable[[Call, Wait | None], Awaitable[bytes]]
     """This returns the whole HTTP response to a call."""
 
 
@@ -54,7 +55,7 @@ class ShardConnection(LaneConnection):
         """The second lane is that of the SQS endpoint."""
         super().__init__(server, lanes[0], **kwargs)
         self._lanes = lanes
-        self.waits = Waits(Hop())
+        self.source, self.hop = Source.SHARD, Hop()
         self._port = port
         self._nonce = secrets.token_bytes(NONCE_BYTES)
         self._buffer = bytearray()
@@ -67,7 +68,7 @@ class ShardConnection(LaneConnection):
     @property
     def address(self) -> str:
         """The IP address of the client whose request was relayed."""
-        return "" if self.waits is None else self.waits.hop.client
+        return "" if self.hop is None else self.hop.client
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -121,9 +122,9 @@ class ShardConnection(LaneConnection):
         super().refuse(data)
 
     def _begin_request(self, meta: bytearray) -> None:
-        self.waits = Waits(_hops.decode(meta))
-        self.is_for_endpoint = self.waits.hop.signer is not None
-        self._lane = self._lanes[self.is_for_endpoint]
+        self.hop = hop = _hops.decode(meta)
+        self.wait = Wait(hop.waited_ms, is_hurried=hop.is_hurried)
+        self._lane = self._lanes[hop.signer is not None]
 
     def _frame_received(self, kind: int, meta: bytearray, data: bytes) -> None:
         if self._handshake is not None:
@@ -132,10 +133,10 @@ class ShardConnection(LaneConnection):
             self._begin_request(meta)
             super().data_received(data)
         elif kind == Kind.CALL and self._call is None:
-            self.waits = Waits(Hop())
+            self.wait = Wait()
             self._call = self._loop.create_task(self._serve_call(_calls.decode(meta)))
-        elif kind == Kind.HURRY and self.waits is not None:
-            self.waits.hurry()
+        elif kind == Kind.HURRY and self.wait is not None:
+            self.wait.hurry()
         else:
             self.force_close()
 
@@ -153,8 +154,7 @@ class ShardConnection(LaneConnection):
         self._write(bytes([Verdict.ACCEPTED]) + mac(secret, b"accept", self._nonce, hello))
 
     async def _serve_call(self, call: Call) -> None:
-        WAITS.set(self.waits)
-        response = await self._port.respond(call)
+        response = await self._port.respond(call, self.wait)
         self._call = None
         self._write(response)
 

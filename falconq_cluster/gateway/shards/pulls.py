@@ -17,16 +17,16 @@ import msgspec
 from msgspec.structs import replace
 
 from falconq_cluster.broker.api.messages import EMPTY
-from falconq_cluster.broker.shards.hop import WAITS
+from falconq_cluster.broker.api.pull_budget import PullBudget
 from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.http.routing import Response
+from falconq_cluster.gateway.http.routing import Request, Response
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.routes.pull import TopicsPullBody, check_wait, named_consumers, read_topics_pull
 from falconq_cluster.gateway.shards.calls import Match, Seen, Watch
 from falconq_cluster.gateway.shards.peers import Peers
-from falconq_cluster.gateway.shards.sending import Relayable, Sending, variant
+from falconq_cluster.gateway.shards.sending import Sending, Variant
 from falconq_cluster.machine.commands.directory import FIRST, Shard
 from falconq_cluster.machine.operations.homes import WRONG_SHARD
 
@@ -43,15 +43,20 @@ class _Taken(msgspec.Struct):
     reasons: dict[str, str]
 
 
+class _Delivery(msgspec.Struct, rename="camel"):
+    message: msgspec.Raw
+    headers: msgspec.Raw
+    partition_key: str | None
+
+
 class ShardedPull:
     """One request to /v1/pull."""
 
-    def __init__(self, local: LocalShard, peers: Peers, sending: Sending, call: Relayable, client: str) -> None:
+    def __init__(self, local: LocalShard, peers: Peers, sending: Sending, call: Request) -> None:
         self._local = local
         self._peers = peers
         self._sending = sending
         self._call = call
-        self._client = client
         self._words: dict[Consumer, str] = {}
         """How the request names each consumer, in the order in which messages are taken."""
         self._homes: dict[Consumer, Shard] = {}
@@ -60,18 +65,17 @@ class ShardedPull:
         """The shards that are left out for the rest of this pull."""
         self._failure: FalconQError | Response | None = None
 
-    async def respond(self, limits: GatewayLimits, waited_ms: int) -> Response:
+    async def respond(self, limits: GatewayLimits) -> Response:
         """Raises: wrong_shard if nothing was taken and a topic has another home, and other FalconQErrors."""
         call, clock = self._call, self._local.clock
         body = await read_topics_pull(call, limits.json_depth_max)
         check_wait(body.wait_ms, limits.long_poll_ms_max)
-        until_ms = clock.monotonic_ms() + body.wait_ms - waited_ms
+        until_ms = clock.monotonic_ms() + (body.wait_ms if call.wait is None else call.wait.left_ms(body.wait_ms))
         await self._resolve(body)
         shards = list({shard.number: shard for shard in self._homes.values()}.values())
         if len(shards) == 1 and self._failure is None:
-            whole = variant(call, body=encode(replace(body, topics=list(self._words.values()))))
-            return await self._sending.send(shards[0], whole, self._client, waited_ms)
-        WAITS.set(None)  # The time already waited is part of `until_ms`.
+            whole = Variant(call, body=encode(replace(body, topics=list(self._words.values()))))
+            return await self._sending.send(shards[0], whole)
         call.deadline_ms += body.wait_ms
         while True:
             found = await self._watch(0)
@@ -178,16 +182,15 @@ class ShardedPull:
     async def _take(self, body: TopicsPullBody, found: set[Consumer]) -> list[msgspec.Raw]:
         """Leases from the shards in turn, as long as there is room in the response."""
         deliveries: list[msgspec.Raw] = []
-        bytes_left = body.bytes_max or self._local.pull_bytes_max
+        budget = PullBudget(body.count, body.bytes_max, node_bytes_max=self._local.pull_bytes_max)
         for shard, run in groupby((each for each in self._homes if each in found), self._homes.__getitem__):
-            count_left = body.count - len(deliveries)
-            if count_left <= 0 or bytes_left <= 0:
+            if not budget.has_room:
                 break
-            part = replace(body, order="listed", count=count_left, bytes_max=bytes_left, wait_ms=0)
+            part = replace(body, order="listed", count=budget.count_left, bytes_max=budget.bytes_left, wait_ms=0)
             taken = await self._take_from(shard, run, part)
             if isinstance(taken, list):
                 deliveries += taken
-                bytes_left -= sum(map(len, taken))
+                budget.take(len(taken), sum(map(_size_of, taken)))
                 continue
             if _status_of(taken) == HTTPStatus.GATEWAY_TIMEOUT:
                 self._failure = taken
@@ -200,12 +203,19 @@ class ShardedPull:
     ) -> list[msgspec.Raw] | FalconQError | Response:
         body = encode(replace(part, topics=[self._words[consumer] for consumer in consumers]))
         try:
-            response = await self._sending.send(shard, variant(self._call, body=body), self._client)
+            response = await self._sending.send(shard, Variant(self._call, body=body))
         except FalconQError as error:
             return error
         if response.status != HTTPStatus.OK:
             return response
         return msgspec.json.decode(response.body, type=_Taken).deliveries
+
+
+def _size_of(text: msgspec.Raw) -> int:
+    """Returns the bytes of a delivery's body, key and headers. A binary body counts with its size in base64."""
+    delivery = msgspec.json.decode(text, type=_Delivery)
+    headers = 0 if delivery.headers == msgspec.Raw(b"null") else len(delivery.headers)
+    return len(delivery.message) + headers + len((delivery.partition_key or "").encode())
 
 
 def _status_of(failure: FalconQError | Response) -> int:

@@ -10,22 +10,20 @@ Rules:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from http import HTTPStatus
 
 from msgspec.structs import replace
 
 from falconq_cluster.auth.roles import Role
-from falconq_cluster.broker.shards.hop import WAITS, Hop, Placement, Waits
+from falconq_cluster.broker.api.wait import Wait
+from falconq_cluster.broker.shards.hop import Hop, Placement
 from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.gateway.declarations import SHARD, Scope
 from falconq_cluster.gateway.http.access import Access
-from falconq_cluster.gateway.http.connections import ClientConnection
-from falconq_cluster.gateway.http.heads import Head
-from falconq_cluster.gateway.http.routing import Response
+from falconq_cluster.gateway.http.routing import Request, Response
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.shards.calls import Join, Reach
@@ -34,7 +32,7 @@ from falconq_cluster.gateway.shards.lists import Lists
 from falconq_cluster.gateway.shards.peers import Peers
 from falconq_cluster.gateway.shards.pool import Pool
 from falconq_cluster.gateway.shards.pulls import ShardedPull
-from falconq_cluster.gateway.shards.sending import POSITION, Relayable, Sending
+from falconq_cluster.gateway.shards.sending import POSITION, Sending
 from falconq_cluster.gateway.shards.wire import Relayed
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.directory import FIRST, NOWHERE, PlaceFamily, Shard
@@ -50,11 +48,15 @@ LATE_SHARDS = "FalconQ-Late-Shards"
 class Relay:
     """Serves or relays the requests of one node."""
 
-    def __init__(self, local: LocalShard, peers: Peers, access: Access, limits: GatewayLimits) -> None:
+    def __init__(
+        self, local: LocalShard, peers: Peers, access: Access, limits: GatewayLimits, span_of: Callable[[Request], str]
+    ) -> None:
+        """`span_of` names the span that a request will get on this node, if it is traced."""
         self._local = local
         self._peers = peers
         self._access = access
         self._limits = limits
+        self._span_of = span_of
         self._sending = Sending(local, peers, limits)
         self._lists = Lists(local, peers, self._sending)
         self._routes: dict[str, Pool | bool] = {}
@@ -79,91 +81,84 @@ class Relay:
         return route
 
     def begin(
-        self, pool: Pool, head: Head, body: bytes, client: str, done: Callable[[Relayed | FalconQError | None], None]
+        self, pool: Pool, request: Request, data: bytes, done: Callable[[Relayed | FalconQError | None], None]
     ) -> Link | None:
-        """Relays a publish of the lane without a task, as `Pool.begin` does."""
-        return pool.begin(Hop(client, self._limits.request_timeout_ms, self._local.position), head.raw + body, done)
+        """Relays the bytes of a publish without a task, as `Pool.begin` does."""
+        client, timeout_ms = request.connection.address, self._limits.request_timeout_ms
+        return pool.begin(Hop(client, timeout_ms, self._local.position, traceparent=self._span_of(request)), data, done)
 
-    async def serve(self, call: Relayable, headers: Mapping[str, str], connection: ClientConnection) -> Response:
-        """Returns the response of the request's shard. Raises: FalconQError."""
-        local, waits = self._local, connection.waits
-        if waits is not None:
-            return await self._serve_relayed(call, headers, connection, waits)
-        started_ms, waited_ms = local.clock.monotonic_ms(), 0
-        for tries_left in reversed(range(TRIES_MAX)):
+    async def catch_up(self, request: Request, hop: Hop) -> None:
+        """Waits for the directory by which another node has routed and authorised a request. Raises: FalconQError."""
+        local = self._local
+        if request.operation.scope is not Scope.SHARD:
+            until_ms = min(request.deadline_ms, local.clock.monotonic_ms() + COPY_WAIT_MS)
+            if not await local.reach(hop.position, until_ms) and not request.topic:
+                raise FalconQError("not_ready", f"this member of {local.name} is behind the directory; retry")
+            local.check_available()
+
+    async def serve(self, request: Request) -> Response:
+        """Returns the response of an authorised request's shard. Raises: FalconQError."""
+        local = self._local
+        if request.hop is not None:
+            return await self._serve_relayed(request, request.hop)
+        if request.operation.scope is Scope.NODE and not request.topic:
+            return await self._access.handle(request)
+        tries_left = TRIES_MAX
+        while True:
             try:
-                return await self._route(call, headers, connection, waited_ms)
+                if local.has_shards or SHARD.name in request.query:
+                    return await self._route(request)
+                response = await self._serve_here(request)
+                if local.has_shards and request.operation.scope is Scope.ALL:
+                    # This node was behind, and has learned of other shards while the read waited for the leader.
+                    raise FalconQError(WRONG_SHARD, "the cluster has got shards during the request; retry")
             except FalconQError as error:
+                tries_left -= 1
                 if error.code.code != WRONG_SHARD or not tries_left:
                     raise
                 position = error.details.get(POSITION, 0)
                 assert isinstance(position, int)
                 if not await local.reach(position, local.clock.monotonic_ms() + COPY_WAIT_MS):
                     raise
-            if call.operation.role == Role.CONSUME:
+            else:
+                return response
+            if request.operation.may_wait:
                 # A long poll may be past its deadline. It goes on in the new home for the rest of its wait.
-                waited_ms = local.clock.monotonic_ms() - started_ms
-                call.deadline_ms = local.clock.monotonic_ms() + self._limits.request_timeout_ms
-        raise AssertionError("the last try returns or raises")
+                request.wait = Wait(local.clock.monotonic_ms() - request.started_ns // 1_000_000)
+                request.deadline_ms = local.clock.monotonic_ms() + self._limits.request_timeout_ms
 
-    async def _serve_relayed(
-        self, call: Relayable, headers: Mapping[str, str], connection: ClientConnection, waits: Waits
-    ) -> Response:
-        local, hop = self._local, waits.hop
-        now_ms = local.clock.monotonic_ms()
-        call.deadline_ms = min(call.deadline_ms, now_ms + hop.remaining_ms)
-        if call.operation.scope is not Scope.SHARD:
-            if not await local.reach(hop.position, min(call.deadline_ms, now_ms + COPY_WAIT_MS)) and not call.topic:
-                raise FalconQError("not_ready", f"this member of {local.name} is behind the directory; retry")
-            local.check_available()
-        token = WAITS.set(waits)
+    async def _serve_relayed(self, request: Request, hop: Hop) -> Response:
         try:
-            return await self._serve_here(call, headers, connection)
+            return await self._serve_here(request)
         except FalconQError as error:
-            if error.code.code == WRONG_SHARD and local.position >= hop.position:
+            if error.code.code == WRONG_SHARD and self._local.position >= hop.position:
                 hop.placement = Placement.ELSEWHERE
             elif error.code.code == FAMILY_MOVING:
                 hop.placement = Placement.FENCED
             raise
-        finally:
-            WAITS.reset(token)
 
-    async def _route(
-        self, call: Relayable, headers: Mapping[str, str], connection: ClientConnection, waited_ms: int
-    ) -> Response:
-        local, scope = self._local, call.operation.scope
-        if scope is Scope.NODE and not call.topic:
-            return await self._access.admit_and_handle(call, headers, connection)
-        if not local.has_shards and SHARD.name not in call.query:
-            response = await self._serve_here(call, headers, connection)
-            if scope is Scope.ALL and local.has_shards:
-                # This node was behind, and has learned of other shards while the read waited for the leader.
-                raise FalconQError(WRONG_SHARD, "the cluster has got shards during the request; retry")
+    async def _route(self, request: Request) -> Response:
+        local, scope = self._local, request.operation.scope
+        if (shard := self._shard_of(request)) is not None:
+            self._span_of(request)
+            response = await self._sending.send(shard, request)
+            if scope is Scope.DIRECTORY and isinstance(response, Relayed):
+                # The client's next request to this node must find the change.
+                await local.reach(response.position, local.clock.monotonic_ms() + COPY_WAIT_MS)
             return response
-        await self._access.admit(call, headers, connection)
-        handle = partial(self._access.admit_and_handle, call, headers, connection)
-        token = WAITS.set(Waits(Hop(waited_ms=waited_ms)))
-        try:
-            shard = self._shard_of(call)
-            if shard is not None:
-                response = await self._sending.send(shard, call, connection.address, waited_ms)
-                if scope is Scope.DIRECTORY and isinstance(response, Relayed):
-                    # The client's next request to this node must find the change.
-                    await local.reach(response.position, local.clock.monotonic_ms() + COPY_WAIT_MS)
-                return response
-            if scope is Scope.ALL and local.has_shards and self._named_shard(call) is None:
-                return await handle(lambda _: self._lists.merged(call, connection.address))
-            if scope is Scope.BODY and local.has_shards:
-                pull = ShardedPull(local, self._peers, self._sending, call, connection.address)
-                return await handle(lambda _: pull.respond(self._limits, waited_ms))
-            return await self._serve_here(call, headers, connection)
-        finally:
-            WAITS.reset(token)
+        if scope is Scope.ALL and local.has_shards and self._named_shard(request) is None:
+            self._span_of(request)
+            return await self._access.handle(request, self._lists.merged)
+        if scope is Scope.BODY and local.has_shards:
+            self._span_of(request)
+            pull = ShardedPull(local, self._peers, self._sending, request)
+            return await self._access.handle(request, lambda _: pull.respond(self._limits))
+        return await self._serve_here(request)
 
-    def _named_shard(self, call: Relayable) -> str | None:
+    def _named_shard(self, call: Request) -> str | None:
         return Query(call.query, call.operation.parameters).name(SHARD)
 
-    def _shard_of(self, call: Relayable) -> Shard | None:
+    def _shard_of(self, call: Request) -> Shard | None:
         """Returns the one other shard that takes the request, or None. Raises: FalconQError."""
         local, operation = self._local, call.operation
         directory = local.directory
@@ -183,19 +178,19 @@ class Relay:
         shard = directory.shards[directory.shard_of(call.topic) if call.topic else FIRST]
         return None if self._peers.is_own(shard) else shard
 
-    async def _serve_here(self, call: Relayable, headers: Mapping[str, str], connection: ClientConnection) -> Response:
+    async def _serve_here(self, call: Request) -> Response:
         """Runs the handler. Raises: wrong_shard if this shard turns out not to be the home, and has done nothing."""
         local, topic = self._local, call.topic
         if topic and local.has_shards:
-            await self._prepare(call, headers, connection)
+            await self._prepare(call)
         tokens = local.state.tokens if local.has_shards else None
         try:
-            response = await self._access.admit_and_handle(call, headers, connection)
+            response = await self._access.handle(call)
         except FalconQError as error:
             if error.code.code == OTHER_SHARD and topic:
                 await self._join(error, call.deadline_ms)
                 local.check_home(topic)
-                return await self._access.admit_and_handle(call, headers, connection)
+                return await self._access.handle(call)
             if topic and error.code.status in (HTTPStatus.BAD_REQUEST, HTTPStatus.NOT_FOUND):
                 local.check_home(topic)  # The handler may have caught up with a leader that has placed the topic.
             raise
@@ -206,13 +201,11 @@ class Relay:
             return replace(response, headers={**response.headers, LATE_SHARDS: ",".join(late)}) if late else response
         return response
 
-    async def _prepare(self, call: Relayable, headers: Mapping[str, str], connection: ClientConnection) -> None:
+    async def _prepare(self, call: Request) -> None:
         """Makes sure that this shard is the topic's home. Raises: FalconQError."""
         local, topic = self._local, call.topic
-        may_create = call.operation.role == Role.PUBLISH and call.method == "POST" and not connection.is_for_endpoint
-        if may_create and self._needs_home(topic):
+        if call.operation.creates_topic and self._needs_home(topic):
             # The machine would place the family as well, but a batch would then get one refusal for each message.
-            await self._access.admit(call, headers, connection)
             await local.propose(PlaceFamily(NO_DEADLINE, topic), call.deadline_ms)
         if local.directory.moving:
             until_ms = min(call.deadline_ms, local.clock.monotonic_ms() + COPY_WAIT_MS)

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import assert_never
 
 from falconq_cluster.broker.api.messages import PullRequest, TopicsPullRequest
+from falconq_cluster.broker.api.wait import Wait
 from falconq_cluster.broker.shards.changes import with_member
 from falconq_cluster.broker.shards.copying import page_after, resumed_position
 from falconq_cluster.broker.shards.inspection import examine, family_sizes, foreign_topics
@@ -37,7 +38,7 @@ class Responder:
         self._callers: dict[tuple[str, str, str], tuple[Member, int]] = {}
         """The members that got no copy, by shard, cluster id and node, with the time of their last call."""
 
-    async def serve(self, call: calls.Call) -> object:
+    async def serve(self, call: calls.Call, wait: Wait | None = None) -> object:
         """Returns the call's result. Raises: FalconQError."""
         local = self._local
         if not await local.reach(call.position, local.clock.monotonic_ms() + POSITION_WAIT_MS):
@@ -66,7 +67,7 @@ class Responder:
                 await self._catch_up()
                 return self._queues(call)
             case calls.Watch():
-                return await self._watch(call)
+                return await self._watch(call, wait)
             case _:
                 assert_never(call)
 
@@ -148,9 +149,9 @@ class Responder:
         own = [name for name in names if not is_foreign(state, topic_of(name))]
         return calls.Queues(own, local.position, local.moved_position)
 
-    async def _watch(self, call: calls.Watch) -> list[calls.Seen]:
+    async def _watch(self, call: calls.Watch, wait: Wait | None) -> list[calls.Seen]:
         deadline_ms = self._local.clock.monotonic_ms() + call.wait_ms + POSITION_WAIT_MS
-        options = PullRequest(topic="", consumer="", wait_ms=call.wait_ms, deadline_ms=deadline_ms)
+        options = PullRequest(topic="", consumer="", wait_ms=call.wait_ms, wait=wait, deadline_ms=deadline_ms)
         seen = await self._service.pull_topics(
             TopicsPullRequest(consumers=call.consumers, options=options, only_watches=True)
         )

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Any, Protocol, cast
+import msgspec
 
-from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.shards.hop import Hop, Placement
 from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.endpoints import Exchange
-from falconq_cluster.gateway.http.routing import Request, Response
+from falconq_cluster.gateway.http.routing import Request, Response, WrappedRequest
 from falconq_cluster.gateway.limits import GatewayLimits
+from falconq_cluster.gateway.parsing.bodies import utf8_body
+from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.shards.peers import Peers
 from falconq_cluster.gateway.shards.wire import Relayed
 from falconq_cluster.machine.commands.directory import Shard
@@ -23,50 +24,52 @@ _OF_ONE_HOP = frozenset(
 )
 
 
-class Relayable(Request, Protocol):
-    """A request whose deadline is renewed when it is routed again."""
+class Variant(WrappedRequest):
+    """An authorised request with another query and body."""
 
-    deadline_ms: int
+    __slots__ = ("_body",)
 
-
-class _Variant:
-    """A request with another query and body."""
-
-    def __init__(self, call: Relayable, query: str, body: bytes) -> None:
-        self._call, self.query, self._body = call, query, body
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._call, name)
+    def __init__(self, inner: Request, *, query: str = "", body: bytes = b"") -> None:
+        super().__init__(inner)
+        self.caller, self.wait, self.span = inner.caller, inner.wait, inner.span
+        self.query, self._body = query, body
 
     async def body(self) -> bytes:
         return self._body
 
 
-def variant(call: Relayable, *, query: str = "", body: bytes = b"") -> Relayable:
-    return cast(Relayable, _Variant(call, query, body))
+class _Wait(msgspec.Struct, rename="camel"):
+    wait_ms: int = 0
 
 
 class Sending:
-    """Sends the requests of callers who were admitted."""
+    """Sends the requests of authorised callers."""
 
     def __init__(self, local: LocalShard, peers: Peers, limits: GatewayLimits) -> None:
         self._local = local
         self._peers = peers
         self._long_poll_ms_max = limits.long_poll_ms_max
 
-    async def send(self, shard: Shard, call: Relayable, client: str, waited_ms: int = 0) -> Response:
+    async def send(self, shard: Shard, call: Request) -> Response:
         """Returns the shard's response. Raises: wrong_shard if it is not the home, and other FalconQErrors."""
         if self._peers.is_own(shard):
             return await call.route.handler(call)
         operation, body = call.operation, await call.body()
-        hop = Hop(client, call.deadline_ms - self._local.clock.monotonic_ms(), self._local.position, waited_ms)
-        may_wait = operation.role == Role.CONSUME and operation.changes and operation.has_large_answers
-        if isinstance(call, Exchange):
-            hop.signer = call.signer
-        else:
-            may_wait = may_wait and _may_name_wait(call.query, body)
+        hop = Hop(
+            call.connection.address,
+            call.deadline_ms - self._local.clock.monotonic_ms(),
+            self._local.position,
+            0 if call.wait is None else call.wait.waited_ms,
+            call.signer if isinstance(call, Exchange) else None,
+            traceparent=call.span or "",
+        )
+        wait_ms = _asked_wait_ms(call, body) if operation.may_wait else 0
         response = await self._peers.pool(shard).relay(
-            hop, _encoded(call, body), changes=operation.changes, wait_ms=self._long_poll_ms_max if may_wait else 0
+            hop,
+            _encoded(call, body),
+            changes=operation.changes,
+            wait_ms=self._long_poll_ms_max if wait_ms is None else max(min(wait_ms, self._long_poll_ms_max), 0),
+            is_stream=operation.is_stream,
         )
         if response.placement == Placement.ELSEWHERE:
             text = f"the request no longer belongs to {shard.name}; nothing was done, so retry"
@@ -74,12 +77,20 @@ class Sending:
         return response
 
 
-def _may_name_wait(query: str, body: bytes) -> bool:
-    """Whether the request may have `waitMs`, also with escapes. Without it, a hung shard is given up on sooner."""
-    return "waitMs" in query or "%" in query or b"waitMs" in body or b"\\" in body
+def _asked_wait_ms(call: Request, body: bytes) -> int | None:
+    """Returns the wait that a long poll asks for, or None if only the home knows it."""
+    if isinstance(call, Exchange):
+        return call.asked_wait_ms()
+    try:
+        for parameter in call.operation.parameters:
+            if parameter.name == "waitMs":
+                return int(Query(call.query, call.operation.parameters).text(parameter) or 0)
+        return msgspec.json.decode(utf8_body(body), type=_Wait).wait_ms if body else 0
+    except (FalconQError, ValueError, RecursionError):
+        return 0  # The home refuses the request at once.
 
 
-def _encoded(call: Relayable, body: bytes) -> bytes:
+def _encoded(call: Request, body: bytes) -> bytes:
     """Returns the request as HTTP/1.1. HEAD becomes GET, and the asked node leaves out the response's body."""
     method = "GET" if call.method == "HEAD" else call.method
     target = f"{call.raw_path}?{call.query}" if call.query else call.raw_path

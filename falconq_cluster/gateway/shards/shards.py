@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from ssl import SSLContext
 
 import msgspec
 import structlog
 
+from falconq_cluster.broker.api.wait import Wait
 from falconq_cluster.broker.shards.hop import Placement
 from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.errors import FalconQError, StopProcess
@@ -21,6 +22,7 @@ from falconq_cluster.gateway.shards.admin import Admin
 from falconq_cluster.gateway.shards.calls import Call, Failure
 from falconq_cluster.gateway.shards.links import Dialler
 from falconq_cluster.gateway.shards.peers import Peers
+from falconq_cluster.gateway.shards.pool import RelayLimits
 from falconq_cluster.gateway.shards.port import Port
 from falconq_cluster.gateway.shards.responder import Responder
 from falconq_cluster.gateway.shards.upkeep import Upkeep
@@ -43,7 +45,7 @@ class ShardSettings:
     tls: Tls | None = None
     connect_timeout_ms: int = 1000
     handshake_timeout_ms: int = 3000
-    relay_requests_max: int = 2500
+    relay: RelayLimits = field(default_factory=RelayLimits)
 
 
 class Shards:
@@ -61,7 +63,7 @@ class Shards:
             decrypted=memoryview(bytearray(0 if tls is None else BUFFER_BYTES)),
         )
         self.responder = Responder(local, service)
-        self.peers = Peers(local, dialler, requests_max=settings.relay_requests_max, serve=self.responder.serve)
+        self.peers = Peers(local, dialler, limits=settings.relay, serve=self.responder.serve)
         self.admin = Admin(local, self.peers, self.responder.candidates)
         self.accepting = Accepting(local, self.peers, self.admin, self.responder)
         self._upkeep = Upkeep(local, self.peers, settings.directory)
@@ -98,10 +100,10 @@ class Shards:
     def hop_line(self, placement: Placement) -> str:
         return hop_line(self.local.position, self.local.moved_position, placement)
 
-    async def _respond(self, call: Call) -> bytes:
+    async def _respond(self, call: Call, wait: Wait | None) -> bytes:
         status, placement = 200, Placement.HERE
         try:
-            result = await self.responder.serve(call)
+            result = await self.responder.serve(call, wait)
         except FalconQError as error:
             result, status = Failure(error.code.code, error.message), error.code.status
             placement = PLACEMENTS.get(error.code.code, placement)

@@ -6,20 +6,20 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import cached_property, partial
 from typing import Protocol
 
 import structlog
-from multidict import MultiMapping, istr
+from multidict import istr
 
-from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.entry_times import EntryTimes
 from falconq_cluster.clock import Clock
-from falconq_cluster.gateway.http.routing import NO_VARIABLES, Response, Route
+from falconq_cluster.gateway.http.connections import ClientConnection
+from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.publish import TRACEPARENT
 from falconq_cluster.gateway.rendering.problems import NO_ROUTE
-from falconq_cluster.gateway.telemetry.answered import AnsweredRequest, taken_of
+from falconq_cluster.gateway.telemetry.completed import CompletedRequest, taken_of
 from falconq_cluster.gateway.telemetry.slow_log import SlowLog
 from falconq_cluster.telemetry import Metrics
 from falconq_cluster.telemetry.collectors import Durations, Tally
@@ -37,8 +37,7 @@ RELAYED = "relayed"
 _TRACEPARENT = istr(TRACEPARENT.name)
 _Key = tuple[str, str, int, str]
 """The method, route, status and lane of a request."""
-_Counted = tuple[Tally, Durations, bool]
-"""The counter, the latency histogram, and whether the requests are publishes."""
+_Counted = tuple[Tally, Durations]
 
 
 class RequestTracing(Protocol):
@@ -47,16 +46,17 @@ class RequestTracing(Protocol):
     rests_until_ns: int
     """No request is sampled before this time. Requests that name a trace are still traced."""
 
-    def answered(
-        self, headers: MultiMapping[str], answer: Response, described: Callable[[], AnsweredRequest]
-    ) -> str | None:
+    def begin(self, request: Request) -> str:
+        """Decides now whether a request is traced. Returns the `traceparent` that its span will have, or ""."""
+
+    def end(self, request: Request, response: Response, described: Callable[[], CompletedRequest]) -> str | None:
         """Returns the id of the request's trace, or None if it is not traced."""
 
     def stop(self, within_s: float) -> None:
         """Exports the remaining spans, and blocks for at most `within_s`."""
 
 
-class AnsweredRequests:
+class Recorder:
     """Records the completed requests of a node."""
 
     def __init__(
@@ -80,37 +80,40 @@ class AnsweredRequests:
         self._quiet_until_ns = 0
         """No publish is timed or sampled before this time."""
 
-    def add(
-        self,
-        route: Route | None,
-        method: str,
-        answer: Response,
-        started_ns: int,
-        headers: MultiMapping[str] | None = None,
-        variables: Mapping[str, str] = NO_VARIABLES,
-        *,
-        lane: str = FAST,
+    def span_of(self, request: Request) -> str:
+        """Names the span of a request that is about to be relayed, so that the home's span can be its child."""
+        if request.span is None:
+            request.span = "" if self._tracing is None else self._tracing.begin(request)
+        return request.span
+
+    def count(
+        self, connection: ClientConnection, route: Route | None, method: str, status: int, started_ns: int
     ) -> None:
-        """Records a request whose response is about to be sent. `route` is None if no route matched."""
-        ended_ns = self._clock.monotonic_ns()
-        took_ns = ended_ns - started_ns
+        """Counts a request that never reached the pipeline. `route` is None if no route matched."""
         # Without a route the method can be any text, and metric labels must be bounded.
-        key = (
-            (NO_ROUTE, NO_ROUTE, answer.status, lane) if route is None else (method, route.pattern, answer.status, lane)
-        )
-        requests, latency, is_publish = self._counted.get(key) or self._begin_to_count(key, route)
+        names = (NO_ROUTE, NO_ROUTE) if route is None else (method, route.pattern)
+        key = *names, status, GENERAL if connection.hop is None else RELAYED
+        requests, latency = self._counted.get(key) or self._begin_to_count(key)
+        requests.value += 1
+        latency.add(self._clock.monotonic_ns() - started_ns)
+
+    def record(self, request: Request, response: Response, lane: str) -> None:
+        """Records a request whose response is about to be sent."""
+        ended_ns = self._clock.monotonic_ns()
+        took_ns = ended_ns - request.started_ns
+        key = request.method, request.route.pattern, response.status, lane if request.hop is None else RELAYED
+        requests, latency = self._counted.get(key) or self._begin_to_count(key)
         requests.value += 1
         latency.add(took_ns)
-        if route is None or headers is None:
-            return
+        is_publish = request.operation.publishes
         if took_ns < self._slow_ns:
-            if not is_publish:
-                if self._tracing is None:
+            if self._tracing is None:
+                if not is_publish or ended_ns < self._quiet_until_ns:
                     return
-            elif ended_ns < self._quiet_until_ns and (self._tracing is None or _TRACEPARENT not in headers):
+            elif is_publish and ended_ns < self._quiet_until_ns and not _names_trace(request):
                 return
-        described = partial(self._describe, route, method, variables, answer, started_ns, ended_ns)
-        trace_id = self._trace(headers, answer, described)
+        described = partial(self._describe, request, response, ended_ns)
+        trace_id = self._trace(request, response, described)
         if trace_id is not None:
             latency.set_exemplar(took_ns, trace_id, at_ms=self._clock.wall_ms())
         if is_publish and ended_ns >= self._next_timed_ns:
@@ -120,55 +123,46 @@ class AnsweredRequests:
         rests_until_ns = NEVER_NS if self._tracing is None else self._tracing.rests_until_ns
         self._quiet_until_ns = min(self._next_timed_ns, rests_until_ns)
         if took_ns >= self._slow_ns and self._slow_log is not None:
-            self._slow_log.answered(described(), trace_id)
+            self._slow_log.add(described(), trace_id)
 
     @cached_property
     def _uncounted(self) -> Metrics:
         return self._metrics.unexported()
 
-    def _begin_to_count(self, key: _Key, route: Route | None) -> _Counted:
+    def _begin_to_count(self, key: _Key) -> _Counted:
         method, pattern, status, lane = key
-        is_publish = route is not None and method in route.methods and route.operation(method).role == Role.PUBLISH
         metrics = self._uncounted if lane == RELAYED else self._metrics
         counted = self._counted[key] = (
             metrics.http_requests.labels(method, pattern, str(status), lane),
             metrics.http_latency.labels(method, pattern),
-            is_publish and method == "POST",
         )
         return counted
 
-    def _trace(
-        self, headers: MultiMapping[str], answer: Response, described: Callable[[], AnsweredRequest]
-    ) -> str | None:
+    def _trace(self, request: Request, response: Response, described: Callable[[], CompletedRequest]) -> str | None:
         if self._tracing is None:
             return None
         try:
-            return self._tracing.answered(headers, answer, described)
+            return self._tracing.end(request, response, described)
         except Exception:
             log.exception("request_not_traced")
             return None
 
-    def _describe(
-        self,
-        route: Route,
-        method: str,
-        variables: Mapping[str, str],
-        answer: Response,
-        started_ns: int,
-        ended_ns: int,
-    ) -> AnsweredRequest:
-        entry = self._entry_of(route, method, answer, started_ns)
-        settled_entry = None if answer.settlement is None else self._entry_times(answer.settlement[1].index)
-        return AnsweredRequest(method, route, variables, answer, started_ns, ended_ns, entry, settled_entry)
+    def _describe(self, request: Request, response: Response, ended_ns: int) -> CompletedRequest:
+        settled_entry = None if response.settlement is None else self._entry_times(response.settlement[1].index)
+        return CompletedRequest(request, response, ended_ns, self._entry_of(request, response), settled_entry)
 
-    def _entry_of(self, route: Route, method: str, answer: Response, started_ns: int) -> EntryTimes | None:
+    def _entry_of(self, request: Request, response: Response) -> EntryTimes | None:
         """Returns the log entry that carried the request.
 
         A retry may report the entry of the first request, and an empty pull may report any entry. Neither counts.
         """
-        taken = taken_of(answer.about)
+        taken = taken_of(response.about)
         is_empty = taken is not None and not any(each.slices for each in taken)
-        if answer.index is None or is_empty or not route.operation(method).changes:
+        if response.index is None or is_empty or not request.operation.changes:
             return None
-        times = self._entry_times(answer.index)
-        return times if times is not None and times.made_ns >= started_ns else None
+        times = self._entry_times(response.index)
+        return times if times is not None and times.made_ns >= request.started_ns else None
+
+
+def _names_trace(request: Request) -> bool:
+    return bool(_TRACEPARENT in request.all_headers or request.span or (request.hop and request.hop.traceparent))

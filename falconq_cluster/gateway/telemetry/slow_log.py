@@ -10,7 +10,7 @@ from __future__ import annotations
 import structlog
 
 from falconq_cluster.clock import Clock
-from falconq_cluster.gateway.telemetry.answered import AnsweredRequest
+from falconq_cluster.gateway.telemetry.completed import CompletedRequest
 
 log = structlog.get_logger(__name__)
 
@@ -29,9 +29,9 @@ class SlowLog:
         self._lines_count = 0
         self._unlogged_count = 0
 
-    def answered(self, request: AnsweredRequest, trace_id: str | None) -> None:
+    def add(self, completed: CompletedRequest, trace_id: str | None) -> None:
         """Logs the request if it was slow."""
-        if request.took_ns < self._slow_ns:
+        if completed.took_ns < self._slow_ns:
             return
         now_ms = self._clock.monotonic_ms()
         if now_ms - self._since_ms >= SECOND_MS:
@@ -40,17 +40,17 @@ class SlowLog:
             self._unlogged_count += 1
             return
         self._lines_count += 1
-        fields: dict[str, object] = {name: value[:200] for name, value in request.shown_variables.items()}
+        fields: dict[str, object] = {name: value[:200] for name, value in completed.shown_variables.items()}
         if trace_id is not None:
             fields["trace_id"] = trace_id
         if self._unlogged_count:
             fields["unlogged_count"], self._unlogged_count = self._unlogged_count, 0
         log.warning(
             "request_slow",
-            request=request.operation.id,
-            status=request.answer.status,
-            took_ms=_ms(request.took_ns),
-            **{f"{stage}_ms": _ms(stage_ns) for stage, stage_ns in request.stages_ns().items()},
+            request=completed.request.operation.id,
+            status=completed.response.status,
+            took_ms=_ms(completed.took_ns),
+            **{f"{stage}_ms": _ms(stage_ns) for stage, stage_ns in completed.stages_ns().items()},
             **fields,
         )
 

@@ -10,17 +10,18 @@ Rules:
 from __future__ import annotations
 
 import random
+import re
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 
 import msgspec
-from multidict import MultiMapping
 from opentelemetry.context import Context
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
-from opentelemetry.sdk.resources import Resource
+from opentelemetry.sdk.resources import OTELResourceDetector, Resource
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter
+from opentelemetry.sdk.trace.id_generator import RandomIdGenerator
 from opentelemetry.sdk.trace.sampling import ALWAYS_ON
 from opentelemetry.trace import (
     Link,
@@ -31,6 +32,7 @@ from opentelemetry.trace import (
     Status,
     StatusCode,
     TraceFlags,
+    TraceState,
     format_trace_id,
     set_span_in_context,
 )
@@ -42,15 +44,17 @@ from falconq_cluster.broker.api.messages import (
     Deliveries,
     LeaseAction,
     Message,
+    SettleRequest,
     lease_id,
 )
 from falconq_cluster.broker.api.publish import ForwardRequest, Published
 from falconq_cluster.broker.delivery.lease_ids import read_lease_id
 from falconq_cluster.clock import Clock
+from falconq_cluster.config.shards import FIRST_SHARD
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.http.routing import PublishedBatch, Response
-from falconq_cluster.gateway.parsing.publish import TRACEPARENT, read_traceparent
-from falconq_cluster.gateway.telemetry.answered import AnsweredRequest, taken_of
+from falconq_cluster.gateway.http.routing import PublishedBatch, Request, Response
+from falconq_cluster.gateway.parsing.publish import TRACEPARENT, TRACESTATE, read_traceparent, read_tracestate
+from falconq_cluster.gateway.telemetry.completed import CompletedRequest, taken_of
 
 SYSTEM = "falconq"
 SEND_TIMEOUT_S = 5.0
@@ -69,6 +73,12 @@ SETTLEMENTS = {
     ActionKind.RELEASE: "release",
 }
 
+STATE_MEMBERS_MAX = 32
+_STATE_MEMBER = re.compile(
+    r"(?:[a-z][a-z0-9_*/-]{0,255}|[a-z0-9][a-z0-9_*/-]{0,240}@[a-z][a-z0-9_*/-]{0,13})=[ -+\--<>-~]{1,256}"
+)
+"""One member of a `tracestate` (W3C Trace Context, section 3.3.1)."""
+
 Attributes = Mapping[str, str | int]
 
 _headers_decoder: msgspec.json.Decoder[dict[str, str]] = msgspec.json.Decoder(dict[str, str])
@@ -82,13 +92,25 @@ def exporter_to(url: str) -> SpanExporter:
 class Tracing:
     """The spans of one node; implements `requests.RequestTracing`."""
 
-    def __init__(self, exporter: SpanExporter, *, ratio: float, per_second_max: int, node: str, clock: Clock) -> None:
+    def __init__(
+        self,
+        exporter: SpanExporter,
+        *,
+        ratio: float,
+        per_second_max: int,
+        node: str,
+        clock: Clock,
+        shard: str = FIRST_SHARD,
+        has_tls: bool = False,
+    ) -> None:
         """`ratio` is the share of requests to trace among those that name no trace, up to `per_second_max`."""
-        resource = Resource.create(
-            {"service.name": SYSTEM, "service.instance.id": node, "service.version": __version__}
-        )
+        instance = node if shard == FIRST_SHARD else f"{shard}/{node}"
+        own = {"service.instance.id": instance, "service.version": __version__, "falconq.shard": shard}
+        named = OTELResourceDetector().detect().attributes.get("service.name", SYSTEM)
+        resource = Resource.create({"service.name": named, **own})
+        self._ids, self._scheme = _Ids(), "https" if has_tls else "http"
         # Sampling is decided before a span is created.
-        self._provider = TracerProvider(sampler=ALWAYS_ON, resource=resource, shutdown_on_exit=False)
+        self._provider = TracerProvider(ALWAYS_ON, resource, shutdown_on_exit=False, id_generator=self._ids)
         self._provider.add_span_processor(BatchSpanProcessor(exporter))
         self._tracer = self._provider.get_tracer("falconq_cluster", __version__)
         self._ratio = ratio
@@ -111,26 +133,29 @@ class Tracing:
         sending.start()
         sending.join(within_s)
 
-    def answered(
-        self, headers: MultiMapping[str], answer: Response, described: Callable[[], AnsweredRequest]
-    ) -> str | None:
+    def begin(self, request: Request) -> str:
+        """Decides now whether a request is traced. Returns the `traceparent` that its span will have, or ""."""
+        parent = _parent_of(request)
+        if not (parent.trace_flags.sampled if parent else self._sample()):
+            return ""
+        trace_id = parent.trace_id if parent else self._ids.generate_trace_id()
+        return f"00-{trace_id:032x}-{self._ids.generate_span_id():016x}-01"
+
+    def end(self, request: Request, response: Response, described: Callable[[], CompletedRequest]) -> str | None:
         """Returns the id of the request's trace, or None if it is not traced."""
-        parent: SpanContext | None = None
-        if TRACEPARENT.name in headers:
-            parent = context_of(read_traceparent(headers.getall(TRACEPARENT.name)))
-        is_traced = parent.trace_flags.sampled if parent else self._sample()
-        about = answer.about
+        own = context_of((self.begin(request) if request.span is None else request.span) or None)
+        about = response.about
         taken = taken_of(about)
-        may_settle = self._leased and (answer.settlement is not None or isinstance(about, ForwardRequest))
-        if not is_traced and taken is None and not may_settle:
+        may_settle = self._leased and (response.settlement is not None or isinstance(about, ForwardRequest))
+        if own is None and taken is None and not may_settle:
             return None  # Fast path: most requests are not traced.
         self._follow_clock()
-        request = described()
-        span = self._request_span(request, parent) if is_traced else None
+        completed = described()
+        span = None if own is None else self._request_span(completed, own)
         if may_settle:
-            self._settle(request, span)
+            self._settle(completed, span)
         for part in taken or ():
-            self._deliver(request, part, span)
+            self._deliver(completed, part, span)
         return None if span is None else format_trace_id(span.trace_id)
 
     def _sample(self) -> bool:
@@ -147,32 +172,31 @@ class Tracing:
 
     # The request.
 
-    def _request_span(self, request: AnsweredRequest, parent: SpanContext | None) -> SpanContext:
-        answer = request.answer
-        links = [Link(context) for taken in taken_of(answer.about) or () for _, _, context in _traced(taken)]
-        span = self._tracer.start_span(
+    def _request_span(self, completed: CompletedRequest, ids: SpanContext) -> SpanContext:
+        response, request = completed.response, completed.request
+        links = [Link(context) for taken in taken_of(response.about) or () for _, _, context in _traced(taken)]
+        name, attributes = (
             f"{request.method} {request.route.pattern}",
-            _under(parent),
-            SpanKind.SERVER,
-            _of_request(request),
-            links,
-            self._wall(request.started_ns),
+            _of_request(completed) | {"url.scheme": self._scheme},
         )
-        if answer.status >= 500:  # noqa: PLR2004 (HTTP)
-            span.set_attribute("error.type", str(answer.status))
+        parent, started_ns = _under(_parent_of(request)), self._wall(completed.started_ns)
+        with self._ids.chosen(ids):
+            span = self._tracer.start_span(name, parent, SpanKind.SERVER, attributes, links, started_ns)
+        if response.status >= 500:  # noqa: PLR2004 (HTTP)
+            span.set_attribute("error.type", str(response.status))
             span.set_status(Status(StatusCode.ERROR))
-        span.end(self._wall(request.ended_ns))
+        span.end(self._wall(completed.ended_ns))
         own = span.get_span_context()
-        if request.entry is not None:
-            self._steps(request, request.entry, own)
+        if completed.entry is not None:
+            self._steps(completed, completed.entry, own)
         return own
 
-    def _steps(self, request: AnsweredRequest, entry: EntryTimes, parent: SpanContext) -> None:
+    def _steps(self, completed: CompletedRequest, entry: EntryTimes, parent: SpanContext) -> None:
         """Creates a span for each stage of the request."""
         shared = self._entry_span(entry)
         shared.add_link(parent)
         index = {"falconq.log.index": entry.index}
-        self._span("queue", parent, request.started_ns, entry.made_ns)
+        self._span("queue", parent, completed.started_ns, entry.made_ns)
         links = [Link(shared.get_span_context())]
         replicated = self._span("replicate", parent, entry.made_ns, entry.apply_began_ns, index, links)
         if entry.sync_ended_ns:
@@ -201,27 +225,29 @@ class Tracing:
 
     # Messages.
 
-    def _deliver(self, request: AnsweredRequest, taken: Deliveries, span: SpanContext | None) -> None:
-        began_ns = request.started_ns if request.entry is None else request.entry.made_ns
+    def _deliver(self, completed: CompletedRequest, taken: Deliveries, span: SpanContext | None) -> None:
+        began_ns = completed.started_ns if completed.entry is None else completed.entry.made_ns
         links = [] if span is None else [Link(span)]
         for message, lease, context in _traced(taken):
-            attributes = _named(taken.topic, "deliver", taken.consumer) | _of_message(message)
-            delivered = self._span(f"deliver {taken.topic}", context, began_ns, request.ended_ns, attributes, links)
+            attributes = _named(taken.topic, "deliver", taken.consumer) | _of_message(completed.request, message)
+            delivered = self._span(f"deliver {taken.topic}", context, began_ns, completed.ended_ns, attributes, links)
             if lease is not None:
                 self._leased[lease] = delivered
                 if len(self._leased) > LEASES_MAX:
                     del self._leased[next(iter(self._leased))]
 
-    def _settle(self, request: AnsweredRequest, span: SpanContext | None) -> None:
-        topic, consumer = request.variables["topic"], request.variables["consumer"]
-        actions, failed = _actions_of(request.answer)
+    def _settle(self, completed: CompletedRequest, span: SpanContext | None) -> None:
+        named = completed.response.about if completed.response.settlement is None else completed.response.settlement[0]
+        assert isinstance(named, ForwardRequest | SettleRequest)
+        topic, consumer = named.topic, named.consumer
+        actions, failed = _actions_of(completed.response)
         links = [] if span is None else [Link(span)]
         for kind, lease in _leases_in(actions):
             name = SETTLEMENTS.get(kind)
             delivered = None if name is None or lease in failed else self._leased.pop(lease, None)
             if name is not None and delivered is not None:
                 attributes = _named(topic, name, consumer) | {"messaging.operation.type": "settle"}
-                times = request.started_ns, _settled_ns(request)
+                times = completed.started_ns, _settled_ns(completed)
                 self._span(f"{name} {topic}", delivered, *times, attributes, links)
 
     # Spans.
@@ -248,12 +274,50 @@ class Tracing:
             self._since_1970_ns = now_ns
 
 
-def context_of(traceparent: str | None) -> SpanContext | None:
+class _Ids(RandomIdGenerator):
+    """Spans are created when their request is complete, but a relay has to name its span before that."""
+
+    _chosen: SpanContext | None = None
+
+    @contextmanager
+    def chosen(self, ids: SpanContext) -> Iterator[None]:
+        """Gives these ids to the span that starts in the block."""
+        self._chosen = ids
+        try:
+            yield
+        finally:
+            self._chosen = None
+
+    def generate_trace_id(self) -> int:
+        return super().generate_trace_id() if self._chosen is None else self._chosen.trace_id
+
+    def generate_span_id(self) -> int:
+        return super().generate_span_id() if self._chosen is None else self._chosen.span_id
+
+
+def _parent_of(request: Request) -> SpanContext | None:
+    """Returns the span of the node that has relayed the request, or else that of its client."""
+    headers, relays = request.all_headers, request.hop and request.hop.traceparent
+    if not relays and TRACEPARENT.name not in headers:
+        return None
+    traceparent = read_traceparent((relays,) if relays else headers.getall(TRACEPARENT.name))
+    return context_of(traceparent, read_tracestate(headers.getall(TRACESTATE.name, ())))
+
+
+def context_of(traceparent: str | None, tracestate: str | None = None) -> SpanContext | None:
     """The span that a valid `traceparent` names."""
     if traceparent is None:
         return None
     _, trace_id, span_id, flags = traceparent.split("-")[:4]
-    return SpanContext(int(trace_id, 16), int(span_id, 16), is_remote=True, trace_flags=TraceFlags(int(flags, 16)))
+    state, ids = _state_of(tracestate) if tracestate else None, (int(trace_id, 16), int(span_id, 16))
+    return SpanContext(*ids, is_remote=True, trace_flags=TraceFlags(int(flags, 16)), trace_state=state)
+
+
+def _state_of(header: str) -> TraceState | None:
+    """Returns None for an invalid header, about which the library would log a line with the client's text."""
+    members = [member for each in header.split(",") if (member := each.strip(" \t"))]
+    pairs = dict(member.partition("=")[::2] for member in members if _STATE_MEMBER.fullmatch(member))
+    return TraceState(list(pairs.items())) if len(pairs) == len(members) <= STATE_MEMBERS_MAX else None
 
 
 def _under(parent: SpanContext | None) -> Context:
@@ -266,8 +330,8 @@ def _traced(taken: Deliveries) -> Iterator[tuple[Message, str | None, SpanContex
     for message in taken.messages:
         if message.headers is None or b'"traceparent"' not in message.headers:
             continue
-        named = _headers_decoder.decode(message.headers).get(TRACEPARENT.name)
-        context = context_of(None if named is None else read_traceparent((named,)))
+        headers = _headers_decoder.decode(message.headers)
+        context = context_of(read_traceparent((headers.get(TRACEPARENT.name, ""),)), headers.get(TRACESTATE.name))
         if context is not None and context.trace_flags.sampled:
             yield message, message.lease_id, context
             count += 1
@@ -285,11 +349,11 @@ def _actions_of(answer: Response) -> tuple[Sequence[LeaseAction], set[str]]:
     return [action for action in asked.actions if "-" not in action.lease_id or action.lease_id not in failed], failed
 
 
-def _settled_ns(request: AnsweredRequest) -> int:
+def _settled_ns(completed: CompletedRequest) -> int:
     """Returns when the settlement ended. A pull may wait for messages so long that this time is forgotten."""
-    if not request.may_have_waited:
-        return request.ended_ns
-    return max(request.started_ns, 0 if request.settled_entry is None else request.settled_entry.applied_ns)
+    if not completed.may_have_waited:
+        return completed.ended_ns
+    return max(completed.started_ns, 0 if completed.settled_entry is None else completed.settled_entry.applied_ns)
 
 
 def _leases_in(actions: Sequence[LeaseAction]) -> Iterator[tuple[ActionKind, str]]:
@@ -304,24 +368,24 @@ def _leases_in(actions: Sequence[LeaseAction]) -> Iterator[tuple[ActionKind, str
             yield from ((action.kind, each) for each in ids if each not in named)
 
 
-def _of_request(request: AnsweredRequest) -> dict[str, str | int]:
-    path = request.route.pattern
-    for name, value in request.shown_variables.items():
+def _of_request(completed: CompletedRequest) -> dict[str, str | int]:
+    path = completed.request.route.pattern
+    for name, value in completed.shown_variables.items():
         path = path.replace(f"{{{name}}}", value)
     found: dict[str, str | int] = {
-        "http.request.method": request.method,
-        "http.route": request.route.pattern,
-        "http.response.status_code": request.answer.status,
+        "http.request.method": completed.request.method,
+        "http.route": completed.request.route.pattern,
+        "http.response.status_code": completed.response.status,
         "url.path": path,
     }
-    about, variables = request.answer.about, request.variables
+    about, variables = completed.response.about, completed.request.variables
     if "topic" in variables:
-        name = "publish" if isinstance(about, Published | PublishedBatch) else request.operation.id
+        name = "publish" if isinstance(about, Published | PublishedBatch) else completed.request.operation.id
         found |= _named(variables["topic"], name, variables.get("consumer"))
     if isinstance(about, Published):
         found["messaging.operation.type"] = "send"
         if about.id is not None:
-            found["messaging.message.id"] = about.id
+            found["messaging.message.id"] = completed.request.message_id(about.id)
         if about.partition is not None:
             found["messaging.destination.partition.id"] = str(about.partition)
     elif isinstance(about, PublishedBatch):
@@ -334,9 +398,9 @@ def _of_request(request: AnsweredRequest) -> dict[str, str | int]:
         found["messaging.batch.message_count"] = sum(each.count for each in taken)
     elif isinstance(about, ForwardRequest):
         found["messaging.operation.type"] = "settle"
-    elif request.answer.settlement is not None:
+    elif completed.response.settlement is not None:
         found["messaging.operation.type"] = "settle"
-        found["messaging.batch.message_count"] = request.answer.settlement[1].ok_count
+        found["messaging.batch.message_count"] = completed.response.settlement[1].ok_count
     return found
 
 
@@ -349,9 +413,9 @@ def _named(topic: str, operation: str, consumer: str | None) -> dict[str, str | 
     return names if consumer is None else names | {"messaging.consumer.group.name": consumer}
 
 
-def _of_message(message: Message) -> dict[str, str | int]:
+def _of_message(request: Request, message: Message) -> dict[str, str | int]:
     found: dict[str, str | int] = {
-        "messaging.message.id": message.id,
+        "messaging.message.id": request.message_id(message.id, message.headers),
         "messaging.destination.partition.id": str(message.partition),
         "falconq.priority": message.priority,
     }

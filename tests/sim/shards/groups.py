@@ -26,6 +26,7 @@ from falconq_cluster.config.shards import FIRST_SHARD
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.server import Gateway
 from falconq_cluster.gateway.shards import pulls
+from falconq_cluster.gateway.shards.pool import RelayLimits
 from falconq_cluster.gateway.shards.shards import Shards, ShardSettings
 from falconq_cluster.machine.commands.directory import Member
 from falconq_cluster.machine.events import DirectoryChanged
@@ -195,7 +196,7 @@ class Groups:
         service = Broker(proposals, loop)
         local = LocalShard(proposals, loop, name=group.name, member=Member(host.name, f"h:{port + 1}", f"h:{port}"))
         directory = [f"h:{self._ports[name] + 1}" for name in self[FIRST_SHARD].hosts]
-        settings = ShardSettings(directory=directory, relay_requests_max=self._limits["requests_max"] // 2)
+        settings = ShardSettings(directory=directory, relay=RelayLimits(requests_max=self._limits["requests_max"] // 2))
         shards = Shards(local, service, settings, metrics)
         gateway = Gateway(
             service=service,

@@ -9,9 +9,9 @@ import pytest
 
 from falconq_cluster.broker.quotas.publishes_in_progress import (
     OVERBOOKING,
-    PLACE_BYTES,
     REFUSALS_COUNT,
     REFUSALS_MS,
+    SLOT_BYTES,
     AdmissionControl,
 )
 from tests.unit.broker.manual_clock import ManualClock
@@ -52,8 +52,8 @@ async def test_publishes_beyond_the_limit_are_refused_until_a_client_leaves(narr
     await until(lambda: narrow.gateway.inflight_count == 0)
     release.set()
     assert [await status_of(narrow, PUBLISH, body) for body in (MESSAGE, {}, MESSAGE)] == [201, 400, 201]
-    assert narrow.gateway.access.usages.intake is not None
-    assert narrow.gateway.access.usages.intake.taken_count == 0
+    assert narrow.gateway.access.usages.admission is not None
+    assert narrow.gateway.access.usages.admission.taken_count == 0
 
 
 async def test_a_slow_body_holds_no_place(narrow: Rig) -> None:
@@ -65,27 +65,27 @@ async def test_a_slow_body_holds_no_place(narrow: Rig) -> None:
 
 
 def test_a_token_that_asks_ten_times_as_often_gets_no_more_places() -> None:
-    intake = AdmissionControl(ManualClock(), places_max=20)
+    admission = AdmissionControl(ManualClock(), slots_max=20)
     held = [(object(), "loud") for _ in range(20)]
-    assert all(intake.enter(*each, 0) for each in held)
+    assert all(admission.enter(*each, 0) for each in held)
     for _ in range(100):
-        intake.leave(held.pop(0)[0])
+        admission.leave(held.pop(0)[0])
         asked = [(object(), token) for token in ["loud"] * 10 + ["quiet"]]
-        held += [each for each in asked if intake.enter(*each, 0)]
+        held += [each for each in asked if admission.enter(*each, 0)]
     assert sorted(token for _, token in held) == ["loud"] * 10 + ["quiet"] * 10
 
 
 def test_any_size_enters_and_any_number_of_tokens_stays_within_a_bound() -> None:
-    intake = AdmissionControl(ManualClock(), places_max=20)
-    assert intake.enter("first", "large", 1000 * PLACE_BYTES)
-    assert not intake.enter("second", "large", 0)
-    assert sum(intake.enter(number, number, 0) for number in range(1000)) == (OVERBOOKING - 1) * 20
+    admission = AdmissionControl(ManualClock(), slots_max=20)
+    assert admission.enter("first", "large", 1000 * SLOT_BYTES)
+    assert not admission.enter("second", "large", 0)
+    assert sum(admission.enter(number, number, 0) for number in range(1000)) == (OVERBOOKING - 1) * 20
 
 
 async def test_refusals_take_turns_and_none_is_forgotten() -> None:
     clock = ManualClock()
-    intake = AdmissionControl(clock, places_max=1)
-    refusals = [asyncio.create_task(intake.refusal()) for _ in range(2 + 3 * REFUSALS_COUNT)]
+    admission = AdmissionControl(clock, slots_max=1)
+    refusals = [asyncio.create_task(admission.refusal()) for _ in range(2 + 3 * REFUSALS_COUNT)]
     await refusals.pop(0)
     gone = refusals.pop(0)
     gone.cancel()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import pytest
@@ -19,7 +20,7 @@ from falconq_cluster.broker.sqs_queues import QueueService
 from falconq_cluster.config.settings import Settings
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.heads import Head
-from falconq_cluster.gateway.http.lane import LaneCall
+from falconq_cluster.gateway.http.lane import LaneRequest
 from falconq_cluster.gateway.http.routing import Response, Route
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.parsing.cloudevents import CLOUDEVENT_BATCH_JSON, CLOUDEVENT_JSON
@@ -104,7 +105,8 @@ class Http:
         data = sent.body or b"" if isinstance(sent.body, bytes | None) else json.dumps(sent.body).encode()
         headers = CIMultiDict(JSON | sent.headers)
         head = Head(sent.method, route, route.operation(sent.method), variables, query, headers, len(data), False)
-        call = LaneCall(head, data, deadline_ms=self._rig.cluster.clock.now_ms + 5_000)
+        connection = SimpleNamespace(hop=None, wait=None)
+        call = LaneRequest(connection, head, data, self._rig.cluster.clock.monotonic_ns(), 5_000)
         call.caller = ADMINISTRATOR
         task = asyncio.ensure_future(route.handler(call))
         while not task.done():

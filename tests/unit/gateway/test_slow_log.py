@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -13,11 +14,14 @@ from structlog.testing import capture_logs
 from falconq_cluster.broker.api.entry_times import EntryTimes
 from falconq_cluster.broker.api.messages import Deliveries
 from falconq_cluster.broker.api.publish import Published
-from falconq_cluster.gateway.http.routing import Response, Route
+from falconq_cluster.gateway.http.heads import Head
+from falconq_cluster.gateway.http.lane import LaneRequest
+from falconq_cluster.gateway.http.routing import NO_VARIABLES, Response, Route
 from falconq_cluster.gateway.rendering.answers import published_answer
+from falconq_cluster.gateway.routes.ack import ACK
 from falconq_cluster.gateway.routes.publish import BASIC_PUBLISH
 from falconq_cluster.gateway.routes.pull import PULL
-from falconq_cluster.gateway.telemetry.requests import AnsweredRequests
+from falconq_cluster.gateway.telemetry.requests import FAST, Recorder
 from falconq_cluster.gateway.telemetry.slow_log import LINES_MAX
 from falconq_cluster.gateway.telemetry.tracing import Tracing
 from falconq_cluster.telemetry import Metrics
@@ -39,6 +43,12 @@ PUBLISHED = published_answer(
 )
 
 
+def request_to(route, started_ns, headers, variables=NO_VARIABLES):
+    (method,) = route.methods
+    head = Head(method, route, route.operation(method), variables, "", headers, 0, False)
+    return LaneRequest(SimpleNamespace(hop=None, wait=None), head, b"", started_ns, 5_000)
+
+
 class Rig:
     """Requests that begin when the clock shows a second."""
 
@@ -46,7 +56,7 @@ class Rig:
         self.clock = ManualClock()
         self.entries: dict[int, EntryTimes] = {}
         self.registry = CollectorRegistry()
-        self.requests = AnsweredRequests(
+        self.requests = Recorder(
             metrics=Metrics(self.registry),
             clock=self.clock,
             entry_times=self.entries.get,
@@ -61,7 +71,7 @@ class Rig:
     def answer(self, route: Route, answer: Response, *, took_ms: int, **variables: str) -> list[Any]:
         self.clock.now_ms = 1_000 + took_ms
         with capture_logs() as logs:
-            self.requests.add(route, "POST", answer, 1_000 * MS, CIMultiDict(), variables)
+            self.requests.record(request_to(route, 1_000 * MS, CIMultiDict(), variables), answer, FAST)
         return logs
 
 
@@ -133,12 +143,12 @@ def test_a_node_samples_a_bounded_number_of_requests_a_second_and_all_that_name_
     clock, exporter = ManualClock(), InMemorySpanExporter()
     tracing = Tracing(exporter, ratio=1, per_second_max=3, node="n1", clock=clock)
     metrics = Metrics(CollectorRegistry())
-    requests = AnsweredRequests(metrics=metrics, clock=clock, entry_times=lambda _: None, slow_ms=0, tracing=tracing)
+    requests = Recorder(metrics=metrics, clock=clock, entry_times=lambda _: None, slow_ms=0, tracing=tracing)
     named = CIMultiDict(traceparent=f"00-{'a' * 32}-{'b' * 16}-01")
     for _second in range(2):
         clock.now_ms += 1000
         for headers in [*[CIMultiDict[str]()] * 20, named]:
-            requests.add(PUBLISHING, "POST", PUBLISHED, clock.monotonic_ns(), headers)
+            requests.record(request_to(PUBLISHING, clock.monotonic_ns(), headers), PUBLISHED, FAST)
     tracing.stop(60)
     assert [span.parent is not None for span in exporter.get_finished_spans()] == [False, False, False, True] * 2
 
@@ -146,23 +156,22 @@ def test_a_node_samples_a_bounded_number_of_requests_a_second_and_all_that_name_
 def test_publishes_with_the_same_head_are_counted_as_if_one_by_one():
     def scraped(heads: list[CIMultiDict[str]]) -> list[bytes]:
         clock, metrics = ManualClock(), Metrics(CollectorRegistry())
-        requests = AnsweredRequests(metrics=metrics, clock=clock, entry_times=lambda _: None, slow_ms=0, tracing=None)
+        requests = Recorder(metrics=metrics, clock=clock, entry_times=lambda _: None, slow_ms=0, tracing=None)
         for number, headers in enumerate(heads):
             clock.now_ms += 7
             answer = PUBLISHED if number % 9 else Response(b"", status=429)
-            requests.add(PUBLISHING, "POST", answer, clock.monotonic_ns() - number**2 * 10 * MS, headers)
+            requests.record(request_to(PUBLISHING, clock.monotonic_ns() - number**2 * 10 * MS, headers), answer, FAST)
         return [line for line in b"".join(metrics.scrape()).splitlines() if line.startswith(b"falconq_http")]
 
     assert scraped([CIMultiDict()] * 70) == scraped([CIMultiDict() for _ in range(70)])
 
 
 def test_what_stands_for_the_name_of_a_token_is_not_logged() -> None:
-    rig, revoking = Rig(), Route(("DELETE",), "/v1/tokens/{token}", unused, PULL)
+    rig, revoking = Rig(), Route(("DELETE",), "/v1/tokens/{token}", unused, ACK)
     started_ns = rig.clock.monotonic_ns()
     rig.clock.now_ms += SLOW_MS
     with capture_logs() as lines:
-        rig.requests.add(
-            revoking, "DELETE", Response(b"", status=404), started_ns, CIMultiDict(), {"token": "fq_secret"}
-        )
+        request = request_to(revoking, started_ns, CIMultiDict(), {"token": "fq_secret"})
+        rig.requests.record(request, Response(b"", status=404), FAST)
     assert [line["event"] for line in lines] == ["request_slow"]
     assert "fq_secret" not in str(lines)

@@ -73,6 +73,7 @@ async def test_a_publish_has_a_span_for_each_part_of_its_time_and_shares_one_wit
         "http.route": "/v1/topics/{topic}/messages",
         "http.response.status_code": 201,
         "url.path": PUBLISH,
+        "url.scheme": "http",
         "messaging.system": "falconq",
         "messaging.destination.name": "t",
         "messaging.operation.name": "publish",

@@ -72,6 +72,7 @@ EVENTS = HttpOperation(
     tag="Queues",
     role=Role.CONSUME,
     has_large_answers=True,
+    is_stream=True,
     text="Each `message` event has an `id` and, in `data`, a delivery as returned by a pull. Messages stay leased "
     "while the stream is open; an ack settles them, and so does resuming from a later id. Idle streams receive "
     "comments as heartbeats. `full` says that `maxInFlight` messages are unsettled, and that delivery waits for them. "

@@ -41,6 +41,7 @@ EVENTS = HttpOperation(
     summary="List the cluster's events",
     tag="Operations",
     role=Role.ANY,
+    is_stream=True,
     text="Events report new leaders, members, versions, snapshots, low disks, expired consumers, dead letters, "
     "exceeded quotas, and deleted or purged topics. A stream has the past events, and then each new one. "
     "Events about a topic are shown to tokens that have a role for it.",
@@ -56,6 +57,7 @@ OVERVIEW = HttpOperation(
     summary="Get members, events, topics and consumers at once",
     tag="Operations",
     role=Role.ANY,
+    is_stream=True,
     has_large_answers=True,
     text="A stream sends this response every two seconds, and after each event of the cluster.",
     parameters=(AFTER, TOPIC),

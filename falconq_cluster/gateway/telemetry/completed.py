@@ -7,13 +7,13 @@ Rules:
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from http import HTTPStatus
 
 import msgspec
 
 from falconq_cluster.broker.api.entry_times import EntryTimes
 from falconq_cluster.broker.api.messages import Deliveries
-from falconq_cluster.gateway.declarations import HttpOperation
-from falconq_cluster.gateway.http.routing import Response, Route, Subject
+from falconq_cluster.gateway.http.routing import Request, Response, Subject
 
 
 def taken_of(about: Subject | None) -> Sequence[Deliveries] | None:
@@ -23,14 +23,11 @@ def taken_of(about: Subject | None) -> Sequence[Deliveries] | None:
     return about if isinstance(about, list) else None
 
 
-class AnsweredRequest(msgspec.Struct, frozen=True):
+class CompletedRequest(msgspec.Struct, frozen=True):
     """A request with its response and its timestamps."""
 
-    method: str
-    route: Route
-    variables: Mapping[str, str]
-    answer: Response
-    started_ns: int
+    request: Request
+    response: Response
     ended_ns: int
     entry: EntryTimes | None
     """The log entry that carried the request (for a batch, the last one). It is None for reads and refusals."""
@@ -38,18 +35,18 @@ class AnsweredRequest(msgspec.Struct, frozen=True):
     """The log entry that carried its settlement, while its times are known."""
 
     @property
-    def operation(self) -> HttpOperation:
-        return self.route.operation(self.method)
+    def started_ns(self) -> int:
+        return self.request.started_ns
 
     @property
     def shown_variables(self) -> Mapping[str, str]:
         """The path variables without a token's name, because people paste the secret there by mistake."""
-        return {name: value for name, value in self.variables.items() if name != "token"}
+        return {name: value for name, value in self.request.variables.items() if name != "token"}
 
     @property
     def may_have_waited(self) -> bool:
-        """Whether it is a request for messages, which may have waited for them."""
-        return taken_of(self.answer.about) is not None
+        """Whether it may have waited for messages. A failure of the cluster counts with all its time."""
+        return self.request.operation.may_wait and self.response.status < HTTPStatus.INTERNAL_SERVER_ERROR
 
     @property
     def took_ns(self) -> int:

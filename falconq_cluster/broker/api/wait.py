@@ -1,0 +1,28 @@
+"""Lets the gateway shorten the long poll of a request that was relayed or routed again."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+
+class Wait:
+    """The wait of one request."""
+
+    __slots__ = ("end", "is_hurried", "waited_ms")
+
+    def __init__(self, waited_ms: int = 0, *, is_hurried: bool = False) -> None:
+        self.waited_ms = waited_ms
+        """How long the request has already waited for messages in another shard."""
+        self.is_hurried = is_hurried
+        """Whether the node that relays the request is stopping, so that the wait must end."""
+        self.end: Callable[[], None] | None = None
+        """The broker sets this function, which ends the poll."""
+
+    def left_ms(self, wait_ms: int) -> int:
+        """Returns what is left of the wait that the request asks for. A long poll stays one, however short."""
+        return min(wait_ms, 1 if self.is_hurried else max(wait_ms - self.waited_ms, 1))
+
+    def hurry(self) -> None:
+        self.is_hurried = True
+        if self.end is not None:
+            self.end()

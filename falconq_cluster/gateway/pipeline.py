@@ -1,0 +1,183 @@
+"""The one way from a parsed request to its response, for every listener and protocol.
+
+    limits -> identify -> origin -> authorise -> choose the shard -> handle or relay
+
+A listener only parses a request, calls `serve`, records the response and writes it. The steps know a request by its
+source and by the traits that its operation declares. A single publish of the lane passes the same checks in
+`begin_publish`, which needs no task; whatever is refused or unusual there goes through `serve`.
+
+An unexpected error is logged and reported as `internal`. Its details are never sent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+
+from falconq_cluster.broker.api.publish import Published, PublishResult
+from falconq_cluster.broker.quotas.token_quotas import Usage
+from falconq_cluster.errors import FalconQError
+from falconq_cluster.gateway.http.access import Access
+from falconq_cluster.gateway.http.connections import ClientConnection, Source
+from falconq_cluster.gateway.http.heads import Head
+from falconq_cluster.gateway.http.origins import Origins
+from falconq_cluster.gateway.http.routing import Request, Response
+from falconq_cluster.gateway.limits import GatewayLimits
+from falconq_cluster.gateway.ports import Begun, NodeStatus, Service
+from falconq_cluster.gateway.rendering.answers import created_answer, published_answer
+from falconq_cluster.gateway.rendering.problems import error_of_defect, problem
+from falconq_cluster.gateway.routes.publish import BASIC_PUBLISH, PUBLISH, LanePublishes
+from falconq_cluster.gateway.shards.relay import Relay
+from falconq_cluster.machine.operations.quota_refusals import QUOTA_EXCEEDED
+from falconq_cluster.telemetry import Metrics
+
+_RENDERERS = {BASIC_PUBLISH.id: published_answer, PUBLISH.id: created_answer}
+"""The function that builds the response, for each operation that `begin_publish` takes."""
+
+
+class Pipeline:
+    """Serves the requests of one node, and counts those in progress."""
+
+    def __init__(
+        self,
+        *,
+        service: Service,
+        node: NodeStatus,
+        access: Access,
+        relay: Relay,
+        origins: Origins,
+        metrics: Metrics,
+        limits: GatewayLimits,
+    ) -> None:
+        self._responses, self._node, self._metrics = service.responses, node, metrics
+        self._access, self._relay, self._origins, self._limits = access, relay, origins, limits
+        self._publishes = LanePublishes(service, json_depth_max=limits.json_depth_max)
+        self.has_operators_address = False
+        self.is_draining = False
+        self.busy: set[ClientConnection] = set()
+        """The connections with a request in progress. Each has at most one."""
+        self.is_idle = asyncio.Event()
+        self.is_idle.set()
+
+    def enter(self, connection: ClientConnection) -> None:
+        """Counts the connection's request as in progress, until `leave`."""
+        self.busy.add(connection)
+        self.is_idle.clear()
+
+    def leave(self, connection: ClientConnection) -> None:
+        self.busy.discard(connection)
+        self._access.usages.end(connection)
+        if not self.busy:
+            self.is_idle.set()
+
+    @contextmanager
+    def in_progress(self, connection: ClientConnection, usage: Usage | None = None) -> Iterator[None]:
+        """Counts a request during the block. `usage` is that of a request that was authorised earlier."""
+        self.enter(connection)
+        if usage is not None:
+            self._access.usages.resume(connection, usage)
+        try:
+            yield
+        finally:
+            self.leave(connection)
+
+    async def serve(self, request: Request) -> Response:
+        """Returns the response to a request that is in progress. Errors become responses of its protocol."""
+        try:
+            if request.is_signed:
+                self._check_limits(request)  # This comes before the body is read, which names the operation.
+                await request.identify()
+            self._check(request)
+            if request.hop is not None:
+                await self._relay.catch_up(request, request.hop)
+            if not self._access.authorize_at_once(request):
+                await self._access.authorize(request)
+            return await self._relay.serve(request)
+        except FalconQError as error:
+            response, pause_ms = request.failure(error, self.refusal(error)), request.pause_ms(error)
+        except Exception as error:  # noqa: BLE001  # Any defect becomes a 500.
+            return self._defect(request, error)
+        if pause_ms and request.hop is None and not self.is_draining:
+            self.leave(request.connection)  # A refused request must not take the room of others.
+            await asyncio.sleep(pause_ms / 1000)
+        return response
+
+    def begin_publish(
+        self, request: Request, head: Head, body: bytes, done: Callable[[Response | None], None]
+    ) -> Begun | None:
+        """Starts a plain single publish without a task, or returns None if the request needs `serve`.
+
+        `done` is called later, once. It gets None if another shard did nothing, and the request needs `serve` as well.
+        """
+        render = _RENDERERS.get(request.operation.id)
+        if render is None or not head.is_plain:
+            return None
+        try:
+            self._check(request, is_plain=True)
+            route = self._relay.route_of(request.topic)
+            if not route or not self._access.authorize_at_once(request):
+                return None
+            if route is not True:
+                return (
+                    None if request.hop else self._relay.begin(route, request, head.raw + body, partial(_relayed, done))
+                )
+            if not self._access.enter_publish(request, len(body)):
+                return None
+            return self._publishes.begin(request, body, partial(self._published, render, done))
+        except FalconQError:
+            return None
+        except Exception as error:  # noqa: BLE001  # Any defect becomes a 500.
+            return asyncio.get_running_loop().call_soon(done, self._defect(request, error))
+
+    def _published(
+        self,
+        render: Callable[[Published], Response],
+        done: Callable[[Response], None],
+        result: PublishResult | FalconQError,
+    ) -> None:
+        outcome = result.single() if isinstance(result, PublishResult) else result
+        done(render(outcome) if isinstance(outcome, Published) else self.refusal(outcome))
+
+    def _check(self, request: Request, *, is_plain: bool = False) -> None:
+        """Makes the checks that need no caller. Raises: FalconQError."""
+        self._check_limits(request)
+        if request.connection.source is not Source.SHARD:
+            self._origins.check(request.method, request.operation, request.all_headers)
+        if not is_plain and not request.is_signed:
+            request.operation.refuse_unknown(request.all_headers)
+
+    def _check_limits(self, request: Request) -> None:
+        """Checks that the node can serve this request on its connection now. Raises: FalconQError."""
+        connection, operation, limits = request.connection, request.operation, self._limits
+        if self.has_operators_address and connection.source is Source.CLIENT and operation.is_for_operators:
+            text = f"{request.route.pattern} is for operators: send the request to the node's admin_address"
+            raise FalconQError("route_not_found", text)
+        if connection.is_spare and not operation.is_probe:
+            text = f"the node has {limits.connections_max} connections, and serves only health probes beyond that"
+            raise FalconQError("too_many_connections", f"{text}; close some, or use another node")
+        if len(self.busy) > limits.requests_max and not operation.is_probe:
+            text = f"the node has {limits.requests_max} requests in progress; try again shortly"
+            raise FalconQError("overloaded", text)
+        connection.needs_open_client = operation.has_large_answers and operation.changes
+        if operation.has_large_answers:
+            if connection.needs_open_client and connection.is_half_closed:
+                text = "the client has closed its sending side; keep the connection open while a request takes messages"
+                raise FalconQError("bad_request", text)
+            self._responses.check()
+
+    def refusal(self, error: FalconQError) -> Response:
+        """Returns the native response to an error, and counts it if a quota caused it."""
+        if error.code.code == QUOTA_EXCEEDED:
+            self._metrics.quota_refusals(quota := next(iter(error.details))).inc()  # The quota's name comes first.
+            self._node.quota_refused(quota)
+        return problem(error)
+
+    def _defect(self, request: Request, error: Exception) -> Response:
+        shown = error_of_defect(request.method, request.route, error)
+        return request.failure(shown, problem(shown))
+
+
+def _relayed(done: Callable[[Response | None], None], result: Response | FalconQError | None) -> None:
+    done(problem(result) if isinstance(result, FalconQError) else result)
