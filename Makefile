@@ -15,7 +15,6 @@ QUICK := tests/unit/machine tests/unit/broker tests/sim/test_stories.py --ignore
 .PHONY: first-run interpreters celery-suites celery-kills task-outage rolling-update shard-faults sqs-tofu
 .PHONY: model model-fixed properties full-load release-check
 .PHONY: typescript-types
-.PHONY: properties full-load release-check
 
 help: ## What can be made
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST)
