@@ -55,7 +55,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} is {{ $value }} entries behind."
-          description: The node applies more slowly than the cluster commits. It shows old data, and its clients wait for their responses.
+          description: It applies more slowly than the cluster commits, and the gap exceeds 5,000 entries. It shows old data, and its clients wait for their responses.
           runbook: Compare its sync time and CPU with the others'. A member that falls behind the journal gets a snapshot by itself.
       - alert: FalconQLeaderChanges
         expr: max by (namespace, job, shard) (max_over_time(falconq_raft_current_term[15m]) - min_over_time(falconq_raft_current_term[15m])) > 4
@@ -64,7 +64,7 @@ groups:
           severity: warning
         annotations:
           summary: The leader of {{ $labels.shard }} changed {{ $value }} times within 15 minutes.
-          description: Each change halts writes for up to a second. Restarts cause one each; this is more.
+          description: Each change halts writes for up to a second. A restart causes one, and more than four in 15 minutes suggest another cause.
           runbook: Look for slow syncs (FalconQSyncSlow), CPU limits, and packets lost between nodes. Logs have campaign_started, leader_elected and leader_stepped_down, with terms and reasons.
       - alert: FalconQSyncSlow
         expr: histogram_quantile(0.99, sum by (namespace, job, shard, instance, le) (rate(falconq_journal_sync_seconds_bucket[5m]))) > 0.1
@@ -73,7 +73,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} needs {{ $value | humanizeDuration }} for a sync (99 %)."
-          description: Every publish waits for a sync on a majority. Above 800 ms a leader steps down.
+          description: More than 1% of its syncs take over 100 ms, and every publish waits for a sync on a majority. Above 800 ms a leader steps down.
           runbook: Look at the volume's IOPS and throughput limits, and at what else writes there. Move the node to a faster disk, one node at a time.
       - alert: FalconQDiskLow
         expr: falconq_disk_free_bytes / falconq_disk_size_bytes < 0.15
@@ -82,7 +82,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of its disk left."
-          description: New messages are refused (disk_low) before the disks are full; all members fill at the same pace.
+          description: That is less than 15%. New messages are refused (disk_low) before the disks are full; all members fill at the same pace.
           runbook: Delete topics that nobody needs, or enlarge the volumes. Which topic is large is shown by falconq topic list, or GET /v1/topics (stored).
       - alert: FalconQDiskFillsSoon
         expr: predict_linear(falconq_disk_free_bytes[1h], 4 * 3600) < 0 and falconq_disk_free_bytes / falconq_disk_size_bytes < 0.4
@@ -128,7 +128,7 @@ groups:
           severity: warning
         annotations:
           summary: Clients were told that an outcome is unknown (504).
-          description: Requests timed out while their operations were under way. It may or may not have been applied; with an Idempotency-Key a retry is safe.
+          description: Requests timed out while their operations were under way. Those may or may not have been applied; with an Idempotency-Key a retry is safe.
           runbook: Look at what else fires now. If nothing does, clients' deadlines are too short for this load.
       - alert: FalconQTwoProcesses
         expr: sum by (namespace, job, shard, instance) (increase(falconq_raft_refused_processes_total[5m])) > 0
@@ -182,5 +182,5 @@ groups:
           severity: critical
         annotations:
           summary: A split has paused {{ $value }} families of {{ $labels.shard }} for 15 minutes.
-          description: Their requests get 503 until the split is finished or aborted.
+          description: Requests for the topics of these families get 503 until the split is finished or aborted.
           runbook: Run falconq shard list. Continue with falconq shard split, or abort with falconq shard remove.

@@ -1,5 +1,6 @@
 """Writes the rules where others read them: as a resource for the Prometheus Operator, and in the operator's guide."""
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +11,7 @@ RULES = [ROOT / "deploy/prometheus/alerts.yaml", ROOT / "deploy/prometheus/slo.y
 RULE = ROOT / "k8s/components/monitoring/prometheusrule.yaml"
 GUIDE = ROOT / "docs/alerts.md"
 BEGIN, END = "<!-- alerts: from deploy/prometheus -->\n", "<!-- end of alerts -->\n"
+VARIABLE = re.compile(r"\{\{ \$(?:labels\.(\w+)|value).*?\}\}")
 RULE_HEAD = """\
 # Made by deploy/prometheus/copy_alerts.py from alerts.yaml and slo.yaml: kustomize can't embed a file.
 apiVersion: monitoring.coreos.com/v1
@@ -41,15 +43,22 @@ def text_of(rule: dict[str, Any]) -> str:
     )
 
 
+def section_of(rule: dict[str, Any]) -> str:
+    """An alert's section in the guide: its summary, its meaning, what to do, and the condition with its thresholds."""
+    notes, waits = rule["annotations"], rule.get("for")
+    summary = VARIABLE.sub(lambda found: f"*{found[1] or 'N'}*", notes["summary"])
+    return (
+        f"## {rule['alert']}\n\n**{rule['labels']['severity'].capitalize()}.** {summary} {notes['description']}\n\n"
+        f"{notes['runbook']}\n\nIt fires {f'after {waits} of' if waits else 'as soon as this holds'}:\n\n"
+        f"```promql\n{rule['expr'].strip()}\n```\n\n"
+    )
+
+
 def guide(text: str, rules: str) -> str:
     """The guide with these alerts in the place of those it had."""
     found = [rule for group in yaml.safe_load(rules)["groups"] for rule in group["rules"] if "alert" in rule]
     before, _, rest = text.partition(BEGIN)
-    sections = "".join(
-        f"## {rule['alert']}\n\n**{rule['labels']['severity'].capitalize()}.** {rule['annotations']['description']} "
-        f"{rule['annotations']['runbook']}\n\n"
-        for rule in found
-    )
+    sections = "".join(map(section_of, found))
     return f"{before}{BEGIN}\n{sections}{END}{rest.partition(END)[2]}"
 
 
