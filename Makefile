@@ -124,7 +124,7 @@ power-loss: $(VENV)/.installed ## All nodes lose power at once TIMES times (defa
 soak: $(VENV)/.installed ## A mixed load for SECONDS (default 600) on shards whose nodes are killed
 	$(BIN)/python -m tests.soak --seconds $(or $(SECONDS),600) $(ARGS)
 
-stress: $(VENV)/.installed ## 1.5 million messages a minute for SECONDS (default 600) while leaders are killed, into build/stress
+stress: $(VENV)/.installed ## Offers 1.5 million messages a minute for SECONDS (default 600) while leaders are killed, into build/stress
 	$(BIN)/python -m tests.stress --seconds $(or $(SECONDS),600) $(ARGS)
 
 bench: $(VENV)/.installed ## Speed beside NATS, RabbitMQ and moto, if installed; ARGS=growth, overload or shards for the others; needs wrk

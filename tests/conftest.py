@@ -19,6 +19,8 @@ from hypothesis import HealthCheck, settings
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
+pytest.register_assert_rewrite("tests.cluster.guides")
+
 # Tests make many objects and few cycles, so garbage is collected less often than by default.
 gc.set_threshold(30_000)
 

@@ -417,7 +417,7 @@ tests:
           - exp_labels: {severity: warning, job: falconq, instance: a, shard: shard-0}
             exp_annotations:
               summary: a has 14% of its disk left.
-              description: New messages are refused (disk_low) before the disks are full; all members fill at the same pace.
+              description: That is less than 15%. New messages are refused (disk_low) before the disks are full; all members fill at the same pace.
               runbook: Delete topics that nobody needs, or enlarge the volumes. Which topic is large is shown by falconq topic list, or GET /v1/topics (stored).
 
   - name: Healthy shards with logs of different lengths are silent

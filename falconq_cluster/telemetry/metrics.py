@@ -91,11 +91,11 @@ class Metrics:
 
     def _http(self, registry: CollectorRegistry) -> None:
         self.http_requests = self._in_parts(
-            Tallies("falconq_http_requests_total", "Answered requests.", ("method", "route", "status", "lane"))
+            Tallies("falconq_http_requests_total", "Completed requests.", ("method", "route", "status", "lane"))
         )
         self.http_latency = self._histograms(
             "falconq_http_latency_seconds",
-            "From the request's headers to its answer.",
+            "From the request's headers to its response.",
             "method",
             "route",
             bounds_s=LATENCY_BUCKETS,
@@ -106,7 +106,7 @@ class Metrics:
         self.quota_refusals = self._by("quota", "falconq_quota_refusals_total", "Requests refused for a quota.")
         self.http_inflight = Gauge("falconq_http_inflight_requests", "Requests in progress.", registry=registry)
         self.http_unread = Gauge(
-            "falconq_http_unread_bytes", "Bytes of answers that wait for clients to read them.", registry=registry
+            "falconq_http_unread_bytes", "Bytes of responses that wait for clients to read them.", registry=registry
         )
         self.http_request_buffer = Gauge(
             "falconq_http_request_buffer_bytes", "Bytes of requests that arrive or are in progress.", registry=registry
@@ -167,7 +167,7 @@ class Metrics:
             "falconq_broker_repeats_total", "On the leader: repeated commands that were already in the log."
         )
         self.unknown_outcomes = self._counter(
-            "falconq_broker_unknown_outcomes_total", "Operations answered with an unknown outcome (504)."
+            "falconq_broker_unknown_outcomes_total", "Operations that ended with an unknown outcome (504)."
         )
         self.expired = self._counter(
             "falconq_broker_expired_operations_total", "Operations whose deadline passed before they were sent."

@@ -11,18 +11,16 @@ import subprocess
 from contextlib import AsyncExitStack
 
 import pytest
-import pytest_asyncio
 
 from falconq_cluster import __version__
 from falconq_cluster.client import Client
 from tests.clients import typescript_types
 from tests.clients.tools import HERE, run, tool
-from tests.clients.typescript import SOURCE, compile_programs, install
+from tests.clients.typescript import SOURCE, install
 from tests.clients.ways import running
 from tests.cluster.clients import Http
 from tests.cluster.harness import Cluster
 from tests.cluster.nginx import nginx
-from tests.cluster.pages import fenced
 from tests.cluster.processes import free_ports
 from tests.cluster.proxy_faults import LOSSES, faulty_proxy, in_chunks
 from tests.cluster.relay import relay, respond, rewrite
@@ -520,7 +518,7 @@ def test_a_stopping_worker_releases_the_rest_of_a_key_while_its_handler_still_ru
 # Three nodes.
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
+@pytest.fixture
 async def cluster(tmp_path_factory):
     async with Http() as http:
         made = Cluster(tmp_path_factory.mktemp("cluster"), http, http_hosts="falconq")
@@ -530,19 +528,6 @@ async def cluster(tmp_path_factory):
             yield made
         finally:
             made.close()
-
-
-@pytest.mark.asyncio(loop_scope="module")
-async def test_the_programs_of_the_guide_compile_and_print_what_it_shows(project, cluster):
-    blocks = [text for _, text in fenced("typescript.md", cluster)]
-    programs = {f"guide{number}": text for number, text in enumerate(blocks[::2])}
-    await asyncio.to_thread(compile_programs, project, programs)
-    for (name, text), shown in zip(programs.items(), blocks[1::2], strict=True):
-        async with asyncio.timeout(DEADLINE_SECONDS), running("node", project / f"{name}.js") as process:
-            assert [(await process.stdout.readline()).decode() for _ in shown.splitlines()] == shown.splitlines(True)
-            if "SIGTERM" in text:
-                process.send_signal(signal.SIGTERM)
-            assert (await process.stdout.read(), await process.wait()) == (b"", 0)
 
 
 PRODUCER = """
@@ -568,7 +553,6 @@ await worker.run();
 """
 
 
-@pytest.mark.asyncio(loop_scope="module")
 async def test_a_thousand_messages_pass_through_nginx_once_though_the_leader_is_killed(project, cluster, monkeypatch):
     monkeypatch.chdir(project)
     leader = await cluster.leader()

@@ -14,6 +14,7 @@ from annotated_types import Le
 from prometheus_client import CollectorRegistry
 
 from falconq_cluster.broker.api.messages import TopicInfo
+from falconq_cluster.client import Client
 from falconq_cluster.config.settings import Settings
 from falconq_cluster.errors import ERROR_CODES
 from falconq_cluster.gateway.parsing.publish import ProducerBody, PublishBody
@@ -178,6 +179,11 @@ async def test_every_field_of_every_body_is_named_in_a_guide() -> None:
     for body in bodies:
         for name in body.__struct_encode_fields__:
             assert f"`{name}`" in text or f'"{name}"' in text, f"{body.__name__}.{name}"
+
+
+def test_all_methods_are_in_the_clients_guide() -> None:
+    text = (DOCS / "client.md").read_text()
+    assert not [name for name in vars(Client) if name[0] != "_" and f"`{name}`" not in text]
 
 
 def test_links_between_documents_lead_somewhere() -> None:

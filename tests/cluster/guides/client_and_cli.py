@@ -7,22 +7,22 @@ Rules: a worker runs as a process of its own and is ended as users end it.
 from __future__ import annotations
 
 import asyncio
+import io
 import json
 import re
 import signal
 import subprocess
 import sys
+from contextlib import redirect_stdout
 from itertools import takewhile
 from pathlib import Path
 
-import pytest
-
-from falconq_cluster.client import AsyncClient, Client
+from falconq_cluster.client import AsyncClient
 from tests.cluster.harness import Cluster
 from tests.cluster.processes import node_environment
 from tests.cluster.waiting import DEADLINE_SECONDS
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 WORKER_LINES_MAX = 12
 
 
@@ -35,9 +35,7 @@ def blocks(page: str, cluster: Cluster) -> list[str]:
     return [re.sub("^ {4}", "", block, flags=re.MULTILINE).strip() + "\n" for block in found]
 
 
-async def test_the_programs_of_the_clients_guide_do_what_they_say(
-    cluster: Cluster, capsys: pytest.CaptureFixture[str]
-) -> None:
+async def follow_client(cluster: Cluster, _: Path) -> None:
     publish, work, typed, produce, follow, fail, pull, forward = (
         block for block in blocks("client.md", cluster) if "falconq_cluster.client import" in block
     )
@@ -50,8 +48,9 @@ async def test_the_programs_of_the_clients_guide_do_what_they_say(
         (pull, "sending {'build': 17}\n"),
         (forward, "each job has one invoice\n"),
     ):
-        await asyncio.to_thread(exec, compile(program, "docs/client.md", "exec"), {"__name__": "__main__"})
-        assert capsys.readouterr().out.startswith(printed)
+        with redirect_stdout(io.StringIO()) as output:
+            await asyncio.to_thread(exec, compile(program, "docs/client.md", "exec"), {"__name__": "__main__"})
+        assert output.getvalue().startswith(printed)
     for program, name, line in ((work, "builder", b"building 17\n"), (typed, "tester", b"testing 17\n")):
         command = [sys.executable, "-c", program]
         worker = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE, env=node_environment({}))
@@ -65,12 +64,7 @@ async def test_the_programs_of_the_clients_guide_do_what_they_say(
         assert (consumer.lag_count, consumer.in_flight) == (0, 0)
 
 
-def test_all_methods_are_in_the_clients_guide() -> None:
-    text = (ROOT / "docs" / "client.md").read_text()
-    assert not [name for name in vars(Client) if name[0] != "_" and f"`{name}`" not in text]
-
-
-async def test_the_commands_of_the_guide_are_answered_as_it_says(cluster: Cluster, tmp_path: Path) -> None:
+async def follow_cli(cluster: Cluster, tmp_path: Path) -> None:
     falconq = tmp_path / "falconq"
     falconq.write_text(f'#!/bin/sh\nexec {sys.executable} -m falconq_cluster "$@"\n')
     falconq.chmod(0o755)
@@ -91,14 +85,14 @@ async def test_the_commands_of_the_guide_are_answered_as_it_says(cluster: Cluste
     ]
     text = "\n".join(lines[19:])
     for words in (
-        r"jobs +1 +low high +2 +\d+ +1",
+        r"images +1 +low high +2 +\d+ +1",
         "leaseMs +30000",
         "billing +0 +0 +0",
         "n3 +(follower|leader)",
         'builder +1 +no such branch +{"build":2}',
         "reason +no such branch",
-        "redriving 1 message to topic jobs",
-        r"~ topic jobs\n    partitions: 2 -> 4\n~ consumer jobs/builder\n    leaseMs: 60000 -> 120000\n",
+        "redriving 1 message to topic images",
+        r"~ topic images\n    partitions: 2 -> 4\n~ consumer images/builder\n    leaseMs: 60000 -> 120000\n",
         r"    expireAfterMs: 604800000 -> 0\n\+ topic",
         "no changes\nn2 is now the leader",
         "cluster.backup is intact",

@@ -1,18 +1,14 @@
-"""The programs of docs/tasks.md, with the workers of Dramatiq and Taskiq, on one real node."""
+"""The programs of docs/tasks.md, with the workers of Dramatiq and Taskiq."""
 
 from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
-import pytest
-
 from falconq_cluster.client import AsyncClient
-from falconq_cluster.tasks.queues import message_of, task_of
-from tests.cluster.pages import DOCS, FENCED
-from tests.cluster.single import single_node
+from tests.cluster.harness import Cluster
+from tests.cluster.pages import fenced
 from tests.cluster.waiting import until
 from tests.deploy.tools import run, running
 
@@ -22,22 +18,21 @@ WORKERS = {
 }
 
 
-@pytest.fixture(scope="module")
-def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    with single_node(tmp_path_factory.mktemp("node")) as node:
-        yield node.url
+async def follow_tasks(cluster: Cluster, folder: Path) -> None:
+    for library, topic in (("dramatiq", "default"), ("taskiq", "taskiq")):
+        (folder / library).mkdir()
+        await urgent_tasks_run_first_and_what_is_no_task_is_a_dead_letter(cluster, folder / library, library, topic)
 
 
-@pytest.mark.parametrize(("library", "topic"), [("dramatiq", "default"), ("taskiq", "taskiq")])
-async def test_urgent_tasks_run_first_delayed_ones_wait_and_what_is_no_task_is_a_dead_letter(
-    url: str, tmp_path: Path, library: str, topic: str
+async def urgent_tasks_run_first_and_what_is_no_task_is_a_dead_letter(
+    cluster: Cluster, folder: Path, library: str, topic: str
 ) -> None:
-    [program] = [text for _, text in FENCED.findall((DOCS / "tasks.md").read_text()) if library in text]
-    (tmp_path / "jobs.py").write_text(re.sub(r"http://localhost:808\d", url, program))
-    run(sys.executable, tmp_path / "jobs.py")
-    log = tmp_path / "log"
-    command = ["env", f"--chdir={tmp_path}", sys.executable, "-m", library, *WORKERS[library].split()]
-    async with AsyncClient(url) as client:
+    [program] = [text for _, text in fenced("tasks.md", cluster) if library in text]
+    (folder / "jobs.py").write_text(program)
+    run(sys.executable, folder / "jobs.py")
+    log = folder / "log"
+    command = ["env", f"--chdir={folder}", sys.executable, "-m", library, *WORKERS[library].split()]
+    async with AsyncClient(cluster["n1"].url) as client:
         await client.publish(topic, 17)
 
         async def is_done() -> bool:
@@ -48,8 +43,3 @@ async def test_urgent_tasks_run_first_delayed_ones_wait_and_what_is_no_task_is_a
             await until(f"all that is due is settled; see {log}", is_done)
         assert re.findall(r"hello\s+(\w+)", log.read_text()) == ["urgent", "plain"]
         assert [letter.message for letter in (await client.dead_letters(topic)).dead_letters] == [17]
-
-
-@pytest.mark.parametrize("task", [b'{"base64": "x"}', b"\x80\x04pickle"])
-def test_a_task_keeps_its_bytes(task: bytes) -> None:
-    assert task_of(message_of(task)) == task

@@ -55,7 +55,7 @@ KEYED = {
     "/v1/topics/{topic}/consumers/{consumer}/pull": "attempt",
     "/v1/topics/{topic}/consumers/{consumer}/forward": "ack",
 }
-"""What test_retries.py, test_forward.py and tests/cluster/test_recipes.py repeat, and by what."""
+"""What test_retries.py, test_forward.py and tests/cluster/guides/recipes.py repeat, and by what."""
 OF_SHARDS = ("/v1/shards", "/v1/families")
 """These routes need several shards; tests/cluster/test_splitting.py repeats them."""
 OTHER_EACH_TIME = {("POST", "/v1/pull")}
