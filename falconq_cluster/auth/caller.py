@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from falconq_cluster.auth.roles import Role
-from falconq_cluster.broker.api.shares import Share
+from falconq_cluster.broker.api.token_quota import TokenQuota
 from falconq_cluster.broker.quotas.token_quotas import Usage
 from falconq_cluster.machine.stored_settings import NO_QUOTAS, Quotas
 
@@ -16,7 +16,7 @@ _Topics = tuple[frozenset[str], tuple[str, ...]]
 class Caller:
     """The sender of a request, with their roles and quotas."""
 
-    __slots__ = ("_allowed", "_roles", "expires_ms", "is_revoked", "name", "quotas", "share", "usage")
+    __slots__ = ("_allowed", "_roles", "expires_ms", "is_revoked", "name", "quotas", "token_quota", "usage")
 
     def __init__(self, name: str, roles: Sequence[str], expires_ms: int = 0, quotas: Quotas | None = NO_QUOTAS) -> None:
         """A role is "publish" for all topics, "publish:orders" for one, or "publish:orders.*" for a prefix.
@@ -31,8 +31,8 @@ class Caller:
         """A cache by role and by whether a topic is named. Topics are not keys, because clients choose them freely."""
         self.usage: Usage | None = None
         """The token's use of this node. It is None while access control is off."""
-        self.share: Share | None = None
-        """The share of `usage`."""
+        self.token_quota: TokenQuota | None = None
+        """It is that of `usage`."""
         self.is_revoked: Callable[[], bool] | None = None
         """Requests that wait call this. It is None without a token, and for a web token."""
 
@@ -53,7 +53,7 @@ class Caller:
 
     @property
     def has_in_flight_quota(self) -> bool:
-        return self.share is not None and self.share.in_flight is not None
+        return self.token_quota is not None and self.token_quota.in_flight is not None
 
     def sees(self, topic: str) -> bool:
         """Whether the caller may know that the topic exists."""

@@ -33,8 +33,8 @@ from falconq_cluster.broker.api.messages import (
 )
 from falconq_cluster.broker.api.publish import ForwardRequest, PublishBatch, PublishResult
 from falconq_cluster.broker.api.reading import PeekRequest, ReplayRequest
-from falconq_cluster.broker.api.shares import Share, ShareLimits
 from falconq_cluster.broker.api.streams import StreamPart, StreamRequest
+from falconq_cluster.broker.api.token_quota import TokenLimits, TokenQuota
 from falconq_cluster.broker.consumers import consumer_info, consumers_page, offsets_at, seek_operation, set_operation
 from falconq_cluster.broker.dead_letter_queues import dead_letter_queue_of, with_queue
 from falconq_cluster.broker.dead_letters import dead_letter_page, redrive_info, redrive_operation
@@ -57,7 +57,7 @@ from falconq_cluster.broker.proposals.pipeline import Proposals
 from falconq_cluster.broker.proposals.waiters import Cancellable, Outcome, accepted
 from falconq_cluster.broker.publish.publisher import Publisher
 from falconq_cluster.broker.publish.submission import Wrap
-from falconq_cluster.broker.quotas.token_holdings import share_within
+from falconq_cluster.broker.quotas.token_holdings import token_quota_within
 from falconq_cluster.broker.quotas.token_quotas import Account
 from falconq_cluster.broker.reads.freshness import unconfirmed
 from falconq_cluster.errors import FalconQError
@@ -124,7 +124,7 @@ class Broker:
         self, batch: PublishBatch, *, account: Account | None = None, deadline_ms: int, wrap: Wrap | None = None
     ) -> PublishResult:
         """Returns when each message is on the disks of a majority or has failed. Raises an error of all messages."""
-        result: PublishResult | FalconQError = await self._waits.answer_to(
+        result: PublishResult | FalconQError = await self._waits.result_of(
             lambda done: self.begin_publish(batch, account=account, deadline_ms=deadline_ms, done=done, wrap=wrap)
         )
         return _unwrapped(result)
@@ -132,12 +132,12 @@ class Broker:
     async def pull(self, request: PullRequest) -> Deliveries:
         """Leases the next messages, or settles them on delivery if the request auto-commits."""
         if (
-            request.share is not None
-            and request.share.in_flight is not None
+            request.token_quota is not None
+            and request.token_quota.in_flight is not None
             and not (request.follows_ack or request.is_consume)
         ):
-            await request.share.in_flight.refresh(request.count)
-        answer: Deliveries | FalconQError = await self._waits.answer_to(partial(self._pulls.pull, request))
+            await request.token_quota.in_flight.refresh(request.count)
+        answer: Deliveries | FalconQError = await self._waits.result_of(partial(self._pulls.pull, request))
         if request.follows_ack and isinstance(answer, FalconQError) and IN_FLIGHT in answer.details:
             # The acknowledgements were applied, and an error would hide their results.
             topic, consumer, index = request.topic, request.consumer, self._proposals.raft.applied_index
@@ -146,10 +146,10 @@ class Broker:
 
     async def pull_topics(self, request: TopicsPullRequest) -> Sequence[Deliveries]:
         """Leases the next messages of several topics."""
-        if request.options.share is not None and request.options.share.in_flight is not None:
-            await request.options.share.in_flight.refresh(request.options.count)
+        if request.options.token_quota is not None and request.options.token_quota.in_flight is not None:
+            await request.options.token_quota.in_flight.refresh(request.options.count)
         answer: Sequence[Deliveries] | FalconQError
-        answer = await self._waits.answer_to(partial(TopicsPull, self._pulls, self._proposals, request))
+        answer = await self._waits.result_of(partial(TopicsPull, self._pulls, self._proposals, request))
         return _unwrapped(answer)
 
     async def open_stream(self, request: StreamRequest) -> AsyncGenerator[StreamPart, None] | None:
@@ -233,9 +233,9 @@ class Broker:
         """Bytes in all topics that fit one of these patterns."""
         return self._proposals.views().stored_bytes(patterns)
 
-    def share(self, limits: ShareLimits) -> Share:
+    def token_quota(self, limits: TokenLimits) -> TokenQuota:
         """Begins to count what a token holds."""
-        return share_within(limits, self._proposals, self._waits)
+        return token_quota_within(limits, self._proposals, self._waits)
 
     def topics(self) -> Sequence[str]:
         """Names of all topics, sorted."""
@@ -319,7 +319,7 @@ class Broker:
                 operation, deadline_ms=deadline_ms, done=lambda outcome: done(self._consumer_after(operation, outcome))
             )
 
-        answer: ConsumerInfo | FalconQError = await self._waits.answer_to(begin)
+        answer: ConsumerInfo | FalconQError = await self._waits.result_of(begin)
         return _unwrapped(answer)
 
     def _consumer_after(self, operation: ConsumerOperation, outcome: Outcome) -> ConsumerInfo | FalconQError:
@@ -387,7 +387,7 @@ class Broker:
         """
         if not self._proposals.is_running:
             raise FalconQError("not_ready", "this node is starting or stopping; ask another one")
-        refusal: FalconQError | None = await self._waits.answer_to(
+        refusal: FalconQError | None = await self._waits.result_of(
             lambda done: self._proposals.linearizable.confirm(deadline_ms, done)
         )
         if refusal is not None:
@@ -401,7 +401,7 @@ class Broker:
         if self._proposals.views().state.directory.layout is not None:
             await self.confirm_read(deadline_ms)
             return
-        is_reached: bool = await self._waits.answer_to(
+        is_reached: bool = await self._waits.result_of(
             lambda done: self._proposals.index_waits.wait(index, deadline_ms, done)
         )
         if not is_reached:

@@ -177,12 +177,12 @@ class Messages:
                     proposed, deadline_ms=deadline_ms, done=lambda outcome: finish(result_of(outcome))
                 )
 
-            return await self._service.answer_to(begin)
+            return await self._service.result_of(begin)
 
-        answer = await self._retry_if_stale(propose)
-        if isinstance(answer, FalconQError):
-            raise answer
-        return answer
+        result = await self._retry_if_stale(propose)
+        if isinstance(result, FalconQError):
+            raise result
+        return result
 
     async def _retry_if_stale(self, ask: Callable[[], Awaitable[T]]) -> T:
         """Retries with a fresh state when something is missing in this one. Raises: FalconQError."""

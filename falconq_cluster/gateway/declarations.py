@@ -133,7 +133,7 @@ class HttpReply:
     """Struct or schema; None for a response without a body."""
     content_type: str = JSON
     headers: tuple[str, ...] = ()
-    """Names from `ANSWER_HEADERS` that it may carry."""
+    """Names from `RESPONSE_HEADERS` that it may carry."""
 
 
 class Scope(Enum):
@@ -179,7 +179,7 @@ class HttpOperation:
     """Error codes beyond those that `all_problems` adds."""
     is_probe: bool = False
     """Whether the node serves it even when overloaded."""
-    has_large_answers: bool = False
+    has_large_responses: bool = False
     """Whether it is refused while unread responses use up `unread_bytes_max`."""
     publishes: bool = False
     """Whether it counts toward `publishes_max`."""
@@ -313,7 +313,7 @@ PROBLEMS_OF_WRITES = (
 )
 """Every operation that is proposed to the log can respond with these codes."""
 
-ANSWER_HEADERS: Mapping[str, tuple[str, Schema]] = {
+RESPONSE_HEADERS: Mapping[str, tuple[str, Schema]] = {
     "FalconQ-Index": (
         "Log index that the response reflects; after a write, the index of the write.",
         {"type": "integer"},

@@ -26,14 +26,14 @@ from falconq_cluster.gateway.http.origins import Origins
 from falconq_cluster.gateway.http.routing import Request, Response
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.ports import Begun, NodeStatus, Service
-from falconq_cluster.gateway.rendering.answers import created_answer, published_answer
+from falconq_cluster.gateway.rendering.answers import created_response, published_response
 from falconq_cluster.gateway.rendering.problems import error_of_defect, problem
 from falconq_cluster.gateway.routes.publish import BASIC_PUBLISH, PUBLISH, LanePublishes
 from falconq_cluster.gateway.shards.relay import Relay
 from falconq_cluster.machine.operations.quota_refusals import QUOTA_EXCEEDED
 from falconq_cluster.telemetry import Metrics
 
-_RENDERERS = {BASIC_PUBLISH.id: published_answer, PUBLISH.id: created_answer}
+_RENDERERS = {BASIC_PUBLISH.id: published_response, PUBLISH.id: created_response}
 """The function that builds the response, for each operation that `begin_publish` takes."""
 
 
@@ -160,8 +160,8 @@ class Pipeline:
         if len(self.busy) > limits.requests_max and not operation.is_probe:
             text = f"the node has {limits.requests_max} requests in progress; try again shortly"
             raise FalconQError("overloaded", text)
-        connection.needs_open_client = operation.has_large_answers and operation.changes
-        if operation.has_large_answers:
+        connection.needs_open_client = operation.has_large_responses and operation.changes
+        if operation.has_large_responses:
             if connection.needs_open_client and connection.is_half_closed:
                 text = "the client has closed its sending side; keep the connection open while a request takes messages"
                 raise FalconQError("bad_request", text)

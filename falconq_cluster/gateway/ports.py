@@ -33,9 +33,9 @@ from falconq_cluster.broker.api.messages import (
 from falconq_cluster.broker.api.publish import ForwardRequest, PublishBatch, PublishResult
 from falconq_cluster.broker.api.reading import PeekRequest, ReplayRequest
 from falconq_cluster.broker.api.response_budget import ResponseBudget
-from falconq_cluster.broker.api.shares import Share, ShareLimits
 from falconq_cluster.broker.api.sqs_queues import QueueInfo
 from falconq_cluster.broker.api.streams import StreamPart, StreamRequest
+from falconq_cluster.broker.api.token_quota import TokenLimits, TokenQuota
 from falconq_cluster.broker.quotas.token_quotas import Account
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.views.keys import KeysView
@@ -126,7 +126,7 @@ class Service(Protocol):
     def stored_bytes(self, patterns: Sequence[str]) -> int:
         """Bytes in all topics that fit one of these patterns: a name, or its beginning and `*`."""
 
-    def share(self, limits: ShareLimits) -> Share:
+    def token_quota(self, limits: TokenLimits) -> TokenQuota:
         """Begins to count what a token holds."""
 
     def topics(self) -> Sequence[str]:

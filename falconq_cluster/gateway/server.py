@@ -37,9 +37,9 @@ from falconq_cluster.gateway.http.routing import Request, Response, Router
 from falconq_cluster.gateway.http.sender import Sender
 from falconq_cluster.gateway.http.wire import (
     AiohttpRequest,
-    WireAnswer,
+    WireResponse,
     WireStream,
-    encode_answer,
+    encode_response,
     framing_doubt,
 )
 from falconq_cluster.gateway.limits import GatewayLimits
@@ -206,7 +206,7 @@ class Gateway:
         limits = self._limits
         self._server = BoundedServer(
             self._handle,
-            self._answer_unparsed,
+            self._respond_to_unparsed,
             limits.connections_max,
             make=partial(LaneConnection, lane=self._lane),
             request_budget=self.request_budget,
@@ -265,7 +265,7 @@ class Gateway:
         if connection.is_spare:
             connection.has_asked()
         if (doubt := framing_doubt(parsed)) is not None:
-            return self._answer_unparsed(parsed, 400, doubt)
+            return self._respond_to_unparsed(parsed, 400, doubt)
         request, usage = self._routed(parsed, connection, started_ns), None
         if isinstance(request, Response):
             response = request
@@ -278,7 +278,7 @@ class Gateway:
         connection.needs_open_client = response.stream is not None
         if response.stream is not None:
             return WireStream(parsed, response, head, self._sender, pipeline.in_progress(connection, usage))
-        return WireAnswer(parsed, response, head, self._sender, closes=pipeline.is_draining or connection.is_spare)
+        return WireResponse(parsed, response, head, self._sender, closes=pipeline.is_draining or connection.is_spare)
 
     def _routed(self, parsed: web.BaseRequest, connection: ClientConnection, started_ns: int) -> Request | Response:
         """Returns the request for the pipeline, or the response to a preflight or to a path without a route."""
@@ -341,7 +341,7 @@ class Gateway:
         if (transport := connection.transport) is not None:
             self._recorder.record(request, response, FAST)
             transport.write(b"".join(self._encoded(request, response)))
-            connection.answered(closes=self._pipeline.is_draining)
+            connection.responded(closes=self._pipeline.is_draining)
 
     async def _respond(self, connection: LaneConnection, request: Request) -> None:
         try:
@@ -354,13 +354,13 @@ class Gateway:
             return  # The client is gone.
         finally:
             self._pipeline.leave(connection)
-        connection.answered(closes=self._pipeline.is_draining)
+        connection.responded(closes=self._pipeline.is_draining)
 
     def _encoded(self, request: Request, response: Response) -> tuple[bytes, ...]:
         lines = self._head(response, request.connection, request.all_headers)
-        return encode_answer(response, lines + "Connection: close\r\n" if self._pipeline.is_draining else lines)
+        return encode_response(response, lines + "Connection: close\r\n" if self._pipeline.is_draining else lines)
 
-    def _answer_unparsed(self, request: web.BaseRequest, status: int, reason: str) -> web.StreamResponse:
+    def _respond_to_unparsed(self, request: web.BaseRequest, status: int, reason: str) -> web.StreamResponse:
         """Responds to bytes that are not a valid request, and closes the connection because its framing is lost."""
         if status >= 500:  # noqa: PLR2004
             error = FalconQError("internal", "internal error; the node's log has the details")
@@ -368,21 +368,21 @@ class Gateway:
             error = FalconQError("bad_request", f"the request is not valid HTTP: {reason[:200]}")
         response, connection = problem(error), cast(ClientConnection, request.protocol)
         self._recorder.count(connection, None, NO_ROUTE, response.status, self._clock.monotonic_ns())
-        return WireAnswer(request, response, self._head(response, connection), self._sender, closes=True)
+        return WireResponse(request, response, self._head(response, connection), self._sender, closes=True)
 
-    def _head(self, answer: Response, connection: ClientConnection, asked: Mapping[str, str] | None = None) -> str:
+    def _head(self, response: Response, connection: ClientConnection, asked: Mapping[str, str] | None = None) -> str:
         """Returns the header lines of a response. `asked` has the headers of the request, if it could be parsed."""
         node, shards = self._node, self._shards
-        if type(answer) is Relayed:
-            head = answer.lines
+        if type(response) is Relayed:
+            head = response.lines
         else:
-            index = node.applied_index if answer.index is None else answer.index
+            index = node.applied_index if response.index is None else response.index
             head = f"FalconQ-Index: {index}\r\nFalconQ-Node: {node.node_id}\r\n"
             if (leader := node.leader) is not None:
                 head += f"FalconQ-Leader: {leader}\r\n"
             if shards.local.has_shards:
                 head += shards.naming_lines()
-        for name, value in answer.headers.items():
+        for name, value in response.headers.items():
             head += f"{name}: {value}\r\n"
         if connection.hop is not None:
             return shards.hop_line(connection.hop.placement) + head
@@ -407,5 +407,5 @@ def _usages(limits: GatewayLimits, clock: Clock, service: Service) -> Usages:
         admission=admission,
         connections_max=limits.token_connections_max,
         polls_max=limits.token_polls_max,
-        new_share=service.share,
+        new_token_quota=service.token_quota,
     )

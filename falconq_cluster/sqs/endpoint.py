@@ -230,7 +230,7 @@ def _operation(action: str, role: Role) -> HttpOperation:
         role=role,
         replies=(),
         problems=() if role == Role.ANY else PROBLEMS_OF_WRITES,
-        has_large_answers=action == RECEIVE,
+        has_large_responses=action == RECEIVE,
         may_wait=action == RECEIVE,
         publishes=role == Role.PUBLISH,
         is_hot=True,
@@ -241,9 +241,9 @@ def _unknown_action(name: str, kind: errors.ErrorType) -> AwsError:
     return AwsError(kind, f"The action {shown(name)} is not valid for this endpoint.")
 
 
-def _run(call: Request) -> Awaitable[Response]:
-    assert isinstance(call, SqsExchange)
-    return call.run()
+def _run(request: Request) -> Awaitable[Response]:
+    assert isinstance(request, SqsExchange)
+    return request.run()
 
 
 class SqsExchange(Exchange):

@@ -73,7 +73,7 @@ class Receiving:
             attempt=(request.receive_request_attempt_id or "") if queue.is_fifo else "",
             may_create=False,
             waits_for_room=True,
-            share=call.caller.share,
+            token_quota=call.caller.token_quota,
             is_revoked=call.caller.is_revoked,
             deadline_ms=call.deadline_ms + wait_ms,
         )

@@ -13,8 +13,8 @@ from enum import IntEnum
 
 import msgspec
 
-from falconq_cluster.broker.api.shares import Share
 from falconq_cluster.broker.api.sqs_queues import QueueSummary
+from falconq_cluster.broker.api.token_quota import TokenQuota
 from falconq_cluster.broker.api.wait import Wait
 from falconq_cluster.machine.stored_settings import NO_QUOTAS, UNFAIR, Quotas, TopicConfig, TopicSettings
 from falconq_cluster.machine.views.reading import RecordSlice
@@ -65,7 +65,7 @@ class PullRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """Whether the pull may create a missing consumer."""
     waits_for_room: bool = False
     """At a limit on messages in flight, the pull waits for room, and is refused only when its wait is over."""
-    share: Share | None = None
+    token_quota: TokenQuota | None = None
     """The quotas of the caller's token, if it has any."""
     is_revoked: Callable[[], bool] | None = None
     """Called before messages are taken, because the token may have been revoked while the request waited."""

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 import msgspec
 from msgspec.structs import astuple
 
-from falconq_cluster.broker.api.shares import KeyName
+from falconq_cluster.broker.api.token_quota import KeyName
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import key_in_batch
 from falconq_cluster.machine.format.records import RECORD_BYTES_MIN, RecordError, pack_record

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from falconq_cluster.broker.api.messages import Deliveries
-from falconq_cluster.broker.api.shares import Share
+from falconq_cluster.broker.api.token_quota import TokenQuota
 
 
 class SeenDelivery(msgspec.Struct, frozen=True, gc=False):
@@ -30,7 +30,7 @@ class StreamRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     is_auto_acked: bool = False
     """Whether the stream ends periodically, so that its client acknowledges what it has seen by resuming."""
     level_min: str | int | None = None
-    share: Share | None = None
+    token_quota: TokenQuota | None = None
     """`level_min` and `share` mean what they do in `PullRequest`."""
     deadline_ms: int
     """Deadline for opening the stream."""

@@ -220,21 +220,23 @@ class Dispatcher:
         self._watch_returns(poll.consumer)
 
     def _refusal_to_wait(self, poll: Poll) -> FalconQError | None:
-        limits, topic, share = self._proposals.limits, poll.consumer[0], poll.request.share
+        limits, topic, token_quota = self._proposals.limits, poll.consumer[0], poll.request.token_quota
         if self.waiting_count >= limits.polls_max:
             text = f"{self.waiting_count} requests already wait for messages on this node"
             return FalconQError("overloaded", f"{text}; use another node, or omit waitMs")
         if 0 < limits.polls_per_topic_max <= self._waiting_counts[topic]:
             return refusal(f"topic {topic!r}", LONG_POLLS, limits.polls_per_topic_max, "use another node, omit waitMs")
-        if share is not None and 0 < share.limits.polls_max <= share.polls_count:
-            return refusal(share.limits.whose, LONG_POLLS, share.limits.polls_max, "use another node, omit waitMs")
+        if token_quota is not None and 0 < token_quota.limits.polls_max <= token_quota.polls_count:
+            return refusal(
+                token_quota.limits.whose, LONG_POLLS, token_quota.limits.polls_max, "use another node, omit waitMs"
+            )
         return None
 
     def _count_waiting(self, poll: Poll, change: int) -> None:
         self.waiting_count += change
         self._waiting_counts[poll.consumer[0]] += change
-        if poll.request.share is not None:
-            poll.request.share.polls_count += change
+        if poll.request.token_quota is not None:
+            poll.request.token_quota.polls_count += change
 
     def _leave(self, poll: Poll) -> None:
         """Removes the poll from its queue, if it is waiting."""

@@ -105,8 +105,8 @@ class Poll(Pending[Deliveries | FalconQError]):
         """The queue in which the poll waits. Those that lack room wait apart, by token, since each has its own room."""
         if self.no_room is None:
             return self.queue_key
-        share = self.request.share
-        return self.queue_key, None if share is None else share.limits
+        token_quota = self.request.token_quota
+        return self.queue_key, None if token_quota is None else token_quota.limits
 
     @property
     @abstractmethod
@@ -253,8 +253,8 @@ class LeasePoll(Poll):
 
     def _operation(self, *, may_create: bool) -> ClientOperation:
         request, count = self.request, self.request.count
-        if request.share is not None and request.share.in_flight is not None and not request.auto_commit:
-            count = request.share.in_flight.reserve(*self.consumer, count=count, level_min=self._level_min)
+        if request.token_quota is not None and request.token_quota.in_flight is not None and not request.auto_commit:
+            count = request.token_quota.in_flight.reserve(*self.consumer, count=count, level_min=self._level_min)
             self._quota_count = count
         # A stream's pull never creates its consumer: the machine refuses it, which ends the stream.
         return (LeasePull if may_create or self._stream else LeasePullExisting)(
@@ -274,9 +274,9 @@ class LeasePoll(Poll):
         )
 
     def release_quota(self) -> None:
-        share = self.request.share
-        if self._quota_count and share is not None and share.in_flight is not None:
-            share.in_flight.release(*self.consumer, self._quota_count)
+        token_quota = self.request.token_quota
+        if self._quota_count and token_quota is not None and token_quota.in_flight is not None:
+            token_quota.in_flight.release(*self.consumer, self._quota_count)
             self._quota_count = 0
 
 

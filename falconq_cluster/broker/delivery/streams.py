@@ -206,7 +206,7 @@ class Stream:
                 lease_ms=request.lease_ms,
                 level_min=request.level_min,
                 stream=StreamTag(self._nonce, is_shared=request.is_shared),
-                share=request.share,
+                token_quota=request.token_quota,
                 deadline_ms=now_ms + wait_ms + lease_ms,
             )
         )

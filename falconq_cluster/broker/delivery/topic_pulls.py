@@ -85,9 +85,9 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
         """The consumers that this pull has waited for or pulled from. It must not create them again."""
         self._look(is_fresh=False)
 
-    def finish(self, answer: Sequence[Deliveries] | FalconQError) -> None:
+    def finish(self, result: Sequence[Deliveries] | FalconQError) -> None:
         self._release_taken()
-        super().finish(answer)
+        super().finish(result)
 
     def hurry(self) -> None:
         """Ends the wait. Messages that are being taken are still returned."""

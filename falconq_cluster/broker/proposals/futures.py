@@ -22,16 +22,16 @@ class AwaitedProposals:
 
     async def outcome(self, operation: ClientOperation, deadline_ms: int) -> Outcome:
         """Proposes the operation and awaits its outcome. Raises: FalconQError (it was not accepted)."""
-        return await self.answer_to(lambda done: self._proposals.submit(operation, deadline_ms=deadline_ms, done=done))
+        return await self.result_of(lambda done: self._proposals.submit(operation, deadline_ms=deadline_ms, done=done))
 
     async def rest(self, ms: int) -> None:
         """Pauses for `ms`; 0 lets other tasks run."""
         await asyncio.sleep(ms / 1000)
 
-    async def answer_to(self, begin: Callable[[Callable[[T], None]], Cancellable | None]) -> T:
+    async def result_of(self, begin: Callable[[Callable[[T], None]], Cancellable | None]) -> T:
         """Awaits the answer that `begin` passes to its callback; cancelling this cancels what `begin` returned."""
         future: asyncio.Future[T] = self._loop.create_future()
-        begun = begin(lambda answer: None if future.done() else future.set_result(answer))
+        begun = begin(lambda result: None if future.done() else future.set_result(result))
         try:
             return await future
         except asyncio.CancelledError:

@@ -221,11 +221,11 @@ class Pending(ABC, Generic[T]):
         self.done: Callable[[T], None] | None = done
         """None once it is over."""
 
-    def finish(self, answer: T) -> None:
+    def finish(self, result: T) -> None:
         """Answers, once."""
         done, self.done = self.done, None
         if done is not None:
-            done(answer)
+            done(result)
 
     def cancel(self) -> None:
         """Cancels the wait; it is never answered."""

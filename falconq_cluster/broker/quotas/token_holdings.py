@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Hashable, Sequence
 from functools import partial
 from typing import TypeVar
 
-from falconq_cluster.broker.api.shares import KeyName, Release, Share, ShareLimits
+from falconq_cluster.broker.api.token_quota import KeyName, Release, TokenLimits, TokenQuota
 from falconq_cluster.broker.proposals.futures import AwaitedProposals
 from falconq_cluster.broker.proposals.pipeline import Proposals
 from falconq_cluster.broker.quotas.rate_limits import refusal
@@ -33,14 +33,16 @@ LOOKUPS_PER_ITERATION = 100
 T = TypeVar("T", bound=Hashable)
 
 
-def share_within(limits: ShareLimits, proposals: Proposals, waits: AwaitedProposals) -> Share:
+def token_quota_within(limits: TokenLimits, proposals: Proposals, waits: AwaitedProposals) -> TokenQuota:
     """A token's share at this node."""
-    share = Share(limits)
+    token_quota = TokenQuota(limits)
     if limits.keys_max:
-        share.keys = _KeyQuota(limits.whose, limits.keys_max, limits.publish_patterns, proposals, waits)
+        token_quota.keys = _KeyQuota(limits.whose, limits.keys_max, limits.publish_patterns, proposals, waits)
     if limits.in_flight_max:
-        share.in_flight = _InFlightQuota(limits.whose, limits.in_flight_max, limits.consume_patterns, proposals, waits)
-    return share
+        token_quota.in_flight = _InFlightQuota(
+            limits.whose, limits.in_flight_max, limits.consume_patterns, proposals, waits
+        )
+    return token_quota
 
 
 class _SummedQuota(ABC):

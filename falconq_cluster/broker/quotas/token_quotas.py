@@ -14,7 +14,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from falconq_cluster.broker.api.shares import Share, ShareLimits
+from falconq_cluster.broker.api.token_quota import TokenLimits, TokenQuota
 from falconq_cluster.broker.quotas.publishes_in_progress import AdmissionControl
 from falconq_cluster.broker.quotas.rate_limits import Rates, refusal
 from falconq_cluster.errors import FalconQError
@@ -44,7 +44,7 @@ class Usage:
         "connections",
         "connections_max",
         "requests",
-        "share",
+        "token_quota",
         "whose",
     )
 
@@ -56,7 +56,7 @@ class Usage:
         self.connections = 0
         """Open ones whose last request had this token; counted only while there is a limit."""
         self.connections_max = 0
-        self.share: Share | None = None
+        self.token_quota: TokenQuota | None = None
         """None without quotas on keys, messages in flight and polls."""
         self._now_ms = now_ms
         self._stored_now = stored_bytes
@@ -96,7 +96,7 @@ class Account(Protocol):
     """The quotas that a request is charged to. `auth.caller.Caller` implements this."""
 
     usage: Usage | None
-    share: Share | None
+    token_quota: TokenQuota | None
 
 
 class Counted(Protocol):
@@ -123,11 +123,11 @@ class Usages:
         admission: AdmissionControl | None = None,
         connections_max: int = 0,
         polls_max: int = 0,
-        new_share: Callable[[ShareLimits], Share] = Share,
+        new_token_quota: Callable[[TokenLimits], TokenQuota] = TokenQuota,
     ) -> None:
         """`defaults` hold for tokens that have no others; `connections_max` and `polls_max` are of each, 0 for none."""
         self._polls_max = polls_max
-        self._new_share = new_share
+        self._new_token_quota = new_token_quota
         self._connections_max = connections_max
         self.admission = admission
         self._defaults = defaults
@@ -135,7 +135,7 @@ class Usages:
         self._now_ms = now_ms
         self._stored_bytes = stored_bytes
         self._usages: dict[str, Usage] = {}
-        self._shares: WeakValueDictionary[ShareLimits, Share] = WeakValueDictionary()
+        self._token_quotas: WeakValueDictionary[TokenLimits, TokenQuota] = WeakValueDictionary()
         """Web tokens of one name may differ in their roles; going back to earlier ones begins no new count."""
         self._requests = 0
         """In progress, of all tokens."""
@@ -154,7 +154,7 @@ class Usages:
             usage = self._usages[whose] = Usage(whose, self._now_ms, self._stored_bytes)
         usage.limit(NO_QUOTAS if quotas is None else _with_defaults(quotas, self._defaults), topics)
         usage.connections_max = 0 if quotas is None else self._connections_max
-        limits = ShareLimits(
+        limits = TokenLimits(
             whose=whose,
             keys_max=usage.quotas.remembered_keys,
             in_flight_max=usage.quotas.in_flight,
@@ -163,9 +163,11 @@ class Usages:
             consume_patterns=tuple(consumed),
         )
         if not (limits.keys_max or limits.in_flight_max or limits.polls_max):
-            usage.share = None
+            usage.token_quota = None
         else:
-            usage.share = self._shares[limits] = self._shares.get(limits) or self._new_share(limits)
+            usage.token_quota = self._token_quotas[limits] = self._token_quotas.get(limits) or self._new_token_quota(
+                limits
+            )
         return usage
 
     def begin(self, connection: Counted, usage: Usage | None) -> None:

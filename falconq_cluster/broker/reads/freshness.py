@@ -121,14 +121,14 @@ class Freshness:
         if self._raft.is_leader:
             self._raft.send(peer, FreshIndex(query.round, self._raft.term, self._raft.commit_index))
 
-    def answered(self, peer: str, answer: FreshIndex) -> None:
+    def answered(self, peer: str, result: FreshIndex) -> None:
         """Handles the leader's reply."""
-        if answer.round != self._round or not self._asking or peer != self._raft.leader:
+        if result.round != self._round or not self._asking or peer != self._raft.leader:
             return
         asking, self._asking = self._asking, []
         self._cancel_timer()
         for give_up_ms, done in asking:
-            self._wait(answer.index, give_up_ms, done)
+            self._wait(result.index, give_up_ms, done)
         self._ask()
 
     def leadership_changed(self) -> None:

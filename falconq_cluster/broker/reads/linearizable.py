@@ -89,9 +89,9 @@ class LinearizableReads:
         if self._raft.is_leader:
             self._raft.ask_read_index(confirmed)
 
-    def answered(self, answer: ReadIndex) -> None:
+    def answered(self, result: ReadIndex) -> None:
         """Handles a reply, whose sender was the leader after the query was sent."""
-        self._confirmed(answer.round, answer.index)
+        self._confirmed(result.round, result.index)
 
     def leadership_changed(self) -> None:
         """Sends the query to the new leader, because the earlier one may be lost."""

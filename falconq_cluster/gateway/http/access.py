@@ -125,7 +125,7 @@ class Access:
     def _count_usage(self, caller: Caller, whose: str) -> None:
         published, consumed = caller.topics(Role.PUBLISH), caller.topics(Role.CONSUME)
         caller.usage = self.usages.of(whose, caller.quotas, published, consumed=consumed)
-        caller.share = caller.usage.share
+        caller.token_quota = caller.usage.token_quota
 
     def _remember(self, value: str, caller: Caller) -> None:
         if len(self._known) >= KNOWN_MAX:

@@ -44,7 +44,7 @@ class RefusalLog:
         """Limits the lines per second, so that nobody can fill the disk with them. 0 means no limit."""
         self._lines_max, self._clock = lines_max, clock if lines_max else None
 
-    def add(self, call: Request, error: FalconQError, caller: str) -> None:
+    def add(self, request: Request, error: FalconQError, caller: str) -> None:
         """Logs or counts a refusal. `caller` is "" if the request had no valid token."""
         if self._clock is not None:
             if self._second is None:
@@ -54,11 +54,11 @@ class RefusalLog:
                 return
         log.warning(
             "access_refused",
-            request=call.operation.id,
-            topic=error.details.get("topic", call.topic[:NAME_CHARS_MAX]),
+            request=request.operation.id,
+            topic=error.details.get("topic", request.topic[:NAME_CHARS_MAX]),
             code=error.code.code,
             caller=caller,
-            address=call.connection.address,
+            address=request.connection.address,
         )
 
     def end_second(self) -> None:
@@ -75,17 +75,17 @@ def acts_on(**fields: str | Sequence[str] | None) -> None:
     _object.get({}).update((name, value) for name, value in fields.items() if value is not None)
 
 
-async def handle_audited(call: Request) -> Response:
+async def handle_audited(request: Request) -> Response:
     """Runs the handler of an administrative request, and logs it however it ends."""
     fields: dict[str, object] = {
-        name: value[:NAME_CHARS_MAX] for name in NAMED_IN_PATH if (value := call.variable(name))
+        name: value[:NAME_CHARS_MAX] for name in NAMED_IN_PATH if (value := request.variable(name))
     }
     before = _object.set(fields)
     status = 0
     try:
-        answer = await call.route.handler(call)
-        status = answer.status
-        return answer
+        response = await request.route.handler(request)
+        status = response.status
+        return response
     except FalconQError as error:
         status = error.code.status
         raise
@@ -93,10 +93,10 @@ async def handle_audited(call: Request) -> Response:
         _object.reset(before)
         log.info(
             "administrative_request",
-            request=call.operation.id,
-            topic=call.topic[:NAME_CHARS_MAX],
+            request=request.operation.id,
+            topic=request.topic[:NAME_CHARS_MAX],
             **fields,
-            caller=call.caller.name,
-            address=call.connection.address,
+            caller=request.caller.name,
+            address=request.connection.address,
             status=status,
         )

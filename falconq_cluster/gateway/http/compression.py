@@ -23,16 +23,16 @@ LEVEL = 1
 _GZIP = 16 + zlib.MAX_WBITS
 
 
-async def compressed(answer: Response, accept_encoding: str | None) -> Response:
+async def compressed(response: Response, accept_encoding: str | None) -> Response:
     """Returns the response, compressed if the client accepts gzip and compression is worthwhile."""
-    body, tag = answer.body, answer.headers.get("ETag", "W/")
-    if len(body) < COMPRESSED_BYTES_MIN or not tag.startswith("W/") or not _is_text(answer.content_type):
-        return answer
-    headers = {**answer.headers, "Vary": "Accept-Encoding"}
+    body, tag = response.body, response.headers.get("ETag", "W/")
+    if len(body) < COMPRESSED_BYTES_MIN or not tag.startswith("W/") or not _is_text(response.content_type):
+        return response
+    headers = {**response.headers, "Vary": "Accept-Encoding"}
     if not accepts_gzip(accept_encoding or ""):
-        return replace(answer, headers=headers)
+        return replace(response, headers=headers)
     packed = _gzip(body) if len(body) <= LOOP_BYTES_MAX else await asyncio.to_thread(_gzip, body)
-    return replace(answer, body=packed, headers=headers | {"Content-Encoding": "gzip"})
+    return replace(response, body=packed, headers=headers | {"Content-Encoding": "gzip"})
 
 
 def accepts_gzip(accept_encoding: str) -> bool:

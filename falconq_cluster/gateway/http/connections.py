@@ -49,13 +49,15 @@ class Source(Enum):
 class BoundedServer(web.Server):
     """aiohttp's low-level server with a bounded number of connections."""
 
-    def __init__(self, handler: Any, answer_unparsed: Any, connections_max: int, *, make: Any, **kwargs: Any) -> None:
+    def __init__(
+        self, handler: Any, respond_to_unparsed: Any, connections_max: int, *, make: Any, **kwargs: Any
+    ) -> None:
         """`make` creates a connection from the server and `kwargs`."""
         super().__init__(handler, handler_cancellation=kwargs.pop("handler_cancellation"))
         self._make = make
         self.request_budget: RequestBudget = kwargs.pop("request_budget")
         self._handler_arguments = kwargs
-        self.answer_unparsed = answer_unparsed
+        self.respond_to_unparsed = respond_to_unparsed
         self._free = {False: connections_max, True: OPERATORS_MAX}
         """The number of connections that may still be opened, by whether they are for operators."""
         self._spare: dict[ClientConnection, asyncio.TimerHandle] = {}
@@ -214,4 +216,4 @@ class ClientConnection(RequestHandler):
         reason = QUOTED_BYTES.sub("", message or str(exc))
         if isinstance(exc, LineTooLong):
             reason += "; the settings header_bytes_max and request_line_bytes_max raise this limit"
-        return cast(web.StreamResponse, self._bounded.answer_unparsed(request, status, reason))
+        return cast(web.StreamResponse, self._bounded.respond_to_unparsed(request, status, reason))

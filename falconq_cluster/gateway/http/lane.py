@@ -65,7 +65,7 @@ class Lane:
         serve: Callable[[LaneConnection, Head, bytes], Work],
         gone: Callable[[LaneConnection], None],
     ) -> None:
-        """`serve` starts the work on a request. That work ends by calling `LaneConnection.answered`."""
+        """`serve` starts the work on a request. That work ends by calling `LaneConnection.responded`."""
         self.heads = heads
         self.takes = takes
         self.serve = serve
@@ -77,7 +77,7 @@ class _State(IntEnum):
     IDLE = 0
     BODY = 1
     """A head was read, and its body is still arriving."""
-    ANSWERING = 2
+    SERVING = 2
     LENT = 3
     """aiohttp serves one request, and then the lane takes the connection back."""
     LEFT = 4
@@ -112,7 +112,7 @@ class LaneConnection(BudgetedConnection):
         state = self._state
         if state is _State.IDLE:
             self._begin(data)
-        elif state is _State.ANSWERING:
+        elif state is _State.SERVING:
             self._keep(data)
         elif state is _State.BODY:
             self._data.append(data)
@@ -139,7 +139,7 @@ class LaneConnection(BudgetedConnection):
         elif self._tls_bytes > self._kept_bytes and not self.may_stay_open():
             self._leave(data)  # The lane's responses keep the connection open.
         else:
-            self._state = _State.ANSWERING
+            self._state = _State.SERVING
             if len(data) > size:
                 self._keep(data[size:])
             self._work = self._lane.serve(self, head, data[end:size])
@@ -171,7 +171,7 @@ class LaneConnection(BudgetedConnection):
 
     @property
     def has_whole_request(self) -> bool:
-        return self._state is _State.ANSWERING or super().has_whole_request
+        return self._state is _State.SERVING or super().has_whole_request
 
     def _parsed_bytes(self, size: int) -> int:
         return super()._parsed_bytes(size) if self._state >= _State.LENT else 0
@@ -187,7 +187,7 @@ class LaneConnection(BudgetedConnection):
         """Passes the request in progress to other work."""
         self._work = work
 
-    def answered(self, *, closes: bool) -> None:
+    def responded(self, *, closes: bool) -> None:
         """Records that the response has been written, and begins the next request."""
         self._work = None
         self.needs_open_client = False
@@ -211,7 +211,7 @@ class LaneConnection(BudgetedConnection):
 
     @property
     def has_request(self) -> bool:
-        return self._state is _State.ANSWERING or (self._state >= _State.LENT and super().has_request)
+        return self._state is _State.SERVING or (self._state >= _State.LENT and super().has_request)
 
     def let_go(self) -> None:
         """Passes a request whose body is still arriving to aiohttp, because it is slow or the node drains."""
@@ -227,7 +227,7 @@ class LaneConnection(BudgetedConnection):
             self._state = _State.IDLE
 
     def _process_keepalive(self) -> None:
-        if self._state in (_State.ANSWERING, _State.BODY):
+        if self._state in (_State.SERVING, _State.BODY):
             self._keepalive_handle = self._loop.call_later(self._keepalive_timeout, self._process_keepalive)
         else:
             super()._process_keepalive()

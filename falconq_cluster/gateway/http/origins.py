@@ -17,7 +17,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from falconq_cluster.errors import FalconQError, quoted
-from falconq_cluster.gateway.declarations import ANSWER_HEADERS, HttpOperation
+from falconq_cluster.gateway.declarations import RESPONSE_HEADERS, HttpOperation
 from falconq_cluster.gateway.http.routing import Response, Route
 
 ANY = "*"
@@ -32,7 +32,7 @@ PREFLIGHT_SECONDS = 600
 KNOWN_MAX = 256
 """The size of the cache of checked hosts. Clients choose the header, so the cache needs a limit."""
 READABLE = ", ".join(
-    [name for name in ANSWER_HEADERS if name not in ("Cache-Control", "Content-Security-Policy")] + ["Allow"]
+    [name for name in RESPONSE_HEADERS if name not in ("Cache-Control", "Content-Security-Policy")] + ["Allow"]
 )
 """The response headers that pages of other origins may read. Browsers always expose `Cache-Control`."""
 
@@ -126,15 +126,15 @@ class Origins:
         origin = headers.get("Origin", "")
         if not self._allows(origin):
             raise _foreign_origin(origin, headers.get("Host", ""))
-        answer = {
+        response = {
             "Access-Control-Allow-Methods": ", ".join(route.methods),
             "Access-Control-Max-Age": str(PREFLIGHT_SECONDS),
         }
         wanted = headers.get("Access-Control-Request-Headers", "")
         if _HEADER_NAMES.fullmatch(wanted):
             # All headers are allowed here. The request itself is refused if its route does not know one.
-            answer["Access-Control-Allow-Headers"] = wanted
-        return Response(b"", status=204, headers=answer)
+            response["Access-Control-Allow-Headers"] = wanted
+        return Response(b"", status=204, headers=response)
 
     def head(self, headers: Mapping[str, str]) -> str:
         """Returns the header lines that let an admitted page read the response."""

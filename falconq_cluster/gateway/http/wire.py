@@ -129,32 +129,33 @@ def framing_doubt(request: web.BaseRequest) -> str | None:
     return None
 
 
-def encode_answer(answer: Response, head: str, data: bytes = b"", *, is_head: bool = False) -> tuple[bytes, ...]:
+def encode_response(response: Response, head: str, data: bytes = b"", *, is_head: bool = False) -> tuple[bytes, ...]:
     """Returns the bytes of the response, in two parts if it is large. `head` holds header lines."""
-    if answer.status in WITHOUT_BODY:
+    if response.status in WITHOUT_BODY:
         content = ""
     else:
-        content = f"Content-Type: {answer.content_type}\r\nContent-Length: {len(answer.body)}\r\n"
-    start = (
-        f"HTTP/1.1 {answer.status} {PHRASES[answer.status]}\r\n{content}{head}Date: {rfc822_formatted_time()}\r\n\r\n"
-    ).encode("latin-1")
+        content = f"Content-Type: {response.content_type}\r\nContent-Length: {len(response.body)}\r\n"
+    status, date = response.status, rfc822_formatted_time()
+    start = f"HTTP/1.1 {status} {PHRASES[status]}\r\n{content}{head}Date: {date}\r\n\r\n".encode("latin-1")
     if is_head:
         return (start,)
-    body = answer.body + data
+    body = response.body + data
     return (start + body,) if len(body) < APART_BYTES else (start, body)
 
 
-class WireAnswer(web.StreamResponse):
+class WireResponse(web.StreamResponse):
     """A response for aiohttp's connection handler, which uses only `prepare`, `write_eof` and `keep_alive`."""
 
-    def __init__(self, request: web.BaseRequest, answer: Response, head: str, sender: Sender, *, closes: bool) -> None:
+    def __init__(
+        self, request: web.BaseRequest, response: Response, head: str, sender: Sender, *, closes: bool
+    ) -> None:
         self._wire_request = request
         self._sender = sender
-        self._answer = answer
-        self._status = answer.status
+        self._response = response
+        self._status = response.status
         self._wire_head = head
         # The rest of such a body may never be sent, and the next request would then be read in its place.
-        lacks_body = not request.content.is_eof() and ("Expect" in request.headers or answer.status in BODY_REFUSED)
+        lacks_body = not request.content.is_eof() and ("Expect" in request.headers or response.status in BODY_REFUSED)
         self._closes = closes or lacks_body or not request.keep_alive
 
     @property
@@ -178,36 +179,42 @@ class WireAnswer(web.StreamResponse):
         kept = "" if request.version[1] else "Connection: keep-alive\r\n"
         if self._closes:
             kept = "Connection: close\r\n"
-        parts = encode_answer(self._answer, self._wire_head + kept, data, is_head=request.method == "HEAD")
-        del self._answer  # aiohttp keeps this object until the connection's next request.
+        parts = encode_response(self._response, self._wire_head + kept, data, is_head=request.method == "HEAD")
+        del self._response  # aiohttp keeps this object until the connection's next request.
         await self._sender.write(connection, *parts)
         connection.returned(closes=self._closes)
 
 
-class WireStream(WireAnswer):
+class WireStream(WireResponse):
     """A response that is sent part by part. Its connection closes at the end."""
 
     def __init__(
-        self, request: web.BaseRequest, answer: Response, head: str, sender: Sender, held: AbstractContextManager[None]
+        self,
+        request: web.BaseRequest,
+        response: Response,
+        head: str,
+        sender: Sender,
+        held: AbstractContextManager[None],
     ) -> None:
-        super().__init__(request, answer, head, sender, closes=True)
+        super().__init__(request, response, head, sender, closes=True)
         self._held = held
         """This context is active while the response is sent."""
 
     async def write_eof(self, data: bytes = b"") -> None:  # noqa: ARG002 (aiohttp's signature)
         """Writes the head, then each part as it arrives; ends when the client disconnects or stalls."""
-        answer = self._answer
-        assert answer.stream is not None
+        response = self._response
+        assert response.stream is not None
         # The last chunk lets a client tell a complete download from one that was cut. Events delimit themselves.
-        is_chunked = answer.content_type != EVENT_STREAM and self._wire_request.version >= HttpVersion11
+        is_chunked = response.content_type != EVENT_STREAM and self._wire_request.version >= HttpVersion11
         coding = "Transfer-Encoding: chunked\r\n" if is_chunked else ""
         # Without X-Accel-Buffering, nginx holds a stream back until its buffer is full.
         head = (
-            f"HTTP/1.1 {answer.status} {PHRASES[answer.status]}\r\nContent-Type: {answer.content_type}\r\n{coding}"
+            f"HTTP/1.1 {response.status} {PHRASES[response.status]}\r\n"
+            f"Content-Type: {response.content_type}\r\n{coding}"
             f"{self._wire_head}X-Accel-Buffering: no\r\nConnection: close\r\nDate: {rfc822_formatted_time()}\r\n\r\n"
         ).encode("latin-1")
         with self._held:
-            async with aclosing(answer.stream) as parts:
+            async with aclosing(response.stream) as parts:
                 await self._write(head)
                 async for part in parts:
                     if part:

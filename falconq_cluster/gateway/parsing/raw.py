@@ -57,19 +57,19 @@ def read_times(
     )
 
 
-def read_timing(call: Request) -> Timing:
+def read_timing(request: Request) -> Timing:
     """Reads delay and time to live from the headers. Raises: bad_request."""
-    delay, ttl = single_header(call, DELAY.name), single_header(call, TTL.name)
+    delay, ttl = single_header(request, DELAY.name), single_header(request, TTL.name)
     delay_ms = None if delay is None else read_number(delay, DELAY)
     ttl_ms = None if ttl is None else read_number(ttl, TTL)
-    due, expires = single_header(call, DUE.name), single_header(call, EXPIRES.name)
+    due, expires = single_header(request, DUE.name), single_header(request, EXPIRES.name)
     due_ms, expires_ms = read_times(due, expires, delay_ms, ttl_ms, (DUE.name, EXPIRES.name))
     return Timing(delay_ms=delay_ms, ttl_ms=ttl_ms, due_ms=due_ms, expires_ms=expires_ms)
 
 
-def single_header(call: Request, name: str) -> str | None:
+def single_header(request: Request, name: str) -> str | None:
     """Returns the header's value, or None if it is absent. Raises: bad_request if it is repeated."""
-    values = call.headers(name)
+    values = request.headers(name)
     if len(values) > 1:
         raise bad_field(name, f"header '{name}' appears more than once; give it one value")
     return values[0] if values else None

@@ -49,18 +49,18 @@ REPLAYED = {"Idempotency-Replayed": "true"}
 _encoder = msgspec.json.Encoder()
 
 
-def encode(answer: object) -> bytes:
+def encode(response: object) -> bytes:
     """The answer as JSON with a line break, so that terminals show the next prompt on a line of its own."""
-    return _encoder.encode(answer) + b"\n"
+    return _encoder.encode(response) + b"\n"
 
 
-def published_answer(published: Published) -> Response:
+def published_response(published: Published) -> Response:
     """The answer of /topic/{topic}/publish."""
     replayed = REPLAYED if published.duplicate else NO_HEADERS
     return Response(encode(_published(published)), index=published.index, headers=replayed, about=published)
 
 
-def created_answer(published: Published) -> Response:
+def created_response(published: Published) -> Response:
     """The answer of /v1/topics/{topic}/messages."""
     headers = dict(REPLAYED) if published.duplicate else {}
     if published.id is not None:

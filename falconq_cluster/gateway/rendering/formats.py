@@ -53,7 +53,7 @@ MESSAGE_HEADERS = (
     "FalconQ-Lease",
     "FalconQ-Lease-Expires-At",
 )
-"""The headers of a raw response. `declarations.ANSWER_HEADERS` describes them."""
+"""The headers of a raw response. `declarations.RESPONSE_HEADERS` describes them."""
 NO_RAW_MESSAGE = HttpReply(
     text="There is no message for a raw response.", status=204, headers=("FalconQ-Reason", "Cache-Control", "Link")
 )

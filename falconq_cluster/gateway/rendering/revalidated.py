@@ -27,10 +27,10 @@ def tagged(body: bytes, content_type: str) -> Tagged:
     return Tagged(body, content_type, f'W/"{hashlib.sha256(body).hexdigest()[:32]}"')
 
 
-def revalidated(call: Request, known: Tagged, more: Mapping[str, str] = NO_HEADERS) -> Response:
+def revalidated(request: Request, known: Tagged, more: Mapping[str, str] = NO_HEADERS) -> Response:
     """Returns the body, or 304 if the client already has it (RFC 9110 section 13.1.2)."""
     headers = {"ETag": known.tag, **REVALIDATE, **more}
-    tags = [part.strip().removeprefix("W/") for part in (call.header(IF_NONE_MATCH.name) or "").split(",")]
+    tags = [part.strip().removeprefix("W/") for part in (request.header(IF_NONE_MATCH.name) or "").split(",")]
     if known.tag.removeprefix("W/") in tags or tags == ["*"]:
         return Response(b"", status=304, headers=headers)
     return Response(known.body, content_type=known.content_type, headers=headers)

@@ -157,32 +157,32 @@ class AckRoutes:
     def routes(self) -> list[Route]:
         return [Route(("POST",), "/v1/topics/{topic}/consumers/{consumer}/ack", self.ack, ACK)]
 
-    async def ack(self, call: Request) -> Response:
-        topic, consumer = read_consumer_path(call)
-        body = read_body(await json_body(call), AckBody, depth_max=self._json_depth_max, example=_ACK_EXAMPLE)
+    async def ack(self, request: Request) -> Response:
+        topic, consumer = read_consumer_path(request)
+        body = read_body(await json_body(request), AckBody, depth_max=self._json_depth_max, example=_ACK_EXAMPLE)
         actions = _actions(body)
         if len(actions) > LEASES_MAX:
             raise bad_field("body", f"the body names {len(actions)} leases; at most {LEASES_MAX} are settled at a time")
-        await wait_min_index(self._service, call)
-        request = SettleRequest(topic=topic, consumer=consumer, actions=actions, deadline_ms=call.deadline_ms)
-        settled = await self._service.settle(request)
+        await wait_min_index(self._service, request)
+        settle = SettleRequest(topic=topic, consumer=consumer, actions=actions, deadline_ms=request.deadline_ms)
+        settled = await self._service.settle(settle)
         if settled.failed and not settled.ok_count:
             raise _nothing_settled(settled)
         shown = SettledAnswer(settled.ok_count, failed_leases(settled))
-        return Response(encode(shown), index=settled.index, settlement=(request, settled))
+        return Response(encode(shown), index=settled.index, settlement=(settle, settled))
 
 
-def read_consumer_path(call: Request) -> tuple[str, str]:
+def read_consumer_path(request: Request) -> tuple[str, str]:
     """Returns the (topic, consumer) of a route without query parameters. Raises: bad_request, unknown_field."""
-    names = read_name(call.topic, "topic"), read_name(call.variable("consumer"), "consumer")
-    Query(call.query, call.operation.parameters)
+    names = read_name(request.topic, "topic"), read_name(request.variable("consumer"), "consumer")
+    Query(request.query, request.operation.parameters)
     return names
 
 
-async def json_body(call: Request) -> bytes:
+async def json_body(request: Request) -> bytes:
     """Returns the request's body, which may be empty. Raises: unsupported_media_type if it is not JSON."""
-    if body := await call.body():
-        check_content_type(call.header("Content-Type"), call.header("Content-Encoding"))
+    if body := await request.body():
+        check_content_type(request.header("Content-Type"), request.header("Content-Encoding"))
     return body
 
 

@@ -55,7 +55,7 @@ PEEK = HttpOperation(
     summary="Read messages without changing anything",
     tag="Messages",
     role=Role.CONSUME,
-    has_large_answers=True,
+    has_large_responses=True,
     parameters=(OFFSET, BATCH, MAX, PARTITION, AT, ORDER, CONSISTENCY),
     headers=(MIN_INDEX,),
     replies=(HttpReply(text="Messages stored on this node.", body=BatchAnswer, headers=("Link",)),),
@@ -67,7 +67,7 @@ TOPICS = HttpOperation(
     summary="Names of all topics",
     tag="Topics",
     role=Role.ANY,
-    has_large_answers=True,
+    has_large_responses=True,
     parameters=(CONSISTENCY,),
     headers=(MIN_INDEX,),
     replies=(HttpReply(text="All topic names.", body=TopicNamesAnswer),),
@@ -78,7 +78,7 @@ PARTITIONS = HttpOperation(
     summary="A topic's partitions with their offsets and depths",
     tag="Topics",
     role=Role.ANY,
-    has_large_answers=True,
+    has_large_responses=True,
     parameters=(CONSISTENCY,),
     headers=(MIN_INDEX,),
     replies=(HttpReply(text="All partitions.", body=PartitionsAnswer),),
@@ -101,11 +101,11 @@ class BasicRoutes:
             Route(("GET", "HEAD"), "/topics/{topic}/partitions", self.partitions, PARTITIONS),
         ]
 
-    async def peek(self, call: Request) -> Response:
+    async def peek(self, request: Request) -> Response:
         """Returns stored messages; no consumer moves."""
-        topic = read_name(call.topic, "topic")
-        query = Query(call.query, call.operation.parameters)
-        request = PeekRequest(
+        topic = read_name(request.topic, "topic")
+        query = Query(request.query, request.operation.parameters)
+        asked = PeekRequest(
             topic=topic,
             batch=read_count(query),
             partition=query.number(PARTITION),
@@ -113,19 +113,21 @@ class BasicRoutes:
             at_ms=query.time_ms(AT),
             order=query.choice(ORDER),
         )
-        async with large_read(self._service, self._gate, call, query, request.batch):
-            page = await self._service.peek(request)
-            return render(page, Form.JSON, batch_envelope, headers=_link(request, page, query))
+        async with large_read(self._service, self._gate, request, query, asked.batch):
+            page = await self._service.peek(asked)
+            return render(page, Form.JSON, batch_envelope, headers=_link(asked, page, query))
 
-    async def topics(self, call: Request) -> Response:
-        query = Query(call.query, call.operation.parameters)
-        await wait_to_read(self._service, call, query)
-        return Response(answers.encode_topics([topic for topic in self._service.topics() if call.caller.sees(topic)]))
+    async def topics(self, request: Request) -> Response:
+        query = Query(request.query, request.operation.parameters)
+        await wait_to_read(self._service, request, query)
+        return Response(
+            answers.encode_topics([topic for topic in self._service.topics() if request.caller.sees(topic)])
+        )
 
-    async def partitions(self, call: Request) -> Response:
-        topic = read_name(call.topic, "topic")
-        query = Query(call.query, call.operation.parameters)
-        await wait_to_read(self._service, call, query)
+    async def partitions(self, request: Request) -> Response:
+        topic = read_name(request.topic, "topic")
+        query = Query(request.query, request.operation.parameters)
+        await wait_to_read(self._service, request, query)
         return Response(answers.encode_partitions(topic, self._service.partitions(topic)))
 
 

@@ -26,22 +26,24 @@ CONSISTENCY = Choice(
 )
 
 
-async def wait_to_read(service: Service, call: Request, query: Query) -> None:
+async def wait_to_read(service: Service, request: Request, query: Query) -> None:
     """Waits until the node meets the requested consistency. Raises: bad_request, overloaded, no_leader and others."""
     choice = query.choice(CONSISTENCY)
-    await wait_min_index(service, call)
+    await wait_min_index(service, request)
     if choice == LINEARIZABLE:
-        await service.confirm_read(call.deadline_ms)
-        _check_token(call)
-    if call.operation.has_large_answers:
+        await service.confirm_read(request.deadline_ms)
+        _check_token(request)
+    if request.operation.has_large_responses:
         service.responses.check()
 
 
 @asynccontextmanager
-async def large_read(service: Service, gate: LoadGate, call: Request, query: Query, count: int) -> AsyncIterator[None]:
+async def large_read(
+    service: Service, gate: LoadGate, request: Request, query: Query, count: int
+) -> AsyncIterator[None]:
     """Waits until up to `count` rows may be read. The block builds the response. Raises: as `wait_to_read`."""
-    await wait_to_read(service, call, query)
-    async with gate.passed(units_of_read(count), deadline_ms=call.deadline_ms):
+    await wait_to_read(service, request, query)
+    async with gate.passed(units_of_read(count), deadline_ms=request.deadline_ms):
         service.responses.check()  # The reads that went before this one may have used up the budget.
         yield
 
@@ -55,25 +57,25 @@ def next_page(path: str, parameters: Mapping[str, int | str], asked: Query) -> d
     return {"Link": f'<{path}?{urlencode(parameters, safe=":")}>; rel="next"'}
 
 
-async def wait_min_index(service: Service, call: Request) -> None:
+async def wait_min_index(service: Service, request: Request) -> None:
     """Waits until the node has applied the request's `FalconQ-Min-Index`. Raises: bad_request, index_not_reached."""
-    value = call.header(MIN_INDEX.name)
+    value = request.header(MIN_INDEX.name)
     if value is not None:
-        await service.wait_index(read_number(value, MIN_INDEX), call.deadline_ms)
-        _check_token(call)
+        await service.wait_index(read_number(value, MIN_INDEX), request.deadline_ms)
+        _check_token(request)
 
 
-async def confirm_token(service: Service, call: Request) -> None:
+async def confirm_token(service: Service, request: Request) -> None:
     """Confirms with the leader that the token is not revoked, before an action whose effect outlasts the token.
 
     Raises: unauthenticated, no_leader.
     """
-    if call.caller.is_revoked is not None:
-        await service.confirm_read(call.deadline_ms)
-        _check_token(call)
+    if request.caller.is_revoked is not None:
+        await service.confirm_read(request.deadline_ms)
+        _check_token(request)
 
 
-def _check_token(call: Request) -> None:
+def _check_token(request: Request) -> None:
     """A node that was behind may have learned of a revocation during the wait."""
-    if call.caller.is_revoked is not None and call.caller.is_revoked():
+    if request.caller.is_revoked is not None and request.caller.is_revoked():
         raise FalconQError("unauthenticated", "the token was revoked; nothing was done")

@@ -81,19 +81,19 @@ class DashboardRoutes:
             if file.name.endswith(tuple(TYPES))
         }
 
-    async def page(self, call: Request) -> Response:
-        Query(call.query, call.operation.parameters)
+    async def page(self, request: Request) -> Response:
+        Query(request.query, request.operation.parameters)
         members = " ".join(self._others())
         policy = f"{POLICY} {members}".rstrip()
-        return revalidated(call, self._files[PAGE_FILE], {"Content-Security-Policy": policy})
+        return revalidated(request, self._files[PAGE_FILE], {"Content-Security-Policy": policy})
 
-    async def file(self, call: Request) -> Response:
-        Query(call.query, call.operation.parameters)
-        name = call.variable("file")
+    async def file(self, request: Request) -> Response:
+        Query(request.query, request.operation.parameters)
+        name = request.variable("file")
         found = self._files.get(name)
         if found is None or name == PAGE_FILE:
             raise FalconQError("route_not_found", f"the dashboard has no file {name[:80]!r}; it is at /dashboard")
-        return revalidated(call, found)
+        return revalidated(request, found)
 
     def _others(self) -> list[str]:
         """Returns the members' addresses for clients and for operators."""

@@ -44,7 +44,7 @@ LIST = HttpOperation(
     summary="List the delayed messages of a topic",
     tag="Messages",
     role=Role.CONSUME,
-    has_large_answers=True,
+    has_large_responses=True,
     parameters=(MAX, AFTER, CONSISTENCY),
     headers=(MIN_INDEX,),
     replies=(HttpReply(text="One page.", body=DelayedPage, headers=("Link",)),),
@@ -62,15 +62,15 @@ class DelayedRoutes:
     def routes(self) -> list[Route]:
         return [Route(("GET", "HEAD"), "/v1/topics/{topic}/delayed-messages", self.listed, LIST)]
 
-    async def listed(self, call: Request) -> Response:
-        topic, query = read_name(call.topic, "topic"), Query(call.query, call.operation.parameters)
+    async def listed(self, request: Request) -> Response:
+        topic, query = read_name(request.topic, "topic"), Query(request.query, request.operation.parameters)
         limit, text = query.number_or_default(MAX), query.text(AFTER)
         try:
             after = None if text is None else read_message_id(text)
         except FalconQError:
             detail = f"parameter 'after' is {quoted(text or '')}; copy it from 'next' of the previous page"
             raise bad_field("after", detail) from None
-        async with large_read(self._service, self._gate, call, query, limit):
+        async with large_read(self._service, self._gate, request, query, limit):
             page, has_more = self._service.delayed_messages(topic, after, limit)
             body = encode(DelayedPage([shown_message(each) for each in page], page[-1].id if has_more else None))
         if not has_more:

@@ -110,10 +110,10 @@ class DocsRoutes:
             Route(READ, "/v1/docs", self.docs, DOCS),
         ]
 
-    async def start(self, call: Request) -> Response:
+    async def start(self, request: Request) -> Response:
         """Leads browsers to the dashboard, and tells programs the paths."""
-        Query(call.query, call.operation.parameters)
-        if "text/html" in (call.header(ACCEPT.name) or ""):
+        Query(request.query, request.operation.parameters)
+        if "text/html" in (request.header(ACCEPT.name) or ""):
             # The location is relative, so that it keeps the path prefix of a proxy.
             return Response(b"", status=302, headers={"Location": "dashboard", "Vary": "Accept"})
         return Response(encode(StartAnswer()), headers={"Vary": "Accept"})
@@ -126,10 +126,10 @@ class DocsRoutes:
     def _page(self) -> Tagged:
         return tagged(files(__package__).joinpath("static", "docs.html").read_bytes(), HTML)
 
-    async def openapi(self, call: Request) -> Response:
-        Query(call.query, call.operation.parameters)
-        return revalidated(call, self._document)
+    async def openapi(self, request: Request) -> Response:
+        Query(request.query, request.operation.parameters)
+        return revalidated(request, self._document)
 
-    async def docs(self, call: Request) -> Response:
-        Query(call.query, call.operation.parameters)
-        return revalidated(call, self._page, POLICY)
+    async def docs(self, request: Request) -> Response:
+        Query(request.query, request.operation.parameters)
+        return revalidated(request, self._page, POLICY)

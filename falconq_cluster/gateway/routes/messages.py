@@ -205,7 +205,7 @@ MESSAGE: dict[str, HttpOperation] = {
         summary="Get a message and its delivery state",
         tag="Messages",
         role=Role.CONSUME,
-        has_large_answers=True,
+        has_large_responses=True,
         text="States: `delayed` waits for its due time; `ready` waits for delivery; `leased` is in flight; `acked` is "
         "settled, or was delivered without a lease; `dead` was dead-lettered.",
         parameters=(CONSUMER, MAX, AFTER, CONSISTENCY),
@@ -248,38 +248,38 @@ class SingleMessageRoutes:
         methods = ("GET", "HEAD", "PATCH", "DELETE")
         return [Route(methods, "/v1/topics/{topic}/messages/{id}", self.message, MESSAGE)]
 
-    async def message(self, call: Request) -> Response:
+    async def message(self, request: Request) -> Response:
         """Reads, changes or cancels one message, by method."""
-        topic = read_name(call.topic, "topic")
-        query = Query(call.query, call.operation.parameters)
-        message = read_message_id(call.variable("id"))
-        match call.method:
+        topic = read_name(request.topic, "topic")
+        query = Query(request.query, request.operation.parameters)
+        message = read_message_id(request.variable("id"))
+        match request.method:
             case "PATCH":
-                return await self._change(call, topic, message)
+                return await self._change(request, topic, message)
             case "DELETE":
-                return await self._cancel(call, topic, message)
+                return await self._cancel(request, topic, message)
             case _:
-                return await self._explain(call, query, topic, message)
+                return await self._explain(request, query, topic, message)
 
-    async def _explain(self, call: Request, query: Query, topic: str, message: MessageId) -> Response:
+    async def _explain(self, request: Request, query: Query, topic: str, message: MessageId) -> Response:
         consumer, after = query.name(CONSUMER), query.name(AFTER)
         if consumer is not None and after is not None:
             raise bad_field("after", "parameters 'after' and 'consumer' exclude each other; send one of them")
         limit = query.number_or_default(MAX)
-        await wait_to_read(self._service, call, query)
-        request = ExplainRequest(
-            topic=topic, id=message, consumer=consumer, after=after or "", limit=limit, deadline_ms=call.deadline_ms
+        await wait_to_read(self._service, request, query)
+        asked = ExplainRequest(
+            topic=topic, id=message, consumer=consumer, after=after or "", limit=limit, deadline_ms=request.deadline_ms
         )
-        found = await self._service.explain_message(request)
+        found = await self._service.explain_message(asked)
         if not found.has_more:
             return _answer(found)
         following: dict[str, int | str] = {MAX.name: limit, AFTER.name: found.consumers[-1].consumer}
         return _answer(found, next_page(f"/v1/topics/{topic}/messages/{message}", following, query))
 
-    async def _change(self, call: Request, topic: str, message: MessageId) -> Response:
-        data, body = await call.body(), MessageChangeBody()
+    async def _change(self, request: Request, topic: str, message: MessageId) -> Response:
+        data, body = await request.body(), MessageChangeBody()
         if data:
-            check_content_type(call.header("Content-Type"), call.header("Content-Encoding"))
+            check_content_type(request.header("Content-Type"), request.header("Content-Encoding"))
             body = read_body(data, MessageChangeBody, depth_max=self._json_depth_max, example=CHANGE_EXAMPLE)
         if body.priority is None and body.delay_ms is None and body.due_at is None:
             text = f"the body changes nothing; give 'priority', 'delayMs' or 'dueAt', such as {CHANGE_EXAMPLE}"
@@ -287,32 +287,32 @@ class SingleMessageRoutes:
         if body.delay_ms is not None and body.due_at is not None:
             raise bad_field("dueAt", "fields 'delayMs' and 'dueAt' exclude each other; send one of them")
         due_ms = None if body.due_at is None else read_time_ms(body.due_at, "dueAt")
-        await wait_min_index(self._service, call)
-        request = ChangeRequest(
+        await wait_min_index(self._service, request)
+        asked = ChangeRequest(
             topic=topic,
             id=message,
             priority=body.priority,
             delay_ms=body.delay_ms,
             due_ms=due_ms,
-            deadline_ms=call.deadline_ms,
+            deadline_ms=request.deadline_ms,
         )
-        usage = call.caller.usage
+        usage = request.caller.usage
         if usage is not None:
             usage.check(1)  # The message is stored again; its size is known only afterwards.
-        changed = await self._service.change_message(request)
+        changed = await self._service.change_message(asked)
         if usage is not None:
             usage.take(0, len(changed.message))
-        if not call.caller.may(Role.CONSUME, topic):  # It may be another publisher's.
+        if not request.caller.may(Role.CONSUME, topic):  # It may be another publisher's.
             changed = msgspec.structs.replace(
                 changed, message=b"null", headers=None, partition_key=None, consumers=(), has_more=False
             )
         return _answer(changed)
 
-    async def _cancel(self, call: Request, topic: str, message: MessageId) -> Response:
-        if await call.body():
+    async def _cancel(self, request: Request, topic: str, message: MessageId) -> Response:
+        if await request.body():
             raise bad_field("body", "a message is cancelled without a body; send an empty one")
-        await wait_min_index(self._service, call)
-        index = await self._service.cancel_message(topic, message, deadline_ms=call.deadline_ms)
+        await wait_min_index(self._service, request)
+        index = await self._service.cancel_message(topic, message, deadline_ms=request.deadline_ms)
         return Response(encode(MessageCancelledAnswer(CANCELLED, topic, str(message))), index=index)
 
 

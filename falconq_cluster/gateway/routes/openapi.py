@@ -15,8 +15,8 @@ from falconq_cluster import __version__
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.errors import ERROR_CODES
 from falconq_cluster.gateway.declarations import (
-    ANSWER_HEADERS,
     HEADERS_OF_ALL,
+    RESPONSE_HEADERS,
     RETRY_STATUSES,
     VARIABLES,
     Body,
@@ -94,7 +94,7 @@ def document(routes: Sequence[Route]) -> dict[str, object]:
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer", "description": TOKENS}},
             "schemas": dict(sorted(schemas.items())),
             "headers": {
-                name: {"description": text, "schema": schema} for name, (text, schema) in ANSWER_HEADERS.items()
+                name: {"description": text, "schema": schema} for name, (text, schema) in RESPONSE_HEADERS.items()
             },
         },
     }

@@ -197,7 +197,7 @@ class PublishRoutes:
     async def basic(self, request: Request) -> Response:
         batch = _new_batch(request)
         await self._read_json(request, batch)
-        return answers.published_answer(await self._publish(request, batch))
+        return answers.published_response(await self._publish(request, batch))
 
     async def messages(self, request: Request) -> Response:
         return await (self.create(request) if request.method == "POST" else replay(self._service, self._gate, request))
@@ -217,7 +217,7 @@ class PublishRoutes:
             await self._read_json(request, batch)
         else:
             await _read_raw(request, batch)
-        return answers.created_answer(await self._publish(request, batch))
+        return answers.created_response(await self._publish(request, batch))
 
     async def _publish(self, request: Request, batch: PublishBatch) -> Published:
         await wait_min_index(self._service, request)

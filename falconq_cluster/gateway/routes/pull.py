@@ -230,7 +230,7 @@ PULL = HttpOperation(
     summary="Pull",
     tag="Queues",
     role=Role.CONSUME,
-    has_large_answers=True,
+    has_large_responses=True,
     may_wait=True,
     text="Leases the consumer's next messages. A leased message is not delivered to the consumer's other clients "
     "until it is nacked or its lease expires. A missing consumer is created, as the topic's `consumerStart` says.",
@@ -257,7 +257,7 @@ PULL_TOPICS = HttpOperation(
     summary="Pull from several topics",
     tag="Queues",
     role=Role.CONSUME,
-    has_large_answers=True,
+    has_large_responses=True,
     may_wait=True,
     text="Works like a pull from each topic, with one `max` and one wait that ends as soon as any topic has a message. "
     "If a topic fails and no other topic has a message, the response is that error. A token needs the role `consume` "
@@ -277,7 +277,7 @@ def consume_operation(wait: Number) -> HttpOperation:
         summary="Consume the next messages",
         tag="Messages",
         role=Role.CONSUME,
-        has_large_answers=True,
+        has_large_responses=True,
         may_wait=True,
         text="The consumer's position moves before the response is sent, so a lost response loses its messages, "
         "unless there is an `attempt`. With one, retry until a response has messages, then use a new id.",
@@ -322,42 +322,42 @@ class PullRoutes:
             Route(("GET", "POST"), "/topic/{topic}/consume", self.consume, consume_operation(self._wait)),
         ]
 
-    async def consume(self, call: Request) -> Response:
+    async def consume(self, request: Request) -> Response:
         """Returns the next messages, with the consumer's position already moved past them."""
-        topic = read_name(call.topic, "topic")
-        query = Query(call.query, call.operation.parameters)
+        topic = read_name(request.topic, "topic")
+        query = Query(request.query, request.operation.parameters)
         consumer = query.required_name(CONSUMER_ID)
         count = read_count(query)
-        form = form_of(call.header(ACCEPT.name))
+        form = form_of(request.header(ACCEPT.name))
         check_count(form, count)
         partition = query.number(PARTITION)
-        request = self._request(call, topic, consumer, count, query.number_or_default(self._wait))
+        pull = self._request(request, topic, consumer, count, query.number_or_default(self._wait))
         attempt, worker = read_attempt(query.text(ATTEMPT), query.text(WORKER))
-        if call.method == "POST" and await call.body():
+        if request.method == "POST" and await request.body():
             raise bad_field("body", "consume takes its parameters from the query; send an empty body")
-        await wait_min_index(self._service, call)
-        request = replace(request, is_consume=True, partition=partition, attempt=attempt, worker=worker)
-        return render(await self._service.pull(request), form, batch_envelope, headers=NO_STORE)
+        await wait_min_index(self._service, request)
+        pull = replace(pull, is_consume=True, partition=partition, attempt=attempt, worker=worker)
+        return render(await self._service.pull(pull), form, batch_envelope, headers=NO_STORE)
 
-    async def pull(self, call: Request) -> Response:
+    async def pull(self, request: Request) -> Response:
         """Acknowledges the leases in `ack`, and returns the next messages, or 204 if none arrives within `waitMs`."""
-        topic, consumer = read_consumer_path(call)
-        data = await json_body(call)
+        topic, consumer = read_consumer_path(request)
+        data = await json_body(request)
         body = read_body(data, PullBody, depth_max=self._json_depth_max, example=_PULL_EXAMPLE) if data else PullBody()
-        request = self._request(call, topic, consumer, body.count, body.wait_ms)
-        form = form_of(call.header(ACCEPT.name))
+        pull = self._request(request, topic, consumer, body.count, body.wait_ms)
+        form = form_of(request.header(ACCEPT.name))
         check_count(form, body.count)
         attempt, worker = read_attempt(body.attempt, body.worker)
         if attempt and not body.auto_commit:
             raise bad_field("attempt", "'attempt' needs 'autoCommit'; leased messages are redelivered automatically")
-        await wait_min_index(self._service, call)
-        acks = _acknowledging(call, topic, consumer, body.ack) if body.ack else None
+        await wait_min_index(self._service, request)
+        acks = _acknowledging(request, topic, consumer, body.ack) if body.ack else None
         # The ack goes first, and into the same log entry as the pull unless a quota must see its result.
         settling = None if acks is None else asyncio.ensure_future(self._service.settle(acks))
-        if settling is not None and call.caller.has_in_flight_quota:
+        if settling is not None and request.caller.has_in_flight_quota:
             await asyncio.wait((settling,))
-        request = replace(
-            request,
+        pull = replace(
+            pull,
             bytes_max=body.bytes_max,
             lease_ms=body.lease_ms,
             level_min=body.level_min,
@@ -367,7 +367,7 @@ class PullRoutes:
             follows_ack=bool(body.ack),
         )
         try:
-            taken = await self._service.pull(request)
+            taken = await self._service.pull(pull)
         finally:
             settlement = None if acks is None or settling is None else await _settlement(acks, settling)
         failed = [] if settlement is None else failed_leases(settlement[1])
@@ -379,21 +379,21 @@ class PullRoutes:
 
         return replace(render(taken, form, envelope, shows_leases=True), settlement=settlement)
 
-    async def pull_topics(self, call: Request) -> Response:
+    async def pull_topics(self, request: Request) -> Response:
         """Returns the next messages of several topics or, after `waitMs`, the reasons why there are none."""
-        body = await read_topics_pull(call, self._json_depth_max)
-        options = self._request(call, "", "", body.count, body.wait_ms)
+        body = await read_topics_pull(request, self._json_depth_max)
+        options = self._request(request, "", "", body.count, body.wait_ms)
         options = replace(options, bytes_max=body.bytes_max, lease_ms=body.lease_ms)
-        await wait_min_index(self._service, call)
-        asked = named_consumers(body, call.caller, lambda start: self._matching(start, call.caller))
-        request = TopicsPullRequest(consumers=list(asked), is_fair=body.order == "fair", options=options)
-        taken = await self._service.pull_topics(request)
+        await wait_min_index(self._service, request)
+        asked = named_consumers(body, request.caller, lambda start: self._matching(start, request.caller))
+        pull = TopicsPullRequest(consumers=list(asked), is_fair=body.order == "fair", options=options)
+        taken = await self._service.pull_topics(pull)
         messages = [text for part in taken for text in json_messages(part, shows_leases=True, shows_consumer=True)]
         reasons = {} if messages else {asked[part.topic, part.consumer or ""]: part.reason or EMPTY for part in taken}
         shown = TopicsDeliveriesAnswer(json_array(messages), reasons)
         return Response(encode(shown), index=max(part.index for part in taken), about=list(taken))
 
-    def _request(self, call: Request, topic: str, consumer: str, count: int, wait_ms: int) -> PullRequest:
+    def _request(self, request: Request, topic: str, consumer: str, count: int, wait_ms: int) -> PullRequest:
         """Makes a request with the fields that all three routes have. Raises: bad_request."""
         check_wait(wait_ms, self._wait.most)
         return PullRequest(
@@ -401,10 +401,10 @@ class PullRoutes:
             consumer=consumer,
             count=count,
             wait_ms=wait_ms,
-            wait=call.wait,
-            share=call.caller.share,
-            is_revoked=call.caller.is_revoked,
-            deadline_ms=call.deadline_ms + wait_ms,
+            wait=request.wait,
+            token_quota=request.caller.token_quota,
+            is_revoked=request.caller.is_revoked,
+            deadline_ms=request.deadline_ms + wait_ms,
         )
 
     def _matching(self, start: str, caller: Caller) -> Sequence[str]:
@@ -422,10 +422,10 @@ def check_wait(wait_ms: int, most: int) -> None:
         raise bad_field("waitMs", f"field 'waitMs' is {wait_ms}; it must be at most {most}")
 
 
-async def read_topics_pull(call: Request, depth_max: int) -> TopicsPullBody:
+async def read_topics_pull(request: Request, depth_max: int) -> TopicsPullBody:
     """Reads a request to /v1/pull. Raises: FalconQError."""
-    Query(call.query, call.operation.parameters)
-    body = read_body(await json_body(call), TopicsPullBody, depth_max=depth_max, example=_TOPICS_EXAMPLE)
+    Query(request.query, request.operation.parameters)
+    body = read_body(await json_body(request), TopicsPullBody, depth_max=depth_max, example=_TOPICS_EXAMPLE)
     read_name(body.consumer, "consumer")
     return body
 
@@ -457,9 +457,9 @@ def named_consumers(
     return asked
 
 
-def _acknowledging(call: Request, topic: str, consumer: str, lease_ids: Sequence[str]) -> SettleRequest:
+def _acknowledging(request: Request, topic: str, consumer: str, lease_ids: Sequence[str]) -> SettleRequest:
     actions = [LeaseAction(kind=ActionKind.ACK, lease_id=lease_id) for lease_id in lease_ids]
-    return SettleRequest(topic=topic, consumer=consumer, actions=actions, deadline_ms=call.deadline_ms)
+    return SettleRequest(topic=topic, consumer=consumer, actions=actions, deadline_ms=request.deadline_ms)
 
 
 async def _settlement(request: SettleRequest, settling: Awaitable[Settled]) -> Settlement:

@@ -57,7 +57,7 @@ REPLAY = HttpOperation(
     summary="Replay a partition",
     tag="Messages",
     role=Role.CONSUME,
-    has_large_answers=True,
+    has_large_responses=True,
     text="Returns messages in offset order, and moves no consumer. An offset that is no longer retained gets 410, "
     "with the oldest retained offset as `firstOffset` in `details`.",
     parameters=(FROM, MAX, PARTITION, CONSISTENCY),
@@ -73,23 +73,23 @@ REPLAY = HttpOperation(
 _OFFSET = Number(name="from", text="Offset in `from`.")
 
 
-async def replay(service: Service, gate: LoadGate, call: Request) -> Response:
+async def replay(service: Service, gate: LoadGate, request: Request) -> Response:
     """Returns one page of a partition's messages."""
-    topic = read_name(call.topic, "topic")
-    query = Query(call.query, call.operation.parameters)
+    topic = read_name(request.topic, "topic")
+    query = Query(request.query, request.operation.parameters)
     offset, at_ms = read_from(query.text(FROM))
-    request = ReplayRequest(
+    replay_request = ReplayRequest(
         topic=topic,
         partition=query.number(PARTITION),
         offset=offset,
         at_ms=at_ms,
         limit=query.number_or_default(MAX),
     )
-    form = form_of(call.header(ACCEPT.name))
-    check_count(form, request.limit)
-    async with large_read(service, gate, call, query, request.limit):
-        page = await service.replay(request)
-        return render(page, form, _envelope, headers=_next_page(request, page, query))
+    form = form_of(request.header(ACCEPT.name))
+    check_count(form, replay_request.limit)
+    async with large_read(service, gate, request, query, replay_request.limit):
+        page = await service.replay(replay_request)
+        return render(page, form, _envelope, headers=_next_page(replay_request, page, query))
 
 
 def _envelope(page: Deliveries, messages: list[Any]) -> ReplayAnswer:

@@ -89,24 +89,26 @@ class QueueRoutes:
     def routes(self) -> list[Route]:
         return [Route(("GET", "HEAD", "PUT"), "/v1/topics/{topic}/sqs-queue", self.queue, QUEUE)]
 
-    async def queue(self, call: Request) -> Response:
+    async def queue(self, request: Request) -> Response:
         """Reads, creates or updates the queue, by method."""
-        topic, query = read_name(call.topic, "topic"), Query(call.query, call.operation.parameters)
-        if call.method != "PUT":
-            await wait_to_read(self._service, call, query)
-            return _shown(await self._queues.queue(call.caller, topic))
-        body, data = QueueBody(), await call.body()
+        topic, query = read_name(request.topic, "topic"), Query(request.query, request.operation.parameters)
+        if request.method != "PUT":
+            await wait_to_read(self._service, request, query)
+            return _shown(await self._queues.queue(request.caller, topic))
+        body, data = QueueBody(), await request.body()
         if data:
-            check_content_type(call.header("Content-Type"), call.header("Content-Encoding"))
+            check_content_type(request.header("Content-Type"), request.header("Content-Encoding"))
             body = read_body(data, QueueBody, depth_max=self._json_depth_max, example=encode(_EXAMPLE).decode())
-        await wait_min_index(self._service, call)
+        await wait_min_index(self._service, request)
         return _shown(
-            await self._queues.declare(call.caller, topic, body.attributes, body.tags, deadline_ms=call.deadline_ms)
+            await self._queues.declare(
+                request.caller, topic, body.attributes, body.tags, deadline_ms=request.deadline_ms
+            )
         )
 
 
 def _shown(queue: QueueInfo) -> Response:
-    answer = QueueAnswer(
+    response = QueueAnswer(
         **msgspec.structs.asdict(queue.summary),
         topic=queue.topic,
         attributes=dict(sorted(queue.attributes.items())),
@@ -117,4 +119,4 @@ def _shown(queue: QueueInfo) -> Response:
         delayed=queue.counts.delayed,
         sources=list(queue.sources),
     )
-    return Response(encode(answer), status=201 if queue.is_new else 200, index=queue.index)
+    return Response(encode(response), status=201 if queue.is_new else 200, index=queue.index)

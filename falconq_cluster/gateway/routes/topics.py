@@ -68,7 +68,7 @@ LIST = HttpOperation(
     summary="List topics",
     tag="Topics",
     role=Role.ANY,
-    has_large_answers=True,
+    has_large_responses=True,
     parameters=(MAX, AFTER, CONSISTENCY),
     headers=(MIN_INDEX,),
     replies=(HttpReply(text="One page.", body=TopicPageAnswer, headers=("Link",)),),
@@ -157,14 +157,14 @@ class TopicRoutes:
             Route(("POST",), "/v1/topics/{topic}/purge", self.purge, PURGE),
         ]
 
-    async def listed(self, call: Request) -> Response:
+    async def listed(self, request: Request) -> Response:
         """Returns one page of topics, with a link to the next page."""
-        query = Query(call.query, call.operation.parameters)
+        query = Query(request.query, request.operation.parameters)
         limit = query.number_or_default(MAX)
         after = query.name(AFTER)
-        async with large_read(self._service, self._gate, call, query, limit):
+        async with large_read(self._service, self._gate, request, query, limit):
             # One extra topic shows whether there is a next page.
-            found = self._service.topics_after(after or "", limit + 1, call.caller.sees)
+            found = self._service.topics_after(after or "", limit + 1, request.caller.sees)
             page = found[:limit]
             following = page[-1].topic if len(found) > limit else None
             body = answers.encode_topic_page(page, following)
@@ -172,41 +172,43 @@ class TopicRoutes:
             return Response(body)
         return Response(body, headers=next_page("/v1/topics", {MAX.name: limit, AFTER.name: following}, query))
 
-    async def topic(self, call: Request) -> Response:
+    async def topic(self, request: Request) -> Response:
         """Reads, creates, updates or deletes one topic, by method."""
-        topic = read_name(call.topic, "topic")
-        query = Query(call.query, call.operation.parameters)
-        match call.method:
+        topic = read_name(request.topic, "topic")
+        query = Query(request.query, request.operation.parameters)
+        match request.method:
             case "PUT":
-                return await self._set(call, topic, is_change=False)
+                return await self._set(request, topic, is_change=False)
             case "PATCH":
-                return await self._set(call, topic, is_change=True)
+                return await self._set(request, topic, is_change=True)
             case "DELETE":
-                return await self._delete(call, topic)
+                return await self._delete(request, topic)
             case _:
-                await wait_to_read(self._service, call, query)
+                await wait_to_read(self._service, request, query)
                 return _shown(await self._service.topic(topic))
 
-    async def purge(self, call: Request) -> Response:
+    async def purge(self, request: Request) -> Response:
         """Removes all messages; the topic and its consumers stay."""
-        topic = read_name(call.topic, "topic")
-        delayed = Query(call.query, call.operation.parameters).choice(DELAYED) == "true"
-        if await call.body():
+        topic = read_name(request.topic, "topic")
+        delayed = Query(request.query, request.operation.parameters).choice(DELAYED) == "true"
+        if await request.body():
             raise bad_field("body", "a topic is purged without a body; send an empty one")
-        await wait_min_index(self._service, call)
-        purged = await self._service.purge_topic(topic, delayed=delayed, deadline_ms=call.deadline_ms)
+        await wait_min_index(self._service, request)
+        purged = await self._service.purge_topic(topic, delayed=delayed, deadline_ms=request.deadline_ms)
         return Response(answers.encode_topic_purged(topic, purged.count), index=purged.index)
 
-    async def _set(self, call: Request, topic: str, *, is_change: bool) -> Response:
-        if_version = read_condition(call.header("If-Match"), call.header("If-None-Match"), may_create=not is_change)
-        body = await call.body()
+    async def _set(self, request: Request, topic: str, *, is_change: bool) -> Response:
+        if_version = read_condition(
+            request.header("If-Match"), request.header("If-None-Match"), may_create=not is_change
+        )
+        body = await request.body()
         if body:
-            check_content_type(call.header("Content-Type"), call.header("Content-Encoding"))
+            check_content_type(request.header("Content-Type"), request.header("Content-Encoding"))
         given, others = read_settings(body, depth_max=self._json_depth_max)
-        await wait_min_index(self._service, call)
-        if given.dead_letter_topic and not await self._may_name(call, topic, given.dead_letter_topic):
+        await wait_min_index(self._service, request)
+        if given.dead_letter_topic and not await self._may_name(request, topic, given.dead_letter_topic):
             given = replace(given, dead_letter_topic=None)
-        if "quotas" in others and not await self._changes(call, topic, others["quotas"]):
+        if "quotas" in others and not await self._changes(request, topic, others["quotas"]):
             del others["quotas"]
         info = await self._service.set_topic(
             TopicRequest(
@@ -214,13 +216,13 @@ class TopicRoutes:
                 is_change=is_change,
                 if_version=if_version,
                 given=given,
-                deadline_ms=call.deadline_ms,
+                deadline_ms=request.deadline_ms,
                 **others,
             )
         )
         return _shown(info)
 
-    async def _may_name(self, call: Request, topic: str, name: str) -> bool:
+    async def _may_name(self, request: Request, topic: str, name: str) -> bool:
         """Checks that the caller may send the topic's dead letters to `name`. Raises: forbidden.
 
         Messages then move in both directions. Returns False if the caller lacks a role but the dead letters already go
@@ -229,8 +231,8 @@ class TopicRoutes:
         if name == topic + DEAD_SUFFIX:
             return True
         try:
-            check_may_move(call.caller, name, topic, is_shared=True)
-            check_may_move(call.caller, topic, name, is_shared=True)
+            check_may_move(request.caller, name, topic, is_shared=True)
+            check_may_move(request.caller, topic, name, is_shared=True)
         except FalconQError:
             with suppress(FalconQError):
                 if (await self._service.topic(topic)).config.dead_letter_topic == name:
@@ -238,7 +240,7 @@ class TopicRoutes:
             raise
         return True
 
-    async def _changes(self, call: Request, topic: str, quotas: Quotas) -> bool:
+    async def _changes(self, request: Request, topic: str, quotas: Quotas) -> bool:
         """Returns whether the quotas differ from the topic's. Sending back what a GET shows needs no extra role.
 
         Raises: forbidden if they differ and the caller is not an administrator, because quotas limit a topic's
@@ -250,16 +252,16 @@ class TopicRoutes:
             current = NO_QUOTAS
         if quotas == current:
             return False
-        if not call.caller.may(Role.ADMIN, topic):
-            raise forbidden(call.caller, Role.ADMIN, topic)
+        if not request.caller.may(Role.ADMIN, topic):
+            raise forbidden(request.caller, Role.ADMIN, topic)
         return True
 
-    async def _delete(self, call: Request, topic: str) -> Response:
-        if_version = read_condition(call.header("If-Match"), call.header("If-None-Match"), may_create=False)
-        if await call.body():
+    async def _delete(self, request: Request, topic: str) -> Response:
+        if_version = read_condition(request.header("If-Match"), request.header("If-None-Match"), may_create=False)
+        if await request.body():
             raise bad_field("body", "a topic is deleted without a body; send an empty one")
-        await wait_min_index(self._service, call)
-        index = await self._service.delete_topic(topic, if_version=if_version, deadline_ms=call.deadline_ms)
+        await wait_min_index(self._service, request)
+        index = await self._service.delete_topic(topic, if_version=if_version, deadline_ms=request.deadline_ms)
         return Response(answers.encode_topic_deleted(topic), index=index)
 
 

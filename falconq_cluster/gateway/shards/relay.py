@@ -155,15 +155,15 @@ class Relay:
             return await self._access.handle(request, lambda _: pull.respond(self._limits))
         return await self._serve_here(request)
 
-    def _named_shard(self, call: Request) -> str | None:
-        return Query(call.query, call.operation.parameters).name(SHARD)
+    def _named_shard(self, request: Request) -> str | None:
+        return Query(request.query, request.operation.parameters).name(SHARD)
 
-    def _shard_of(self, call: Request) -> Shard | None:
+    def _shard_of(self, request: Request) -> Shard | None:
         """Returns the one other shard that takes the request, or None. Raises: FalconQError."""
-        local, operation = self._local, call.operation
+        local, operation = self._local, request.operation
         directory = local.directory
         if operation.scope in (Scope.SHARD, Scope.ALL):
-            name = self._named_shard(call)
+            name = self._named_shard(request)
             if name is not None:
                 return None if name == local.name else self._peers.named(name)
             if operation.scope is Scope.SHARD:
@@ -175,40 +175,40 @@ class Relay:
         local.check_available()
         if operation.scope in (Scope.ALL, Scope.BODY):
             return None
-        shard = directory.shards[directory.shard_of(call.topic) if call.topic else FIRST]
+        shard = directory.shards[directory.shard_of(request.topic) if request.topic else FIRST]
         return None if self._peers.is_own(shard) else shard
 
-    async def _serve_here(self, call: Request) -> Response:
+    async def _serve_here(self, request: Request) -> Response:
         """Runs the handler. Raises: wrong_shard if this shard turns out not to be the home, and has done nothing."""
-        local, topic = self._local, call.topic
+        local, topic = self._local, request.topic
         if topic and local.has_shards:
-            await self._prepare(call)
+            await self._prepare(request)
         tokens = local.state.tokens if local.has_shards else None
         try:
-            response = await self._access.handle(call)
+            response = await self._access.handle(request)
         except FalconQError as error:
             if error.code.code == OTHER_SHARD and topic:
-                await self._join(error, call.deadline_ms)
+                await self._join(error, request.deadline_ms)
                 local.check_home(topic)
-                return await self._access.handle(call)
+                return await self._access.handle(request)
             if topic and error.code.status in (HTTPStatus.BAD_REQUEST, HTTPStatus.NOT_FOUND):
                 local.check_home(topic)  # The handler may have caught up with a leader that has placed the topic.
             raise
-        if topic and not call.operation.changes and response.stream is None:
+        if topic and not request.operation.changes and response.stream is None:
             local.check_home(topic)  # A read that waited for the leader may have read a family that has left.
-        elif call.operation.scope is Scope.DIRECTORY and tokens is not None and tokens is not local.state.tokens:
+        elif request.operation.scope is Scope.DIRECTORY and tokens is not None and tokens is not local.state.tokens:
             late = await self._late_shards()
             return replace(response, headers={**response.headers, LATE_SHARDS: ",".join(late)}) if late else response
         return response
 
-    async def _prepare(self, call: Request) -> None:
+    async def _prepare(self, request: Request) -> None:
         """Makes sure that this shard is the topic's home. Raises: FalconQError."""
-        local, topic = self._local, call.topic
-        if call.operation.creates_topic and self._needs_home(topic):
+        local, topic = self._local, request.topic
+        if request.operation.creates_topic and self._needs_home(topic):
             # The machine would place the family as well, but a batch would then get one refusal for each message.
-            await local.propose(PlaceFamily(NO_DEADLINE, topic), call.deadline_ms)
+            await local.propose(PlaceFamily(NO_DEADLINE, topic), request.deadline_ms)
         if local.directory.moving:
-            until_ms = min(call.deadline_ms, local.clock.monotonic_ms() + COPY_WAIT_MS)
+            until_ms = min(request.deadline_ms, local.clock.monotonic_ms() + COPY_WAIT_MS)
             await local.until(lambda: not local.directory.moves_briefly(topic), until_ms)
         local.check_home(topic)
 

@@ -50,23 +50,23 @@ class Sending:
         self._peers = peers
         self._long_poll_ms_max = limits.long_poll_ms_max
 
-    async def send(self, shard: Shard, call: Request) -> Response:
+    async def send(self, shard: Shard, request: Request) -> Response:
         """Returns the shard's response. Raises: wrong_shard if it is not the home, and other FalconQErrors."""
         if self._peers.is_own(shard):
-            return await call.route.handler(call)
-        operation, body = call.operation, await call.body()
+            return await request.route.handler(request)
+        operation, body = request.operation, await request.body()
         hop = Hop(
-            call.connection.address,
-            call.deadline_ms - self._local.clock.monotonic_ms(),
+            request.connection.address,
+            request.deadline_ms - self._local.clock.monotonic_ms(),
             self._local.position,
-            0 if call.wait is None else call.wait.waited_ms,
-            call.signer if isinstance(call, Exchange) else None,
-            traceparent=call.span or "",
+            0 if request.wait is None else request.wait.waited_ms,
+            request.signer if isinstance(request, Exchange) else None,
+            traceparent=request.span or "",
         )
-        wait_ms = _asked_wait_ms(call, body) if operation.may_wait else 0
+        wait_ms = _asked_wait_ms(request, body) if operation.may_wait else 0
         response = await self._peers.pool(shard).relay(
             hop,
-            _encoded(call, body),
+            _encoded(request, body),
             changes=operation.changes,
             wait_ms=self._long_poll_ms_max if wait_ms is None else max(min(wait_ms, self._long_poll_ms_max), 0),
             is_stream=operation.is_stream,
@@ -77,24 +77,24 @@ class Sending:
         return response
 
 
-def _asked_wait_ms(call: Request, body: bytes) -> int | None:
+def _asked_wait_ms(request: Request, body: bytes) -> int | None:
     """Returns the wait that a long poll asks for, or None if only the home knows it."""
-    if isinstance(call, Exchange):
-        return call.asked_wait_ms()
+    if isinstance(request, Exchange):
+        return request.asked_wait_ms()
     try:
-        for parameter in call.operation.parameters:
+        for parameter in request.operation.parameters:
             if parameter.name == "waitMs":
-                return int(Query(call.query, call.operation.parameters).text(parameter) or 0)
+                return int(Query(request.query, request.operation.parameters).text(parameter) or 0)
         return msgspec.json.decode(utf8_body(body), type=_Wait).wait_ms if body else 0
     except (FalconQError, ValueError, RecursionError):
         return 0  # The home refuses the request at once.
 
 
-def _encoded(call: Request, body: bytes) -> bytes:
+def _encoded(request: Request, body: bytes) -> bytes:
     """Returns the request as HTTP/1.1. HEAD becomes GET, and the asked node leaves out the response's body."""
-    method = "GET" if call.method == "HEAD" else call.method
-    target = f"{call.raw_path}?{call.query}" if call.query else call.raw_path
-    headers = [(name, value) for name, value in call.raw_headers if name.lower() not in _OF_ONE_HOP]
+    method = "GET" if request.method == "HEAD" else request.method
+    target = f"{request.raw_path}?{request.query}" if request.query else request.raw_path
+    headers = [(name, value) for name, value in request.raw_headers if name.lower() not in _OF_ONE_HOP]
     if not any(name.lower() == b"host" for name, _ in headers):
         headers.append((b"Host", b"localhost"))
     lines = b"".join(b"%b: %b\r\n" % header for header in headers)

@@ -15,7 +15,7 @@ from falconq_cluster.broker.shards.hop import Placement
 from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.errors import FalconQError, StopProcess
 from falconq_cluster.gateway.http.routing import Response
-from falconq_cluster.gateway.http.wire import encode_answer
+from falconq_cluster.gateway.http.wire import encode_response
 from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.shards.accepting import Accepting
 from falconq_cluster.gateway.shards.admin import Admin
@@ -111,7 +111,7 @@ class Shards:
             log.error("request_failed", method="CALL", route=type(call).__name__, exc_info=error)
             result, status = Failure("internal", "internal error; the log of the other shard has the details"), 500
         response = Response(msgspec.msgpack.encode(result), status, CALL_TYPE)
-        return b"".join(encode_answer(response, self.hop_line(placement)))
+        return b"".join(encode_response(response, self.hop_line(placement)))
 
     def _update_metrics(self) -> None:
         metrics, directory = self._metrics, self.local.directory

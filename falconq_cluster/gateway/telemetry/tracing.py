@@ -339,12 +339,12 @@ def _traced(taken: Deliveries) -> Iterator[tuple[Message, str | None, SpanContex
                 return
 
 
-def _actions_of(answer: Response) -> tuple[Sequence[LeaseAction], set[str]]:
+def _actions_of(response: Response) -> tuple[Sequence[LeaseAction], set[str]]:
     """Returns the request's actions on leases, and the ids for which they failed."""
-    if isinstance(answer.about, ForwardRequest):
-        return [LeaseAction(kind=ActionKind.ACK, lease_id=each) for each in answer.about.lease_ids], set()
-    assert answer.settlement is not None
-    asked, settled = answer.settlement
+    if isinstance(response.about, ForwardRequest):
+        return [LeaseAction(kind=ActionKind.ACK, lease_id=each) for each in response.about.lease_ids], set()
+    assert response.settlement is not None
+    asked, settled = response.settlement
     failed = {action.lease_id for action in settled.failed}
     return [action for action in asked.actions if "-" not in action.lease_id or action.lease_id not in failed], failed
 

@@ -27,7 +27,7 @@ from falconq_cluster.broker.api.messages import (
     TopicRequest,
 )
 from falconq_cluster.broker.api.publish import ForwardRequest, Options, PublishBatch, Published, PublishResult
-from falconq_cluster.broker.api.shares import Share, ShareLimits
+from falconq_cluster.broker.api.token_quota import TokenLimits, TokenQuota
 from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.proposals.futures import AwaitedProposals
 from falconq_cluster.broker.proposals.pipeline import Proposals
@@ -77,7 +77,7 @@ class _Node:
     proposals: Proposals
     awaited: AwaitedProposals
     usage: Usage | None = None
-    share: Share | None = None
+    token_quota: TokenQuota | None = None
 
 
 @dataclass(slots=True)
@@ -194,8 +194,8 @@ class SharedTopics(Workload):
                 node.usage = Usage(whose, proposals.clock.monotonic_ms, node.broker.stored_bytes)
                 node.usage.limit(Quotas(publishes_per_second=60), patterns)
                 limits = {"keys_max": 300, "in_flight_max": 80, "polls_max": 3}
-                node.share = node.broker.share(
-                    ShareLimits(whose=whose, publish_patterns=patterns, consume_patterns=patterns, **limits)
+                node.token_quota = node.broker.token_quota(
+                    TokenLimits(whose=whose, publish_patterns=patterns, consume_patterns=patterns, **limits)
                 )
         return self._nodes[running]
 
@@ -509,7 +509,9 @@ def _set_consumer(topic: _Topic, consumer: str, given: ConsumerSettings, **setti
 def _pull(topic: _Topic, consumer: str, *, is_limited: bool = False, **options: Any) -> BrokerCall:
     """With `is_limited`, the pull counts toward the quotas of the clients' token."""
     request = partial(PullRequest, topic=topic.name, consumer=consumer, is_consume=consumer == READER, **options)
-    return lambda node, ms: node.broker.pull(request(share=node.share if is_limited else None, deadline_ms=ms))
+    return lambda node, ms: node.broker.pull(
+        request(token_quota=node.token_quota if is_limited else None, deadline_ms=ms)
+    )
 
 
 def _settle(held: Deliveries, kinds: Sequence[ActionKind]) -> BrokerCall:

@@ -205,9 +205,11 @@ async def test_publishes_are_refused_while_operations_wait_too_long_but_not_duri
 
 def token_with(rig: Rig, quotas: Quotas) -> Caller:
     broker, caller = rig.services["n1"], Caller("shop", ["publish"])
-    usages = Usages(NO_QUOTAS, 100, rig.cluster.clock.monotonic_ms, broker.stored_bytes, new_share=broker.share)
+    usages = Usages(
+        NO_QUOTAS, 100, rig.cluster.clock.monotonic_ms, broker.stored_bytes, new_token_quota=broker.token_quota
+    )
     caller.usage = usages.of("token 'shop'", quotas, ["*"])
-    caller.share = caller.usage.share
+    caller.token_quota = caller.usage.token_quota
     return caller
 
 

@@ -27,8 +27,8 @@ from falconq_cluster.broker.api.messages import (
 from falconq_cluster.broker.api.publish import ForwardRequest, PublishBatch, PublishResult
 from falconq_cluster.broker.api.reading import PeekRequest, ReplayRequest
 from falconq_cluster.broker.api.response_budget import ResponseBudget
-from falconq_cluster.broker.api.shares import Share, ShareLimits
 from falconq_cluster.broker.api.streams import StreamEnd, StreamPart, StreamRequest
+from falconq_cluster.broker.api.token_quota import TokenLimits, TokenQuota
 from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.quotas.token_quotas import Account
 from falconq_cluster.errors import FalconQError
@@ -235,8 +235,8 @@ class RecordingService(RecordingMessages):
     def stored_bytes(self, patterns: Sequence[str]) -> int:
         return len(patterns) * self.stored
 
-    def share(self, limits: ShareLimits) -> Share:
-        return Share(limits)
+    def token_quota(self, limits: TokenLimits) -> TokenQuota:
+        return TokenQuota(limits)
 
     def topics(self) -> Sequence[str]:
         return ["a", "orders"]

@@ -33,7 +33,7 @@ from falconq_cluster.config.settings import Settings
 from falconq_cluster.config.shards import FIRST_SHARD
 from falconq_cluster.gateway.http.access import WebTokenVerifier
 from falconq_cluster.gateway.http.origins import PageRules
-from falconq_cluster.gateway.http.wire import WireAnswer
+from falconq_cluster.gateway.http.wire import WireResponse
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.ports import Service, TokenService
 from falconq_cluster.gateway.routes.openapi import document
@@ -69,10 +69,10 @@ class CheckedGateway(Gateway):
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         response = await super()._handle(request)
-        assert isinstance(response, WireAnswer)
+        assert isinstance(response, WireResponse)
         if request.method == "OPTIONS" and "Origin" in request.headers:
             return response  # Browsers ask so of their own accord; it is no part of the contract.
-        answer = response._answer
+        answer = response._response
         is_packed = answer.headers.get("Content-Encoding") == "gzip"
         self.mistakes += self.described.mistakes(
             method=request.method,

@@ -17,7 +17,7 @@ from falconq_cluster.broker.api.publish import Published
 from falconq_cluster.gateway.http.heads import Head
 from falconq_cluster.gateway.http.lane import LaneRequest
 from falconq_cluster.gateway.http.routing import NO_VARIABLES, Response, Route
-from falconq_cluster.gateway.rendering.answers import published_answer
+from falconq_cluster.gateway.rendering.answers import published_response
 from falconq_cluster.gateway.routes.ack import ACK
 from falconq_cluster.gateway.routes.publish import BASIC_PUBLISH
 from falconq_cluster.gateway.routes.pull import PULL
@@ -38,7 +38,7 @@ async def unused(_: object) -> Response:
 
 PUBLISHING = Route(("POST",), "/topic/{topic}/publish", unused, BASIC_PUBLISH)
 PULLING = Route(("POST",), "/v1/topics/{topic}/consumers/{consumer}/pull", unused, PULL)
-PUBLISHED = published_answer(
+PUBLISHED = published_response(
     Published(topic="t", partition=0, offset=0, priority="low", id="9.0", index=9, timestamp_ms=1)
 )
 

@@ -42,7 +42,7 @@ def request(
     return b"\r\n".join(lines) + b"\r\n\r\n" + (body or b"")
 
 
-async def answer_to(address: Address, sent: bytes) -> tuple[tuple[int, ...], str]:
+async def result_of(address: Address, sent: bytes) -> tuple[tuple[int, ...], str]:
     """The statuses of all answers to these bytes and a probe, and their text."""
     reader, writer = await asyncio.open_connection(address.host, address.port)
     found = bytearray()

@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.gateway.rig import Rig, exchange
-from tests.unit.hostile.attacks import Attack, answer_to, request
+from tests.unit.hostile.attacks import Attack, request, result_of
 
 PUBLISH = "/topic/t/publish"
 MESSAGE = b'{"message":1}'
@@ -96,7 +96,7 @@ BOMBS = [
 async def test_a_request_without_one_clear_end_is_refused_and_nothing_behind_it_is_read(
     target: Rig, attack: Attack
 ) -> None:
-    statuses, text = await answer_to(target.address, attack.sent)
+    statuses, text = await result_of(target.address, attack.sent)
     assert statuses == attack.statuses
     assert attack.stopped_by in text
     assert "\r\nConnection: close\r\n" in text
@@ -117,7 +117,7 @@ async def test_a_request_without_one_clear_end_is_refused_and_nothing_behind_it_
     ],
 )
 async def test_what_stands_in_a_body_is_no_request(target: Rig, what: str, sent: bytes) -> None:
-    statuses, _ = await answer_to(target.address, sent)
+    statuses, _ = await result_of(target.address, sent)
     assert (len(statuses), statuses[-1]) == (2, 200), what
     assert target.service.requests == []
 

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from tests.unit.gateway.rig import Rig
-from tests.unit.hostile.attacks import Attack, answer_to, request
+from tests.unit.hostile.attacks import Attack, request, result_of
 
 MESSAGES = "/v1/topics/t/messages"
 NO_ROUTE, NO_FILE, NO_NAME = "there is no route", "the dashboard has no file", "a name has 1 to 200"
@@ -160,7 +160,7 @@ HEADERS = [
 @pytest.mark.asyncio(loop_scope="module")
 @pytest.mark.parametrize("attack", PATHS + HOSTS + METHODS + BODIES + HEADERS, ids=lambda attack: attack.what)
 async def test_a_hostile_request_is_refused_with_a_sentence_and_reaches_no_broker(target: Rig, attack: Attack) -> None:
-    statuses, text = await answer_to(target.address, attack.sent)
+    statuses, text = await result_of(target.address, attack.sent)
     assert attack.stopped_by in text
     assert statuses == attack.statuses
     assert "\r\nSet-Cookie" not in text

@@ -20,7 +20,7 @@ from falconq_cluster.config.jwt import WebTokenSettings, read_rules
 from tests.issuer import ISSUER, Issuer
 from tests.unit.broker.manual_clock import ManualClock
 from tests.unit.gateway.rig import Rig, running_gateway
-from tests.unit.hostile.attacks import SECRET, answer_to, request
+from tests.unit.hostile.attacks import SECRET, request, result_of
 
 PUBLISH = "/v1/topics/orders/messages"
 MESSAGE = b'{"message":1}'
@@ -52,7 +52,7 @@ GUESSED = {
 async def test_a_token_that_is_not_exactly_right_is_refused(guarded: Rig, what: str) -> None:
     path, headers, stopped_by = GUESSED[what]
     sent = request("POST", path, *(b"Authorization: " + value for value in headers), body=MESSAGE)
-    statuses, text = await answer_to(guarded.address, sent)
+    statuses, text = await result_of(guarded.address, sent)
     assert statuses == (401, 200)
     assert stopped_by in text
     assert SECRET not in text
@@ -175,7 +175,7 @@ async def test_a_web_token_that_its_issuer_did_not_make_for_this_cluster_is_refu
     forge, stopped_by = FORGED[what]
     token = forge(web)
     sent = request("POST", PUBLISH, b"Authorization: Bearer " + token.encode(), body=MESSAGE)
-    statuses, text = await answer_to(web.rig.address, sent)
+    statuses, text = await result_of(web.rig.address, sent)
     assert statuses == (401, 200)
     assert stopped_by in text
     assert token not in text
@@ -198,5 +198,5 @@ RESEMBLING: dict[str, dict[str, Any]] = {
 async def test_claims_that_only_resemble_a_rule_give_no_role(web: Target, what: str) -> None:
     token = web.claiming(**RESEMBLING[what])
     sent = request("POST", PUBLISH, b"Authorization: Bearer " + token.encode(), body=MESSAGE)
-    assert (await answer_to(web.rig.address, sent))[0] == (403, 200)
+    assert (await result_of(web.rig.address, sent))[0] == (403, 200)
     assert web.rig.service.requests == []

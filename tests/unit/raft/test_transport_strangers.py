@@ -39,7 +39,7 @@ def greeting(
     return msgspec.msgpack.encode([1, "falconq-peer", version, channel, dialler, target, nonce])
 
 
-async def answer_to(member: Member, message: bytes) -> str:
+async def result_of(member: Member, message: bytes) -> str:
     """The reason with which the member ends the handshake after this message."""
     caller = await Caller.connected(member.address)
     caller.send(message)
@@ -105,14 +105,14 @@ async def test_a_member_that_does_not_know_the_secret_is_not_believed_by_those_w
 async def test_strangers_other_versions_and_wrong_addresses_are_refused_by_name():
     b = Member("b", "a")
     await started(b)
-    assert await answer_to(b, greeting(dialler="no name")) == "'no name' is not a member"
+    assert await result_of(b, greeting(dialler="no name")) == "'no name' is not a member"
     assert await refusal(Caller.authenticated(b, "mallory")) == "'mallory' is not a member"
-    assert "this node's own name, 'b'" in await answer_to(b, greeting(dialler="b"))
-    assert "'c' was dialled, this is 'b'" in await answer_to(b, greeting(target="c"))
-    assert await answer_to(b, greeting(version=99)) == f"protocol version 99 is not ours, {PROTOCOL_VERSION}"
-    assert "no channel 'side'" in await answer_to(b, greeting(channel="side"))
-    assert "not one of a FalconQ member" in await answer_to(b, greeting(nonce=b"short"))
-    assert "came out of turn" in await answer_to(b, msgspec.msgpack.encode([5]))
+    assert "this node's own name, 'b'" in await result_of(b, greeting(dialler="b"))
+    assert "'c' was dialled, this is 'b'" in await result_of(b, greeting(target="c"))
+    assert await result_of(b, greeting(version=99)) == f"protocol version 99 is not ours, {PROTOCOL_VERSION}"
+    assert "no channel 'side'" in await result_of(b, greeting(channel="side"))
+    assert "not one of a FalconQ member" in await result_of(b, greeting(nonce=b"short"))
+    assert "came out of turn" in await result_of(b, msgspec.msgpack.encode([5]))
     assert b.events.story == []
     await stopped(b)
 
@@ -153,7 +153,7 @@ async def test_garbage_before_the_handshake_closes_only_its_own_connection():
         caller.send_raw(bytes([0, 0, 0, 20]) * dice.randrange(2) + dice.randbytes(200))
         await caller.ends()
         await caller.close()
-    assert "no handshake of a FalconQ member" in await answer_to(b, b"GET / HTTP/1.1")
+    assert "no handshake of a FalconQ member" in await result_of(b, b"GET / HTTP/1.1")
     member.send_frame(make_frame(1))
     await until(lambda: b.events.numbers() == [1])
     assert b.events.story == [("up", "a")]
@@ -251,7 +251,7 @@ async def test_strangers_cannot_flood_the_log():
     await started(b)
     with capture_logs() as logs:
         for _ in range(60):
-            await answer_to(b, b"nonsense")
+            await result_of(b, b"nonsense")
         await until(lambda: not b.transport._pending)
     # Ten a second; a slow machine may need several seconds for the sixty.
     assert sum(line["event"] == "peer_refused" for line in logs) < 60

@@ -58,7 +58,7 @@ LIST = HttpOperation(
     summary="List the consumers of a topic",
     tag="Consumers",
     role=Role.CONSUME,
-    has_large_answers=True,
+    has_large_responses=True,
     parameters=(MAX, AFTER, CONSISTENCY),
     headers=(MIN_INDEX,),
     replies=(HttpReply(text="One page.", body=ConsumerPageAnswer, headers=("Link",)),),
@@ -163,12 +163,12 @@ class ConsumerRoutes:
             Route(("POST",), f"{consumers}/{{consumer}}/resume", self.resume, RESUME),
         ]
 
-    async def listed(self, call: Request) -> Response:
+    async def listed(self, request: Request) -> Response:
         """Returns one page of consumers, with a link to the next page."""
-        topic = read_name(call.topic, "topic")
-        query = Query(call.query, call.operation.parameters)
+        topic = read_name(request.topic, "topic")
+        query = Query(request.query, request.operation.parameters)
         limit, after = query.number_or_default(MAX), query.name(AFTER) or ""
-        async with large_read(self._service, self._gate, call, query, limit):
+        async with large_read(self._service, self._gate, request, query, limit):
             page, has_more = await self._service.consumers_after(topic, after, limit)
             shown = [shown_consumer(info) for info in page]
             following = shown[-1].consumer if has_more else None
@@ -178,82 +178,82 @@ class ConsumerRoutes:
         link = next_page(f"/v1/topics/{topic}/consumers", {MAX.name: limit, AFTER.name: following}, query)
         return Response(body, headers=link)
 
-    async def consumer(self, call: Request) -> Response:
+    async def consumer(self, request: Request) -> Response:
         """Reads, creates, updates or deletes one consumer, by method."""
-        topic, consumer = _names(call)
-        query = Query(call.query, call.operation.parameters)
-        match call.method:
+        topic, consumer = _names(request)
+        query = Query(request.query, request.operation.parameters)
+        match request.method:
             case "PUT":
-                return await self._set(call, topic, consumer, is_change=False)
+                return await self._set(request, topic, consumer, is_change=False)
             case "PATCH":
-                return await self._set(call, topic, consumer, is_change=True)
+                return await self._set(request, topic, consumer, is_change=True)
             case "DELETE":
-                await _refuse_body(call)
-                await wait_min_index(self._service, call)
-                index = await self._service.delete_consumer(topic, consumer, deadline_ms=call.deadline_ms)
+                await _refuse_body(request)
+                await wait_min_index(self._service, request)
+                index = await self._service.delete_consumer(topic, consumer, deadline_ms=request.deadline_ms)
                 return Response(encode(ConsumerDeletedAnswer(DELETED, topic, consumer)), index=index)
             case _:
-                await wait_to_read(self._service, call, query)
+                await wait_to_read(self._service, request, query)
                 return _answer(await self._service.consumer(topic, consumer))
 
-    async def _set(self, call: Request, topic: str, consumer: str, *, is_change: bool) -> Response:
-        body = await self._read(call, ConsumerBody, _CONSUMER_EXAMPLE) or ConsumerBody()
+    async def _set(self, request: Request, topic: str, consumer: str, *, is_change: bool) -> Response:
+        body = await self._read(request, ConsumerBody, _CONSUMER_EXAMPLE) or ConsumerBody()
         given = read_consumer_settings(body)
-        await wait_min_index(self._service, call)
-        request = ConsumerRequest(
+        await wait_min_index(self._service, request)
+        asked = ConsumerRequest(
             topic=topic,
             consumer=consumer,
             given=given,
             messages_per_key=body.messages_per_key or None,
             is_change=is_change,
-            deadline_ms=call.deadline_ms,
+            deadline_ms=request.deadline_ms,
         )
-        return _answer(await self._service.set_consumer(request))
+        return _answer(await self._service.set_consumer(asked))
 
-    async def seek(self, call: Request) -> Response:
+    async def seek(self, request: Request) -> Response:
         """Moves the consumer to a position and ends its leases."""
-        topic, consumer = _names(call)
-        Query(call.query, ())
-        body = await self._read(call, SeekBody, _SEEK_EXAMPLE)
+        topic, consumer = _names(request)
+        Query(request.query, ())
+        body = await self._read(request, SeekBody, _SEEK_EXAMPLE)
         if body is None:
             raise bad_field("to", f"field 'to' is missing; send {_SEEK_EXAMPLE}")
         to = read_position(body.to, "to")
-        await wait_min_index(self._service, call)
-        request = SeekRequest(topic=topic, consumer=consumer, to=to, deadline_ms=call.deadline_ms)
-        return _answer(await self._service.seek_consumer(request))
+        await wait_min_index(self._service, request)
+        asked = SeekRequest(topic=topic, consumer=consumer, to=to, deadline_ms=request.deadline_ms)
+        return _answer(await self._service.seek_consumer(asked))
 
-    async def pause(self, call: Request) -> Response:
-        return await self._pause(call, is_paused=True)
+    async def pause(self, request: Request) -> Response:
+        return await self._pause(request, is_paused=True)
 
-    async def resume(self, call: Request) -> Response:
-        return await self._pause(call, is_paused=False)
+    async def resume(self, request: Request) -> Response:
+        return await self._pause(request, is_paused=False)
 
-    async def _pause(self, call: Request, *, is_paused: bool) -> Response:
-        topic, consumer = _names(call)
-        Query(call.query, ())
-        await _refuse_body(call)
-        await wait_min_index(self._service, call)
+    async def _pause(self, request: Request, *, is_paused: bool) -> Response:
+        topic, consumer = _names(request)
+        Query(request.query, ())
+        await _refuse_body(request)
+        await wait_min_index(self._service, request)
         return _answer(
-            await self._service.pause_consumer(topic, consumer, is_paused=is_paused, deadline_ms=call.deadline_ms)
+            await self._service.pause_consumer(topic, consumer, is_paused=is_paused, deadline_ms=request.deadline_ms)
         )
 
-    async def _read(self, call: Request, shape: type[Shape], example: str) -> Shape | None:
+    async def _read(self, request: Request, shape: type[Shape], example: str) -> Shape | None:
         """Decodes and validates the body; None if it is empty. Raises: bad_request, unknown_field."""
-        data = await call.body()
+        data = await request.body()
         if not data:
             return None
-        check_content_type(call.header("Content-Type"), call.header("Content-Encoding"))
+        check_content_type(request.header("Content-Type"), request.header("Content-Encoding"))
         return read_body(data, shape, depth_max=self._json_depth_max, example=example)
 
 
-def _names(call: Request) -> tuple[str, str]:
+def _names(request: Request) -> tuple[str, str]:
     """Returns (topic, consumer). Raises: bad_request."""
-    return read_name(call.topic, "topic"), read_name(call.variable("consumer"), "consumer")
+    return read_name(request.topic, "topic"), read_name(request.variable("consumer"), "consumer")
 
 
-async def _refuse_body(call: Request) -> None:
-    if await call.body():
-        raise bad_field("body", f"{call.method} {call.route.pattern} takes no body; send an empty one")
+async def _refuse_body(request: Request) -> None:
+    if await request.body():
+        raise bad_field("body", f"{request.method} {request.route.pattern} takes no body; send an empty one")
 
 
 def _answer(info: ConsumerInfo) -> Response:

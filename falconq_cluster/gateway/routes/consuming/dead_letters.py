@@ -144,7 +144,7 @@ LIST = HttpOperation(
     summary="List the dead letters of a topic",
     tag="Consumers",
     role=Role.CONSUME,
-    has_large_answers=True,
+    has_large_responses=True,
     parameters=(MAX, AFTER, CONSISTENCY),
     headers=(MIN_INDEX,),
     replies=(HttpReply(text="One page.", body=DeadLetterPageAnswer, headers=("Link",)),),
@@ -193,76 +193,78 @@ class DeadLetterRoutes:
             Route(("POST",), "/v1/topics/{topic}/dead-letters/{id}/redrive", self.redrive_one, REDRIVE_ONE),
         ]
 
-    async def listed(self, call: Request) -> Response:
+    async def listed(self, request: Request) -> Response:
         """Returns one page of dead letters, with a link to the next page."""
-        topic = read_name(call.topic, "topic")
-        query = Query(call.query, call.operation.parameters)
+        topic = read_name(request.topic, "topic")
+        query = Query(request.query, request.operation.parameters)
         after, is_in_queue = _read_after(query.text(AFTER))
-        request = DeadLettersRequest(
+        asked = DeadLettersRequest(
             topic=topic,
             after=after,
             limit=query.number_or_default(MAX),
             is_in_queue=is_in_queue,
-            may_read=partial(call.caller.may, Role.CONSUME),
+            may_read=partial(request.caller.may, Role.CONSUME),
         )
-        async with large_read(self._service, self._gate, call, query, request.limit):
-            page = await self._service.dead_letters(request)
+        async with large_read(self._service, self._gate, request, query, asked.limit):
+            page = await self._service.dead_letters(asked)
             shown_page = _shown_page(page)
             body = encode(shown_page)
         if shown_page.following is None:
             return Response(body, index=page.index)
-        parameters: dict[str, int | str] = {MAX.name: request.limit, AFTER.name: shown_page.following}
+        parameters: dict[str, int | str] = {MAX.name: asked.limit, AFTER.name: shown_page.following}
         return Response(
             body, index=page.index, headers=next_page(f"/v1/topics/{topic}/dead-letters", parameters, query)
         )
 
-    async def redrive(self, call: Request) -> Response:
+    async def redrive(self, request: Request) -> Response:
         """Moves dead letters back to their topic."""
-        topic = read_name(call.topic, "topic")
-        Query(call.query, ())
-        body, data = RedriveBody(), await call.body()
+        topic = read_name(request.topic, "topic")
+        Query(request.query, ())
+        body, data = RedriveBody(), await request.body()
         if data:
-            check_content_type(call.header("Content-Type"), call.header("Content-Encoding"))
+            check_content_type(request.header("Content-Type"), request.header("Content-Encoding"))
             body = read_body(data, RedriveBody, depth_max=self._json_depth_max, example=_REDRIVE_EXAMPLE)
-        await wait_min_index(self._service, call)
-        await self._check_may_redrive(call, topic)
-        request = RedriveRequest(topic=topic, count_max=body.count, rate=body.rate or 0, deadline_ms=call.deadline_ms)
-        info = await self._service.redrive(request)
-        count, index = await self._redrive_queue(call, request, info)
-        answer = RedrivenAnswer(REDRIVEN, info.topic, info.dead_letter_topic, info.count + count)
-        return Response(encode(answer), index=index or info.index)
+        await wait_min_index(self._service, request)
+        await self._check_may_redrive(request, topic)
+        asked = RedriveRequest(topic=topic, count_max=body.count, rate=body.rate or 0, deadline_ms=request.deadline_ms)
+        info = await self._service.redrive(asked)
+        count, index = await self._redrive_queue(request, asked, info)
+        response = RedrivenAnswer(REDRIVEN, info.topic, info.dead_letter_topic, info.count + count)
+        return Response(encode(response), index=index or info.index)
 
-    async def _redrive_queue(self, call: Request, request: RedriveRequest, info: RedriveInfo) -> tuple[int, int | None]:
+    async def _redrive_queue(
+        self, request: Request, asked: RedriveRequest, info: RedriveInfo
+    ) -> tuple[int, int | None]:
         """Continues a redrive with the SQS dead-letter queue, if there is one. Returns as `QueueManager.redrive`."""
-        if info.dead_letter_queue is None or (info.count and info.count == request.count_max):
+        if info.dead_letter_queue is None or (info.count and info.count == asked.count_max):
             return 0, None
-        count_max = None if request.count_max is None else request.count_max - info.count
+        count_max = None if asked.count_max is None else asked.count_max - info.count
         try:
             return await self._queues.redrive(
-                call.caller, replace(request, topic=info.dead_letter_queue, count_max=count_max)
+                request.caller, replace(asked, topic=info.dead_letter_queue, count_max=count_max)
             )
         except FalconQError as error:
             # A refusal would hide what has been done to the dead-letter topic. The next redrive reports it.
-            if (info.count or request.count_max == 0) and error.code.status < HTTPStatus.INTERNAL_SERVER_ERROR:
+            if (info.count or asked.count_max == 0) and error.code.status < HTTPStatus.INTERNAL_SERVER_ERROR:
                 return 0, None
             raise
 
-    async def redrive_one(self, call: Request) -> Response:
+    async def redrive_one(self, request: Request) -> Response:
         """Moves one dead letter back to its topic."""
-        Query(call.query, ())
-        topic, message = read_name(call.topic, "topic"), read_message_id(call.variable("id"))
-        if await call.body():
+        Query(request.query, ())
+        topic, message = read_name(request.topic, "topic"), read_message_id(request.variable("id"))
+        if await request.body():
             raise bad_field("body", "one dead letter is redriven without a body; send an empty one")
-        await wait_min_index(self._service, call)
-        await self._check_may_redrive(call, topic)
-        info = await self._service.redrive_message(topic, message, deadline_ms=call.deadline_ms)
-        answer = RedrivenAnswer(REDRIVEN, info.topic, info.dead_letter_topic, info.count)
-        return Response(encode(answer), index=info.index)
+        await wait_min_index(self._service, request)
+        await self._check_may_redrive(request, topic)
+        info = await self._service.redrive_message(topic, message, deadline_ms=request.deadline_ms)
+        response = RedrivenAnswer(REDRIVEN, info.topic, info.dead_letter_topic, info.count)
+        return Response(encode(response), index=info.index)
 
-    async def _check_may_redrive(self, call: Request, topic: str) -> None:
+    async def _check_may_redrive(self, request: Request, topic: str) -> None:
         """Raises: forbidden if the caller could have published the dead letters, but may not publish to the topic."""
-        if call.caller.topics(Role.PUBLISH) and not call.caller.may(Role.PUBLISH, topic):
-            check_may_return(call.caller, dead_letter_topic(topic, (await self._service.topic(topic)).config), topic)
+        if request.caller.topics(Role.PUBLISH) and not request.caller.may(Role.PUBLISH, topic):
+            check_may_return(request.caller, dead_letter_topic(topic, (await self._service.topic(topic)).config), topic)
 
 
 def _read_after(value: str | None) -> tuple[tuple[int, int], bool]:

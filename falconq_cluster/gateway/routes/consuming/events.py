@@ -71,7 +71,7 @@ EVENTS = HttpOperation(
     summary="Stream a consumer's messages as Server-Sent Events",
     tag="Queues",
     role=Role.CONSUME,
-    has_large_answers=True,
+    has_large_responses=True,
     is_stream=True,
     text="Each `message` event has an `id` and, in `data`, a delivery as returned by a pull. Messages stay leased "
     "while the stream is open; an ack settles them, and so does resuming from a later id. Idle streams receive "
@@ -104,29 +104,29 @@ class EventRoutes:
     def routes(self) -> list[Route]:
         return [Route(("GET",), "/v1/topics/{topic}/consumers/{consumer}/events", self.events, EVENTS)]
 
-    async def events(self, call: Request) -> Response:
+    async def events(self, request: Request) -> Response:
         """Opens the stream. Errors are returned before the first event.
 
         204 is the only status after which `EventSource` does not reconnect (WHATWG HTML, section 9.2.3).
         """
-        topic, consumer = read_name(call.topic, "topic"), read_name(call.variable("consumer"), "consumer")
-        query = Query(call.query, call.operation.parameters)
-        request = StreamRequest(
+        topic, consumer = read_name(request.topic, "topic"), read_name(request.variable("consumer"), "consumer")
+        query = Query(request.query, request.operation.parameters)
+        stream = StreamRequest(
             topic=topic,
             consumer=consumer,
-            seen=read_last_event_id(call.header(LAST_EVENT_ID.name)),
+            seen=read_last_event_id(request.header(LAST_EVENT_ID.name)),
             is_shared=query.choice(SHARED) == "true",
             is_auto_acked=query.choice(ACK) == "auto",
             lease_ms=query.number(LEASE),
             level_min=level_of_text(query.text(MIN_LEVEL)),
-            share=call.caller.share,
-            deadline_ms=call.deadline_ms,
+            token_quota=request.caller.token_quota,
+            deadline_ms=request.deadline_ms,
         )
-        await wait_min_index(self._service, call)
-        parts = await self._service.open_stream(request)
+        await wait_min_index(self._service, request)
+        parts = await self._service.open_stream(stream)
         if parts is None:
             return Response(b"", status=204)
-        retry = RETRY_OF_AUTO if request.is_auto_acked else RETRY
+        retry = RETRY_OF_AUTO if stream.is_auto_acked else RETRY
         headers = {"Cache-Control": "no-store"}
         return Response(b"", content_type=EVENT_STREAM, headers=headers, stream=_written(parts, retry))
 

@@ -60,9 +60,9 @@ class HeldLeaseRoutes:
     def routes(self) -> list[Route]:
         return [Route(("GET", "HEAD"), "/v1/topics/{topic}/consumers/{consumer}/leases", self.listed, LIST)]
 
-    async def listed(self, call: Request) -> Response:
-        topic, consumer = read_name(call.topic, "topic"), read_name(call.variable("consumer"), "consumer")
-        await wait_to_read(self._service, call, Query(call.query, call.operation.parameters))
+    async def listed(self, request: Request) -> Response:
+        topic, consumer = read_name(request.topic, "topic"), read_name(request.variable("consumer"), "consumer")
+        await wait_to_read(self._service, request, Query(request.query, request.operation.parameters))
         view = await self._service.leases(topic, consumer)
         holders = [
             HolderAnswer(

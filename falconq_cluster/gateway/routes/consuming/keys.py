@@ -75,11 +75,11 @@ class KeyRoutes:
     def routes(self) -> list[Route]:
         return [Route(("GET", "HEAD"), "/v1/topics/{topic}/consumers/{consumer}/keys", self.listed, LIST)]
 
-    async def listed(self, call: Request) -> Response:
-        topic, consumer = read_name(call.topic, "topic"), read_name(call.variable("consumer"), "consumer")
-        query = Query(call.query, call.operation.parameters)
+    async def listed(self, request: Request) -> Response:
+        topic, consumer = read_name(request.topic, "topic"), read_name(request.variable("consumer"), "consumer")
+        query = Query(request.query, request.operation.parameters)
         limit = query.number_or_default(MAX)
-        await wait_to_read(self._service, call, query)
+        await wait_to_read(self._service, request, query)
         view = await self._service.keys(topic, consumer, limit)
         keys = [
             KeyAnswer(

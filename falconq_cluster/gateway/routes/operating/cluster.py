@@ -153,36 +153,36 @@ class ClusterRoutes:
             Route(READ, "/metrics", self.scrape, METRICS),
         ]
 
-    async def livez(self, call: Request) -> Response:
-        Query(call.query, ())
+    async def livez(self, request: Request) -> Response:
+        Query(request.query, ())
         is_live = self._node.live()
         return Response(answers.encode_live(is_live=is_live), status=200 if is_live else 503)
 
-    async def readyz(self, call: Request) -> Response:
+    async def readyz(self, request: Request) -> Response:
         """Returns 503 with the reasons if the node accepts no requests, which includes while it stops."""
-        Query(call.query, ())
+        Query(request.query, ())
         is_ready, reasons = self._node.ready()
         if self._is_draining():
             is_ready, reasons = False, [*reasons, "the node is stopping"]
         body = answers.encode_ready(is_ready=is_ready, reasons=reasons)
         return Response(body, status=200 if is_ready else 503)
 
-    async def quorum_critical(self, call: Request) -> Response:
-        Query(call.query, ())
+    async def quorum_critical(self, request: Request) -> Response:
+        Query(request.query, ())
         reasons = self._node.needed()
         body = answers.encode_quorum(is_critical=bool(reasons), reasons=reasons)
         return Response(body, status=503 if reasons else 200)
 
-    async def cluster(self, call: Request) -> Response:
-        Query(call.query, call.operation.parameters)
+    async def cluster(self, request: Request) -> Response:
+        Query(request.query, request.operation.parameters)
         return Response(answers.encode_cluster(self._node.status()))
 
-    async def move_leader(self, call: Request) -> Response:
+    async def move_leader(self, request: Request) -> Response:
         """Responds once the member leads. Raises: leader_not_moved if that takes too long."""
-        Query(call.query, call.operation.parameters)
-        data = await call.body()
+        Query(request.query, request.operation.parameters)
+        data = await request.body()
         if data:
-            check_content_type(call.header("Content-Type"), call.header("Content-Encoding"))
+            check_content_type(request.header("Content-Type"), request.header("Content-Encoding"))
         body = read_body(data or b"{}", LeaderBody, depth_max=self._json_depth_max, example=_LEADER_EXAMPLE)
         acts_on(member=body.to[:NAME_CHARS_MAX])
         if await self._node.move_leader(body.to):
@@ -193,10 +193,10 @@ class ClusterRoutes:
         )
         raise FalconQError("leader_not_moved", text)
 
-    async def scrape(self, call: Request) -> Response:
+    async def scrape(self, request: Request) -> Response:
         """Encodes the metrics in parts, one per loop iteration."""
-        Query(call.query, ())
-        is_open = OPEN_METRICS in (call.header(ACCEPT_METRICS.name) or "")
+        Query(request.query, ())
+        is_open = OPEN_METRICS in (request.header(ACCEPT_METRICS.name) or "")
         # One scrape at a time: two would mix their consumer metrics.
         async with self._scraping:
             parts = []
@@ -215,7 +215,7 @@ BACKUP = HttpOperation(
     summary="Download a backup",
     tag="Operations",
     role=Role.ADMIN,
-    has_large_answers=True,
+    has_large_responses=True,
     text="`falconq backup check` verifies the file; `falconq node restore` starts a new cluster from it. A backup "
     "from a follower costs the leader nothing. A node writes one backup at a time.",
     parameters=(CONSISTENCY,),
@@ -244,9 +244,9 @@ class BackupRoutes:
     def routes(self) -> list[Route]:
         return [Route(("GET",), "/v1/cluster/backup", self.backup, BACKUP)]
 
-    async def backup(self, call: Request) -> Response:
+    async def backup(self, request: Request) -> Response:
         """Streams a backup. Raises: overloaded while another one is being written."""
-        await wait_to_read(self._service, call, Query(call.query, call.operation.parameters))
+        await wait_to_read(self._service, request, Query(request.query, request.operation.parameters))
         if self._is_busy:
             raise FalconQError(
                 "overloaded", "this node is already writing a backup; wait until it ends, or use another node"

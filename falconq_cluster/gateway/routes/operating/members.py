@@ -86,11 +86,11 @@ class MembersRoutes:
             Route(("DELETE",), "/v1/cluster/members/{member}", self.remove, MEMBER),
         ]
 
-    async def add(self, call: Request) -> Response:
+    async def add(self, request: Request) -> Response:
         """Returns asks for a new member, and for the removal of the one that it replaces."""
-        Query(call.query, call.operation.parameters)
-        check_content_type(call.header("Content-Type"), call.header("Content-Encoding"))
-        body = read_body(await call.body(), MemberBody, depth_max=self._json_depth_max, example=_EXAMPLE_TEXT)
+        Query(request.query, request.operation.parameters)
+        check_content_type(request.header("Content-Type"), request.header("Content-Encoding"))
+        body = read_body(await request.body(), MemberBody, depth_max=self._json_depth_max, example=_EXAMPLE_TEXT)
         name = read_name(body.id, "id")
         try:
             address = Address.parse(body.address)
@@ -102,16 +102,16 @@ class MembersRoutes:
         if replaced == name:
             raise bad_field("replaces", f"{name} can't replace itself: choose another id for the new node")
         acts_on(member=name, member_address=str(address), replaces=replaced)
-        await confirm_token(self._service, call)
-        await self._node.add_member(name, str(address), replaced=replaced, deadline_ms=call.deadline_ms)
+        await confirm_token(self._service, request)
+        await self._node.add_member(name, str(address), replaced=replaced, deadline_ms=request.deadline_ms)
         return Response(answers.encode_cluster(self._node.status()))
 
-    async def remove(self, call: Request) -> Response:
+    async def remove(self, request: Request) -> Response:
         """Returns asks for the removal of a member."""
-        name = read_name(call.variable("member"), "member")
-        Query(call.query, call.operation.parameters)
-        if await call.body():
+        name = read_name(request.variable("member"), "member")
+        Query(request.query, request.operation.parameters)
+        if await request.body():
             raise bad_field("body", "this request takes no body; send an empty one")
-        await confirm_token(self._service, call)
-        await self._node.remove_member(name, deadline_ms=call.deadline_ms)
+        await confirm_token(self._service, request)
+        await self._node.remove_member(name, deadline_ms=request.deadline_ms)
         return Response(answers.encode_cluster(self._node.status()))

@@ -122,7 +122,7 @@ class Overviews:
         if consumers_max:
             page, has_more = await self._service.consumers_after(info.topic, "", consumers_max)
             consumers = [shown_consumer(each) for each in page]
-        answer = TopicOverviewAnswer(
+        response = TopicOverviewAnswer(
             info=shown_topic(info),
             read_ms=self._clock.monotonic_ms(),
             appended={name: sum(each.appended.get(name, 0) for each in partitions) for name in info.config.levels},
@@ -130,5 +130,5 @@ class Overviews:
             consumers=consumers,
             more_consumers=has_more,
         )
-        shown = self._topics[info.topic, consumers_max] = msgspec.Raw(msgspec.json.encode(answer))
+        shown = self._topics[info.topic, consumers_max] = msgspec.Raw(msgspec.json.encode(response))
         return shown

@@ -301,34 +301,34 @@ class ShardRoutes:
             Route((*READ, "PUT"), "/v1/families/{family}", self.family, FAMILY),
         ]
 
-    async def shards(self, call: Request) -> Response:
+    async def shards(self, request: Request) -> Response:
         """Lists the shards, or adds one."""
-        if call.method != "POST":
-            Query(call.query, call.operation.parameters)
-            return Response(encode(await self._all(call)))
-        body = await self._read(call, AddShardBody)
+        if request.method != "POST":
+            Query(request.query, request.operation.parameters)
+            return Response(encode(await self._all(request)))
+        body = await self._read(request, AddShardBody)
         acts_on(target_shard=(name := read_name(body.name, "name")))
         is_new = await self._shards.admin.add(
-            name, is_open=body.open, family_dots=body.family_dots, deadline_ms=call.deadline_ms
+            name, is_open=body.open, family_dots=body.family_dots, deadline_ms=request.deadline_ms
         )
-        return await self._shown(call, name, is_new=is_new)
+        return await self._shown(request, name, is_new=is_new)
 
-    async def shard(self, call: Request) -> Response:
+    async def shard(self, request: Request) -> Response:
         """Opens, closes or removes a shard."""
-        name = _shard_in_path(call)
-        if call.method == "PATCH":
-            body = await self._read(call, ShardBody)
-            await self._shards.admin.set_open(name, is_open=body.open, deadline_ms=call.deadline_ms)
-            return await self._shown(call, name)
-        Query(call.query, call.operation.parameters)
-        if await call.body():
+        name = _shard_in_path(request)
+        if request.method == "PATCH":
+            body = await self._read(request, ShardBody)
+            await self._shards.admin.set_open(name, is_open=body.open, deadline_ms=request.deadline_ms)
+            return await self._shown(request, name)
+        Query(request.query, request.operation.parameters)
+        if await request.body():
             raise bad_field("body", "a shard is removed without a body; send an empty one")
-        await confirm_token(self._service, call)
-        await self._shards.admin.remove(name, call.deadline_ms)
+        await confirm_token(self._service, request)
+        await self._shards.admin.remove(name, request.deadline_ms)
         return Response(encode(ShardRemovedAnswer("removed", name)))
 
-    async def split(self, call: Request) -> Response:
-        name, body = _shard_in_path(call), await self._read(call, SplitBody)
+    async def split(self, request: Request) -> Response:
+        name, body = _shard_in_path(request), await self._read(request, SplitBody)
         dots = self._family_dots() if body.family_dots is None else body.family_dots
         for family in body.families:
             if family_of(read_name(family, "families"), dots) != family:
@@ -338,39 +338,43 @@ class ShardRoutes:
         families = sorted(set(body.families))
         acts_on(families=families)
         is_new = await self._shards.admin.split(
-            name, read_name(body.source, "from"), families, family_dots=body.family_dots, deadline_ms=call.deadline_ms
+            name,
+            read_name(body.source, "from"),
+            families,
+            family_dots=body.family_dots,
+            deadline_ms=request.deadline_ms,
         )
-        return await self._shown(call, name, is_new=is_new)
+        return await self._shown(request, name, is_new=is_new)
 
-    async def accept(self, call: Request) -> Response:
-        name, body = _shard_in_path(call), await self._read(call, AcceptBody)
-        await self._shards.accepting.accept(name, force=body.force, deadline_ms=call.deadline_ms)
-        return await self._shown(call, name)
+    async def accept(self, request: Request) -> Response:
+        name, body = _shard_in_path(request), await self._read(request, AcceptBody)
+        await self._shards.accepting.accept(name, force=body.force, deadline_ms=request.deadline_ms)
+        return await self._shown(request, name)
 
-    async def adopt(self, call: Request) -> Response:
-        body = await self._read(call, AdoptBody)
+    async def adopt(self, request: Request) -> Response:
+        body = await self._read(request, AdoptBody)
         without = [read_name(name, "without") for name in body.without]
-        await self._shards.accepting.adopt(without, force=body.force, deadline_ms=call.deadline_ms)
-        return Response(encode(await self._all(call)))
+        await self._shards.accepting.adopt(without, force=body.force, deadline_ms=request.deadline_ms)
+        return Response(encode(await self._all(request)))
 
-    async def families(self, call: Request) -> Response:
-        name = read_name(call.variable("shard"), "shard")
-        limit = Query(call.query, call.operation.parameters).number_or_default(MAX)
+    async def families(self, request: Request) -> Response:
+        name = read_name(request.variable("shard"), "shard")
+        limit = Query(request.query, request.operation.parameters).number_or_default(MAX)
         shard = self._own() if name == self._local.name else self._shards.peers.named(name)
-        request = GetFamilies(family_dots=self._family_dots())
-        sizes = await self._shards.peers.call(shard, request, list[FamilySize], FAMILIES_MS)
-        shown = [FamilySizeAnswer(*msgspec.structs.astuple(size)) for size in sizes if call.caller.sees(size.family)]
+        asked = GetFamilies(family_dots=self._family_dots())
+        sizes = await self._shards.peers.call(shard, asked, list[FamilySize], FAMILIES_MS)
+        shown = [FamilySizeAnswer(*msgspec.structs.astuple(size)) for size in sizes if request.caller.sees(size.family)]
         return Response(encode(FamiliesAnswer(shown[:limit])))
 
-    async def family(self, call: Request) -> Response:
+    async def family(self, request: Request) -> Response:
         """Shows where a family lives, or places it."""
-        family = self._local.directory.family_of(read_name(call.variable("family"), "family"))
-        if call.method == "PUT":
-            name = read_name((await self._read(call, FamilyBody)).shard, "shard")
+        family = self._local.directory.family_of(read_name(request.variable("family"), "family"))
+        if request.method == "PUT":
+            name = read_name((await self._read(request, FamilyBody)).shard, "shard")
             acts_on(families=[family], target_shard=name)
-            await self._shards.admin.place(family, name, call.deadline_ms)
+            await self._shards.admin.place(family, name, request.deadline_ms)
         else:
-            Query(call.query, call.operation.parameters)
+            Query(request.query, request.operation.parameters)
         directory = self._local.directory
         home = directory.home(family)
         shard = directory.shards.get(directory.shard_of(family))
@@ -378,17 +382,17 @@ class ShardRoutes:
         name = self._local.name if shard is None else shard.name
         return Response(encode(FamilyAnswer(family, name, home is not None, None if target is None else target.name)))
 
-    async def _read(self, call: Request, shape: type[T]) -> T:
+    async def _read(self, request: Request, shape: type[T]) -> T:
         """Reads the body of a change, and confirms its token."""
-        declared = call.operation.body
+        declared = request.operation.body
         assert declared is not None
-        Query(call.query, call.operation.parameters)
-        data = await call.body()
+        Query(request.query, request.operation.parameters)
+        data = await request.body()
         if data or declared.is_required:
-            check_content_type(call.header("Content-Type"), call.header("Content-Encoding"))
+            check_content_type(request.header("Content-Type"), request.header("Content-Encoding"))
         example = msgspec.json.encode(declared.examples[JSON]).decode()
         body = read_body(data or b"{}", shape, depth_max=self._json_depth_max, example=example)
-        await confirm_token(self._service, call)
+        await confirm_token(self._service, request)
         return body
 
     def _family_dots(self) -> int:
@@ -411,31 +415,31 @@ class ShardRoutes:
         results = await asyncio.gather(*map(self._status, shards))
         return {shard.number: status for shard, status in zip(shards, results, strict=True)}
 
-    async def _all(self, call: Request) -> ShardsAnswer:
+    async def _all(self, request: Request) -> ShardsAnswer:
         local = self._local
         shards = sorted(local.directory.shards.values(), key=lambda shard: shard.name) or [self._own()]
         statuses = await self._statuses(shards)
         first = statuses.get(FIRST)
         candidates = self._shards.responder.candidates() if first is None else first.candidates
         pending = [PendingShardAnswer(each.name, each.cluster_id, each.members[0].shard_address) for each in candidates]
-        shown = [self._described(call, shard, statuses) for shard in shards]
+        shown = [self._described(request, shard, statuses) for shard in shards]
         return ShardsAnswer(local.position, self._family_dots(), local.name, shown, pending)
 
-    async def _shown(self, call: Request, name: str, *, is_new: bool = False) -> Response:
+    async def _shown(self, request: Request, name: str, *, is_new: bool = False) -> Response:
         shard, directory = self._shards.peers.named(name), self._local.directory
         sources = {home.shard for home in moving_to(directory, shard.number)}
         statuses = await self._statuses(
             [shard, *(each for each in directory.shards.values() if each.number in sources)]
         )
-        return Response(encode(self._described(call, shard, statuses)), status=201 if is_new else 200)
+        return Response(encode(self._described(request, shard, statuses)), status=201 if is_new else 200)
 
-    def _described(self, call: Request, shard: Shard, statuses: dict[int, Status | None]) -> ShardAnswer:
+    def _described(self, request: Request, shard: Shard, statuses: dict[int, Status | None]) -> ShardAnswer:
         directory, status, split = self._local.directory, statuses.get(shard.number), None
         homes = moving_to(directory, shard.number) if shard.state is ShardState.SPLITTING else []
         if homes and homes[0].shard in directory.shards:
             source = statuses.get(homes[0].shard)
             is_fenced = source is not None and source.position >= max(home.position for home in homes)
-            families = [home.family for home in homes if call.caller.sees(home.family)]
+            families = [home.family for home in homes if request.caller.sees(home.family)]
             split = SplitAnswer(directory.shards[homes[0].shard].name, families, is_fenced)
         return ShardAnswer(
             name=shard.name,
@@ -454,7 +458,7 @@ def _renamed(status: Status) -> dict[str, object]:
     return {field.encode_name: getattr(status, field.name) for field in fields}
 
 
-def _shard_in_path(call: Request) -> str:
-    name = read_name(call.variable("shard"), "shard")
+def _shard_in_path(request: Request) -> str:
+    name = read_name(request.variable("shard"), "shard")
     acts_on(target_shard=name)
     return name

@@ -190,48 +190,48 @@ class TokenRoutes:
             Route(("DELETE",), "/v1/tokens/{token}", self.revoke, TOKEN),
         ]
 
-    async def tokens(self, call: Request) -> Response:
+    async def tokens(self, request: Request) -> Response:
         """Lists the tokens, or creates one, by method."""
-        query = Query(call.query, call.operation.parameters)
-        if call.method == "POST":
-            return await self._create(call)
-        await wait_to_read(self._service, call, query)
+        query = Query(request.query, request.operation.parameters)
+        if request.method == "POST":
+            return await self._create(request)
+        await wait_to_read(self._service, request, query)
         tokens = self._tokens.tokens()
         return Response(encode(TokensAnswer([TokenAnswer(*_fields(tokens[name])) for name in sorted(tokens)])))
 
-    async def _create(self, call: Request) -> Response:
-        if call.caller is ANYONE:
+    async def _create(self, request: Request) -> Response:
+        if request.caller is ANYONE:
             text = "access control is off: set admin_token on every node first, and send it with this request"
             raise FalconQError("precondition_failed", text)
-        check_content_type(call.header("Content-Type"), call.header("Content-Encoding"))
-        body = read_body(await call.body(), TokenBody, depth_max=self._json_depth_max, example=_EXAMPLE_TEXT)
+        check_content_type(request.header("Content-Type"), request.header("Content-Encoding"))
+        body = read_body(await request.body(), TokenBody, depth_max=self._json_depth_max, example=_EXAMPLE_TEXT)
         name = read_name(body.name, "name")
         if not 1 <= len(body.roles) <= ROLES_MAX:
             text = f"'roles' has {len(body.roles)} entries; it must have 1 to {ROLES_MAX}, such as {_EXAMPLE_TEXT}"
             raise bad_field("roles", text)
         roles = read_roles(body.roles, field="roles")
         acts_on(token_name=name, roles=list(roles))
-        await wait_min_index(self._service, call)
-        await confirm_token(self._service, call)
+        await wait_min_index(self._service, request)
+        await confirm_token(self._service, request)
         secret = PREFIX + secrets.token_urlsafe(SECRET_BYTES)
-        request = TokenRequest(
+        asked = TokenRequest(
             name=name,
             digest=digest_of(secret),
             roles=roles,
             ttl_ms=body.ttl_ms or 0,
             quotas=quotas_in(body.quotas),
-            deadline_ms=call.deadline_ms,
+            deadline_ms=request.deadline_ms,
         )
-        token, index = await self._tokens.create_token(request)
-        answer = NewTokenAnswer(*_fields(token), secret, self._key_pair(token) if self._key_secret else None)
+        token, index = await self._tokens.create_token(asked)
+        response = NewTokenAnswer(*_fields(token), secret, self._key_pair(token) if self._key_secret else None)
         headers = {"Location": f"/v1/tokens/{name}", "Cache-Control": "no-store"}
-        return Response(encode(answer), status=201, index=index, headers=headers)
+        return Response(encode(response), status=201, index=index, headers=headers)
 
-    async def keys(self, call: Request) -> Response:
+    async def keys(self, request: Request) -> Response:
         """Shows the key pair of an existing token."""
-        name = read_name(call.variable("token"), "token")
-        Query(call.query, call.operation.parameters)
-        await self._service.confirm_read(call.deadline_ms)
+        name = read_name(request.variable("token"), "token")
+        Query(request.query, request.operation.parameters)
+        await self._service.confirm_read(request.deadline_ms)
         token = self._tokens.tokens().get(name)
         if token is None:
             raise FalconQError("token_not_found", "no token has this name; GET /v1/tokens lists them")
@@ -243,19 +243,19 @@ class TokenRoutes:
     def _key_pair(self, token: Token) -> KeyPair:
         return KeyPair(token.name, secret_access_key(self._key_secret, token.digest))
 
-    async def revoke(self, call: Request) -> Response:
+    async def revoke(self, request: Request) -> Response:
         """Revokes one token."""
-        name = read_name(call.variable("token"), "token")
-        Query(call.query, call.operation.parameters)
-        if await call.body():
+        name = read_name(request.variable("token"), "token")
+        Query(request.query, request.operation.parameters)
+        if await request.body():
             raise bad_field("body", "a token is revoked without a body; send an empty one")
-        await wait_min_index(self._service, call)
-        await confirm_token(self._service, call)
+        await wait_min_index(self._service, request)
+        await confirm_token(self._service, request)
         if name.startswith(PREFIX) and name not in self._tokens.tokens():
             raise FalconQError("token_not_found", "this looks like a token's secret: revoke a token by its name")
         if name in self._tokens.tokens():  # Any other name may be a secret that was sent by mistake.
             acts_on(token_name=name)
-        index = await self._tokens.revoke_token(name, deadline_ms=call.deadline_ms)
+        index = await self._tokens.revoke_token(name, deadline_ms=request.deadline_ms)
         acts_on(token_name=name)  # This node may not have known it before.
         return Response(encode(TokenRevokedAnswer(REVOKED, name)), index=index)
 

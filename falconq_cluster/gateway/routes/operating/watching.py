@@ -58,7 +58,7 @@ OVERVIEW = HttpOperation(
     tag="Operations",
     role=Role.ANY,
     is_stream=True,
-    has_large_answers=True,
+    has_large_responses=True,
     text="A stream sends this response every two seconds, and after each event of the cluster.",
     parameters=(AFTER, TOPIC),
     headers=(ACCEPT,),
@@ -88,32 +88,32 @@ class WatchRoutes:
             Route(READ, "/v1/cluster/overview", self.overview, OVERVIEW),
         ]
 
-    async def events(self, call: Request) -> Response:
-        limit = Query(call.query, call.operation.parameters).number_or_default(MAX)
-        past = self._node.events(EVENTS_MAX, call.caller.sees)
-        if not _wants_stream(call):
+    async def events(self, request: Request) -> Response:
+        limit = Query(request.query, request.operation.parameters).number_or_default(MAX)
+        past = self._node.events(EVENTS_MAX, request.caller.sees)
+        if not _wants_stream(request):
             return Response(encode(EventsAnswer(self._node.node_id, [shown_event(each) for each in past[:limit]])))
-        last_id = call.header(LAST_EVENT_ID.name)
+        last_id = request.header(LAST_EVENT_ID.name)
         seen = {each.id for each in list(dropwhile(lambda each: each.id != last_id, past)) or past[limit:]}
 
         async def new_events() -> bytes:
             # Events are compared by id, because an event of another member may arrive after later ones.
             nonlocal seen
-            known = self._node.events(EVENTS_MAX, call.caller.sees)
+            known = self._node.events(EVENTS_MAX, request.caller.sees)
             new, seen = [each for each in reversed(known) if each.id not in seen], {each.id for each in known}
             parts = (b"id: %b\ndata: %b\n" % (each.id.encode(), encode(shown_event(each))) for each in new)
             return b"".join(parts) or HEARTBEAT
 
-        return await self._stream(call, new_events)
+        return await self._stream(request, new_events)
 
-    async def overview(self, call: Request) -> Response:
-        query = Query(call.query, call.operation.parameters)
+    async def overview(self, request: Request) -> Response:
+        query = Query(request.query, request.operation.parameters)
         after, topic = query.name(AFTER) or "", query.name(TOPIC)
         self._overviews.forget()  # A client that has just changed something must see it.
-        read = partial(self._overviews.read, call.caller, after=after, topic=topic)
-        if not _wants_stream(call):
-            return Response(await read(deadline_ms=call.deadline_ms))
-        timeout_ms = call.deadline_ms - self._clock.monotonic_ms()
+        read = partial(self._overviews.read, request.caller, after=after, topic=topic)
+        if not _wants_stream(request):
+            return Response(await read(deadline_ms=request.deadline_ms))
+        timeout_ms = request.deadline_ms - self._clock.monotonic_ms()
 
         async def next_overview() -> bytes:
             try:
@@ -121,11 +121,11 @@ class WatchRoutes:
             except FalconQError:
                 return HEARTBEAT  # The next edition has all that this one would have shown.
 
-        return await self._stream(call, next_overview)
+        return await self._stream(request, next_overview)
 
-    async def _stream(self, call: Request, next_part: NextPart) -> Response:
+    async def _stream(self, request: Request, next_part: NextPart) -> Response:
         """Starts a stream. Raises: overloaded."""
-        token, free_count = call.caller.usage, self._streams_max - self._streams.total()
+        token, free_count = request.caller.usage, self._streams_max - self._streams.total()
         if free_count <= 0:
             text = f"{self._streams_max} streams watch this node (watchers_max); request JSON, or use another node"
             raise FalconQError("overloaded", text)
@@ -153,5 +153,5 @@ class WatchRoutes:
             self._streams -= Counter([token])  # This also forgets a token that has none left.
 
 
-def _wants_stream(call: Request) -> bool:
-    return call.method == "GET" and EVENT_STREAM in (call.header(ACCEPT.name) or "")
+def _wants_stream(request: Request) -> bool:
+    return request.method == "GET" and EVENT_STREAM in (request.header(ACCEPT.name) or "")

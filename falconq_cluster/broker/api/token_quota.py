@@ -1,4 +1,4 @@
-"""A token's share of what all tokens use: remembered keys, messages in flight, and waiting polls."""
+"""A token's quota of what all tokens use: remembered keys, messages in flight, and waiting polls."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Release = Callable[[], None]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ShareLimits:
+class TokenLimits:
     """What one token may hold; 0 is no limit."""
 
     whose: str
@@ -54,10 +54,10 @@ class InFlightQuota(Protocol):
 
 
 @dataclass(slots=True, weakref_slot=True)
-class Share:
+class TokenQuota:
     """What one token holds, as this node sees it. A room is None without its quota."""
 
-    limits: ShareLimits
+    limits: TokenLimits
     keys: KeyQuota | None = None
     in_flight: InFlightQuota | None = None
     polls_count: int = 0
