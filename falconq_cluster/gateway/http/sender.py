@@ -19,7 +19,8 @@ from falconq_cluster.tls import RECORD_BYTES
 
 LEAST_BYTES = 65_536
 """A client that reads fewer bytes than this within the stall time counts as stalled."""
-CHECKS_PER_STALL = 10
+CHECKS_PER_STALL, CHECKS_WHEN_FULL = 20, 2
+"""One check would not do, because the node itself may have been too busy to write since the last one."""
 STREAM_COPIES, STREAM_SOURCE_BYTES = 3, 393_216
 """The source of a stream holds the part that is being written in other forms, and a relay has read ahead."""
 
@@ -69,7 +70,7 @@ class Sender:
                     stalled_checks += 1
                     if mark - (left := left_bytes()) >= LEAST_BYTES:
                         mark, stalled_checks = left, 0
-                    elif stalled_checks >= CHECKS_PER_STALL or self._budget.is_nearly_full:
+                    elif stalled_checks >= (CHECKS_WHEN_FULL if self._budget.is_nearly_full else CHECKS_PER_STALL):
                         raise ConnectionResetError("the client has stopped reading")
                 writing.result()
             except ConnectionError:
@@ -110,7 +111,7 @@ def _write_some(connection: ClientConnection, unwritten: deque[memoryview]) -> N
 
 
 async def _write_rest(connection: ClientConnection, unwritten: deque[memoryview]) -> None:
-    while connection.writing_paused:
+    while unwritten or connection.writing_paused:
         await connection.drained()
         _write_some(connection, unwritten)
 
