@@ -9,7 +9,8 @@ from contextlib import suppress
 from dataclasses import replace
 
 from falconq_cluster.cli.discovery import why_no_connection
-from falconq_cluster.cli.targets import Target, variable
+from falconq_cluster.cli.targets import Target
+from falconq_cluster.environment import variable
 from falconq_cluster.errors import ConfigurationError
 
 MARKS = ("FALCONQ_HTTP_ADDRESS", "FALCONQ_CONFIG")
