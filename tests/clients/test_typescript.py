@@ -21,11 +21,13 @@ from tests.clients.ways import running
 from tests.cluster.clients import Http
 from tests.cluster.harness import Cluster
 from tests.cluster.nginx import nginx
-from tests.cluster.processes import free_ports
+from tests.cluster.processes import Node, free_ports
 from tests.cluster.proxy_faults import LOSSES, faulty_proxy, in_chunks
 from tests.cluster.relay import relay, respond, rewrite
+from tests.cluster.releases import earlier_release
 from tests.cluster.single import single_node
 from tests.cluster.waiting import DEADLINE_SECONDS, until
+from tests.history import RELEASE_0_2_0
 
 PRELUDE = f"""
 import assert from "node:assert/strict";
@@ -101,6 +103,16 @@ def script(project, node, topic):
 
 def stored(client, topic):
     return [each.message for each in client.replay(topic, count=1000).messages]
+
+
+def dead_letter(client, topic):
+    """Waits for the topic's only dead letter, which the leader moves shortly after its last failure."""
+
+    async def probe():
+        return client.dead_letters(topic).dead_letters or None
+
+    (letter,) = asyncio.run(until("there is a dead letter", probe))
+    return letter
 
 
 def unsettled(client, topic):
@@ -363,8 +375,33 @@ def test_each_end_of_a_handler_settles_its_message(script, client, topic):
     assert.deepEqual(logged.map((line) => /^The handler of .* failed for message/.test(line)), [true, true]);
     """
     script(text)
-    (letter,) = client.dead_letters(topic).dead_letters
+    letter = dead_letter(client, topic)
     assert (letter.message, letter.reason, unsettled(client, topic)) == ("hopeless", "\ufffd" + "😀" * 1023, 0)
+
+
+FAILING = """
+let count = 0;
+const worker = client.worker(topic, "c", ({ message }) => {
+  if (message === "fails" && ++count === 2) worker.stop();
+  throw message === "fails" ? new RangeError("no such shelf") : new RetryLater(3_600_000);
+}, { logger });
+await worker.run();
+assert.deepEqual(logged.filter((line) => !line.startsWith("The handler")), []);
+"""
+
+
+def test_a_worker_settles_failures_and_postponements_at_a_node_of_0_2_0(script, tmp_path):
+    node = Node("n1", tmp_path, *free_ports(1), 0, settings={})
+    node.start(**earlier_release(RELEASE_0_2_0, tmp_path).environment)
+    try:
+        with Client(node.url, timeout_s=DEADLINE_SECONDS) as client:
+            assert [each.version for each in client.cluster().nodes] == ["0.2.0"]
+            client.put_topic("old", {"maxDeliveries": 2, "retry": {"minMs": 1, "maxMs": 1, "factor": 1}})
+            client.publish_batch("old", ["later", "fails"])
+            script(FAILING, url=node.url, topic="old")
+            assert (dead_letter(client, "old").message, client.consumer("old", "c").returned) == ("fails", 1)
+    finally:
+        node.kill()
 
 
 def test_many_long_reasons_do_not_make_a_request_too_large(script, client, topic):

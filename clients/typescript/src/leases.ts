@@ -6,6 +6,7 @@
  */
 
 import { FalconQError, isTransient } from "./errors.js";
+import { forOlderNodes } from "./outcomes.js";
 import type { CallOptions, Logger, Settled, Settlement } from "./types.js";
 import { sleep, waitAtMost } from "./waiting.js";
 
@@ -125,7 +126,7 @@ export class Leases {
     while (this.#outcomes.length > 0 && !signal.aborted) {
       const { settlement, count } = nextRequest(this.#outcomes);
       try {
-        const { failed } = await this.#source.settle(settlement, { signal });
+        const { failed } = await this.#settle(settlement, { signal });
         if (failed[0]) this.#warn(failed.length, "may be redelivered", failed[0].detail);
       } catch (error) {
         if (signal.aborted) break;
@@ -139,6 +140,16 @@ export class Leases {
       this.#outcomes.splice(0, count);
     }
     this.#settling = undefined;
+  }
+
+  /** Nothing is remembered about a node's release, because an upgrade or a failover can change it at any time. */
+  async #settle(settlement: Settlement, options: CallOptions): Promise<Settled> {
+    try {
+      return await this.#source.settle(settlement, options);
+    } catch (error) {
+      if (!(error instanceof FalconQError && error.code === "unknown_field")) throw error;
+      return await this.#source.settle(forOlderNodes(settlement), options);
+    }
   }
 
   /** Logs one line for many leases, because an election can fail thousands at once. */

@@ -11,7 +11,7 @@ export class RejectMessage extends Error {
   override name = "RejectMessage";
 }
 
-/** A handler throws this to have its message redelivered after `delayMs`, which is capped at a week. */
+/** A handler throws this to postpone its message by `delayMs`, at most a week. That counts as no failure. */
 export class RetryLater extends Error {
   override name = "RetryLater";
   readonly delayMs: number;
@@ -28,8 +28,22 @@ export class RetryLater extends Error {
 /** Returns the settlement of a lease whose handler has thrown this value. */
 export function outcomeOfError(id: string, error: unknown): Settlement {
   if (error instanceof RejectMessage) return { reject: [{ id, reason: validReason(error.message) }] };
-  if (error instanceof RetryLater) return { nack: [{ id, delayMs: error.delayMs }] };
-  return { nack: [{ id }] };
+  if (error instanceof RetryLater) return { postpone: [{ id, delayMs: error.delayMs }] };
+  return { nack: [{ id, error: validReason(describe(error)) }] };
+}
+
+/** Returns the settlement for a node before 0.3.0, which knows neither postponements nor the errors of nacks. */
+export function forOlderNodes({ nack = [], postpone = [], ...others }: Settlement): Settlement {
+  return { ...others, nack: [...nack.map(({ error: _, ...rest }) => rest), ...postpone] };
+}
+
+/** JavaScript can throw any value, and some have no text. */
+function describe(error: unknown): string {
+  try {
+    return String(error);
+  } catch {
+    return "the handler threw a value that is not an Error";
+  }
 }
 
 /** Makes the text acceptable to a node, because one invalid reason would fail the request for all its leases. */

@@ -45,7 +45,10 @@ export interface Delivery<T = unknown> extends Omit<Schemas["DeliveryAnswer"], "
 }
 
 export type Published = Schemas["PublishAnswer"];
-export type Settlement = Schemas["AckBody"];
+export type Settlement = Omit<Schemas["AckBody"], "nack"> & {
+  nack?: (Schemas["NackBody"] & { error?: string | null })[];
+  postpone?: { id: string; delayMs: number }[];
+};
 export type Settled = Schemas["SettledAnswer"];
 export type Problem = Schemas["Problem"];
 
