@@ -33,7 +33,7 @@ PRELUDE = f"""
 import assert from "node:assert/strict";
 import {{ once }} from "node:events";
 import {{ setTimeout as sleep }} from "node:timers/promises";
-import {{ Client, RejectMessage, RetryLater }} from "falconq-cluster";
+import {{ Client, Postpone, RejectMessage, RetryLater }} from "falconq-cluster";
 const connect = (url, options) => new Client(url, {{ timeoutMs: {DEADLINE_SECONDS * 500:.0f}, ...options }});
 const until = async (isTrue) => {{ while (!(await isTrue())) await sleep(10); }};
 const logged = [];
@@ -383,7 +383,7 @@ FAILING = """
 let count = 0;
 const worker = client.worker(topic, "c", ({ message }) => {
   if (message === "fails" && ++count === 2) worker.stop();
-  throw message === "fails" ? new RangeError("no such shelf") : new RetryLater(3_600_000);
+  throw message === "fails" ? new RangeError("no such shelf") : new Postpone(3_600_000);
 }, { logger });
 await worker.run();
 assert.deepEqual(logged.filter((line) => !line.startsWith("The handler")), []);

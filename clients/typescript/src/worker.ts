@@ -9,7 +9,7 @@
 
 import { isTransient } from "./errors.js";
 import { LEASES_MAX, type LeaseSource, Leases, PAUSE_MS } from "./leases.js";
-import { outcomeOfError, RejectMessage, RetryLater } from "./outcomes.js";
+import { isDeliberate, outcomeOfError } from "./outcomes.js";
 import type { Delivery, Logger, PullOptions } from "./types.js";
 import { inRange, sleep, waitAtMost } from "./waiting.js";
 
@@ -167,7 +167,7 @@ export class Worker<T = unknown> {
       return true;
     } catch (error) {
       leases.finish(lease.id, signal.aborted ? { release: [lease.id] } : outcomeOfError(lease.id, error));
-      if (!(signal.aborted || error instanceof RejectMessage || error instanceof RetryLater)) {
+      if (!signal.aborted && !isDeliberate(error)) {
         this.#options.logger.error(`The handler of ${this.#queue.name} failed for message ${job.id}.`, error);
       }
       return false;
