@@ -56,14 +56,16 @@ def main() -> None:
     parser.add_argument("--against", metavar="REVISION", help="also measure this revision of the repository")
     parser.add_argument("--peers", nargs="*", choices=PEERS, default=list(PEERS), help="other brokers, if installed")
     parser.add_argument("--only", default="", metavar="PATTERN", help="only the works whose titles match")
-    parser.add_argument("--seconds", type=int, default=2, help="length of each measurement")
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--seconds", type=float, help=f"length of a turn; default {compare.TURN_S} for speed, else 2")
+    parser.add_argument("--rounds", type=int, help=f"turns of each server; default {compare.ROUNDS} for speed, else 3")
     options = parser.parse_args()
+    rounds, seconds = (compare.ROUNDS, compare.TURN_S) if options.benchmark == "speed" else (3, 2)
+    options.rounds, options.seconds = options.rounds or rounds, options.seconds or seconds
     if shutil.which("wrk") is None:
         parser.error("wrk is needed to generate the load.")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     raise_limit()
-    head = f"{compare.machine()}; {options.rounds} turns of {options.seconds} s."
+    head = f"{compare.machine()}; {options.rounds} turns of {options.seconds:g} s."
     text = f"{head}\n\n{BENCHMARKS[options.benchmark](options)}\n"
     print(text)
     target = ROOT / "build" / "bench"

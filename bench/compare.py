@@ -1,31 +1,37 @@
-"""Measures servers in turns, and shows their medians side by side.
+"""Measures servers in many short turns, and shows their figures side by side, with an interval for each ratio.
 
-Each turn starts new servers in a new directory, which then have the machine to themselves.
+The speed of a shared machine drifts by more than most changes gain. So all servers stay up, and each round gives every
+one a short turn, in random order. An interval comes from resampling whole rounds, in which the drift cancels out.
 """
 
 from __future__ import annotations
 
+import math
 import os
 import platform
+import random
 import re
 import statistics
 import sys
+import sysconfig
 import tempfile
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import TypeVar
 
-from bench.servers import BATCHES, FAILOVER, PUBLISH, SEQUENTIAL, TIMED_BATCHES, TRACED_BATCHES, Figures, Servers
+from bench.servers import BATCHES, CELERY_SEND, CELERY_WORK, FAILOVER, PUBLISH, SEQUENTIAL, Figures, Servers
 
 S = TypeVar("S", bound=Servers)
 Results = dict[str, dict[str, list[Figures]]]
 """Server -> work -> the figures of each turn."""
 
 WARM_UP_S = 1.0
-LONGER = dict.fromkeys((BATCHES, TIMED_BATCHES, TRACED_BATCHES), 4)
-"""Under batches LevelDB compacts every few seconds, which doubles the cost of a short turn that it falls into."""
+ROUNDS, TURN_S = 30, 0.3
+RESAMPLES = 1000
+FEWER_ROUNDS = dict.fromkeys((CELERY_SEND, CELERY_WORK), 5)
+"""These works start a program for each turn, so they get this many times fewer turns, which are as much longer."""
 LATENCIES = ((SEQUENTIAL, "p50"), (PUBLISH, "p50"), (PUBLISH, "p99"), (BATCHES, "p50"), (BATCHES, "p99"))
 
 
@@ -43,20 +49,42 @@ def running(make: Callable[[Path], S]) -> Iterator[S]:
 def measure(kinds: Mapping[str, Callable[[Path], Servers]], rounds: int, seconds: float, only: str) -> Results:
     """Runs the works whose titles match the regular expression `only`."""
     results: Results = defaultdict(lambda: defaultdict(list))
-    for number in range(1, rounds + 1):
-        for name, make in kinds.items():
-            with running(make) as servers:
-                found = results[f"{name} {servers.release()}"]
-                works = servers.works()
-                next(iter(works.values()))(WARM_UP_S)
-                for title, work in works.items():
-                    if re.search(only, title):
-                        found[title].append(servers.measure(work, seconds * LONGER.get(title, 1)))
-                        figures = " ".join(f"{key} {shown(value)}" for key, value in found[title][-1].items())
-                        print(f"{number}/{rounds} {name}: {title}: {figures}", file=sys.stderr, flush=True)
-                if re.search(only, FAILOVER) and (pause_ms := servers.fail_over()) is not None:
-                    found[FAILOVER].append({"pause": pause_ms})
-    return results
+    with ExitStack() as stack:
+        started = {name: stack.enter_context(running(make)) for name, make in kinds.items()}
+        sides = {f"{name} {servers.release()}": (servers, servers.works()) for name, servers in started.items()}
+        for _, works in sides.values():
+            next(iter(works.values()))(WARM_UP_S)
+        for title in [title for title in next(iter(sides.values()))[1] if re.search(only, title)]:
+            print(title, file=sys.stderr, flush=True)
+            names, fewer = [name for name, (_, works) in sides.items() if title in works], FEWER_ROUNDS.get(title, 1)
+            for _ in range(max(rounds // fewer, 1)):
+                for name in random.sample(names, len(names)):
+                    servers, works = sides[name]
+                    servers.prepare(title, seconds)
+                    results[name][title].append(servers.measure(works[title], seconds * fewer))
+        for name, (servers, _) in sides.items():
+            if re.search(only, FAILOVER) and (pause_ms := servers.fail_over()) is not None:
+                results[name][FAILOVER].append({"pause": pause_ms})
+    return {name: results[name] for name in sides}
+
+
+def total(turns: Sequence[Figures], key: str) -> float:
+    """Returns a figure of all turns. Rates and costs are means, since the rare turn with a compaction must count."""
+    if key == "cost":
+        return statistics.fmean([turn[key] for turn in turns], [turn["rate"] or 1 for turn in turns])
+    return (statistics.fmean if key == "rate" else statistics.median)([turn[key] for turn in turns])
+
+
+def ratio(ours: Sequence[Figures], theirs: Sequence[Figures], key: str) -> tuple[float, float, float]:
+    """Returns our figure divided by theirs, and the ends of its 95 % interval (a percentile bootstrap)."""
+
+    def of(rounds: Sequence[tuple[Figures, Figures]]) -> float:
+        own, other = zip(*rounds, strict=True)
+        return total(own, key) / (total(other, key) or math.nan)
+
+    rounds, chance = list(zip(ours, theirs, strict=True)), random.Random(0)
+    cuts = statistics.quantiles([of(chance.choices(rounds, k=len(rounds))) for _ in range(RESAMPLES)], n=40)
+    return of(rounds), cuts[0], cuts[-1]
 
 
 def shown(value: float) -> str:
@@ -65,14 +93,22 @@ def shown(value: float) -> str:
 
 
 def table(title: str, results: Results, rows: Sequence[tuple[str, str, str]]) -> str:
-    """Returns Markdown with a column per server. A row is (label, work, figure); what a server lacks stays empty."""
-    lines = [f"| {title} | {' | '.join(results)} |", f"|---|{'---:|' * len(results)}"]
+    """Returns Markdown with a column per server, and one for the ratio of the first server to each other one.
+
+    A row is (label, work, figure). What a server lacks stays empty.
+    """
+    first, *others = results
+    columns = [*results, *(f"{first} ÷ {other}" for other in others)]
+    lines = [f"| {title} | {' | '.join(columns)} |", f"|---|{'---:|' * len(columns)}"]
     for label, work, key in rows:
-        turns = [[figures[key] for figures in found.get(work, ())] for found in results.values()]
+        ours, *theirs = turns = [found.get(work, ()) for found in results.values()]
         if any(turns):
-            lines.append(
-                f"| {label} | {' | '.join(shown(statistics.median(each)) if each else '' for each in turns)} |"
-            )
+            cells = [shown(total(each, key)) if each else "" for each in turns]
+            cells += [
+                "{:.2f} ({:.2f} to {:.2f})".format(*ratio(ours, each, key)) if len(each) == len(ours) > 1 else ""
+                for each in theirs
+            ]
+            lines.append(f"| {label} | {' | '.join(cells)} |")
     return "\n".join(lines)
 
 
@@ -90,4 +126,7 @@ def report(results: Results) -> str:
 def machine() -> str:
     model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
     cores = f"{os.cpu_count()} cores" + (f" ({model[1]})" if model else "")
-    return f"{cores}, Python {platform.python_version()}, load average {os.getloadavg()[0]:.1f}"
+    is_optimised = "--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or "")
+    is_debian = sys.base_prefix == "/usr" and Path("/etc/debian_version").exists()
+    build = "Debian's build" if is_debian else f"built with{'' if is_optimised else 'out'} --enable-optimizations"
+    return f"{cores}, Python {platform.python_version()} ({build}), load average {os.getloadavg()[0]:.1f}"

@@ -9,7 +9,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from urllib.request import urlopen
 from uuid import uuid4
 
 from bench.load import HttpWire, celery_works, post, request, wrk
@@ -30,13 +29,13 @@ from bench.servers import (
     Servers,
     texts,
 )
-from bench.sqs import SqsLoads
+from bench.sqs import SQS_RECEIVE, SqsLoads
 from bench.wires import dial, fail_over
 from tests.cluster.processes import free_ports, node_environment
 
 ROOT = Path(__file__).parents[1]
 MESSAGES = "/v1/topics/bench/messages"
-DELIVERED = re.compile(r"^falconq_delivered_messages_total\S* (\S+)$", re.MULTILINE)
+WORKERS_RATE_MAX = 10_000
 TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00"
 PLAIN, PULL_ONE = "everyday publish: plain", "pull one and acknowledge, 32 workers"
 PULL_THEN_ACK = "pull one, then acknowledge in a second request, 32 workers"
@@ -85,10 +84,10 @@ class FalconQ(Servers):
         self.leader = self.until("the leader", lambda: int(request(self._ports[0], "/v1/cluster")["leader"][1:]))
         self._port = self._ports[self.leader]
         self._url = f"http://127.0.0.1:{self._port}"
-        self._sqs_works: Mapping[str, Callable[[float], Load]] = {}
+        self._sqs: SqsLoads | None = None
         if has_sqs:
             loads = partial(SqsLoads, f"http://{sqs_addresses[self.leader]}", self.directory)
-            self._sqs_works = self.until("the SQS queue", loads).works()
+            self._sqs = self.until("the SQS queue", loads)
 
     def works(self) -> Mapping[str, Callable[[float], Load]]:
         follower = self._ports[(self.leader + 1) % len(MEMBERS)]
@@ -100,13 +99,20 @@ class FalconQ(Servers):
             **{title: partial(self.shaped, shape, topics, CONNECTIONS) for title, (shape, topics) in SHAPES.items()},
             PULL_ONE: partial(self.pull, 1, 32),
             PULL_THEN_ACK: self.pull_then_ack,
-            **self._sqs_works,
+            **(self._sqs.works() if self._sqs else {}),
             **celery_works(address, self._tree),
             BATCHES: self.batches,
             TIMED_BATCHES: partial(self.batches, first={"ttlMs": 3_600_000}),
             TRACED_BATCHES: partial(self.batches, headers={"traceparent": TRACEPARENT}),
             PULL: partial(self.pull, TAKEN, 8),
         }
+
+    def prepare(self, title: str, seconds: float) -> None:
+        """Makes sure that a turn of workers does not run out of messages."""
+        if title == SQS_RECEIVE and self._sqs is not None:
+            self._sqs.fill(WORKERS_RATE_MAX * seconds)
+        while title in (PULL_ONE, PULL_THEN_ACK) and self.backlog() < WORKERS_RATE_MAX * seconds:
+            self.singles(seconds)
 
     def fail_over(self) -> float:
         return fail_over(self, self.leader, lambda member: HttpWire(dial(self._ports[member]), MESSAGES))
@@ -140,23 +146,15 @@ class FalconQ(Servers):
 
     def pull(self, count: int, connections: int, seconds: float, *, consumer: str = "") -> Load:
         """Counts the messages that the leader delivers, to new consumers or to the one named `<consumer>-0`."""
-        before = self._delivered()
         arguments = (consumer or uuid4().hex, str(self.backlog() // count), str(count))
-        done = wrk(self._url, seconds, "pull.lua", *arguments, connections=connections)
-        return replace(done, count=self._delivered() - before)
+        return wrk(self._url, seconds, "pull.lua", *arguments, connections=connections)
 
     def pull_then_ack(self, seconds: float) -> Load:
         """Does natively what an SQS worker does."""
         consumer = f"/v1/topics/bench/consumers/{uuid4().hex}"
         arguments = (r'"leases": ?%["([^"]+)"', f"{consumer}/pull", "", "{}", f"{consumer}/ack", "", '{"ack":["%s"]}')
-        before = self._delivered()
-        done = wrk(self._url, seconds, "settle.lua", *arguments, connections=WORKERS)
-        return replace(done, count=self._delivered() - before)
+        return wrk(self._url, seconds, "settle.lua", *arguments, connections=WORKERS)
 
     def backlog(self) -> int:
         [partition] = request(self._port, "/topics/bench/partitions?consistency=linearizable")["partitions"]
         return int(partition["nextOffset"])
-
-    def _delivered(self) -> int:
-        with urlopen(f"{self._url}/metrics") as response:
-            return int(sum(float(value) for value in DELIVERED.findall(response.read().decode())))

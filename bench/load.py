@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import json
+import math
 import os
+import signal
 import socket
 import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -54,14 +57,23 @@ def post(
 
 
 def wrk(url: str, seconds: float, script: str, *arguments: str, connections: int) -> Load:
-    """Runs wrk, and counts the requests. Raises: RuntimeError if any of them failed."""
-    command = ["wrk", "-t", "1", "-c", str(connections), "-d", f"{seconds:.0f}s", "--timeout", "10s", "--latency"]
-    command += ["-s", script, url, "--", *arguments]
-    output = subprocess.run(command, cwd=HERE / "wrk", capture_output=True, text=True, check=True).stdout
+    """Runs wrk, and counts the messages that its script counts, or else the requests.
+
+    Raises: RuntimeError if any request failed.
+    """
+    command = ["wrk", "-t", "1", "-c", str(connections), "-d", f"{math.ceil(seconds)}s", "--timeout", "10s"]
+    command += ["--latency", "-s", script, url, "--", *arguments]
+    # wrk takes whole seconds, so a signal ends a shorter turn. It ignores one that comes before it has begun.
+    deaf = ["env", "--ignore-signal=INT"]
+    with subprocess.Popen([*deaf, *command], cwd=HERE / "wrk", stdout=subprocess.PIPE, text=True) as process:
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(seconds)
+        process.send_signal(signal.SIGINT)
+        output = process.communicate()[0]
     result = json.loads(output.splitlines()[-1])
     if result["errors"]:
         raise RuntimeError(f"{' '.join(command)}: {output}")
-    return Load(result["requests"], result["seconds"], result["p50_ms"], result["p99_ms"])
+    return Load(result["count"], result["seconds"], result["p50_ms"], result["p99_ms"])
 
 
 def celery_works(broker: str, tree: Path) -> dict[str, Callable[[float], Load]]:

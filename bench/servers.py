@@ -11,6 +11,7 @@ import subprocess
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar, TypeVar
@@ -28,7 +29,7 @@ MESSAGE_BYTES, BATCH, TAKEN = 256, 500, 100
 MEMBERS = (0, 1, 2)
 READY_S = 90.0
 PAUSE_S = 0.05
-QUIET_S, LOOK_S, QUIET_SHARE = 3.0, 0.2, 0.2
+QUIET_S, LOOK_S, QUIET_SHARE = 3.0, 0.04, 0.2
 
 Figures = dict[str, float]
 """`rate`: messages per second. `p50`, `p99`: ms per request. `cost`: µs of all servers per message. `pause`: ms."""
@@ -74,15 +75,22 @@ class Servers(ABC):
     def fail_over(self) -> float | None:
         """Kills the leader. Milliseconds until a publish that began after it is acknowledged."""
 
+    def prepare(self, title: str, seconds: float) -> None:  # noqa: B027
+        """Does what a turn of this work needs, but should not pay for."""
+
     def measure(self, work: Callable[[float], Load], seconds: float) -> Figures:
-        """Runs the work once the servers have finished compacting, so that it does not pay for the previous one."""
+        """Runs the work on quiet servers. Its cost includes what they do afterwards, such as compactions."""
+        before_s = self._busy_s_when_quiet()
+        load = work(seconds)
+        cost_us = 1e6 * (self._busy_s_when_quiet() - before_s) / max(load.count, 1)
+        return {"rate": load.count / load.seconds, "p50": load.p50_ms, "p99": load.p99_ms, "cost": cost_us}
+
+    def _busy_s_when_quiet(self) -> float:
         deadline, before = time.monotonic() + QUIET_S, -1.0
         while (busy := self.busy_s()) - before > QUIET_SHARE * LOOK_S and time.monotonic() < deadline:
             before = busy
             time.sleep(LOOK_S)
-        load = work(seconds)
-        cost_us = 1e6 * (self.busy_s() - busy) / max(load.count, 1)
-        return {"rate": load.count / load.seconds, "p50": load.p50_ms, "p99": load.p99_ms, "cost": cost_us}
+        return busy
 
     # Processes.
 
@@ -111,15 +119,15 @@ class Servers(ABC):
     def busy_s(self) -> float:
         """Returns the CPU time of all servers and their children so far."""
         sessions = {process.pid for process in self.processes.values()}
-        ticks = 0
+        busy_s = 0.0
         for file in Path("/proc").glob("[0-9]*/stat"):
-            try:
+            with suppress(OSError):
                 fields = file.read_text().rpartition(")")[2].split()
-            except OSError:
-                continue
-            if int(fields[3]) in sessions:
-                ticks += sum(int(field) for field in fields[11:15])
-        return ticks / os.sysconf("SC_CLK_TCK")
+                if int(fields[3]) in sessions:
+                    # This is the id of the process's CPU clock. The ticks in the file are too coarse for a short turn.
+                    busy_s += time.clock_gettime(~int(file.parent.name) << 3 | 2)
+                    busy_s += (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")
+        return busy_s
 
     def until(self, what: str, probe: Callable[[], T | None]) -> T:
         """The first answer that is neither None nor False; servers that start refuse connections."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from dataclasses import replace
 from itertools import chain
 from pathlib import Path
 from urllib.request import Request, urlopen
@@ -32,6 +31,7 @@ class SqsLoads:
     def __init__(self, url: str, directory: Path) -> None:
         """Raises: OSError if the endpoint is not ready."""
         self._url, self._directory = f"{url}/", directory
+        self._waiting_count = 0
         headers = HEADERS | {"X-Amz-Target": "AmazonSQS.CreateQueue"}
         with urlopen(Request(self._url, b'{"QueueName": "sqs-bench"}', headers), timeout=REQUEST_S) as response:
             self._queue = {"QueueUrl": json.load(response)["QueueUrl"]}
@@ -42,12 +42,19 @@ class SqsLoads:
     def send(self, seconds: float) -> Load:
         bodies = [json.dumps(self._queue | {"MessageBody": text}) for text in texts(CONNECTIONS)]
         headers = HEADERS | {"X-Amz-Target": "AmazonSQS.SendMessage"}
-        return post(self._url, bodies, headers, self._directory, seconds, connections=CONNECTIONS)
+        done = post(self._url, bodies, headers, self._directory, seconds, connections=CONNECTIONS)
+        self._waiting_count += done.count
+        return done
+
+    def fill(self, count: float) -> None:
+        while self._waiting_count < count:
+            self.send(1)
 
     def receive(self, seconds: float) -> Load:
-        """Takes two requests for each message. It is slower than `send`, so the queue does not run empty."""
+        """Takes two requests for each message."""
         take = ("/", "AmazonSQS.ReceiveMessage", json.dumps(self._queue))
         settle = ("/", "AmazonSQS.DeleteMessage", json.dumps(self._queue | {"ReceiptHandle": "%s"}))
         arguments = ('"ReceiptHandle": ?"([^"]+)"', *take, *settle, *chain(*HEADERS.items()))
         done = wrk(self._url, seconds, "settle.lua", *arguments, connections=WORKERS)
-        return replace(done, count=done.count // 2)
+        self._waiting_count -= done.count
+        return done

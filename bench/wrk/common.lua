@@ -1,6 +1,11 @@
 -- What all scripts share: the run ends with one line of JSON.
 
-local serial = 0
+local serial, threads = 0, {}
+
+-- A script whose requests are not one message each counts its messages in the global `messages`.
+function setup(thread)
+  threads[#threads + 1] = thread
+end
 
 -- Replaces twelve at signs by a new number, for a header that real clients never repeat.
 function unique(request)
@@ -13,8 +18,9 @@ end
 function done(summary, latency)
   local errors = summary.errors
   io.write(string.format(
-    '\n{"requests": %d, "seconds": %.3f, "p50_ms": %.3f, "p99_ms": %.3f, "errors": %d}\n',
-    summary.requests, summary.duration / 1e6, latency:percentile(50) / 1e3, latency:percentile(99) / 1e3,
+    '\n{"count": %d, "seconds": %.3f, "p50_ms": %.3f, "p99_ms": %.3f, "errors": %d}\n',
+    threads[1]:get("messages") or summary.requests,
+    summary.duration / 1e6, latency:percentile(50) / 1e3, latency:percentile(99) / 1e3,
     errors.connect + errors.read + errors.write + errors.status + errors.timeout
   ))
 end

@@ -6,6 +6,7 @@ local count, leases = 0, {}
 
 function init(arguments)
   name, requests, max = arguments[1], tonumber(arguments[2]), tonumber(arguments[3])
+  messages = 0
   wrk.headers["Content-Type"] = "application/json"
 end
 
@@ -17,4 +18,8 @@ end
 
 function response(status, headers, body)
   leases[#leases + 1] = body:match('"leases": ?(%[[^%]]*%])', math.max(1, #body - 1000))
+  local at = body:find('"deliveryCount"', 1, true)
+  while at do
+    messages, at = messages + 1, body:find('"deliveryCount"', at + 1, true)
+  end
 end

@@ -7,6 +7,7 @@ local handles, headers = {}, {{}, {}}
 
 function init(arguments)
   pattern, path, body = arguments[1], arguments[5], arguments[7]
+  messages = 0
   for request = 1, 2 do
     local own = headers[request]
     own["Content-Type"] = "application/json"
@@ -22,5 +23,6 @@ function request()
 end
 
 function response(status, _, text)
-  handles[#handles + 1] = text:match(pattern)
+  local handle = text:match(pattern)
+  if handle then handles[#handles + 1], messages = handle, messages + 1 end
 end

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import random
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
 
-from bench.compare import report
+from bench.compare import ROUNDS, ratio, report
 from bench.peers.nats import NatsWire
 from bench.peers.rabbitmq import PROPERTIES, RabbitWire, frame, method
 from bench.servers import PUBLISH, PULL, TAKEN
@@ -71,7 +72,20 @@ def test_deliveries_are_counted_and_a_hundred_of_them_acknowledged(kind: type[Ta
         assert acknowledgement in said(server)
 
 
-def test_a_table_has_the_median_of_each_figure_and_an_empty_cell_for_what_a_server_lacks():
+def test_a_table_has_the_mean_rates_and_an_empty_cell_for_what_a_server_lacks():
     turns = [{"rate": rate, "cost": 55.55, "p50": 5, "p99": 12} for rate in (9000, 25000, 24000)]
     lines = report({"ours": {PUBLISH: turns, PULL: turns[:1]}, "other": {PUBLISH: turns[1:2]}}).splitlines()
-    assert lines[2:4] == [f"| {PUBLISH} | 24,000 | 25,000 |", f"| {PULL} | 9,000 |  |"]
+    assert lines[2:4] == [f"| {PUBLISH} | 19,333 | 25,000 |  |", f"| {PULL} | 9,000 |  |  |"]
+
+
+def test_the_interval_of_a_ratio_shows_five_percent_although_the_machine_drifts_by_half():
+    chance = random.Random(1)
+    speeds = [chance.uniform(1, 1.5) for _ in range(ROUNDS)]
+
+    def turns(gain):
+        return [{"rate": 1000 * gain * speed * chance.gauss(1, 0.05)} for speed in speeds]
+
+    _, low, high = ratio(turns(1.05), turns(1), "rate")
+    assert 1 < low < 1.05 < high
+    _, low, high = ratio(turns(1), turns(1), "rate")
+    assert low < 1 < high
