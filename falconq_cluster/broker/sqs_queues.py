@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from msgspec.structs import replace
 
 from falconq_cluster.broker.proposals.futures import AwaitedProposals
-from falconq_cluster.broker.proposals.waiters import accepted
+from falconq_cluster.broker.proposals.waiters import Outcome, Waiter, accepted
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done, Refused
 from falconq_cluster.machine.commands.deliver import LeaseSettled
@@ -103,7 +105,14 @@ class QueueService(AwaitedProposals):
         self, topic: str, receipts: list[Receipt], deadline_ms: int
     ) -> tuple[list[tuple[int, str, str]], int]:
         """Returns the index, reason and explanation of each receipt that failed, and the log index."""
-        outcome = await self.outcome(SettleReceipts(NO_DEADLINE, topic, receipts), deadline_ms)
+
+        def submit(done: Callable[[Outcome], None]) -> Waiter:
+            operation = SettleReceipts(NO_DEADLINE, topic, receipts)
+            waiter = self._proposals.submit(operation, deadline_ms=deadline_ms, done=done)
+            waiter.may_merge = True
+            return waiter
+
+        outcome = await self.result_of(submit)
         result = accepted(outcome, LeaseSettled)
         if receipts[0].visibility_ms == DELETE:
             self._proposals.metrics.count_acked(topic, result.ok_count)

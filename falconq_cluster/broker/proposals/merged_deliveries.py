@@ -1,7 +1,7 @@
 """Lets the pulls and acknowledgements of one command share operations.
 
 Workers that take one message at a time would otherwise cost every node two operations for each message. Within a
-command, a consumer's settlements become one `Settle`, and its pulls of one message become one `LeaseEach`. The merged
+command, a consumer's settlements become one `Settle` or `SettleReceipts`, and its pulls of one message become one `LeaseEach`. The merged
 `Settle` stands where the first of its parts stood, and the `LeaseEach` where the last one stood, so each worker's
 acknowledgement still comes before its pull. The requests of a command are concurrent, so any other order is as valid.
 """
@@ -22,6 +22,7 @@ from falconq_cluster.machine.commands.deliver import (
     LeaseSettled,
     Settle,
 )
+from falconq_cluster.machine.commands.sqs import SettleReceipts
 from falconq_cluster.machine.limits import MachineLimits
 
 LEASES_MAX = MachineLimits().lease_count_max
@@ -42,12 +43,14 @@ def merge_deliveries(operations: list[BatchedOperation]) -> list[BatchedOperatio
         if not batched.waiters or not batched.waiters[0].may_merge:
             merged.append(batched)
             continue
-        assert isinstance(operation, (Settle, LeasePull))
-        key: tuple[object, ...] = type(operation), operation.not_after_ms, operation.topic, operation.consumer
+        assert isinstance(operation, (Settle, SettleReceipts, LeasePull))
+        key: tuple[object, ...] = type(operation), operation.not_after_ms, operation.topic
+        if not isinstance(operation, SettleReceipts):
+            key += (operation.consumer,)
         if isinstance(operation, LeasePull):
             key += operation.lease_ms, operation.level_min
         earlier = merged[positions[key]] if key in positions else None
-        if earlier is not None and isinstance(operation, Settle):
+        if earlier is not None and not isinstance(operation, LeasePull):
             if _add_settle(earlier, batched, operation):
                 continue
         elif earlier is not None and isinstance(operation, LeasePull) and len(earlier.waiters) < LEASES_MAX:
@@ -58,12 +61,21 @@ def merge_deliveries(operations: list[BatchedOperation]) -> list[BatchedOperatio
     return [batched for batched in merged if batched is not None]
 
 
-def _add_settle(earlier: BatchedOperation, later: BatchedOperation, operation: Settle) -> bool:
+def _count_of(operation: object) -> int:
+    assert isinstance(operation, (Settle, SettleReceipts))
+    return len(operation.items if isinstance(operation, Settle) else operation.receipts)
+
+
+def _add_settle(earlier: BatchedOperation, later: BatchedOperation, operation: Settle | SettleReceipts) -> bool:
     first = earlier.operation
-    assert isinstance(first, Settle)
-    if len(first.items) + len(operation.items) > LEASES_MAX:
+    if _count_of(first) + _count_of(operation) > LEASES_MAX:
         return False
-    earlier.operation = replace(first, items=first.items + operation.items)
+    if isinstance(operation, Settle):
+        assert isinstance(first, Settle)
+        earlier.operation = replace(first, items=first.items + operation.items)
+    else:
+        assert isinstance(first, SettleReceipts)
+        earlier.operation = replace(first, receipts=first.receipts + operation.receipts)
     earlier.waiters += later.waiters
     return True
 
@@ -88,8 +100,7 @@ def split_result(batched: BatchedOperation, result: Result) -> Sequence[Result]:
         return [result] * len(batched.waiters)
     parts, start = [], 0
     for waiter in batched.waiters:
-        assert isinstance(waiter.operation, Settle)
-        end = start + len(waiter.operation.items)
+        end = start + _count_of(waiter.operation)
         failed = [(index - start, code, detail) for index, code, detail in result.failed if start <= index < end]
         parts.append(LeaseSettled(end - start - len(failed), failed))
         start = end

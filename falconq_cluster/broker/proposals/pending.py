@@ -17,6 +17,7 @@ from dataclasses import dataclass
 
 from falconq_cluster.broker.limits import BrokerLimits, BrokerMetrics
 from falconq_cluster.broker.proposals.batching import BatchedOperation, KeyCount, batch_operations, part_of
+from falconq_cluster.broker.proposals.gathering import OF_WORKERS
 from falconq_cluster.broker.proposals.merged_deliveries import merge_deliveries, split_result
 from falconq_cluster.broker.proposals.partitioner import is_stale, partitions_in, rerouted
 from falconq_cluster.broker.proposals.recent_entries import RecentEntries
@@ -103,6 +104,18 @@ class Outbox:
     def lowest_outstanding(self) -> int:
         """The lowest sequence that is not applied here; the next one when all are."""
         return self._outstanding[0].sequence if self._outstanding else self._next_sequence
+
+    @property
+    def has_waiting_others(self) -> bool:
+        """Whether an operation waits that is not a worker's."""
+        return any(type(waiter.operation) not in OF_WORKERS for waiter in self._waiting)
+
+    def workers_count(self, sequence: int) -> int:
+        """Counts the workers' operations in the lowest outstanding command, if it has this sequence."""
+        if not self._outstanding or self._outstanding[0].sequence != sequence:
+            return 0
+        batches = [each.waiters for each in self._outstanding[0].operations if each.waiters]
+        return sum(len(waiters) for waiters in batches if type(waiters[0].operation) in OF_WORKERS)
 
     def check_room(self, count: int, size: int) -> None:
         """Raises: overloaded when there is no room for `count` more operations of `size` bytes in total."""

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 
 from falconq_cluster.broker.limits import BrokerLimits, BrokerMetrics, disk_low
 from falconq_cluster.broker.proposals.batching import cursors_max
+from falconq_cluster.broker.proposals.gathering import OF_WORKERS, Gathering
 from falconq_cluster.broker.proposals.leaderless import Leaderless
 from falconq_cluster.broker.proposals.pending import Outbox
 from falconq_cluster.broker.proposals.queue import ProposalQueue, has_header
@@ -103,6 +104,7 @@ class Proposals:
         self._resend_ms = limits.resend_ms
         self._resend_timer: Timer | None = None
         self._leaderless = Leaderless(self.outbox, clock, limits)
+        self._gathering = Gathering(clock, self._gathered)
         self._shared_views: Views | None = None
         self.before_commands: list[Callable[[], None]] = []
         """Called just before commands are made, so that whoever holds operations back can still submit them."""
@@ -157,7 +159,7 @@ class Proposals:
         if self._resend_timer is not None:
             self._resend_timer.cancel()
         self._resend_timer = None
-        waits = self._leaderless.stop, self.freshness.stop, self.linearizable.stop, self.index_waits.stop
+        waits = self._leaderless.stop, self._gathering.stop, self.freshness.stop, self.linearizable.stop, self.index_waits.stop
         for stop in (self._opening.stop, self.upkeep.stop, *waits, self.outbox.stop):
             stop()
 
@@ -189,10 +191,16 @@ class Proposals:
         waiter = self.outbox.submit(
             operation, deadline_ms=deadline_ms, done=done, partitions=cursors, is_promised=is_promised
         )
-        self._turn_soon()
+        self._gathering.submitted(is_of_worker=type(operation) in OF_WORKERS)
+        if not self._gathering.is_waiting:
+            self._turn_soon()
         return waiter
 
     # Creating and sending commands.
+
+    def _gathered(self) -> None:
+        if self.outbox.waiting_count:
+            self._turn_soon()
 
     def _turn_soon(self) -> None:
         if self._raft.is_leader:
@@ -217,7 +225,7 @@ class Proposals:
         for submit_held in self.before_commands:
             submit_held()
         # Without log time operations can't get an expiry; during an opening the next epoch is not known.
-        if self._opening.is_open and self._raft.log_time_ms() > 0:
+        if self._opening.is_open and self._raft.log_time_ms() > 0 and not self._gathering.is_waiting:
             self.outbox.batch_waiting()
             self._watch_progress()
 
@@ -277,7 +285,7 @@ class Proposals:
             self.upkeep.consider()
         elif header.origin == self._raft.node_id and header.epoch == self.outbox.epoch and not applied.is_repeat:
             self._answer(header.sequence, applied)
-            if self.outbox.waiting_count:
+            if self.outbox.waiting_count and not self._gathering.is_waiting:
                 self._turn_soon()
         self.index_waits.applied(applied.index)
         heard = {type(event) for event in applied.events}
@@ -290,6 +298,8 @@ class Proposals:
         self._shared_views = views = self.views()
         views.readings = {}
         try:
+            if not self.outbox.has_waiting_others:
+                self._gathering.served(self.outbox.workers_count(sequence))
             self.outbox.applied(sequence, applied.index, applied.results)
         finally:
             self._shared_views = views.readings = None

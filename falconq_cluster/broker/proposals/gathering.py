@@ -1,0 +1,68 @@
+"""Holds pulls and acknowledgements back for a moment, so that those of busy workers share one log entry.
+
+An entry costs three nodes as much as a dozen pulls. Busy workers send their next request as soon as they have a
+response, but the next entry is made sooner than that, so they would split into small groups with an entry each.
+After an entry has served several of them, the next one therefore waits for as many, as long as they keep arriving.
+
+A lone worker never waits, and any other operation, such as a publish, ends the wait.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from falconq_cluster.clock import Clock, Timer
+from falconq_cluster.machine.commands.deliver import LeasePull, LeasePullExisting, Settle
+from falconq_cluster.machine.commands.sqs import SettleReceipts
+
+OF_WORKERS = frozenset((LeasePull, LeasePullExisting, Settle, SettleReceipts))
+"""The operations that may wait. `AckRanges` is not among them: a worker with large batches fills its entries itself."""
+PAUSE_MS = 2
+"""The wait ends when no request has arrived for this long."""
+PAUSES_MAX = 4
+SERVED_MIN = 4
+"""Fewer workers than this are not worth a wait."""
+
+
+class Gathering:
+    """Decides whether one node's next command waits for more pulls and acknowledgements."""
+
+    def __init__(self, clock: Clock, resume: Callable[[], None]) -> None:
+        """`resume` is called when a wait has ended by time."""
+        self._clock, self._resume = clock, resume
+        self._missing_count = 0
+        self._has_grown = False
+        self._pauses_left = 0
+        self._timer: Timer | None = None
+
+    @property
+    def is_waiting(self) -> bool:
+        return self._timer is not None
+
+    def served(self, count: int) -> None:
+        """Expects as many operations as an entry has just completed for workers."""
+        if self._timer is not None:
+            self._missing_count += count
+        elif count >= SERVED_MIN:
+            self._missing_count, self._has_grown, self._pauses_left = count, False, PAUSES_MAX
+            self._timer = self._clock.call_later(PAUSE_MS, self._paused)
+
+    def submitted(self, *, is_of_worker: bool) -> None:
+        if self._timer is not None:
+            self._missing_count -= 1
+            self._has_grown = True
+            if not is_of_worker or self._missing_count <= 0:
+                self.stop()
+
+    def stop(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _paused(self) -> None:
+        # The first pause may have passed while this node was still writing the responses.
+        goes_on = (self._has_grown or self._pauses_left == PAUSES_MAX) and self._pauses_left > 1
+        self._has_grown, self._pauses_left = False, self._pauses_left - 1
+        self._timer = self._clock.call_later(PAUSE_MS, self._paused) if goes_on else None
+        if not goes_on:
+            self._resume()
