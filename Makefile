@@ -130,7 +130,7 @@ stress: $(VENV)/.installed ## Offers 1.5 million messages a minute for SECONDS (
 bench: $(VENV)/.installed ## Speed beside NATS, RabbitMQ and moto, if installed; ARGS=growth, overload or shards for the others; needs wrk
 	$(BIN)/python -m bench $(ARGS)
 
-bench-compare: $(VENV)/.installed ## Speed of this tree and of the revision REV, in turns; needs wrk
+bench-compare: $(VENV)/.installed ## Speed of this tree and of the revision REV, in short turns, with intervals; needs wrk
 	$(BIN)/python -m bench --against $(REV) --peers $(ARGS)
 
 lint: $(VENV)/.installed ## Style and types

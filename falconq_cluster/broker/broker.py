@@ -38,6 +38,7 @@ from falconq_cluster.broker.api.token_quota import TokenLimits, TokenQuota
 from falconq_cluster.broker.consumers import consumer_info, consumers_page, offsets_at, seek_operation, set_operation
 from falconq_cluster.broker.dead_letter_queues import dead_letter_queue_of, with_queue
 from falconq_cluster.broker.dead_letters import dead_letter_page, redrive_info, redrive_operation
+from falconq_cluster.broker.delivery import retried_pulls
 from falconq_cluster.broker.delivery.dispatcher import Dispatcher
 from falconq_cluster.broker.delivery.lease_ids import key_of, leases_of
 from falconq_cluster.broker.delivery.results import (
@@ -69,7 +70,7 @@ from falconq_cluster.machine.commands.consumers import (
     PauseConsumer,
     Redriven,
 )
-from falconq_cluster.machine.commands.deliver import AckAndAppend
+from falconq_cluster.machine.commands.deliver import AckAndAppend, LeaseSettled
 from falconq_cluster.machine.commands.topics import (
     DeleteTopic,
     Purge,
@@ -131,26 +132,38 @@ class Broker:
 
     async def pull(self, request: PullRequest) -> Deliveries:
         """Leases the next messages, or settles them on delivery if the request auto-commits."""
+        if request.is_retry and (again := await self._leases_of_first_try(request)) is not None:
+            return again
         if (
             request.token_quota is not None
             and request.token_quota.in_flight is not None
             and not (request.follows_ack or request.is_consume)
         ):
             await request.token_quota.in_flight.refresh(request.count)
-        answer: Deliveries | FalconQError = await self._waits.result_of(partial(self._pulls.pull, request))
-        if request.follows_ack and isinstance(answer, FalconQError) and IN_FLIGHT in answer.details:
+        result: Deliveries | FalconQError = await self._waits.result_of(partial(self._pulls.pull, request))
+        if request.follows_ack and isinstance(result, FalconQError) and IN_FLIGHT in result.details:
             # The acknowledgements were applied, and an error would hide their results.
             topic, consumer, index = request.topic, request.consumer, self._proposals.raft.applied_index
             return Deliveries(topic=topic, consumer=consumer, index=index, reason=IN_FLIGHT_FULL)
-        return _unwrapped(answer)
+        return _unwrapped(result)
+
+    async def _leases_of_first_try(self, request: PullRequest) -> Deliveries | None:
+        await self.confirm_read(request.deadline_ms)
+        operation = retried_pulls.extension(self._proposals, request)
+        if operation is None:
+            return None
+        outcome = await self._waits.outcome(operation, request.deadline_ms)
+        accepted(outcome, LeaseSettled)
+        self.responses.check()
+        return retried_pulls.redelivered(self._proposals, request, outcome.index)
 
     async def pull_topics(self, request: TopicsPullRequest) -> Sequence[Deliveries]:
         """Leases the next messages of several topics."""
         if request.options.token_quota is not None and request.options.token_quota.in_flight is not None:
             await request.options.token_quota.in_flight.refresh(request.options.count)
-        answer: Sequence[Deliveries] | FalconQError
-        answer = await self._waits.result_of(partial(TopicsPull, self._pulls, self._proposals, request))
-        return _unwrapped(answer)
+        result: Sequence[Deliveries] | FalconQError
+        result = await self._waits.result_of(partial(TopicsPull, self._pulls, self._proposals, request))
+        return _unwrapped(result)
 
     async def open_stream(self, request: StreamRequest) -> AsyncGenerator[StreamPart, None] | None:
         """Opens or resumes an event stream; its parts come for as long as they are read.
@@ -319,8 +332,8 @@ class Broker:
                 operation, deadline_ms=deadline_ms, done=lambda outcome: done(self._consumer_after(operation, outcome))
             )
 
-        answer: ConsumerInfo | FalconQError = await self._waits.result_of(begin)
-        return _unwrapped(answer)
+        result: ConsumerInfo | FalconQError = await self._waits.result_of(begin)
+        return _unwrapped(result)
 
     def _consumer_after(self, operation: ConsumerOperation, outcome: Outcome) -> ConsumerInfo | FalconQError:
         try:
@@ -410,8 +423,8 @@ class Broker:
             raise FalconQError("index_not_reached", message)
 
 
-def _unwrapped(answer: T | FalconQError) -> T:
-    """Returns the answer, or raises it if it is an error."""
-    if isinstance(answer, FalconQError):
-        raise answer
-    return answer
+def _unwrapped(result: T | FalconQError) -> T:
+    """Returns the result, or raises it if it is an error."""
+    if isinstance(result, FalconQError):
+        raise result
+    return result

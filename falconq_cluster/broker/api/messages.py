@@ -57,6 +57,10 @@ class PullRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """A retry with the same attempt id gets the same messages. Only a consume or an auto-commit can have one."""
     worker: str = ""
     """The worker that makes the attempt. With a worker, attempt ids are increasing numbers."""
+    pull_id: str = ""
+    """A secret of the client, from which the nonce of the leases follows."""
+    is_retry: bool = False
+    """An earlier try with this `pull_id` may have leased messages, which are then the result."""
     stream: StreamTag | None = None
     """The event stream that receives the messages."""
     follows_ack: bool = False

@@ -14,6 +14,7 @@ import structlog
 
 from falconq_cluster.broker.api.messages import Deliveries, PullRequest
 from falconq_cluster.broker.delivery.results import config_with_partition, consumed, known_config, leased
+from falconq_cluster.broker.delivery.retried_pulls import nonce_of
 from falconq_cluster.broker.proposals.partitioner import level_of
 from falconq_cluster.broker.proposals.pipeline import Proposals
 from falconq_cluster.broker.proposals.waiters import Pending, Waiter
@@ -223,7 +224,7 @@ class LeasePoll(Poll):
         self._level_min = 0
         self._quota_count = 0
         if request.stream is None:
-            self._nonce = proposals.random_bytes(NONCE_BYTES)
+            self._nonce = nonce_of(request.pull_id) if request.pull_id else proposals.random_bytes(NONCE_BYTES)
             self._stream = StreamKind.NONE
         else:
             self._nonce = request.stream.nonce

@@ -1,9 +1,10 @@
 """Lets the pulls and acknowledgements of one command share operations.
 
 Workers that take one message at a time would otherwise cost every node two operations for each message. Within a
-command, a consumer's settlements become one `Settle` or `SettleReceipts`, and its pulls of one message become one `LeaseEach`. The merged
-`Settle` stands where the first of its parts stood, and the `LeaseEach` where the last one stood, so each worker's
-acknowledgement still comes before its pull. The requests of a command are concurrent, so any other order is as valid.
+command, a consumer's settlements become one `Settle` or `SettleReceipts`, and its pulls of one message become one
+`LeaseEach`. A merged settlement stands where the first of its parts stood, and the `LeaseEach` where the last one
+stood, so each worker's acknowledgement still comes before its pull. The requests of a command are concurrent, so any
+other order is as valid.
 """
 
 from __future__ import annotations

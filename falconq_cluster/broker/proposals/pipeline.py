@@ -159,7 +159,13 @@ class Proposals:
         if self._resend_timer is not None:
             self._resend_timer.cancel()
         self._resend_timer = None
-        waits = self._leaderless.stop, self._gathering.stop, self.freshness.stop, self.linearizable.stop, self.index_waits.stop
+        waits = (
+            self._leaderless.stop,
+            self._gathering.stop,
+            self.freshness.stop,
+            self.linearizable.stop,
+            self.index_waits.stop,
+        )
         for stop in (self._opening.stop, self.upkeep.stop, *waits, self.outbox.stop):
             stop()
 

@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import force_setattr, replace
 
 from falconq_cluster.client.answers import Answer, Batch, Message, Settled
-from falconq_cluster.client.calls.building import JSON, body, listed, path, reads, reads_messages
+from falconq_cluster.client.calls.building import JSON, body, listed, new_key, path, reads, reads_messages
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.errors import CLASSES, ProblemError
 from falconq_cluster.client.values import Duration, milliseconds
@@ -20,6 +20,8 @@ OK = 200
 LEASE_LOST = frozenset({"lease_lost"})
 LEASES_MAX = 400
 """The number of leases that one request can take or settle."""
+_PULL_RETRY = {"Pull-Retry": "true"}
+"""It asks for the leases of a try whose response was lost. Nodes before 0.3.0 ignore it."""
 ERROR_BYTES_MAX = 500
 """Nodes keep this much of an error."""
 _CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0b-\x1f]")
@@ -108,7 +110,8 @@ def pull(
         path("v1", "topics", topic, "consumers", consumer, "pull"),
         read,
         body(max=count, waitMs=wait_ms or None, leaseMs=lease_ms, minLevel=min_level),
-        JSON,
+        {**JSON, "Pull-Id": new_key()},
+        retry_headers=_PULL_RETRY,
         wait_s=wait_ms / 1000,
     )
 
@@ -125,7 +128,8 @@ def next_batch(
         path("v1", "topics", topic, "consumers", consumer, "pull"),
         lambda reply: _read_batch(reply) if reply.body else Batch(),
         body(ack=ack or None, max=count, waitMs=wait_ms or None, leaseMs=lease_ms),
-        JSON,
+        {**JSON, "Pull-Id": new_key()},
+        retry_headers=_PULL_RETRY,
         wait_s=wait_ms / 1000,
     )
 

@@ -104,6 +104,8 @@ class Call(Generic[T]):
     """Whether the token is withheld, because the address may belong to somebody else."""
     older_body: bytes | None = None
     """The body to send instead if a node of an earlier release does not know a field."""
+    retry_headers: Mapping[str, str] | None = None
+    """Further headers to send once a request may have taken effect."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,6 +188,8 @@ def exchange(
                 raise UnknownOutcome(text) from error
             raise error
         may_be_done = may_be_done or is_unknown
+        if is_unknown and call.retry_headers is not None:
+            call = replace(call, headers={**call.headers, **call.retry_headers}, retry_headers=None)
         wait_s = 0.0
         if error.code.status == HTTPStatus.TOO_MANY_REQUESTS:
             wait_s = _retry_after_s(reply)

@@ -27,6 +27,7 @@ from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import ProblemError
 from falconq_cluster.client.spread import Spread
 from falconq_cluster.client.tracing import in_trace_of_message
+from falconq_cluster.client.workers.batches import Batches
 from falconq_cluster.client.workers.handler_threads import Ended, HandlerThreads
 from falconq_cluster.client.workers.job import Body, Job, encoded_forward, job_of
 from falconq_cluster.client.workers.key_order import KeyOrder
@@ -37,6 +38,7 @@ from falconq_cluster.client.workers.signals import handle_signals
 
 T = TypeVar("T")
 Handler = TypeVar("Handler", bound=Callable[[Message], Any])
+BatchHandler = TypeVar("BatchHandler", bound=Callable[[list[Job[Any]]], Any])
 Middleware = TypeVar("Middleware", bound=Callable[[Job, Callable[[Any], Any]], Any])
 
 log = logging.getLogger("falconq.client")
@@ -96,10 +98,11 @@ class AsyncWorker(Generic[Body]):
         self._handle: Handle | None = None
         """The handler inside its middleware, once the worker runs."""
         self._threads: HandlerThreads | None = None
+        self._batches: Batches | None = None
         self._leases = Leases(options.lease_ms)
         self._order = KeyOrder(options.lease_ms)
         self._running: dict[str, asyncio.Task[None] | None] = {}
-        """The task of each running handler, by lease id. A handler in a thread has none."""
+        """The task of each running handler, by lease id. A handler in a thread has none, nor has a batch."""
         self._requested_count = 0
         """The number of messages that the pulls in progress may return."""
         self._has_outcomes = asyncio.Event()
@@ -119,6 +122,14 @@ class AsyncWorker(Generic[Body]):
     def handler(self, function: Handle) -> Handle:
         """Registers the function that processes each message. A plain function runs in `concurrency` threads."""
         self._handling.set_handler(function)
+        return function
+
+    def batch_handler(self, function: BatchHandler) -> BatchHandler:
+        """Registers a function that processes a list of jobs, in place of a handler for single ones.
+
+        If it returns, the jobs are acknowledged, unless it has called their `fail`. An exception fails them all.
+        """
+        self._handling.set_handler(function, takes_batches=True)
         return function
 
     def middleware(self, function: Middleware) -> Middleware:
@@ -157,9 +168,15 @@ class AsyncWorker(Generic[Body]):
     async def run(self, *, signals: Iterable[signal.Signals] = ()) -> None:
         """Runs until `stop` or one of the signals. Raises `ProblemError` for an error that a retry can't fix."""
         handle, is_async = self._handling.chained()
-        self._handle = handle = in_trace_of_message(handle, *self._source, is_async=is_async)
-        if not is_async:
-            self._threads = HandlerThreads(handle, count=self._options.concurrency, on_ended=self._ended)
+        count, decode = self._options.concurrency, self._handling.decode
+        if self._handling.takes_batches:
+            self._batches = Batches(
+                handle, decode, is_async=is_async, count=count, on_ended=self._ended, error_of=self._error_of
+            )
+        else:
+            self._handle = in_trace_of_message(handle, *self._source, is_async=is_async)
+            if not is_async:
+                self._threads = HandlerThreads(self._handle, count=count, on_ended=self._ended)
         signal_handlers = handle_signals(signals, self.stop)
         keeping = asyncio.create_task(self._keep_leases())
         keeping.add_done_callback(lambda _: self._has_moved.set())
@@ -170,8 +187,8 @@ class AsyncWorker(Generic[Body]):
             keeping.cancel()
             [end] = await asyncio.gather(keeping, return_exceptions=True)
             signal_handlers.close()
-            if self._threads is not None:
-                self._threads.close()
+            if (runner := self._threads or self._batches) is not None:
+                runner.close()
         if isinstance(end, Exception):
             raise end
 
@@ -294,9 +311,9 @@ class AsyncWorker(Generic[Body]):
         return self._source if self._spread is None else self._source._replace(topic=str(message.topic))
 
     def _begin(self, messages: Sequence[Job]) -> None:
-        if self._threads is not None:
+        if (runner := self._threads or self._batches) is not None:
             self._running.update(dict.fromkeys(map(lease_of, messages)))
-            self._threads.begin(messages)
+            runner.begin(messages)
             return
         assert self._handle is not None
         loop = asyncio.get_running_loop()
@@ -309,39 +326,45 @@ class AsyncWorker(Generic[Body]):
             self._leases.finish(lease_of(message), Released())
 
     def _task_ended(self, message: Job, task: asyncio.Task[None]) -> None:
+        self._ended([(message, self._error_of(task))])
+
+    def _error_of(self, task: asyncio.Task[None]) -> BaseException | None:
         if not task.cancelled():
-            self._ended([(message, task.exception())])
-        elif self._is_stopped.is_set() or task.cancelling():
-            self._ended([(message, Released())])
-        else:
-            # A release would redeliver the message at once and forever, because it does not count as a failure.
-            self._ended([(message, RuntimeError("the handler awaited something that was cancelled"))])
+            return task.exception()
+        if self._is_stopped.is_set() or task.cancelling():
+            return Released()
+        # A release would redeliver the message at once and forever, because it does not count as a failure.
+        return RuntimeError("the handler awaited something that was cancelled")
 
     def _ended(self, ended: Iterable[Ended]) -> None:
         """Records the outcomes of handlers, and begins the messages that have waited for them."""
-        topic, acks = self._source.topic, []
-        for message, error in ended:
-            lease_id = lease_of(message)
+        topic, acks, logged = self._source.topic, [], None
+        following: list[Job] = []
+        for message, raised in ended:
+            lease_id, error = lease_of(message), raised if message.failure is None else message.failure
             del self._running[lease_id]
             if error is None and message.forwarded is not None and lease_id in self._leases:
                 self._begin_forward(message)
                 continue
             if message.ordering is not None:
-                self._continue_key(message, is_done=error is None and lease_id in self._leases)
+                following += self._following(message, is_done=error is None and lease_id in self._leases)
             self._done_count += error is None
             if error is None and self._spread is None:
                 acks.append(lease_id)
                 continue
-            if isinstance(error, Exception) and not isinstance(error, CHOSEN_OUTCOMES):
+            if isinstance(error, Exception) and not isinstance(error, CHOSEN_OUTCOMES) and error is not logged:
+                logged = error  # The jobs of a batch share their error.
                 log.error("The handler of topic %s failed for message %s.", topic, message.id, exc_info=error)
             self._leases.finish(lease_id, error)
         self._leases.acknowledge(self._source, acks)
+        self._begin(following)
         self._gather()
 
-    def _continue_key(self, message: Job, *, is_done: bool) -> None:
+    def _following(self, message: Job, *, is_done: bool) -> Sequence[Job]:
+        """Returns the messages that have waited for this one's key. After a failure it releases them instead."""
         following, rest = self._order.ended(message, may_continue=is_done and not self._is_stopped.is_set())
         self._release(rest)
-        self._begin(following)
+        return following
 
     def _begin_forward(self, job: Job) -> None:
         """The job counts as running until the response, so that the next message of its key waits for it."""
@@ -361,7 +384,7 @@ class AsyncWorker(Generic[Body]):
             self._task_ended(job, task)
             return
         del self._running[job.lease.id]
-        self._continue_key(job, is_done=True)
+        self._begin(self._following(job, is_done=True))
         self._done_count += 1
         self._gather()
 
@@ -394,7 +417,10 @@ class AsyncWorker(Generic[Body]):
         self._release(self._order.take_all_waiting())
         self._has_outcomes.set()
         # A thread can't be cancelled, so its message stays leased until it ends.
-        await self._wait_until(lambda: not self._running, None if self._threads else self._options.stop_s)
+        can_cancel = self._threads is None and (self._batches is None or self._batches.can_cancel)
+        await self._wait_until(lambda: not self._running, self._options.stop_s if can_cancel else None)
+        if self._batches is not None:
+            self._batches.cancel()
         for task in filter(None, self._running.values()):
             task.cancel()
         await self._wait_until(lambda: not self._running, CANCEL_S)

@@ -68,6 +68,20 @@ class Job(Message, Generic[Body], frozen=True):
             vars(self)["forwarded"] = Forward(to, before.messages + given)
             vars(self).setdefault("encoded", []).extend(encoded)
 
+    def fail(self, error: Exception) -> None:
+        """Gives this job the outcome that raising `error` would, so that a batch handler can go on with the others."""
+        if not isinstance(error, Exception):
+            raise TypeError(f"fail takes an exception, such as RejectMessage(reason), not {type(error).__name__}")
+        if "forwarded" not in vars(self):
+            raise TypeError(f"job {self.id} is a copy, which no worker knows; call fail on the original")
+        vars(self)["failure"] = error
+
+    @property
+    def failure(self) -> Exception | None:
+        """What the handler has passed to `fail`, or None."""
+        error: Exception | None = vars(self).get("failure")
+        return error
+
     @property
     def forwarded(self) -> Forward | None:
         """What the handler has passed to `forward`, as `(topic, messages)`, or None."""

@@ -30,27 +30,32 @@ class Handling:
 
     def __init__(self, message_type: Any = None) -> None:
         """Raises: TypeError if messages can't be decoded into this type."""
-        self._decode = None if message_type is None else decoder_of(message_type)
-        self._handler: Handle | None = None
+        self.decode = None if message_type is None else decoder_of(message_type)
+        self._handler: Callable[[Any], Any] | None = None
+        self.takes_batches = False
         self.middleware: list[Around] = []
 
-    def set_handler(self, handler: Handle) -> None:
+    def set_handler(self, handler: Callable[[Any], Any], *, takes_batches: bool = False) -> None:
         if self._handler not in (None, handler):
             names = (getattr(each, "__qualname__", each) for each in (handler, self._handler))
             log.warning("The handler %s replaces %s, which will not be called: a worker has one handler.", *names)
-        self._handler = handler
+        self._handler, self.takes_batches = handler, takes_batches
 
-    def chained(self) -> tuple[Handle, bool]:
+    def chained(self) -> tuple[Callable[[Any], Any], bool]:
         """Returns the handler wrapped in the middleware, the first one outermost, and whether they are `async`."""
         if self._handler is None:
             raise TypeError("the worker has no handler; put @worker.handler above the function that takes messages")
         is_async = _is_async(self._handler)
+        if self.takes_batches and self.middleware:
+            raise TypeError("middleware takes single jobs, so a batch handler can't have any; use a decorator")
         for each in self.middleware:
             if _is_async(each) != is_async:
                 raise TypeError(f"the middleware {each} and the handler must both be async, or both be plain functions")
         chain = _Chain(self._handler, tuple(self.middleware))
         handle: Handle = chain.handle_async if is_async else chain.handle
-        return (handle if self._decode is None else decoding(handle, self._decode, is_async=is_async)), is_async
+        return (
+            handle if self.decode is None or self.takes_batches else decoding(handle, self.decode, is_async=is_async)
+        ), is_async
 
 
 class _Chain:

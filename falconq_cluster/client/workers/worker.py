@@ -12,7 +12,7 @@ from falconq_cluster.client.async_client import TIMEOUT_S, AsyncClient
 from falconq_cluster.client.connections.credentials import Credentials
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.spread import Spread
-from falconq_cluster.client.workers.async_worker import AsyncWorker, Handler, Middleware, WorkerOptions
+from falconq_cluster.client.workers.async_worker import AsyncWorker, BatchHandler, Handler, Middleware, WorkerOptions
 from falconq_cluster.client.workers.job import Body, Job
 from falconq_cluster.client.workers.middleware import Handle, Handling
 
@@ -51,6 +51,14 @@ class Worker(Generic[Body]):
     def handler(self, function: Handle) -> Handle:
         """Registers the function that processes each message. It runs in `concurrency` threads."""
         self._handling.set_handler(function)
+        return function
+
+    def batch_handler(self, function: BatchHandler) -> BatchHandler:
+        """Registers a function that processes a list of jobs, in place of a handler for single ones.
+
+        If it returns, the jobs are acknowledged, unless it has called their `fail`. An exception fails them all.
+        """
+        self._handling.set_handler(function, takes_batches=True)
         return function
 
     def middleware(self, function: Middleware) -> Middleware:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Annotated, Any, Literal
 
@@ -34,11 +35,13 @@ from falconq_cluster.gateway.declarations import (
     PARTITION,
     PROBLEMS_OF_WRITES,
     Body,
+    Choice,
     HttpOperation,
     HttpReply,
     Name,
     Number,
     Scope,
+    Text,
     describe,
 )
 from falconq_cluster.gateway.http.access import forbidden
@@ -223,6 +226,17 @@ WORKER = Name(
     text="Worker that makes the `attempt`; only the last attempt of each worker is remembered.",
     example="host-4.1",
 )
+PULL_ID = Text(
+    name="Pull-Id",
+    text="A new random secret for each pull, so that a retry can get the same leases. Not with `autoCommit`.",
+    pattern="^[0-9a-f]{32}$",
+)
+PULL_RETRY = Choice(
+    name="Pull-Retry",
+    text="`true` if an earlier try with this `Pull-Id` got no response: the leases of that try are returned, renewed.",
+    choices=("false", "true"),
+)
+_PULL_ID = re.compile(PULL_ID.pattern)
 
 PULL = HttpOperation(
     id="pull",
@@ -234,7 +248,7 @@ PULL = HttpOperation(
     may_wait=True,
     text="Leases the consumer's next messages. A leased message is not delivered to the consumer's other clients "
     "until it is nacked or its lease expires. A missing consumer is created, as the topic's `consumerStart` says.",
-    headers=(ACCEPT, MIN_INDEX),
+    headers=(ACCEPT, MIN_INDEX, PULL_ID, PULL_RETRY),
     body=Body(content={JSON: PullBody}, is_required=False, examples={JSON: PULL_EXAMPLE}),
     replies=(
         HttpReply(text="The next messages.", body=DeliveriesAnswer, headers=MESSAGE_HEADERS),
@@ -350,6 +364,7 @@ class PullRoutes:
         attempt, worker = read_attempt(body.attempt, body.worker)
         if attempt and not body.auto_commit:
             raise bad_field("attempt", "'attempt' needs 'autoCommit'; leased messages are redelivered automatically")
+        pull_id, is_retry = _read_pull_id(request, auto_commit=body.auto_commit)
         await wait_min_index(self._service, request)
         acks = _acknowledging(request, topic, consumer, body.ack) if body.ack else None
         # The ack goes first, and into the same log entry as the pull unless a quota must see its result.
@@ -364,6 +379,8 @@ class PullRoutes:
             auto_commit=body.auto_commit,
             attempt=attempt,
             worker=worker,
+            pull_id=pull_id,
+            is_retry=is_retry,
             follows_ack=bool(body.ack),
         )
         try:
@@ -455,6 +472,20 @@ def named_consumers(
     if len(asked) > TOPICS_MAX:
         raise bad_field("topics", f"more than {TOPICS_MAX} topics match 'topics'; pull from fewer at a time")
     return asked
+
+
+def _read_pull_id(request: Request, *, auto_commit: bool) -> tuple[str, bool]:
+    """Returns the pull's id, or "", and whether the request is a retry. Raises: bad_request."""
+    pull_id, retry = request.header(PULL_ID.name), request.header(PULL_RETRY.name)
+    if pull_id is None and retry is None:
+        return "", False
+    if pull_id is None or not _PULL_ID.fullmatch(pull_id):
+        raise bad_field(PULL_ID.name, "header 'Pull-Id' must have 32 random hexadecimal digits, in lower case")
+    if retry not in (None, *PULL_RETRY.choices):
+        raise bad_field(PULL_RETRY.name, "header 'Pull-Retry' must be true or false")
+    if auto_commit:
+        raise bad_field(PULL_ID.name, "header 'Pull-Id' is for leases; with 'autoCommit', use 'attempt'")
+    return pull_id, retry == "true"
 
 
 def _acknowledging(request: Request, topic: str, consumer: str, lease_ids: Sequence[str]) -> SettleRequest:

@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from falconq_cluster.broker.api.messages import ActionKind, LeaseAction, SettleRequest
 from falconq_cluster.broker.delivery.settling import Settling
+from falconq_cluster.broker.proposals.batching import BatchedOperation
+from falconq_cluster.broker.proposals.gathering import PAUSE_MS, PAUSES_MAX, SERVED_MIN
+from falconq_cluster.broker.proposals.merged_deliveries import merge_deliveries, split_result
 from falconq_cluster.machine.commands.consumers import ConsumerSettings, Ordering, SetConsumer
-from falconq_cluster.machine.commands.deliver import LeaseEach
-from falconq_cluster.machine.commands.topics import SetLimitedTopic
+from falconq_cluster.machine.commands.deliver import LeaseEach, LeaseSettled
+from falconq_cluster.machine.commands.sqs import DELETE, Receipt, SettleReceipts
+from falconq_cluster.machine.commands.topics import Purge, SetLimitedTopic
 from falconq_cluster.machine.stored_settings import Quotas, TopicSettings
 from tests.unit.broker.loopback import commands_of
 from tests.unit.broker.test_leases import Rig, Worker
@@ -99,3 +105,53 @@ def test_pulls_with_other_options_stay_apart():
         Worker(rig.pulls["n2"], **options)
     rig.cluster.settle()
     assert last_command(rig) == ["LeasePull"] * 5
+
+
+def test_the_next_entry_waits_for_the_workers_that_the_last_one_has_served():
+    rig = rig_with(16)
+    pull_together(rig, 8)
+    early = pull_together(rig, 3)
+    assert not any(worker.answers for worker in early)
+    late = pull_together(rig, 5)
+    assert [worker.got for worker in early + late] == [[str(number)] for number in range(8, 16)]
+    assert last_command(rig) == ["LeaseEach"]
+
+
+def test_the_wait_for_workers_ends_when_they_do_not_come_or_trickle_in():
+    rig = rig_with(100)
+    pull_together(rig, 50)
+    first = Worker(rig.pulls["n2"])
+    for _ in range(PAUSES_MAX * PAUSE_MS):
+        Worker(rig.pulls["n2"])
+        rig.cluster.advance(1, grain_ms=1)
+    assert first.got == ["50"]
+    (alone,) = pull_together(rig, 1)
+    rig.cluster.advance(PAUSES_MAX * PAUSE_MS, grain_ms=1)
+    assert len(alone.got) == 1
+
+
+def test_a_few_workers_never_wait():
+    rig = rig_with(10)
+    pull_together(rig, SERVED_MIN - 1)
+    assert len(pull_together(rig, 1)[0].got) == 1
+
+
+def test_another_operation_ends_the_wait_for_workers():
+    rig = rig_with(10)
+    pull_together(rig, 8)
+    (waiting,) = pull_together(rig, 1)
+    outcomes = []
+    rig.cluster["n2"].proposals.submit(Purge(0, "other"), deadline_ms=1 << 50, done=outcomes.append)
+    rig.cluster.settle()
+    assert (len(outcomes), waiting.got) == (1, ["8"])
+
+
+def test_sqs_deletions_share_an_operation_and_each_gets_its_own_failures():
+    def deletion(*offsets):
+        operation = SettleReceipts(0, "q", [Receipt(1, 0, offset, bytes(16), DELETE) for offset in offsets])
+        return BatchedOperation(operation, [SimpleNamespace(may_merge=True, operation=operation)])
+
+    (merged,) = merge_deliveries([deletion(7), deletion(8, 9), deletion(10)])
+    assert [receipt.offset for receipt in merged.operation.receipts] == [7, 8, 9, 10]
+    parts = split_result(merged, LeaseSettled(3, [(2, "expired", "why")]))
+    assert parts == [LeaseSettled(1, []), LeaseSettled(1, [(1, "expired", "why")]), LeaseSettled(1, [])]

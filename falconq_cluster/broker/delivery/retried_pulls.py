@@ -1,0 +1,76 @@
+"""Gives a retried pull the leases of its first try, whose response was lost.
+
+A client may name its pull with a random id, from which the nonce of the leases follows. So any node can find them, and
+nothing more is stored. The id is hashed, because a lease id shows its nonce and must not reveal other leases' messages.
+
+The node first learns of everything that is committed, and then extends what it finds, so that the client has a whole
+lease time. A first try that is committed even later is not found; its leases expire, as they would without an id.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from itertools import islice
+
+from falconq_cluster.broker.api.messages import Deliveries, PullRequest
+from falconq_cluster.broker.delivery.results import leased
+from falconq_cluster.broker.proposals.pipeline import Proposals
+from falconq_cluster.machine.commands.base import NO_DEADLINE
+from falconq_cluster.machine.commands.deliver import Leased, LeasedRange, Range, Settle, SettleItem, SettleKind
+from falconq_cluster.machine.delivery.consumers import lease_ms_of
+from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES
+from falconq_cluster.machine.state.leases_in_flight import InFlightMessage, Phase
+
+EXAMINED_MAX = 20_000
+"""A search looks at this many messages in flight, which takes about 10 ms."""
+
+
+def nonce_of(pull_id: str) -> bytes:
+    return blake2b(pull_id.encode(), digest_size=NONCE_BYTES).digest()
+
+
+def extension(proposals: Proposals, request: PullRequest) -> Settle | None:
+    """Returns the operation that renews the leases of the first try, or None if it has none."""
+    held = _held(proposals, request)
+    if not held:
+        return None
+    topic = proposals.views().state.topics[request.topic]
+    lease_ms = request.lease_ms or lease_ms_of(topic, topic.consumers[request.consumer])
+    items = [SettleItem(SettleKind.EXTEND, each.partition, each.offset, each.row.nonce, lease_ms) for each in held]
+    return Settle(NO_DEADLINE, request.topic, request.consumer, items)
+
+
+def redelivered(proposals: Proposals, request: PullRequest, index: int) -> Deliveries | None:
+    """Returns the messages that the first try still holds, or None."""
+    held, raft = _held(proposals, request), proposals.raft
+    if not held:
+        return None
+    ranges = [
+        LeasedRange(
+            Range(each.partition, each.row.level, each.row.batch_offset, each.offset, 1),
+            each.row.failed_count + 1,
+            each.row.acquired_count,
+        )
+        for each in held
+    ]
+    expires_ms = raft.log_time_ms() + min(each.row.until_ms for each in held) - raft.elapsed_ms()
+    result = Leased(request.topic, request.consumer, ranges, held[0].row.nonce, expires_ms)
+    return leased(proposals.views(), request, result, index)
+
+
+def _held(proposals: Proposals, request: PullRequest) -> list[InFlightMessage]:
+    """Returns the stored messages that are leased under the request's id, in the order of their offsets."""
+    topic = proposals.views().state.topics.get(request.topic)
+    consumer = None if topic is None else topic.consumers.get(request.consumer)
+    if topic is None or consumer is None:
+        return []
+    nonce, now_ms = nonce_of(request.pull_id), proposals.raft.elapsed_ms()
+    held = [
+        each
+        for each in islice(consumer.in_flight, EXAMINED_MAX)
+        if each.row.nonce == nonce
+        and each.phase is Phase.LEASED
+        and each.row.until_ms > now_ms
+        and not topic.partitions[each.partition].levels[each.row.level].is_trimmed(each.offset)
+    ]
+    return sorted(held, key=lambda each: (each.partition, each.offset))[: request.count]
