@@ -10,6 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from urllib.parse import urlsplit
 
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.proposals.pipeline import Proposals
 from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.clock import Clock
@@ -19,7 +20,6 @@ from falconq_cluster.config.settings import Settings
 from falconq_cluster.errors import ConfigurationError, CorruptionError
 from falconq_cluster.gateway.http.access import WebTokenVerifier
 from falconq_cluster.gateway.http.origins import PageRules
-from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.routes.operating.overview import REFRESH_MS
 from falconq_cluster.gateway.shards.pool import RelayLimits
 from falconq_cluster.gateway.shards.shards import Shards, ShardSettings
@@ -77,7 +77,7 @@ def open_tracing(settings: Settings, clock: Clock) -> RequestTracing | None:
 
 
 def open_shards(
-    settings: Settings, proposals: Proposals, service: Service, metrics: Metrics, *, links_max: int
+    settings: Settings, proposals: Proposals, service: Broker, metrics: Metrics, *, links_max: int
 ) -> Shards:
     """Creates the node's part in a cluster with shards. Raises: ConfigurationError."""
     member = Member(settings.node_id, str(settings.advertised_shard or ""), str(settings.advertised_http))

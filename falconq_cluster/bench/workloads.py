@@ -18,7 +18,6 @@ import msgspec
 from falconq_cluster.bench.connection import Request
 
 PUBLISH, BATCH, CONSUME, PULL, MIXED, FAILOVER = "publish", "batch", "consume", "pull", "mixed", "failover"
-WORKLOADS = (PUBLISH, BATCH, CONSUME, PULL, MIXED, FAILOVER)
 READING = frozenset({CONSUME, PULL, MIXED})
 """They need messages from the start."""
 LEASE_MS = 60_000

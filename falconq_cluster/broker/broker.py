@@ -90,7 +90,7 @@ T = TypeVar("T")
 
 
 class Broker:
-    """Implements `gateway.ports.Service`; turns the callbacks of the layers below into futures."""
+    """Turns the callbacks of the layers below into futures."""
 
     def __init__(self, proposals: Proposals, loop: asyncio.AbstractEventLoop) -> None:
         self._proposals = proposals

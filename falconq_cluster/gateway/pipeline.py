@@ -17,6 +17,7 @@ from contextlib import contextmanager
 from functools import partial
 
 from falconq_cluster.broker.api.publish import Published, PublishResult
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.quotas.token_quotas import Usage
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.access import Access
@@ -25,7 +26,7 @@ from falconq_cluster.gateway.http.heads import Head
 from falconq_cluster.gateway.http.origins import Origins
 from falconq_cluster.gateway.http.routing import Request, Response
 from falconq_cluster.gateway.limits import GatewayLimits
-from falconq_cluster.gateway.ports import Begun, NodeStatus, Service
+from falconq_cluster.gateway.ports import Begun, NodeStatus
 from falconq_cluster.gateway.rendering.answers import created_response, published_response
 from falconq_cluster.gateway.rendering.problems import error_of_defect, problem
 from falconq_cluster.gateway.routes.publish import BASIC_PUBLISH, PUBLISH, LanePublishes
@@ -43,7 +44,7 @@ class Pipeline:
     def __init__(
         self,
         *,
-        service: Service,
+        service: Broker,
         node: NodeStatus,
         access: Access,
         relay: Relay,
@@ -143,7 +144,7 @@ class Pipeline:
     def _check(self, request: Request, *, is_plain: bool = False) -> None:
         """Makes the checks that need no caller. Raises: FalconQError."""
         self._check_limits(request)
-        if request.connection.source is not Source.SHARD:
+        if request.hop is None:
             self._origins.check(request.method, request.operation, request.all_headers)
         if not is_plain and not request.is_signed:
             request.operation.refuse_unknown(request.all_headers)

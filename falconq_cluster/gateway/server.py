@@ -19,6 +19,7 @@ import structlog
 from aiohttp import web
 from msgspec.structs import replace
 
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.quotas.publishes_in_progress import AdmissionControl
 from falconq_cluster.broker.quotas.token_quotas import Usages
 from falconq_cluster.clock import Clock
@@ -44,7 +45,7 @@ from falconq_cluster.gateway.http.wire import (
 )
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.pipeline import Pipeline
-from falconq_cluster.gateway.ports import Begun, NodeStatus, QueueManager, Service, TokenService
+from falconq_cluster.gateway.ports import Begun, NodeStatus, QueueManager, TokenService
 from falconq_cluster.gateway.rendering.problems import NO_ROUTE, problem
 from falconq_cluster.gateway.routes.routes import all_routes
 from falconq_cluster.gateway.shards.port import ShardConnection
@@ -69,7 +70,7 @@ class Gateway:
     def __init__(
         self,
         *,
-        service: Service,
+        service: Broker,
         node: NodeStatus,
         clock: Clock,
         metrics: Metrics,
@@ -386,8 +387,9 @@ class Gateway:
             head += f"{name}: {value}\r\n"
         if connection.hop is not None:
             return shards.hop_line(connection.hop.placement) + head
-        origins = self._endpoint_origins if connection.is_for_endpoint else self._origins
-        return head if asked is None else head + origins.head(asked)
+        if asked is None or not self._pages.cors_origins:
+            return head
+        return head + (self._endpoint_origins if connection.is_for_endpoint else self._origins).head(asked)
 
     def _update_gauges(self) -> None:
         self._metrics.http_inflight.set(self.inflight_count)
@@ -396,7 +398,7 @@ class Gateway:
         self._metrics.http_open.set(self.connections_count)
 
 
-def _usages(limits: GatewayLimits, clock: Clock, service: Service) -> Usages:
+def _usages(limits: GatewayLimits, clock: Clock, service: Broker) -> Usages:
     """Returns the usage accounts of a node with these limits."""
     admission = AdmissionControl(clock, slots_max=limits.publishes_max) if limits.publishes_max else None
     return Usages(

@@ -21,6 +21,7 @@ from falconq_cluster.auth.roles import Role
 from falconq_cluster.aws import errors, json_protocol, query_protocol
 from falconq_cluster.aws.errors import AwsError, shown
 from falconq_cluster.aws.signatures import Claim, read_claim, region_of
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.sqs_queues import QueueService
 from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError, quoted
@@ -29,7 +30,7 @@ from falconq_cluster.gateway.http.access import REFUSALS, Access
 from falconq_cluster.gateway.http.endpoints import Exchange
 from falconq_cluster.gateway.http.gate import BODY_UNIT, LoadGate, units_of_body
 from falconq_cluster.gateway.http.routing import NO_VARIABLES, Request, Response, Route, Settlement, Subject
-from falconq_cluster.gateway.ports import Service, TokenService
+from falconq_cluster.gateway.ports import TokenService
 from falconq_cluster.gateway.rendering.problems import retry_ms
 from falconq_cluster.machine.operations.dead_letters.dead_letters import read_headers
 from falconq_cluster.machine.state.sqs_queues import topic_of
@@ -92,7 +93,7 @@ class SqsEndpoint:
         self,
         settings: SqsSettings,
         *,
-        service: Service,
+        service: Broker,
         queues: QueueService,
         access: Access,
         tokens: TokenService,
@@ -108,7 +109,7 @@ class SqsEndpoint:
         self._add_actions(service, queues, all_shards)
         self._id_prefix, self._id_numbers = str(uuid4())[:24], count()
 
-    def _add_actions(self, service: Service, queues: QueueService, all_shards: AllShards) -> None:
+    def _add_actions(self, service: Broker, queues: QueueService, all_shards: AllShards) -> None:
         managing, moving = QueueActions(queues, lambda: frozenset(self.actions), all_shards), MoveActions(queues)
         sending = Sending(service, queues)
         receiving = Receiving(service, queues, wait_ms_max=self.settings.long_poll_ms_max)
@@ -276,10 +277,6 @@ class SqsExchange(Exchange):
         self.settlement: Settlement | None = None
         self.queue: QueueView | None = None
 
-    @property
-    def role(self) -> Role:
-        return self._action.role
-
     def asked_wait_ms(self) -> int | None:
         assert isinstance(self._parameters, requests.ReceiveMessage)
         wait_s = self._parameters.wait_time_seconds
@@ -365,6 +362,7 @@ class SqsExchange(Exchange):
         if action is None:
             raise _unknown_action(self._target or name, unknown)
         self._action, self.route, self.operation = action, action.route, action.route.operation(self.method)
+        self.role = action.role
         return action
 
     async def run(self) -> Response:

@@ -17,10 +17,10 @@ from falconq_cluster.broker.api.messages import (
     SettleRequest,
     lease_id,
 )
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.sqs_queues import QueueService
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.routing import Settlement
-from falconq_cluster.gateway.ports import Service
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, ZERO_LEASE
 from falconq_cluster.machine.commands.sqs import DELETE, FOREIGN_RECEIPT, HIDDEN_TOO_LONG, MESSAGE_GONE, Receipt
 from falconq_cluster.machine.format import sqs_messages as stored
@@ -47,7 +47,7 @@ _decode_text = msgspec.json.Decoder(str).decode
 class Receiving:
     """Handles the actions that receive, delete and hide messages."""
 
-    def __init__(self, service: Service, queues: QueueService, *, wait_ms_max: int) -> None:
+    def __init__(self, service: Broker, queues: QueueService, *, wait_ms_max: int) -> None:
         self._service = service
         self._queues = queues
         self._wait_ms_max = wait_ms_max

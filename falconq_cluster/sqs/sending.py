@@ -12,11 +12,11 @@ from falconq_cluster.auth.caller import ANYONE
 from falconq_cluster.aws.errors import AwsError, invalid, invalid_value, missing
 from falconq_cluster.aws.query_protocol import NOT_XML
 from falconq_cluster.broker.api.publish import Options, PublishBatch, Published
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.sqs_queues import QueueService
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.routing import PublishedBatch
 from falconq_cluster.gateway.parsing.publish import read_traceparent, read_tracestate
-from falconq_cluster.gateway.ports import Service
 from falconq_cluster.machine.format import sqs_messages as stored
 from falconq_cluster.machine.operations.sqs.fifo_delays import FIFO_KEY_PREFIX
 from falconq_cluster.machine.views.sqs_queues import QueueView
@@ -58,7 +58,7 @@ def sequence_number(native_id: str) -> str:
 class Sending:
     """Handles the actions that send."""
 
-    def __init__(self, service: Service, queues: QueueService) -> None:
+    def __init__(self, service: Broker, queues: QueueService) -> None:
         self._service = service
         self._queues = queues
 

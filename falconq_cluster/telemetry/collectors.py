@@ -9,7 +9,7 @@ Rules:
 from __future__ import annotations
 
 from abc import abstractmethod
-from bisect import bisect_left, bisect_right
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -116,13 +116,6 @@ class Durations:
     def add(self, took_ns: int) -> None:
         self.counts[bisect_left(self._bounds_ns, took_ns)] += 1
         self.sum_ns += took_ns
-
-    def add_all(self, each_ns: Sequence[int]) -> None:
-        ordered, start = sorted(each_ns), 0
-        for bucket, stop in enumerate([*(bisect_right(ordered, bound) for bound in self._bounds_ns), len(ordered)]):
-            self.counts[bucket] += stop - start
-            start = stop
-        self.sum_ns += sum(ordered)
 
     def observe(self, seconds: float) -> None:
         self.add(round(seconds * 1e9))

@@ -20,7 +20,6 @@ import msgspec
 from multidict import MultiMapping
 
 from falconq_cluster.auth.caller import ANYONE
-from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.messages import (
     Deliveries,
     Settled,
@@ -74,6 +73,7 @@ class Request(ABC):
         "method",
         "operation",
         "query",
+        "role",
         "route",
         "span",
         "started_ns",
@@ -96,7 +96,9 @@ class Request(ABC):
         timeout_ms: int,
     ) -> None:
         self.connection, self.method, self.route = connection, method, route
-        self.operation = route.operation(method)
+        self.operation = operation = route.operation(method)
+        self.role = operation.role
+        """The role that the caller needs for the topic."""
         self.variables = variables
         self.topic = variables.get("topic", "")
         """The path's variables are decoded, but not validated. The topic is empty if the route has none."""
@@ -114,11 +116,6 @@ class Request(ABC):
         self.is_authorized = False
         self.span: str | None = None
         """The `traceparent` of its span, or "" for none, if that had to be decided before the request was relayed."""
-
-    @property
-    def role(self) -> Role:
-        """The role that the caller needs for the topic."""
-        return self.operation.role
 
     @property
     @abstractmethod
@@ -158,7 +155,7 @@ class Request(ABC):
     # Another protocol overrides the rest.
 
     async def identify(self) -> None:  # noqa: B027
-        """Sets the caller, route, operation and topic of a signed request. Raises: FalconQError."""
+        """Sets the caller, route, operation, role and topic of a signed request. Raises: FalconQError."""
 
     def failure(self, _error: FalconQError, native: Response) -> Response:
         """Returns the response to an error, given that of the native API."""

@@ -17,6 +17,7 @@ from falconq_cluster.broker.api.messages import (
     Settled,
     SettleRequest,
 )
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.gateway.declarations import (
     JSON,
@@ -32,7 +33,6 @@ from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.bodies import read_body
 from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
 from falconq_cluster.gateway.parsing.query import Query
-from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.routes.consistency import wait_min_index
 from falconq_cluster.machine.machine import DEFAULT_LIMITS
@@ -150,7 +150,7 @@ ACK = HttpOperation(
 class AckRoutes:
     """Handles acknowledgements."""
 
-    def __init__(self, service: Service, *, json_depth_max: int) -> None:
+    def __init__(self, service: Broker, *, json_depth_max: int) -> None:
         self._service = service
         self._json_depth_max = json_depth_max
 

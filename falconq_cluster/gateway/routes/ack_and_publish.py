@@ -11,6 +11,7 @@ import msgspec
 
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.publish import ForwardRequest, PublishBatch
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import JSON, MIN_INDEX, Body, HttpOperation, HttpReply, describe, reference
 from falconq_cluster.gateway.http.access import forbidden
@@ -19,7 +20,6 @@ from falconq_cluster.gateway.parsing.bodies import read_body
 from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
 from falconq_cluster.gateway.parsing.publish import PublishBody, read_message
 from falconq_cluster.gateway.parsing.query import Query
-from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.rendering import answers
 from falconq_cluster.gateway.rendering.shapes import BatchResultsAnswer
 from falconq_cluster.gateway.routes.ack import LEASES_MAX, LeaseId
@@ -74,7 +74,7 @@ FORWARD = HttpOperation(
 class ForwardRoutes:
     """The handler of forwards."""
 
-    def __init__(self, service: Service, *, json_depth_max: int) -> None:
+    def __init__(self, service: Broker, *, json_depth_max: int) -> None:
         self._service = service
         self._json_depth_max = json_depth_max
 

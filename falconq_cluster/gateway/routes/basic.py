@@ -11,6 +11,7 @@ from __future__ import annotations
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.messages import Deliveries
 from falconq_cluster.broker.api.reading import ORDER_DELIVERY, ORDER_OFFSET, PeekRequest
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.errors import bad_field
 from falconq_cluster.gateway.declarations import (
     MIN_INDEX,
@@ -27,7 +28,6 @@ from falconq_cluster.gateway.http.gate import LoadGate
 from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.fields import read_name
 from falconq_cluster.gateway.parsing.query import Query
-from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.rendering import answers
 from falconq_cluster.gateway.rendering.formats import (
     Form,
@@ -89,7 +89,7 @@ PARTITIONS = HttpOperation(
 class BasicRoutes:
     """Handlers that call one broker service."""
 
-    def __init__(self, service: Service, gate: LoadGate) -> None:
+    def __init__(self, service: Broker, gate: LoadGate) -> None:
         self._service = service
         self._gate = gate
 

@@ -10,12 +10,12 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from urllib.parse import urlencode
 
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import MIN_INDEX, SHARD, Choice
 from falconq_cluster.gateway.http.gate import LoadGate, units_of_read
 from falconq_cluster.gateway.http.routing import Request
 from falconq_cluster.gateway.parsing.query import Query, read_number
-from falconq_cluster.gateway.ports import Service
 
 LOCAL, LINEARIZABLE = "local", "linearizable"
 CONSISTENCY = Choice(
@@ -26,7 +26,7 @@ CONSISTENCY = Choice(
 )
 
 
-async def wait_to_read(service: Service, request: Request, query: Query) -> None:
+async def wait_to_read(service: Broker, request: Request, query: Query) -> None:
     """Waits until the node meets the requested consistency. Raises: bad_request, overloaded, no_leader and others."""
     choice = query.choice(CONSISTENCY)
     await wait_min_index(service, request)
@@ -39,7 +39,7 @@ async def wait_to_read(service: Service, request: Request, query: Query) -> None
 
 @asynccontextmanager
 async def large_read(
-    service: Service, gate: LoadGate, request: Request, query: Query, count: int
+    service: Broker, gate: LoadGate, request: Request, query: Query, count: int
 ) -> AsyncIterator[None]:
     """Waits until up to `count` rows may be read. The block builds the response. Raises: as `wait_to_read`."""
     await wait_to_read(service, request, query)
@@ -57,7 +57,7 @@ def next_page(path: str, parameters: Mapping[str, int | str], asked: Query) -> d
     return {"Link": f'<{path}?{urlencode(parameters, safe=":")}>; rel="next"'}
 
 
-async def wait_min_index(service: Service, request: Request) -> None:
+async def wait_min_index(service: Broker, request: Request) -> None:
     """Waits until the node has applied the request's `FalconQ-Min-Index`. Raises: bad_request, index_not_reached."""
     value = request.header(MIN_INDEX.name)
     if value is not None:
@@ -65,7 +65,7 @@ async def wait_min_index(service: Service, request: Request) -> None:
         _check_token(request)
 
 
-async def confirm_token(service: Service, request: Request) -> None:
+async def confirm_token(service: Broker, request: Request) -> None:
     """Confirms with the leader that the token is not revoked, before an action whose effect outlasts the token.
 
     Raises: unauthenticated, no_leader.

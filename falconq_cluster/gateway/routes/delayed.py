@@ -7,6 +7,7 @@ from typing import Annotated
 import msgspec
 
 from falconq_cluster.auth.roles import Role
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.errors import FalconQError, bad_field, quoted
 from falconq_cluster.gateway.declarations import (
     MESSAGE_ID_PATTERN,
@@ -22,7 +23,6 @@ from falconq_cluster.gateway.http.gate import LoadGate
 from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.fields import read_name
 from falconq_cluster.gateway.parsing.query import Query
-from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.routes.consistency import CONSISTENCY, large_read, next_page
 from falconq_cluster.gateway.routes.messages import ExplainedMessageAnswer, read_message_id, shown_message
@@ -55,7 +55,7 @@ LIST = HttpOperation(
 class DelayedRoutes:
     """Reads delayed messages through the broker."""
 
-    def __init__(self, service: Service, gate: LoadGate) -> None:
+    def __init__(self, service: Broker, gate: LoadGate) -> None:
         self._service = service
         self._gate = gate
 

@@ -16,6 +16,7 @@ from falconq_cluster.broker.api.message import (
     MessageDeliveryState,
     MessageId,
 )
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.errors import bad_field, quoted
 from falconq_cluster.gateway.declarations import (
     JSON,
@@ -36,7 +37,6 @@ from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.bodies import read_body
 from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
 from falconq_cluster.gateway.parsing.query import Query, read_time_ms
-from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.times import rfc3339
 from falconq_cluster.gateway.routes.consistency import CONSISTENCY, next_page, wait_min_index, wait_to_read
@@ -240,7 +240,7 @@ MESSAGE: dict[str, HttpOperation] = {
 class SingleMessageRoutes:
     """Handles the routes of a single message."""
 
-    def __init__(self, service: Service, *, json_depth_max: int) -> None:
+    def __init__(self, service: Broker, *, json_depth_max: int) -> None:
         self._service = service
         self._json_depth_max = json_depth_max
 

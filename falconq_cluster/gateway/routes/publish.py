@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.publish import Options, PublishBatch, Published, PublishResult
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.errors import FalconQError, bad_field, quoted
 from falconq_cluster.gateway.declarations import (
     IDEMPOTENCY_KEY,
@@ -65,7 +66,7 @@ from falconq_cluster.gateway.parsing.raw import (
     read_timing,
     single_header,
 )
-from falconq_cluster.gateway.ports import Begun, Service
+from falconq_cluster.gateway.ports import Begun
 from falconq_cluster.gateway.rendering import answers
 from falconq_cluster.gateway.rendering.shapes import PublishAnswer
 from falconq_cluster.gateway.routes.consistency import wait_min_index
@@ -181,7 +182,7 @@ _encoder = msgspec.json.Encoder()
 class PublishRoutes:
     """The handlers of single publishes."""
 
-    def __init__(self, service: Service, gate: LoadGate, *, json_depth_max: int) -> None:
+    def __init__(self, service: Broker, gate: LoadGate, *, json_depth_max: int) -> None:
         self._service = service
         self._gate = gate
         self._json_depth_max = json_depth_max
@@ -262,7 +263,7 @@ class PublishRoutes:
 class LanePublishes:
     """Starts the JSON publishes of the lane with a callback, which saves a task and a future for each."""
 
-    def __init__(self, service: Service, *, json_depth_max: int) -> None:
+    def __init__(self, service: Broker, *, json_depth_max: int) -> None:
         self._service = service
         self._json_depth_max = json_depth_max
 

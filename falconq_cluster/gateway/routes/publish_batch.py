@@ -16,6 +16,7 @@ import asyncio
 
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.publish import PublishBatch, PublishResult
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.clock import Clock
 from falconq_cluster.errors import bad_field
 from falconq_cluster.gateway.declarations import (
@@ -59,7 +60,6 @@ from falconq_cluster.gateway.parsing.publish import (
 )
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.parsing.raw import level_of_text
-from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.rendering import answers
 from falconq_cluster.gateway.rendering.shapes import BatchResultsAnswer
 from falconq_cluster.gateway.routes.consistency import wait_min_index
@@ -164,7 +164,7 @@ BATCH = HttpOperation(
 class BatchRoutes:
     """The handler of batch publishes."""
 
-    def __init__(self, service: Service, gate: LoadGate, clock: Clock, limits: GatewayLimits) -> None:
+    def __init__(self, service: Broker, gate: LoadGate, clock: Clock, limits: GatewayLimits) -> None:
         self._service = service
         self._gate = gate
         self._clock = clock

@@ -27,6 +27,7 @@ from falconq_cluster.broker.api.messages import (
     SettleRequest,
     TopicsPullRequest,
 )
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.gateway.declarations import (
     CONSUMER_ID,
@@ -49,7 +50,6 @@ from falconq_cluster.gateway.http.routing import Request, Response, Route, Settl
 from falconq_cluster.gateway.parsing.bodies import read_body
 from falconq_cluster.gateway.parsing.fields import read_attempt, read_name
 from falconq_cluster.gateway.parsing.query import Query
-from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.deliveries import json_array, json_messages
 from falconq_cluster.gateway.rendering.formats import (
@@ -318,7 +318,7 @@ def consume_operation(wait: Number) -> HttpOperation:
 class PullRoutes:
     """Handles the three routes that take messages for a consumer."""
 
-    def __init__(self, service: Service, *, long_poll_ms_max: int, json_depth_max: int) -> None:
+    def __init__(self, service: Broker, *, long_poll_ms_max: int, json_depth_max: int) -> None:
         self._service = service
         self._wait = Number(
             name="waitMs",

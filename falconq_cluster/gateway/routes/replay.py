@@ -7,6 +7,7 @@ from typing import Any
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.messages import Deliveries
 from falconq_cluster.broker.api.reading import ReplayRequest
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.errors import bad_field, quoted
 from falconq_cluster.gateway.declarations import (
     MIN_INDEX,
@@ -23,7 +24,6 @@ from falconq_cluster.gateway.http.gate import LoadGate
 from falconq_cluster.gateway.http.routing import Request, Response
 from falconq_cluster.gateway.parsing.fields import read_name
 from falconq_cluster.gateway.parsing.query import Query, read_number, read_query_time_ms
-from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.rendering.formats import (
     ACCEPT,
     MESSAGE_HEADERS,
@@ -73,7 +73,7 @@ REPLAY = HttpOperation(
 _OFFSET = Number(name="from", text="Offset in `from`.")
 
 
-async def replay(service: Service, gate: LoadGate, request: Request) -> Response:
+async def replay(service: Broker, gate: LoadGate, request: Request) -> Response:
     """Returns one page of a partition's messages."""
     topic = read_name(request.topic, "topic")
     query = Query(request.query, request.operation.parameters)

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.clock import Clock
 from falconq_cluster.gateway.http.gate import LoadGate
 from falconq_cluster.gateway.http.routing import Route
 from falconq_cluster.gateway.limits import GatewayLimits
-from falconq_cluster.gateway.ports import NodeStatus, QueueManager, Service, TokenService
+from falconq_cluster.gateway.ports import NodeStatus, QueueManager, TokenService
 from falconq_cluster.gateway.routes.ack import AckRoutes
 from falconq_cluster.gateway.routes.ack_and_publish import ForwardRoutes
 from falconq_cluster.gateway.routes.basic import BasicRoutes
@@ -37,7 +38,7 @@ from falconq_cluster.telemetry import Metrics
 
 
 def all_routes(
-    service: Service,
+    service: Broker,
     node: NodeStatus,
     tokens_service: TokenService,
     *,

@@ -8,6 +8,7 @@ import msgspec
 
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.sqs_queues import QueueInfo
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.gateway.declarations import (
     JSON,
     MIN_INDEX,
@@ -22,7 +23,7 @@ from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.bodies import read_body
 from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
 from falconq_cluster.gateway.parsing.query import Query
-from falconq_cluster.gateway.ports import QueueManager, Service
+from falconq_cluster.gateway.ports import QueueManager
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.shapes import QueueSummaryAnswer
 from falconq_cluster.gateway.routes.consistency import CONSISTENCY, wait_min_index, wait_to_read
@@ -81,7 +82,7 @@ QUEUE: dict[str, HttpOperation] = {
 class QueueRoutes:
     """Handles the route of SQS queues."""
 
-    def __init__(self, service: Service, queues: QueueManager, *, json_depth_max: int) -> None:
+    def __init__(self, service: Broker, queues: QueueManager, *, json_depth_max: int) -> None:
         self._service = service
         self._queues = queues
         self._json_depth_max = json_depth_max

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.messages import TopicInfo, TopicRequest
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.gateway.declarations import (
     JSON,
@@ -36,7 +37,6 @@ from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.parsing.topic_settings import SETTINGS_SCHEMA, read_settings
-from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.rendering import answers
 from falconq_cluster.gateway.rendering.shapes import TopicAnswer, TopicDeletedAnswer, TopicPageAnswer, TopicPurgedAnswer
 from falconq_cluster.gateway.routes.consistency import CONSISTENCY, large_read, next_page, wait_min_index, wait_to_read
@@ -145,7 +145,7 @@ _ETAG = re.compile(r'"([1-9a-f][0-9a-f]{0,15})"')
 class TopicRoutes:
     """Handles the topic routes."""
 
-    def __init__(self, service: Service, gate: LoadGate, *, json_depth_max: int) -> None:
+    def __init__(self, service: Broker, gate: LoadGate, *, json_depth_max: int) -> None:
         self._service = service
         self._gate = gate
         self._json_depth_max = json_depth_max

@@ -7,12 +7,12 @@ from typing import assert_never
 
 from falconq_cluster.broker.api.messages import PullRequest, TopicsPullRequest
 from falconq_cluster.broker.api.wait import Wait
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.shards.changes import with_member
 from falconq_cluster.broker.shards.copying import page_after, resumed_position
 from falconq_cluster.broker.shards.inspection import examine, family_sizes, foreign_topics
 from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.shards import calls
 from falconq_cluster.machine.commands.directory import Member, Shard
 from falconq_cluster.machine.operations.homes import is_foreign
@@ -30,7 +30,7 @@ CANDIDATE_MS = 5000
 class Responder:
     """Serves calls from this node's state."""
 
-    def __init__(self, local: LocalShard, service: Service) -> None:
+    def __init__(self, local: LocalShard, service: Broker) -> None:
         self._local = local
         self._service = service
         self.join: Callable[[str, str], Awaitable[int]]

@@ -11,12 +11,12 @@ import msgspec
 import structlog
 
 from falconq_cluster.broker.api.wait import Wait
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.shards.hop import Placement
 from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.errors import FalconQError, StopProcess
 from falconq_cluster.gateway.http.routing import Response
 from falconq_cluster.gateway.http.wire import encode_response
-from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.shards.accepting import Accepting
 from falconq_cluster.gateway.shards.admin import Admin
 from falconq_cluster.gateway.shards.calls import Call, Failure
@@ -51,7 +51,7 @@ class ShardSettings:
 class Shards:
     """The parts that talk to other shards, and their background tasks."""
 
-    def __init__(self, local: LocalShard, service: Service, settings: ShardSettings, metrics: Metrics) -> None:
+    def __init__(self, local: LocalShard, service: Broker, settings: ShardSettings, metrics: Metrics) -> None:
         self.local = local
         self._metrics = metrics
         tls = settings.tls

@@ -25,6 +25,7 @@ from prometheus_client import CollectorRegistry
 
 from falconq_cluster.assembly import page_rules
 from falconq_cluster.broker.api.sqs_queues import QueueInfo, QueueSummary
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.clock import Clock, LoopClock
@@ -35,7 +36,7 @@ from falconq_cluster.gateway.http.access import WebTokenVerifier
 from falconq_cluster.gateway.http.origins import PageRules
 from falconq_cluster.gateway.http.wire import WireResponse
 from falconq_cluster.gateway.limits import GatewayLimits
-from falconq_cluster.gateway.ports import Service, TokenService
+from falconq_cluster.gateway.ports import TokenService
 from falconq_cluster.gateway.routes.openapi import document
 from falconq_cluster.gateway.server import Gateway
 from falconq_cluster.gateway.shards.shards import Shards, ShardSettings
@@ -108,7 +109,7 @@ class Rig:
         return f"http://{self.address}"
 
 
-def only_shard(service: Service, proposals: Any = None, metrics: Metrics | None = None) -> Shards:
+def only_shard(service: Broker, proposals: Any = None, metrics: Metrics | None = None) -> Shards:
     """The shard of a cluster that has no others. Without `proposals`, its state stays empty."""
     loop = asyncio.get_running_loop()
     views = SimpleNamespace(state=State())
@@ -147,7 +148,7 @@ class EmptyQueues:
 
 
 def make_gateway(
-    service: Service,
+    service: Broker,
     node: SetStatus,
     pages: PageRules | None = None,
     *,

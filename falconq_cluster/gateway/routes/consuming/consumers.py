@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.consumers import ConsumerInfo, ConsumerRequest, SeekRequest
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.errors import bad_field
 from falconq_cluster.gateway.declarations import (
     JSON,
@@ -24,7 +25,6 @@ from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.bodies import read_body
 from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
 from falconq_cluster.gateway.parsing.query import Query
-from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.routes.consistency import CONSISTENCY, large_read, next_page, wait_min_index, wait_to_read
 from falconq_cluster.gateway.routes.consuming.consumer_shapes import (
@@ -148,7 +148,7 @@ RESUME = HttpOperation(
 class ConsumerRoutes:
     """Handles the consumer routes."""
 
-    def __init__(self, service: Service, gate: LoadGate, *, json_depth_max: int) -> None:
+    def __init__(self, service: Broker, gate: LoadGate, *, json_depth_max: int) -> None:
         self._service = service
         self._gate = gate
         self._json_depth_max = json_depth_max

@@ -18,6 +18,7 @@ from falconq_cluster.broker.api.dead_letters import (
     RedriveInfo,
     RedriveRequest,
 )
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.errors import FalconQError, bad_field, quoted
 from falconq_cluster.gateway.declarations import (
     JSON,
@@ -37,7 +38,7 @@ from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.bodies import read_body
 from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
 from falconq_cluster.gateway.parsing.query import Query
-from falconq_cluster.gateway.ports import QueueManager, Service
+from falconq_cluster.gateway.ports import QueueManager
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.times import rfc3339
 from falconq_cluster.gateway.routes.consistency import CONSISTENCY, large_read, next_page, wait_min_index
@@ -180,7 +181,7 @@ _NULL = msgspec.Raw(b"null")
 class DeadLetterRoutes:
     """Handles the dead-letter routes."""
 
-    def __init__(self, service: Service, queues: QueueManager, gate: LoadGate, *, json_depth_max: int) -> None:
+    def __init__(self, service: Broker, queues: QueueManager, gate: LoadGate, *, json_depth_max: int) -> None:
         self._service = service
         self._queues = queues
         self._gate = gate

@@ -16,6 +16,7 @@ import msgspec
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.messages import Deliveries
 from falconq_cluster.broker.api.streams import SeenDelivery, StreamEnd, StreamFull, StreamPart, StreamRequest
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.errors import bad_field, quoted
 from falconq_cluster.gateway.declarations import (
     MIN_INDEX,
@@ -30,7 +31,6 @@ from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.fields import read_name
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.parsing.raw import level_of_text
-from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.rendering.deliveries import json_messages
 from falconq_cluster.gateway.routes.consistency import wait_min_index
 from falconq_cluster.machine.stored_settings import LEASE_MS_MAX, LEASE_MS_MIN
@@ -98,7 +98,7 @@ _encoder = msgspec.json.Encoder()
 class EventRoutes:
     """Handles the event stream route."""
 
-    def __init__(self, service: Service) -> None:
+    def __init__(self, service: Broker) -> None:
         self._service = service
 
     def routes(self) -> list[Route]:

@@ -7,11 +7,11 @@ from typing import Annotated
 import msgspec
 
 from falconq_cluster.auth.roles import Role
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.gateway.declarations import MIN_INDEX, PROBLEMS_OF_READS, HttpOperation, HttpReply, describe
 from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.fields import read_name
 from falconq_cluster.gateway.parsing.query import Query
-from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.times import rfc3339
 from falconq_cluster.gateway.routes.consistency import CONSISTENCY, wait_to_read
@@ -54,7 +54,7 @@ LIST = HttpOperation(
 class HeldLeaseRoutes:
     """Handles the route that lists leases."""
 
-    def __init__(self, service: Service) -> None:
+    def __init__(self, service: Broker) -> None:
         self._service = service
 
     def routes(self) -> list[Route]:

@@ -7,6 +7,7 @@ from typing import Annotated
 import msgspec
 
 from falconq_cluster.auth.roles import Role
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.gateway.declarations import (
     MIN_INDEX,
     PROBLEMS_OF_READS,
@@ -18,7 +19,6 @@ from falconq_cluster.gateway.declarations import (
 from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.fields import read_name
 from falconq_cluster.gateway.parsing.query import Query
-from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.times import rfc3339
 from falconq_cluster.gateway.routes.consistency import CONSISTENCY, wait_to_read
@@ -69,7 +69,7 @@ LIST = HttpOperation(
 class KeyRoutes:
     """Handles the route that lists keys."""
 
-    def __init__(self, service: Service) -> None:
+    def __init__(self, service: Broker) -> None:
         self._service = service
 
     def routes(self) -> list[Route]:

@@ -29,12 +29,13 @@ from falconq_cluster.broker.api.activity import (
     Status,
     TopicActivity,
 )
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.gateway.declarations import Choice, HttpOperation, HttpReply, Name, Number, Scope, Text
 from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.query import Query
-from falconq_cluster.gateway.ports import NodeStatus, Service
+from falconq_cluster.gateway.ports import NodeStatus
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.times import rfc3339
 from falconq_cluster.gateway.routes.operating.activity_shapes import (
@@ -129,7 +130,7 @@ Build = Callable[[Activity, Caller, Query], Awaitable[object]]
 class ActivityRoutes:
     """Serves the samples of one node."""
 
-    def __init__(self, service: Service, node: NodeStatus, clock: Clock) -> None:
+    def __init__(self, service: Broker, node: NodeStatus, clock: Clock) -> None:
         self._service = service
         self._node = node
         self._clock = clock

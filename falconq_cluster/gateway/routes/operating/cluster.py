@@ -14,6 +14,7 @@ from typing import Annotated
 import msgspec
 
 from falconq_cluster.auth.roles import Role
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import (
     JSON,
@@ -31,7 +32,7 @@ from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.bodies import read_body
 from falconq_cluster.gateway.parsing.fields import check_content_type
 from falconq_cluster.gateway.parsing.query import Query
-from falconq_cluster.gateway.ports import NodeStatus, Service
+from falconq_cluster.gateway.ports import NodeStatus
 from falconq_cluster.gateway.rendering import answers
 from falconq_cluster.gateway.rendering.shapes import (
     ClusterAnswer,
@@ -235,7 +236,7 @@ BACKUP = HttpOperation(
 class BackupRoutes:
     """Handler that streams backups of one node, one at a time."""
 
-    def __init__(self, service: Service, node: NodeStatus, is_draining: Callable[[], bool]) -> None:
+    def __init__(self, service: Broker, node: NodeStatus, is_draining: Callable[[], bool]) -> None:
         self._service = service
         self._node = node
         self._is_draining = is_draining

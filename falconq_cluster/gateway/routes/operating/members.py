@@ -10,6 +10,7 @@ from typing import Annotated
 import msgspec
 
 from falconq_cluster.auth.roles import Role
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.config.addresses import Address
 from falconq_cluster.errors import bad_field
 from falconq_cluster.gateway.declarations import (
@@ -26,7 +27,7 @@ from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.bodies import read_body
 from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
 from falconq_cluster.gateway.parsing.query import Query
-from falconq_cluster.gateway.ports import NodeStatus, Service
+from falconq_cluster.gateway.ports import NodeStatus
 from falconq_cluster.gateway.rendering import answers
 from falconq_cluster.gateway.rendering.shapes import ClusterAnswer
 from falconq_cluster.gateway.routes.consistency import confirm_token
@@ -75,7 +76,7 @@ MEMBER = HttpOperation(
 class MembersRoutes:
     """Handlers that add and remove members."""
 
-    def __init__(self, service: Service, node: NodeStatus, *, json_depth_max: int) -> None:
+    def __init__(self, service: Broker, node: NodeStatus, *, json_depth_max: int) -> None:
         self._service = service
         self._node = node
         self._json_depth_max = json_depth_max

@@ -15,10 +15,11 @@ import msgspec
 from falconq_cluster.auth.caller import Caller
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.messages import TopicInfo
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import describe
-from falconq_cluster.gateway.ports import ClusterEvent, NodeStatus, Service
+from falconq_cluster.gateway.ports import ClusterEvent, NodeStatus
 from falconq_cluster.gateway.rendering.answers import encode, shown_topic
 from falconq_cluster.gateway.rendering.cluster_shapes import EventAnswer
 from falconq_cluster.gateway.rendering.shapes import ClusterAnswer, TopicAnswer
@@ -61,7 +62,7 @@ def shown_event(event: ClusterEvent) -> EventAnswer:
 class Overviews:
     """Reads the overviews of one node."""
 
-    def __init__(self, service: Service, node: NodeStatus, clock: Clock) -> None:
+    def __init__(self, service: Broker, node: NodeStatus, clock: Clock) -> None:
         self._service = service
         self._node = node
         self._clock = clock

@@ -9,6 +9,7 @@ from typing import Annotated, Literal, TypeVar
 import msgspec
 
 from falconq_cluster.auth.roles import Role
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.shards.changes import moving_to
 from falconq_cluster.broker.shards.inspection import FamilySize
 from falconq_cluster.errors import FalconQError, bad_field
@@ -27,7 +28,6 @@ from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.bodies import read_body
 from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
 from falconq_cluster.gateway.parsing.query import Query
-from falconq_cluster.gateway.ports import Service
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.routes.consistency import confirm_token
 from falconq_cluster.gateway.shards.calls import GetFamilies, GetStatus, Status
@@ -284,7 +284,7 @@ FAMILY = {
 class ShardRoutes:
     """Handles the routes. Changes have been relayed to shard 0 before they get here."""
 
-    def __init__(self, shards: Shards, service: Service, *, json_depth_max: int) -> None:
+    def __init__(self, shards: Shards, service: Broker, *, json_depth_max: int) -> None:
         self._shards = shards
         self._local = shards.local
         self._service = service

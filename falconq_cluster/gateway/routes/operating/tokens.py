@@ -15,6 +15,7 @@ from falconq_cluster.auth.caller import ANYONE
 from falconq_cluster.auth.key_pairs import secret_access_key
 from falconq_cluster.auth.roles import Role, read_roles
 from falconq_cluster.broker.api.access import Token, TokenRequest
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.config.addresses import NAME_PATTERN
 from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.gateway.declarations import (
@@ -35,7 +36,7 @@ from falconq_cluster.gateway.parsing.bodies import read_body
 from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.parsing.quotas import TokenQuotas, quotas_in, shown_quotas
-from falconq_cluster.gateway.ports import Service, TokenService
+from falconq_cluster.gateway.ports import TokenService
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.times import rfc3339
 from falconq_cluster.gateway.routes.consistency import CONSISTENCY, confirm_token, wait_min_index, wait_to_read
@@ -176,7 +177,7 @@ TOKEN_KEYS = HttpOperation(
 class TokenRoutes:
     """Handlers that create, list and revoke tokens."""
 
-    def __init__(self, tokens: TokenService, service: Service, *, json_depth_max: int, key_secret: str) -> None:
+    def __init__(self, tokens: TokenService, service: Broker, *, json_depth_max: int, key_secret: str) -> None:
         """Key pairs are derived from `key_secret`. It is empty if the node has no SQS endpoint."""
         self._key_secret = key_secret
         self._tokens = tokens

@@ -14,13 +14,14 @@ from functools import partial
 from itertools import dropwhile
 
 from falconq_cluster.auth.roles import Role
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.quotas.token_quotas import Usage
 from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import HttpOperation, HttpReply, Name, Number, Scope, Text
 from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.query import Query
-from falconq_cluster.gateway.ports import NodeStatus, Service
+from falconq_cluster.gateway.ports import NodeStatus
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.cluster_shapes import EventsAnswer
 from falconq_cluster.gateway.routes.consuming.events import EVENT_STREAM, HEARTBEAT, RETRY
@@ -72,7 +73,7 @@ class WatchRoutes:
     """Serves the events and the overview of one node, once or as a stream."""
 
     def __init__(
-        self, service: Service, node: NodeStatus, clock: Clock, is_draining: Callable[[], bool], streams_max: int
+        self, service: Broker, node: NodeStatus, clock: Clock, is_draining: Callable[[], bool], streams_max: int
     ) -> None:
         self._node = node
         self._clock = clock
