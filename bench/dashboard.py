@@ -15,7 +15,7 @@ from unittest.mock import patch
 
 from falconq_cluster.app import spare_collections
 from tests.unit.gateway.rig import running_gateway
-from tests.unit.test_activity import Watched
+from tests.unit.watched_machine import Watched
 
 TOPICS = 5000
 ROUNDS = 5

@@ -6,19 +6,18 @@ import asyncio
 import json
 import random
 from dataclasses import dataclass, field
-from datetime import datetime
 from itertools import pairwise
 from typing import Any
 
 import aiohttp
 
-from tests.cluster.clients import Answer, Http
+from tests.cluster.clients import Http
 from tests.cluster.harness import Cluster
+from tests.cluster.lease_workers import LEASE_MS, Queue, Troubled, end_of, given_at
 from tests.cluster.ledger import Ledger
 from tests.cluster.processes import Node
 from tests.cluster.waiting import DEADLINE_SECONDS, until
 
-LEASE_MS = 1_500
 WORKERS = 9
 MESSAGES = 300
 KILLS = 3
@@ -85,35 +84,6 @@ async def test_a_stream_goes_on_through_another_node_though_the_first_one_died(c
     assert await read(last, '"fifth"') == [("10", "fifth")]
     last.kill()
     await asyncio.gather(*(process.wait() for process in (first, second, third, last)))
-
-
-class Troubled(Exception):
-    """A node refused, or does not know what became of it, as one may whose leader was killed."""
-
-
-@dataclass
-class Queue:
-    """One consumer of one topic, through any node."""
-
-    http: Http
-    consumer: str = "c"
-    topic: str = "jobs"
-
-    async def post(self, node: Node, action: str, body: dict[str, Any]) -> Answer:
-        url = f"{node.url}/v1/topics/{self.topic}/consumers/{self.consumer}/{action}"
-        return await self.http.call("POST", url, json=body, timeout=60)
-
-    async def pull(self, node: Node, **wanted: Any) -> list[dict[str, Any]]:
-        answer = await self.post(node, "pull", {"leaseMs": LEASE_MS} | wanted)
-        if answer.status in {429, 503, 504}:
-            raise Troubled(answer)
-        assert answer.status in {200, 204}, answer
-        return list(answer.body.get("deliveries", []))
-
-    async def ack(self, node: Node, deliveries: list[dict[str, Any]]) -> int:
-        answer = await self.post(node, "ack", {"ack": [delivery["lease"]["id"] for delivery in deliveries]})
-        assert answer.status == 200, answer
-        return int(answer.body["ok"])
 
 
 async def publish(http: Http, node: Node, *payloads: str, topic: str = "jobs") -> None:
@@ -208,14 +178,6 @@ class Deliveries:
                 assert lease != after["lease"]["id"]
                 if lease not in self.given_back:
                     assert given_at(after) >= end_of(before), f"{payload} was leased twice at once: {before}, {after}"
-
-
-def end_of(delivery: dict[str, Any]) -> float:
-    return datetime.fromisoformat(delivery["lease"]["expiresAt"]).timestamp() * 1000
-
-
-def given_at(delivery: dict[str, Any]) -> float:
-    return end_of(delivery) - LEASE_MS
 
 
 async def work(queue: Queue, nodes: list[Node], rng: random.Random, deliveries: Deliveries, count: int) -> None:

@@ -14,8 +14,8 @@ import aiohttp
 
 from tests.cluster.clients import Answer, Http
 from tests.cluster.harness import Cluster
+from tests.cluster.lease_workers import Queue, Troubled
 from tests.cluster.processes import Node
-from tests.cluster.test_leases import Queue, Troubled
 from tests.cluster.waiting import DEADLINE_SECONDS, until
 
 HOUR_MS = 3_600_000

@@ -15,8 +15,8 @@ import aiohttp
 
 from tests.cluster.clients import Http
 from tests.cluster.harness import Cluster
+from tests.cluster.lease_workers import Queue, Troubled, given_at
 from tests.cluster.processes import Node
-from tests.cluster.test_leases import Queue, Troubled, given_at
 from tests.cluster.waiting import until
 
 KEYS = 6

@@ -10,9 +10,9 @@ from falconq_cluster.broker.delivery.dispatcher import Dispatcher
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.stored_settings import TopicConfig
+from tests.unit.broker.lease_rig import Worker
 from tests.unit.broker.loopback import settled
 from tests.unit.broker.service_rig import Rig
-from tests.unit.broker.test_leases import Worker
 
 LIMITS = BrokerLimits(auto_create=False)
 CASES = pytest.mark.parametrize(("leader", "code"), [("n1", "topic_not_found"), (None, "not_ready")])

@@ -6,9 +6,9 @@ import pytest
 
 from falconq_cluster.machine.commands.consumers import DeleteConsumer
 from falconq_cluster.machine.versions import EXISTING_CONSUMER_VERSION
+from tests.unit.broker.consume_rig import Consumer
 from tests.unit.broker.loopback import append
-from tests.unit.broker.test_pulls import Consumer
-from tests.unit.broker.test_topic_pulls import Rig, Worker
+from tests.unit.broker.topics_rig import Rig, Worker
 
 POLLS = {
     "pull": lambda rig: rig.pull("n2", wait_ms=5_000),

@@ -6,7 +6,7 @@ import pytest
 
 from falconq_cluster.machine.commands.topics import SetTopic
 from falconq_cluster.machine.stored_settings import TopicSettings
-from tests.unit.broker.test_pulls import Rig
+from tests.unit.broker.consume_rig import Rig
 
 
 @pytest.mark.parametrize("start", ["earliest", "latest"])

@@ -13,9 +13,9 @@ from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.machine.format.records import skip_records
 from falconq_cluster.machine.views import reading
 from tests.unit.broker import test_pulls
+from tests.unit.broker.lease_rig import Worker
 from tests.unit.broker.loopback import append
 from tests.unit.broker.service_rig import Rig
-from tests.unit.broker.test_leases import Worker
 
 MESSAGES = [f'"{number}"' for number in range(30)]
 

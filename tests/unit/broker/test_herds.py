@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from falconq_cluster.broker.delivery.dispatcher import WAKES_MAX
-from tests.unit.broker.test_pulls import Rig
+from tests.unit.broker.consume_rig import Rig
 
 
 def test_of_more_consumers_than_one_turn_wakes_each_gets_the_message():

@@ -16,8 +16,8 @@ from falconq_cluster.machine.commands.deliver import LeaseEach, LeaseSettled
 from falconq_cluster.machine.commands.sqs import DELETE, Receipt, SettleReceipts
 from falconq_cluster.machine.commands.topics import Purge, SetLimitedTopic
 from falconq_cluster.machine.stored_settings import Quotas, TopicSettings
+from tests.unit.broker.lease_rig import Rig, Worker
 from tests.unit.broker.loopback import commands_of
-from tests.unit.broker.test_leases import Rig, Worker
 
 
 def rig_with(count, version=LeaseEach.since):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from falconq_cluster.broker.api.messages import PullRequest
 from falconq_cluster.broker.limits import MIB, BrokerLimits
 from falconq_cluster.errors import FalconQError
-from tests.unit.broker.test_topic_pulls import Rig
+from tests.unit.broker.topics_rig import Rig
 
 LARGE = '"' + "x" * 900_000 + '"'
 

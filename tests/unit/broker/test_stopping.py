@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.unit.broker.test_pulls import Rig
+from tests.unit.broker.consume_rig import Rig
 
 
 def test_a_stopping_node_answers_its_waiting_polls_and_lets_none_begin_to_wait():

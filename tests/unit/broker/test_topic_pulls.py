@@ -2,68 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
-from falconq_cluster.broker.api.messages import Deliveries, PullRequest, TopicsPullRequest
-from falconq_cluster.broker.delivery.dispatcher import Dispatcher
-from falconq_cluster.broker.delivery.topic_pulls import TopicsPull
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.consumers import DeleteConsumer, PauseConsumer
 from falconq_cluster.machine.commands.topics import DeleteTopic, SetTopic
 from falconq_cluster.machine.stored_settings import TopicSettings
-from tests.unit.broker.loopback import Loopback, append
-from tests.unit.broker.test_leases import Rig as LeaseRig
-
-
-class Worker:
-    """One pull over several topics, and its answer."""
-
-    def __init__(self, rig: Rig, node: str, topics: Sequence[str], count: int, wait_ms: int, *, is_fair: bool) -> None:
-        self.answers: list[Sequence[Deliveries] | FalconQError] = []
-        each = PullRequest(
-            topic="", consumer="", count=count, wait_ms=wait_ms, deadline_ms=rig.cluster.clock.now_ms + wait_ms + 9_000
-        )
-        request = TopicsPullRequest(consumers=[(topic, "c") for topic in topics], is_fair=is_fair, options=each)
-        self.pull = TopicsPull(rig.pulls[node], rig.cluster[node].proposals, request, self.answers.append)
-
-    @property
-    def answer(self) -> Sequence[Deliveries]:
-        (answer,) = self.answers
-        assert not isinstance(answer, FalconQError), answer
-        return answer
-
-    @property
-    def got(self) -> list[tuple[str, str]]:
-        return [(part.topic, each.message.decode()) for part in self.answer for each in part.messages]
-
-    @property
-    def reasons(self) -> dict[str, str | None]:
-        return {part.topic: part.reason for part in self.answer}
-
-
-class Rig(LeaseRig):
-    """Topics a, b and c."""
-
-    def __init__(self, *topics: str, limits: BrokerLimits | None = None) -> None:
-        super().__init__()
-        if limits is not None:
-            self.cluster = Loopback("n1", "n2", leader="n1", limits=limits)
-            self.pulls = {name: Dispatcher(node.proposals) for name, node in self.cluster.nodes.items()}
-            self.cluster.settle()
-        for topic in topics:
-            self.put(topic, '"old"')
-        while topics and self.ask(*topics, count=100).got:
-            pass
-
-    def put(self, topic: str, *messages: str) -> None:
-        self.cluster["n1"].submit(append(*messages, topic=topic))
-        self.cluster.settle()
-
-    def ask(self, *topics: str, node: str = "n2", count: int = 1, wait_ms: int = 0, is_fair: bool = False) -> Worker:
-        worker = Worker(self, node, topics, count, wait_ms, is_fair=is_fair)
-        self.cluster.settle()
-        return worker
+from tests.unit.broker.loopback import append
+from tests.unit.broker.topics_rig import Rig, Worker
 
 
 def test_the_first_topics_are_emptied_first_and_the_number_is_for_all_together():

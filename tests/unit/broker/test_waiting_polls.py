@@ -11,8 +11,8 @@ from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.consumers import DeleteConsumer, Seek, Start, StartKind
 from falconq_cluster.machine.commands.topics import DeleteTopic, SetTopic
 from falconq_cluster.machine.stored_settings import TopicSettings
+from tests.unit.broker.lease_rig import Rig
 from tests.unit.broker.loopback import append
-from tests.unit.broker.test_leases import Rig
 
 
 def test_a_waiting_pull_is_answered_when_its_topic_allows_more_in_flight():

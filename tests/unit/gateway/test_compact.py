@@ -24,7 +24,7 @@ from falconq_cluster.gateway.rendering.shapes import MessageAnswer
 from falconq_cluster.gateway.rendering.times import rfc3339
 from falconq_cluster.gateway.routes.pull import DeliveryAnswer, LeaseAnswer
 from falconq_cluster.machine.format.records import LENGTHS, NO_HEADERS, as_json, iter_records, pack_record
-from tests.unit.gateway.test_retries import PULL, Http, Sent
+from tests.unit.gateway.real_broker import PULL, Http, Sent
 
 GUIDE: dict[str, Any] = {}
 exec((Path(__file__).parents[3] / "docs/compact.md").read_text().split("```")[1].removeprefix("python"), GUIDE)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.gateway.test_retries import PULL, Http, Sent, without_marks
+from tests.unit.gateway.real_broker import PULL, Http, Sent, without_marks
 
 FORWARD = "/v1/topics/t/consumers/c/forward"
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.gateway.test_retries import PULL, Http, Sent
+from tests.unit.gateway.real_broker import PULL, Http, Sent
 
 SETTINGS = "/v1/topics/t/consumers/c"
 

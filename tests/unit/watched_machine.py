@@ -1,0 +1,62 @@
+"""A state machine whose activity is sampled."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+from falconq_cluster.machine.commands.append import AppendMany, Part
+from falconq_cluster.machine.commands.consumers import ConsumerSettings, SetConsumer
+from falconq_cluster.machine.commands.deliver import SettleKind
+from falconq_cluster.machine.format.records import pack_record
+from falconq_cluster.node.activity import Sampler
+from falconq_cluster.node.workers import Workers
+from tests.unit.broker.manual_clock import ManualClock
+from tests.unit.gateway.rig import Rig
+from tests.unit.machine.dead_topics import lease, settle
+from tests.unit.machine.helpers import Node
+
+
+class Watched(Node):
+    """A machine with a sampler, behind a gateway."""
+
+    def __init__(self, rig: Rig) -> None:
+        self.rig, self.clock = rig, ManualClock()
+        self.raft = SimpleNamespace(is_serving=True, elapsed_ms=lambda: self.elapsed_ms)
+        self.workers = Workers(set, self.clock)
+        self.sampler = Sampler(lambda: self.machine, self.raft, self.workers, self.clock, series_max=8)
+        super().__init__()
+        self.sampler.start()
+
+    def apply(self, entry: bytes) -> Any:
+        applied = super().apply(entry)
+        if applied.events:
+            self.sampler.applied(applied.events)
+        return applied
+
+    def put(self, topic: str, count: int, **fields: int) -> None:
+        self.command(AppendMany(0, topic, [Part(0, 0, count, pack_record(b"1") * count, **fields)], may_create=True))
+
+    def subscribe(self, topic: str, consumer: str = "c") -> None:
+        self.command(SetConsumer(0, topic, consumer, ConsumerSettings()))
+
+    def work(self, topic: str, count: int, kind: SettleKind = SettleKind.ACK) -> None:
+        settle(self, kind, *(offset for _, offset in lease(self, count, topic=topic)), topic=topic)
+
+    def wait(self, seconds: int = 1) -> None:
+        for _ in range(seconds):
+            self.step(1000)
+            self.clock.now_ms += 1000
+            while self.clock.run_due():
+                pass
+
+    async def get(self, path: str, token: str = "of-admins", status: int = 200) -> Any:
+        self.rig.node.sample = self.sampler.latest()
+        url = f"{self.rig.url}/v1/cluster/{path}"
+        async with self.rig.session.get(url, headers={"Authorization": f"Bearer {token}"}) as response:
+            assert response.status == status, await response.text()
+            return await response.json(content_type=None)
+
+    async def consumer(self, topic: str) -> Any:
+        [row] = (await self.get(f"consumers?topic={topic}&consumer=c"))["consumers"]
+        return row
