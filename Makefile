@@ -12,7 +12,7 @@ QUICK := tests/unit/machine tests/unit/broker tests/sim/test_stories.py --ignore
 
 .DEFAULT_GOAL := help
 .PHONY: help run test quick prove prove-fixed fuzz chaos power-loss soak stress bench bench-compare lint format site audit clean
-.PHONY: first-run interpreters celery-suites celery-kills task-outage rolling-update shard-faults sqs-tofu
+.PHONY: tutorial first-run interpreters celery-suites celery-kills task-outage rolling-update shard-faults sqs-tofu
 .PHONY: model model-fixed properties full-load release-check
 .PHONY: typescript-types
 
@@ -61,6 +61,9 @@ quick: $(VENV)/.installed ## Style, types and the fast tests, in under a minute
 
 first-run: $(VENV)/.installed ## `make run` in a fresh copy, as a user without caches; needs the package index
 	$(BIN)/python -m pytest -q -s tests/first_run.py
+
+tutorial: $(VENV)/.installed ## The tutorial and the manual's Python, against the built wheel; needs the package index
+	$(BIN)/python -m pytest -q tests/tutorial.py
 
 interpreters: $(VENV)/.installed ## Tests of the source distribution on each other Python; ARGS="tests/unit tests/cluster" for more
 	$(BIN)/python -m tests.interpreters $(ARGS)

@@ -19,6 +19,7 @@ from falconq_cluster.testing import (  # noqa: F401 (fixtures)
     falconq_async_client,
     falconq_client,
     falconq_node,
+    falconq_sqs_url,
     falconq_url,
 )
 from tests.cluster.clients import Http

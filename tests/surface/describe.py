@@ -31,6 +31,7 @@ PLAIN = str | int | float | bool
 async def describe() -> dict[str, Any]:
     async with running_gateway() as rig:
         openapi = document(rig.gateway.router.routes)
+    later = ("testing",) if (PACKAGE / "testing").is_dir() else ()
     surface = {
         "release": falconq_cluster.__version__,
         "openapi": openapi,
@@ -39,7 +40,7 @@ async def describe() -> dict[str, Any]:
         "metrics": metrics(),
         "errors": {name: {"status": code.status, "retryable": code.is_retryable} for name, code in ERROR_CODES.items()},
         "log events": log_events(),
-        "python": {name: module(name) for name in PUBLIC_MODULES} | {"results": results()},
+        "python": {name: module(name) for name in (*PUBLIC_MODULES, *later)} | {"results": results()},
     }
     return json.loads(json.dumps(surface))
 

@@ -13,6 +13,7 @@ import msgspec
 from annotated_types import Le
 from prometheus_client import CollectorRegistry
 
+from deploy.site import client_reference
 from falconq_cluster.broker.api.messages import TopicInfo
 from falconq_cluster.client import Client
 from falconq_cluster.config.settings import Settings
@@ -179,6 +180,16 @@ async def test_every_field_of_every_body_is_named_in_a_guide() -> None:
     for body in bodies:
         for name in body.__struct_encode_fields__:
             assert f"`{name}`" in text or f'"{name}"' in text, f"{body.__name__}.{name}"
+
+
+def test_the_clients_reference_is_up_to_date() -> None:
+    is_current = client_reference.PAGE.read_text() == client_reference.page()
+    assert is_current, "run: python -m deploy.site.client_reference"
+
+
+def test_the_tutorial_shows_the_files_of_its_application() -> None:
+    shown = re.findall(r"^```python\n(.*?)^```$", (DOCS / "tutorial.md").read_text(), re.MULTILINE | re.DOTALL)
+    assert sorted(shown) == sorted(path.read_text() for path in (ROOT / "examples/shop").glob("*.py"))
 
 
 def test_all_methods_are_in_the_clients_guide() -> None:

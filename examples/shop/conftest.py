@@ -1,0 +1,3 @@
+"""Gives the tests a real node."""
+
+pytest_plugins = ["falconq_cluster.testing"]
