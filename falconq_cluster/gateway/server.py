@@ -33,7 +33,7 @@ from falconq_cluster.gateway.http.heads import HEADERS_MAX, Head, Heads
 from falconq_cluster.gateway.http.lane import Lane, LaneConnection, LaneRequest
 from falconq_cluster.gateway.http.listener import ClientListener
 from falconq_cluster.gateway.http.origins import Origins, PageRules
-from falconq_cluster.gateway.http.request_budget import RequestBudget
+from falconq_cluster.gateway.http.request_budget import SMALL_BYTES, RequestBudget
 from falconq_cluster.gateway.http.routing import Request, Response, Router
 from falconq_cluster.gateway.http.sender import Sender
 from falconq_cluster.gateway.http.wire import (
@@ -325,6 +325,8 @@ class Gateway:
     def _takes(self, head: Head) -> bool:
         """Whether the lane serves the request."""
         limit = head.route.body_bytes_max or self._limits.body_bytes_max
+        if head.body_bytes > SMALL_BYTES and "Authorization" not in head.headers and self.access.is_on:
+            return False  # The lane would read the body before the request is refused.
         return self._has_lane and not self._pipeline.is_draining and head.operation.is_hot and head.body_bytes <= limit
 
     def _serve(self, connection: LaneConnection, head: Head, body: bytes) -> Begun:

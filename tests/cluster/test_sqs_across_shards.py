@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import trustme
 
+from falconq_cluster.broker.api.response_budget import ResponseBudget
 from falconq_cluster.client import Client
 from falconq_cluster.gateway.shards.links import Dialler, Link
 from falconq_cluster.tls import BUFFER_BYTES, Tls, TlsFiles
@@ -159,7 +160,15 @@ async def test_the_shard_address_needs_a_certificate_the_secret_and_the_right_sh
     async def connect(context=tls.client, secret=SECRET, shard="shard-1", cluster_id=""):
         buffer, link = memoryview(bytearray(BUFFER_BYTES)), Link(settings["shard_address"])
         await link.open(
-            Dialler(secret=secret.encode(), tls=context, timeout_ms=60_000, decrypted=buffer), shard, cluster_id
+            Dialler(
+                secret=secret.encode(),
+                tls=context,
+                timeout_ms=60_000,
+                decrypted=buffer,
+                responses=ResponseBudget(1 << 20),
+            ),
+            shard,
+            cluster_id,
         )
         link.close()
 

@@ -40,8 +40,14 @@ class ResponseBudget:
     def check(self) -> None:
         """Raises: overloaded if unread responses use up the budget."""
         if self.unread_bytes >= self.bytes_max:
-            text = f"clients have not read {self.unread_bytes} bytes of responses from this node (unread_bytes_max)"
-            raise FalconQError("overloaded", f"{text}; retry shortly, or use another node")
+            raise self.refusal()
+
+    def refusal(self) -> FalconQError:
+        text = f"clients have not read {self.unread_bytes} bytes of responses from this node (unread_bytes_max)"
+        return FalconQError("overloaded", f"{text}; retry shortly, or use another node")
+
+    def release(self, size: int) -> None:
+        self.unread_bytes -= size
 
     @contextmanager
     def holding(self, size: int) -> Iterator[None]:
@@ -50,4 +56,4 @@ class ResponseBudget:
         try:
             yield
         finally:
-            self.unread_bytes -= size
+            self.release(size)

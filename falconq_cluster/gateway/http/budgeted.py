@@ -109,7 +109,8 @@ class BudgetedConnection(ClientConnection):
         if self._is_counted or len(self._unanswered) > 1:
             self._is_counted = True
             self._report()
-            if not self.is_refused and self._budget.is_overdrawn and self._holds_much():
+            is_costly = not self.is_refused and self._budget.is_overdrawn and self._holds_much()
+            if is_costly and not self._budget.make_room(self, self._request_bytes):
                 self.refuse()
 
     def _holds_much(self) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import ExitStack
 from http import HTTPStatus
 
 import msgspec
@@ -20,6 +21,7 @@ from falconq_cluster.gateway.shards.calls import GetQueues, Queues
 from falconq_cluster.gateway.shards.peers import Peers
 from falconq_cluster.gateway.shards.sending import POSITION, Sending, Variant, moved_position_of
 from falconq_cluster.gateway.shards.wire import Relayed
+from falconq_cluster.machine.commands.directory import Shard
 from falconq_cluster.machine.operations.homes import WRONG_SHARD
 
 QUEUES_MS = 4000
@@ -45,12 +47,18 @@ class Lists:
     async def merged(self, call: Request) -> Response:
         """Raises: wrong_shard if topics moved meanwhile, so that the list may lack them, and other FalconQErrors."""
         position, start = self._local.position, call.query + "&" if call.query else ""
-        requests = [
-            self._sending.send(shard, Variant(call, query=f"{start}{SHARD.name}={shard.name}"))
-            for shard in self._peers.serving()
-        ]
+        budget = self._peers.responses
+
+        async def list_of(shard: Shard) -> Response:
+            response = await self._sending.send(shard, Variant(call, query=f"{start}{SHARD.name}={shard.name}"))
+            budget.check()
+            held.enter_context(budget.holding(len(response.body)))  # It waits for the slowest shard.
+            return response
+
+        with ExitStack() as held:
+            results = await asyncio.gather(*map(list_of, self._peers.serving()), return_exceptions=True)
         responses = []
-        for result in await asyncio.gather(*requests, return_exceptions=True):
+        for result in results:
             if isinstance(result, BaseException):
                 raise result
             if result.status != HTTPStatus.OK:

@@ -27,6 +27,7 @@ class Peers:
         self._local = local
         self._dialler = dialler
         self._group = PoolGroup(limits)
+        self.responses = dialler.responses
         self._serve = serve
         self._pools: dict[tuple[str, str], Pool] = {}
         """Pools of replaced groups stay, with their counts and their requests in progress."""

@@ -265,9 +265,12 @@ class Pool:
                 reason = f"{address}: {error.strerror or error}"
                 self.avoid(address)
                 continue
+            link.may_drop = not changes
             response = await self._response(link, framed(), deadline_ms + extra_ms)
             if response is None and changes:
                 raise self._unknown()
+            if link.has_lacked_room:
+                raise self._dialler.responses.refusal()
             if response is None:
                 reason = f"{address} did not respond"
                 continue
@@ -320,11 +323,13 @@ class Pool:
     async def _response(self, link: Link, data: bytes, until_ms: int) -> Relayed | None:
         future: asyncio.Future[Relayed | None] = asyncio.get_running_loop().create_future()
         self._send(link, data, until_ms, lambda response: None if future.done() else future.set_result(response))
+        is_call = data[0] == Kind.CALL
+        del data  # The request's owner has a copy.
         try:
             return await future
         except asyncio.CancelledError:
             # Once the response is there, the link may carry another request.
-            if future.cancelled() and data[0] == Kind.CALL:
+            if future.cancelled() and is_call:
                 link.hurry()  # Most watches end like this, and a new link would cost more than their response.
             elif future.cancelled() or link.is_streaming:
                 link.cancel()

@@ -173,4 +173,5 @@ class ShardConnection(LaneConnection):
         for pending in (self._handshake, self._call):
             if pending is not None:
                 pending.cancel()
+        self._buffer = bytearray()
         super().connection_lost(exc)

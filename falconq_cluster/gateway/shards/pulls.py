@@ -187,7 +187,8 @@ class ShardedPull:
             if not budget.has_room:
                 break
             part = replace(body, order="listed", count=budget.count_left, bytes_max=budget.bytes_left, wait_ms=0)
-            taken = await self._take_from(shard, run, part)
+            with self._peers.responses.holding(sum(map(len, deliveries))):
+                taken = await self._take_from(shard, run, part)
             if isinstance(taken, list):
                 deliveries += taken
                 budget.take(len(taken), sum(map(_size_of, taken)))

@@ -61,6 +61,7 @@ class Shards:
             tls=None if tls is None else tls.client,
             timeout_ms=settings.connect_timeout_ms,
             decrypted=memoryview(bytearray(0 if tls is None else BUFFER_BYTES)),
+            responses=service.responses,
         )
         self.responder = Responder(local, service)
         self.peers = Peers(local, dialler, limits=settings.relay, serve=self.responder.serve)
