@@ -92,9 +92,9 @@ class DelayedBatches(Workload):
         def submit() -> None:
             node = host.node
             assert isinstance(node, RunningNode)
-            broker = node.node.proposals
+            deadline_ms = node.node.proposals.clock.monotonic_ms() + DEADLINE_MS
             try:
-                broker.submit(batch.operation, deadline_ms=broker.clock.monotonic_ms() + DEADLINE_MS, done=done)
+                self._clients.path_of(node).submit(batch.operation, deadline_ms, done)
             except FalconQError:
                 self._world.at(0, lambda: end(is_known=False))
 

@@ -249,7 +249,7 @@ class OrderedConsumers(Workload):
             lease_ms=lease_ms,
             level_min=random.choice((0, 0, 0, 1)),
             nonce=marker.ljust(NONCE_BYTES, b"."),
-            in_flight_max=random.choice((4, 20)),
+            in_flight_max=random.choice((0, 0, 4)),
         )
 
         def then(request: Request) -> None:

@@ -50,7 +50,7 @@ class Pipelines(Workload):
         marker = self._clients.next_marker("l")
         lease_ms = random.choice(LEASES_MS)
         operation = LeasePull(
-            0, RAW, CONSUMER, random.choice((1, 3)), 1_000_000, lease_ms, 0, marker.ljust(NONCE_BYTES, b"."), 100
+            0, RAW, CONSUMER, random.choice((1, 3)), 1_000_000, lease_ms, 0, marker.ljust(NONCE_BYTES, b"."), 0
         )
 
         def then(request: Request) -> None:

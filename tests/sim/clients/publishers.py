@@ -31,6 +31,7 @@ from falconq_cluster.machine.commands.topics import Purged, TopicSet
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.views.reading import DeliveredMessage
 from tests.sim.clients.reads import Reads
+from tests.sim.clients.request_path import RequestPath
 from tests.sim.world.cluster import Host, SimCluster
 from tests.sim.world.nodes import RunningNode
 from tests.sim.world.time import US_PER_MS, Violation
@@ -71,6 +72,7 @@ class Request:
     node: str
     state: str = OPEN
     result: Success | None = None
+    """This stays None if a pull found nothing."""
     index: int = 0
     code: str = ""
     """The error code, if the machine refused the operation."""
@@ -110,6 +112,7 @@ class Clients:
         self._cluster = cluster
         self._world = cluster.world
         self._is_over = False
+        self._paths: dict[RunningNode, RequestPath] = {}
 
     def start(self) -> None:
         for number in range(self._cluster.profile.publishers):
@@ -141,7 +144,7 @@ class Clients:
                 self._world.note("client", state, f"{_name(request)} at {request.node} {request.index or ''}")
                 then(request)
 
-        def done(outcome: Outcome) -> None:
+        def done(outcome: Outcome | None) -> None:
             if request.state != OPEN:
                 return
             try:
@@ -160,7 +163,7 @@ class Clients:
             try:
                 deadline = node.node.proposals.clock.monotonic_ms() + deadline_ms
                 sent = _shortened(operation, node.node.proposals.views().version)
-                node.node.proposals.submit(sent, deadline_ms=deadline, done=done)
+                self.path_of(node).submit(sent, deadline, done)
             except FalconQError as error:
                 _check_refusal(error)
                 self._world.at(0, lambda: end(REFUSED))
@@ -170,8 +173,15 @@ class Clients:
             self._world.at(US_PER_MS, lambda: end(REFUSED))
         self._world.at(deadline_ms * US_PER_MS + GIVE_UP_US, lambda: end(UNKNOWN))
 
-    def _take(self, host: Host, request: Request, outcome: Outcome) -> str:
+    def path_of(self, node: RunningNode) -> RequestPath:
+        if node not in self._paths:
+            self._paths[node] = RequestPath(node.node.proposals)
+        return self._paths[node]
+
+    def _take(self, host: Host, request: Request, outcome: Outcome | None) -> str:
         """Records the outcome in the loop iteration in which the node reports it, and returns the request's state."""
+        if outcome is None:
+            return DONE
         result = outcome.result
         if isinstance(result, FalconQError):
             return UNKNOWN if result.code.status == 504 else REFUSED

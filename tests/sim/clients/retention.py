@@ -215,7 +215,7 @@ class RetentionClients(Workload):
             lease_ms=random.choice((200, 1000, 3000)),
             level_min=random.choice((0, 0, 0, 1)),
             nonce=marker.ljust(NONCE_BYTES, b"."),
-            in_flight_max=random.choice((5, 40)),
+            in_flight_max=random.choice((0, 0, 5)),
         )
 
         def then(request: Request) -> None:

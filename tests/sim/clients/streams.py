@@ -133,7 +133,7 @@ class Streams:
             lease_ms=LEASE_MS,
             level_min=0,
             nonce=client.nonce,
-            in_flight_max=random.choice((10, 40)),
+            in_flight_max=random.choice((0, 0, 10)),
             stream=client.kind,
         )
 

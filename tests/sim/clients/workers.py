@@ -130,7 +130,7 @@ class Workers(Workload):
             lease_ms=random.choice((200, 1000, 4000)),
             level_min=random.choice((0, 0, 0, 1)),
             nonce=marker.ljust(NONCE_BYTES, b"."),
-            in_flight_max=random.choice((5, 40)),
+            in_flight_max=random.choice((0, 0, 5)),
         )
 
         def then(request: Request) -> None:

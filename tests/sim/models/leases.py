@@ -229,7 +229,7 @@ class QueueModel:
                     raise Violation(f"{message} has the wrong delivery counts in {found}; the model: {held}")
                 consumer.held[message[0]] = held
                 self.lease_count += 1
-        free = operation.in_flight_max - leased_count
+        free = (operation.in_flight_max or topic.config.in_flight_max) - leased_count
         pull.expect_end(max(min(operation.count_max, free, DEFAULT_LIMITS.lease_count_max), 0))
 
     def check_end(self, views: Views, state: State) -> None:

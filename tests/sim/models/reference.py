@@ -16,6 +16,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import chain
 
+from msgspec.structs import replace
+
 from falconq_cluster.errors import CorruptionError
 from falconq_cluster.machine.commands.append import Append, Appended, Duplicate
 from falconq_cluster.machine.commands.codec import AnyOperation, CommandError, decode_command, decode_entry
@@ -40,6 +42,7 @@ from tests.sim.models.leases import QueueModel
 from tests.sim.models.ordering import OrderModel
 from tests.sim.models.retention import KeepModel
 from tests.sim.models.tenants import TenantModel
+from tests.sim.replay import unmerged
 from tests.sim.world.disk import markers_in
 from tests.sim.world.time import Violation
 
@@ -80,6 +83,8 @@ class Reference:
         applied = self.machine.apply(index, term, entry)
         self.store.write(applied.changes)
         operations = decode_command(decode_entry(entry)[2]).operations if applied.results else []
+        outcomes = list(unmerged(operations, applied.results))
+        operations, applied = [each for each, _ in outcomes], replace(applied, results=[each for _, each in outcomes])
         operations = [each.one_by_one() if isinstance(each, AckRanges) else each for each in operations]
         state = self.machine.state
         for text in broken(state, None if index % WHOLE_CHECK_ENTRIES == 0 else _touched(state, applied, operations)):

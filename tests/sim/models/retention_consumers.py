@@ -205,7 +205,7 @@ def leased(stock: Stock, consumer: Consumer, operation: LeasePull, result: Lease
     """Checks a pull with leases, and applies it to the model. Raises Violation."""
     in_flight = [held for held in consumer.held.values() if held.is_leased(now.elapsed)]
     gone_count = sum(held.message.is_gone for held in in_flight)
-    free = operation.in_flight_max - len(in_flight)
+    free = (operation.in_flight_max or stock.config.in_flight_max) - len(in_flight)
     pull = Giving(stock, consumer, now, operation.level_min, has_returned=True)
     for found in result.ranges:
         for message in stock.messages_of([found.messages]):
