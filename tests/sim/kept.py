@@ -33,100 +33,101 @@ class Kept(NamedTuple):
 
 
 IN_TESTS = [
-    Kept(2, "directories were made and never synced: a power loss took the whole store"),
-    Kept(19, "a snapshot was out of date when it was installed, for ever: the journal was cut behind a puller"),
-    Kept(26, "the same, with a follower that had been away for long"),
+    Kept(2, "New directories were not synced, so a power loss removed the whole store."),
+    Kept(19, "The journal was compacted during each snapshot transfer, so a follower never caught up."),
+    Kept(26, "The defect of seed 19 hit a follower that had been down for long."),
     Kept(
         11365,
-        "a node was ready before its place on record was flushed: a power loss, then the next disk, elected nobody",
+        "A node was ready before its disk's registration was flushed; a power loss and a wipe left no quorum.",
         "wipe",
     ),
     Kept(
         11188,
-        "a start trusted the pointer to a store whose sync had failed: a power loss took it back, not the journal",
+        "A restart trusted a store pointer whose sync had failed, and a power loss then reverted the pointer.",
         "failing_sync",
     ),
-    Kept(14176, "the same, at another step of the installation", "failing_sync"),
-    Kept(41019, "a wiped disk never went on record under a steady load: its answers were always a little late", "wipe"),
-    Kept(20191, "a leader that might take no commands at its no-op never looked for what is due, until the next entry"),
+    Kept(14176, "The defect of seed 11188 occurred at another step of installing a snapshot.", "failing_sync"),
+    Kept(41019, "Under steady load a wiped node always lagged slightly, so its disk was never registered.", "wipe"),
     Kept(
-        90457,
-        "a cursor behind what is trimmed stood elsewhere after a restart, if the batch there was split meanwhile",
-        "retention",
+        20191,
+        "A leader that could not accept commands yet when its no-op was applied did no upkeep until the next entry.",
+    ),
+    Kept(
+        90457, "A cursor behind the trim point changed with a restart if its record batch had been split.", "retention"
     ),
     Kept(
         200330,
-        "a leader took a reading of elapsed time that was older than its log: it stepped over a lease by 4.9 s",
+        "A leader used a reading of elapsed time that was older than its log, and ended a lease 4.9 s early.",
         "wrong_clock",
     ),
     Kept(
         500635,
-        "a learner refused its vote to the only node that knew it as a member: no leader without a fourth node",
+        "A learner refused its vote to the only node that knew it as a member, so no leader was elected.",
         "new_member",
     ),
     Kept(
         600448,
-        "with an order, `aged` took a message that was not overdue in place of one whose key had just been taken",
+        "For an ordered consumer, `aged` delivered a message that was not overdue before one that was.",
         "ordering",
     ),
-    Kept(
-        802000,
-        "a node that was behind refused its vote to a new member that it knew only from another's record",
-        "new_member",
-    ),
+    Kept(802000, "A lagging node refused its vote to a new member that was not in its own log yet.", "new_member"),
     Kept(
         3003061,
-        "a leader stepped down while its only peer waited for a snapshot, and never campaigned again",
+        "A leader stepped down while its only peer waited for a snapshot, and never campaigned again.",
         "absent_member",
     ),
     Kept(
         3007854,
-        "a new node lost its only peer before it had applied its addition, and stopped for its list of members",
+        "A new node lost its only peer before it had applied its own addition, and exited over its member list.",
         "new_member",
     ),
-    Kept(3018379, "two nodes granted each other's pre-vote and split the vote five times in a row", "absent_member"),
-    Kept(71, "a new leader's log time was behind stamps in its own log: everything was refused as expired"),
-    Kept(600939, "a leader with a disk off the record never served", "wipe"),
+    Kept(3018379, "Two nodes granted each other's pre-vote, and split the vote five times in a row.", "absent_member"),
+    Kept(71, "A new leader's log time was behind the timestamps in its log, so every request was refused as expired."),
+    Kept(600939, "A leader whose disk was not registered never became ready.", "wipe"),
     Kept(
         4040,
-        "a node with an empty disk that was told three members of five joined, counted majorities of three, and led",
+        "An empty node whose member list named three of five members computed majorities of three, and led.",
         "other_members",
     ),
 ]
-"""Defects of the product; `make test` has a short run of each."""
+"""These found defects of the product. `make test` has a short run of each."""
 
 IN_PROOFS = [
-    Kept(10800, "healing left links on which a frame takes seconds: no leader could be kept"),
-    Kept(11887, "the journal's bound was less than what is written while a snapshot crosses a slow link"),
-    Kept(32849, "a flip found after healing cost its operator 3.6 s of the 5"),
+    Kept(10800, "Links stayed so slow after healing that no leader lasted."),
+    Kept(11887, "The journal's size limit was below what is written during a snapshot transfer over a slow link."),
+    Kept(32849, "A bit flip that was detected after healing used up 3.6 s of the 5 s allowed for recovery."),
+    Kept(500641, "The model lacked the limit of 100 messages that one entry blocks for ordering.", "ordering"),
+    Kept(3018649, "The mistake of seed 500641 occurred with the policy `aged`.", "ordering"),
+    Kept(800165, "The simulated operator added a removed node again, and never started it.", "new_member"),
     Kept(
-        500641,
-        "a pull ended when it had blocked 100 urgent messages, before a redelivery: a limit that the model lacked",
-        "ordering",
+        1150,
+        "The simulated operator shut down a member because the only running node, a new one, listed no members.",
+        "new_member",
     ),
-    Kept(3018649, "as 500641, with `aged`: most of the 100 were overdue, not more urgent", "ordering"),
-    Kept(800165, "the operator repeated the addition of a node after its removal, and never started it", "new_member"),
-    Kept(1150, "the operator took away a member because the only running node, a new one, listed none", "new_member"),
-    Kept(2005033, "a wiped node was removed while it caught up, and can't know that it should end", "member_removed"),
-    Kept(3003389, "a node whose addition was given up can't know that it should end", "new_member"),
-    Kept(3001554, "as 3003389", "new_member"),
     Kept(
-        1012,
-        "a wiped node had only removed members in `peers`, and waited for them: its operator must renew the list",
+        2005033,
+        "A wiped node was removed while it caught up, so it could not learn that it should exit.",
         "member_removed",
     ),
-    Kept(1134, "a node died within a request of a client that it was answering, and went on answering"),
-    Kept(900398, "a removed node on an empty disk can't know that it should end", "member_removed"),
-    Kept(4003392, "a send window of 2 KiB carried less than was written, also after healing"),
-    Kept(410029, "keys expired in the last half second, and the end did not wait for their erasure"),
+    Kept(3003389, "A node whose addition was abandoned could not learn that it should exit.", "new_member"),
+    Kept(3001554, "This is another case of seed 3003389.", "new_member"),
+    Kept(
+        1012,
+        "A wiped node had only removed members in `peers`, because the simulated operator had not updated them.",
+        "member_removed",
+    ),
+    Kept(1134, "A simulated node kept responding to a request during which it had crashed."),
+    Kept(900398, "A removed node with an empty disk could not learn that it should exit.", "member_removed"),
+    Kept(4003392, "A send window of 2 KiB was too small for the write rate, even after healing."),
+    Kept(410029, "The final check did not wait for the erasure of idempotency keys that had just expired."),
     Kept(
         3031,
-        "log time stepped over a lease after a restart of all under one wrong clock: of 10 s, broken at 8.6",
+        "After a full restart with one wrong clock, log time stepped forward and ended a lease of 10 s after 8.6 s.",
         "wrong_clock",
     ),
-    Kept(3050, "log time stepped over a lease of 5 s, which was granted again after 2", "wrong_clock"),
-    Kept(4017, "as 4040", "other_members"),
+    Kept(3050, "Log time stepped forward and ended a lease of 5 s after 2 s.", "wrong_clock"),
+    Kept(4017, "This is another case of seed 4040.", "other_members"),
 ]
-"""Mistakes of the simulation itself, and slow seeds whose defect has a story; only `make prove` runs these."""
+"""These found mistakes of the simulation, or are slow and also have a story. `make test` leaves them out."""
 
 KEPT = {kept.seed: kept for kept in IN_TESTS + IN_PROOFS}

@@ -33,14 +33,16 @@ class Ablation:
 
 ABLATIONS: dict[str, Ablation] = {
     "S1": Ablation(
-        "a commit index counts for a tail that was not compared, also with an offer",
-        log.believes_its_tail,
+        "a commit index or a snapshot offer commits entries that were never matched",
+        log.commits_unmatched_entries,
         0,
         "an_ex_leader_with_a_tail_is_offered_a_snapshot",
     ),
-    "S2": Ablation("entries that the log holds are sent again (L1) and truncated", log.truncates_what_matches, 20),
+    "S2": Ablation("entries that the log holds are sent again (L1) and truncated", log.truncates_matching_entries, 20),
     "S3": Ablation("the journal is written and never synced", disk.never_syncs, 5),
-    "S3-promise": Ablation("acknowledgements and votes are sent before their sync", disk.promises_at_once, 10),
+    "S3-promise": Ablation(
+        "acknowledgements and votes are sent before their sync", disk.acknowledges_before_syncing, 10
+    ),
     "S3-recovery": Ablation(
         "what a crash left in the page cache counts as synced",
         disk.trusts_the_page_cache,
@@ -62,7 +64,7 @@ ABLATIONS: dict[str, Ablation] = {
     "S9": Ablation(
         "a restart forgets the vote of the term", elections.forgets_its_vote, 0, "a_restarted_voter_remembers_its_vote"
     ),
-    "S17": Ablation("a command that comes again is appended and takes effect again (P9)", log.applies_repeats, 10),
+    "S17": Ablation("a resent command is applied a second time (P9)", log.applies_duplicate_commands, 10),
     "S18": Ablation(
         "a leader answers reads without asking a quorum (P17)",
         elections.reads_unconfirmed,
@@ -71,33 +73,33 @@ ABLATIONS: dict[str, Ablation] = {
     ),
     "S20": Ablation("a wiped disk votes and acknowledges at once (P4)", members.counts_any_disk, 40, kinds=("wipe",)),
     "S22": Ablation(
-        "a late snapshot is installed all the same (P8)",
-        log.installs_late,
+        "a stale snapshot is installed (P8)",
+        log.installs_stale_snapshots,
         0,
         "a_snapshot_of_a_leader_that_was_replaced",
     ),
-    "P1": Ablation("the journal is cut and the store was not flushed", disk.cuts_before_the_flush, 5),
+    "P1": Ablation("the journal is compacted before the store is flushed", disk.compacts_before_flushing, 5),
     "P2": Ablation("entries count as synced while their sync still runs", disk.counts_a_running_sync, 20),
     "P4": Ablation(
-        "acknowledgements of a disk that is not on record count",
-        members.counts_a_learners_answers,
+        "acknowledgements of an unregistered disk count",
+        members.counts_acknowledgements_of_learners,
         0,
         "a_wiped_voter_counts_only_after_it_is_on_record",
     ),
     "P4-log": Ablation(
         "quorums follow the applied members instead of those in the log",
-        members.counts_by_the_applied_record,
+        members.uses_the_applied_membership,
         0,
         "a_replaced_disk_comes_back",
     ),
     "P5-members": Ablation(
         "a node with a wrong member list takes part",
-        members.takes_in_other_members,
+        members.accepts_a_wrong_member_list,
         0,
         "a_new_disk_is_told_other_members",
     ),
     "P5-restored": Ablation(
-        "two clusters from one backup have one id", members.names_each_cluster_alike, 0, "one_backup_is_restored_twice"
+        "two clusters from one backup have one id", members.reuses_the_cluster_id, 0, "one_backup_is_restored_twice"
     ),
     "P5": Ablation(
         "a majority of empty disks forms a cluster",
@@ -116,12 +118,15 @@ ABLATIONS: dict[str, Ablation] = {
     ),
     "S19-new": Ablation(
         "a new member counts before it has the log",
-        members.counts_who_has_not_caught_up,
+        members.promotes_lagging_learners,
         0,
         "a_new_member_with_a_slow_disk",
     ),
     "P6-bytes": Ablation(
-        "the bytes of a large frame are no sign of life", elections.ignores_parts, 0, "large_messages_on_narrow_links"
+        "the arriving bytes of a large frame do not reset the election timer",
+        elections.ignores_partial_frames,
+        0,
+        "large_messages_on_narrow_links",
     ),
     "P6": Ablation(
         "a leader ignores a member that is at a higher term",
@@ -132,10 +137,12 @@ ABLATIONS: dict[str, Ablation] = {
     "P7": Ablation(
         "a disk that stalled once is suspect for ever", elections.suspects_for_ever, 0, "all_disks_hang_once"
     ),
-    "once": Ablation("a retried append is not deduplicated", machine.knows_no_repeats, 8, kinds=("deduplication",)),
-    "once-batch": Ablation(
+    "dedupe": Ablation(
+        "a retried append is not deduplicated", machine.skips_deduplication, 8, kinds=("deduplication",)
+    ),
+    "dedupe-batch": Ablation(
         "a retried batch with a key is not deduplicated",
-        machine.knows_no_repeated_batches,
+        machine.skips_deduplication_of_batches,
         3,
         kinds=("keyed_batches",),
     ),
@@ -157,26 +164,26 @@ ABLATIONS: dict[str, Ablation] = {
     "lease-time": Ablation(
         "a node ends leases by its own clock", machine.ends_leases_by_its_own_clock, 8, kinds=("leases",)
     ),
-    "dead-letters": Ablation("a dead letter stays in flight", machine.keeps_what_it_buries, 8, kinds=("leases",)),
-    "weighted": Ablation(
-        "a topic with weights is served strictly", machine.gives_weighted_topics_strictly, 8, kinds=("leases",)
+    "dead-letters": Ablation(
+        "a dead letter stays in flight", machine.keeps_dead_letters_in_flight, 8, kinds=("leases",)
     ),
-    "aged": Ablation("overdue messages do not go first", machine.forgets_what_is_overdue, 8, kinds=("leases",)),
+    "weighted": Ablation("a topic with weights is served strictly", machine.ignores_weights, 8, kinds=("leases",)),
+    "aged": Ablation("overdue messages do not go first", machine.ignores_overdue_messages, 8, kinds=("leases",)),
     "P14": Ablation(
-        "a delayed message is lost when it is due", machine.loses_what_is_due, 12, kinds=("retention", "edits")
+        "a delayed message is lost when it is due", machine.loses_due_messages, 12, kinds=("retention", "edits")
     ),
     "ttl": Ablation(
-        "expired messages are delivered", retention.gives_what_is_expired, 12, kinds=("retention", "edits")
+        "expired messages are delivered", retention.delivers_expired_messages, 12, kinds=("retention", "edits")
     ),
-    "ttl-hand": Ablation(
+    "ttl-in-flight": Ablation(
         "a message that expired in flight is redelivered",
-        retention.gives_again_what_is_expired,
+        retention.redelivers_expired_messages,
         12,
         kinds=("retention", "edits"),
     ),
     "acked": Ablation(
         "retention ignores one consumer's unsettled messages",
-        retention.asks_all_consumers_but_one,
+        retention.ignores_one_consumer,
         12,
         kinds=("retention", "edits"),
     ),
@@ -184,45 +191,56 @@ ABLATIONS: dict[str, Ablation] = {
         "the most urgent messages are dropped first", retention.drops_the_most_urgent, 12, kinds=("retention", "edits")
     ),
     "topic-full": Ablation(
-        "a full topic refuses nothing", retention.takes_in_what_is_too_much, 12, kinds=("retention", "edits")
+        "a full topic refuses nothing", retention.overfills_a_topic, 12, kinds=("retention", "edits")
     ),
     "P13": Ablation(
         "the messages of a remembered attempt are erased",
-        retention.erases_what_an_attempt_names,
+        retention.erases_messages_of_attempts,
         12,
         kinds=("retention", "edits"),
     ),
     "P15": Ablation(
-        "trimmed messages stay in flight", retention.leaves_leases_of_what_is_trimmed, 12, kinds=("retention", "edits")
+        "trimmed messages stay in flight", retention.keeps_trimmed_messages_in_flight, 12, kinds=("retention", "edits")
     ),
     "erase": Ablation(
-        "erased messages stay in the store", retention.leaves_keys_of_what_is_erased, 12, kinds=("retention", "edits")
+        "erased messages stay in the store", retention.keeps_rows_of_erased_messages, 12, kinds=("retention", "edits")
     ),
     "cancel": Ablation(
-        "a cancelled message stays stored", retention.leaves_what_it_cancels, 12, kinds=("retention", "edits")
+        "a cancelled message stays stored", retention.keeps_cancelled_messages, 12, kinds=("retention", "edits")
     ),
     "change": Ablation(
         "a changed message also stays at its old position",
-        retention.leaves_what_it_changes,
+        retention.keeps_the_old_copy_of_a_change,
         12,
         kinds=("retention", "edits"),
     ),
-    "expected": Ablation(
-        "an expected last offset is not compared", retention.expects_nothing, 12, kinds=("retention", "edits")
+    "expected-offset": Ablation(
+        "an expected last offset is not compared", retention.ignores_expected_offsets, 12, kinds=("retention", "edits")
     ),
-    "P16": Ablation("a barrier of an addition is not held", ordering.holds_no_barrier, 25, kinds=("ordering",)),
-    "P16-routing": Ablation(
-        "a message stays where it was routed before partitions were added",
-        ordering.stores_where_it_was_routed,
+    "P16": Ablation(
+        "a key loses its order when partitions are added",
+        ordering.ignores_order_across_partitions,
         25,
         kinds=("ordering",),
     ),
-    "lane": Ablation("an ordered key is leased twice at once", ordering.gives_a_lane_twice, 8, kinds=("ordering",)),
-    "lane-nack": Ablation("a nack does not hold up its key", ordering.frees_a_lane_by_a_nack, 8, kinds=("ordering",)),
+    "P16-routing": Ablation(
+        "a message stays where it was routed before partitions were added",
+        ordering.accepts_stale_routing,
+        25,
+        kinds=("ordering",),
+    ),
+    "ordered-lease": Ablation(
+        "an ordered key is leased twice at once", ordering.leases_an_ordered_key_twice, 8, kinds=("ordering",)
+    ),
+    "ordered-nack": Ablation(
+        "a nack does not hold up its key", ordering.unlocks_a_key_on_a_nack, 8, kinds=("ordering",)
+    ),
     "key-turn": Ablation("a key keeps its turn", keys.keeps_its_turn, 5, kinds=("fairness",)),
     "key-limit": Ablation("a key exceeds its limit in flight", keys.ignores_the_limit, 10, kinds=("fairness",)),
     "key-wake": Ablation("a settled message leaves its key parked", keys.leaves_a_key_parked, 5, kinds=("fairness",)),
-    "key-order": Ablation("a key's messages return out of order", keys.holds_nothing_back, 5, kinds=("fairness",)),
+    "key-order": Ablation(
+        "a key's messages return out of order", keys.redelivers_a_key_out_of_order, 5, kinds=("fairness",)
+    ),
     "key-taken": Ablation(
         "a cursor delivers what a turn has taken", keys.repeats_taken_messages, 10, kinds=("fairness",)
     ),
@@ -231,12 +249,12 @@ ABLATIONS: dict[str, Ablation] = {
         "a turn delivers a cancelled message", keys.trusts_a_run_after_an_edit, 5, kinds=("fairness",)
     ),
     "key-lost": Ablation("taken messages count as lost", keys.counts_taken_messages_as_lost, 20, kinds=("fairness",)),
-    "pause": Ablation("a paused consumer gets messages", ordering.gives_to_the_paused, 15, kinds=("ordering",)),
-    "seek": Ablation("a seek keeps the leases", ordering.seeks_with_its_leases, 15, kinds=("ordering",)),
+    "pause": Ablation("a paused consumer gets messages", ordering.delivers_while_paused, 15, kinds=("ordering",)),
+    "seek": Ablation("a seek keeps the leases", ordering.keeps_leases_after_a_seek, 15, kinds=("ordering",)),
     "expiry": Ablation("a consumer expires after half of its time", ordering.expires_early, 15, kinds=("ordering",)),
     "P18": Ablation(
         "a new operation is proposed before all members know it",
-        releases.proposes_what_others_do_not_know,
+        releases.proposes_unsupported_operations,
         20,
         kinds=("next_release",),
     ),
@@ -248,7 +266,7 @@ ABLATIONS: dict[str, Ablation] = {
     ),
     "P18-rise": Ablation(
         "the cluster's version rises while a member is away",
-        releases.rises_without_some_members,
+        releases.raises_the_version_without_all_members,
         0,
         "a_rolling_upgrade",
     ),
@@ -259,7 +277,10 @@ ABLATIONS: dict[str, Ablation] = {
         "a_backup_of_a_later_version",
     ),
     "P18-reads": Ablation(
-        "a node goes on with a release that is too old", releases.goes_on_with_an_old_release, 0, "a_rolling_upgrade"
+        "a node keeps running with a release that is too old",
+        releases.runs_with_an_outdated_release,
+        0,
+        "a_rolling_upgrade",
     ),
     "P20": Ablation(
         "a resumed stream acknowledges one delivery too many",
@@ -267,18 +288,20 @@ ABLATIONS: dict[str, Ablation] = {
         15,
         kinds=("streams",),
     ),
-    "P20-alone": Ablation("a replaced stream keeps delivering", ordering.goes_on_when_replaced, 15, kinds=("streams",)),
+    "P20-alone": Ablation(
+        "a replaced stream keeps delivering", ordering.keeps_a_replaced_stream, 15, kinds=("streams",)
+    ),
     "P20-numbers": Ablation(
-        "delivery numbers restart after a seek", ordering.counts_anew_after_a_seek, 15, kinds=("streams",)
+        "delivery numbers restart after a seek", ordering.resets_delivery_numbers_on_a_seek, 15, kinds=("streams",)
     ),
     "P8-queue": Ablation(
         "an abandoned snapshot's store is closed while writes to it are queued",
-        snapshots.closes_beside_the_queue,
+        snapshots.closes_a_store_with_queued_writes,
         60,
         kinds=("flap",),
     ),
     "P8-lost": Ablation(
-        "a puller waits for a source whose connection is gone",
+        "a follower waits for a snapshot whose connection is lost",
         snapshots.waits_for_a_lost_source,
         0,
         "a_link_is_reset_while_a_snapshot_is_pulled",
@@ -290,14 +313,14 @@ ABLATIONS: dict[str, Ablation] = {
         "clocks_go_back_while_all_are_down",
     ),
     "P11-steps": Ablation(
-        "promises are measured in log time, which steps",
-        elections.measures_promises_in_log_time,
+        "leases and windows are measured in log time, which can step forward",
+        elections.measures_leases_in_log_time,
         0,
         "one_slow_clock_and_a_power_loss_of_all",
     ),
-    "P11-readings": Ablation(
-        "a leader that has just started asks nobody for the time, and promises are measured in log time",
-        elections.learns_no_readings,
+    "P11-peer-clocks": Ablation(
+        "a restarted leader ignores the clocks of its peers, and leases are measured in log time",
+        elections.ignores_the_clocks_of_peers,
         0,
         "one_slow_clock_and_a_leader_that_has_just_started",
     ),

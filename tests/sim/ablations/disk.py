@@ -19,7 +19,7 @@ def never_syncs() -> Patches:
     return [(_Output, "sync", lambda self: None)]
 
 
-def promises_at_once() -> Patches:
+def acknowledges_before_syncing() -> Patches:
     return [(Core, "promise", lambda core, peer, frame: core.network.send(peer, frame))]
 
 
@@ -51,7 +51,7 @@ class _Unsynced:
         """Does nothing."""
 
 
-def cuts_before_the_flush() -> Patches:
+def compacts_before_flushing() -> Patches:
     return [(Replica, "flush_job", lambda self: (self.machine.applied_index, lambda: None))]
 
 

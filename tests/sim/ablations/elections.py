@@ -63,13 +63,13 @@ def leaves_log_time_behind() -> Patches:
     return [(LogTime, "not_before", lambda *_: None), (NodeView, "log_time_ms", reading)]
 
 
-def measures_promises_in_log_time() -> Patches:
+def measures_leases_in_log_time() -> Patches:
     return [(LogTime, "elapsed_ms", LogTime.now_ms)]
 
 
-def learns_no_readings() -> Patches:
+def ignores_the_clocks_of_peers() -> Patches:
     """This also disables the other guard of P11, which alone would keep every promise."""
-    return [(LogTime, "learned", lambda *_: None), *measures_promises_in_log_time()]
+    return [(LogTime, "learned", lambda *_: None), *measures_leases_in_log_time()]
 
 
 def reads_unconfirmed() -> Patches:
@@ -79,5 +79,5 @@ def reads_unconfirmed() -> Patches:
     return [(LeaderDuties, "ask_read_index", unguarded)]
 
 
-def ignores_parts() -> Patches:
+def ignores_partial_frames() -> Patches:
     return [(RaftDriver, "frame_arriving", lambda _driver, _peer, is_bulk: None)]

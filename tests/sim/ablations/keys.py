@@ -37,7 +37,7 @@ def leaves_a_key_parked() -> Patches:
     return [(consumers, "wake_key", lambda *_: None)]
 
 
-def holds_nothing_back() -> Patches:
+def redelivers_a_key_out_of_order() -> Patches:
     return [(InFlight, "_hold_back", lambda self, held, is_held_back: None)]
 
 

@@ -15,7 +15,7 @@ from falconq_cluster.raft.snapshots.install import SnapshotInstall
 from tests.sim.ablations.patches import Patches
 
 
-def believes_its_tail() -> Patches:
+def commits_unmatched_entries() -> Patches:
     strip, offered = guards.strip_matching, SnapshotInstall._offered
 
     def unguarded(frame: AppendEntries, log: guards.LogView) -> guards.StrippedAppend:
@@ -31,7 +31,7 @@ def believes_its_tail() -> Patches:
     return [(guards, "strip_matching", unguarded), (SnapshotInstall, "_offered", with_commit)]
 
 
-def truncates_what_matches() -> Patches:
+def truncates_matching_entries() -> Patches:
     """With L1: only a leader that rewinds sends entries again."""
     strip, received = guards.strip_matching, Replication.reply_received
 
@@ -54,11 +54,11 @@ def truncates_what_matches() -> Patches:
     return [(guards, "strip_matching", unguarded), (Replication, "reply_received", rewind)]
 
 
-def installs_late() -> Patches:
+def installs_stale_snapshots() -> Patches:
     return [(SnapshotInstall, "may_install", lambda self, pull: not self._core.library.leads)]
 
 
-def applies_repeats() -> Patches:
+def applies_duplicate_commands() -> Patches:
     is_next = Machine._is_next
 
     def unguarded(self: Machine, tx: Any, command: Any) -> bool:

@@ -25,7 +25,7 @@ from falconq_cluster.machine.versions import LATEST_VERSION
 from tests.sim.ablations.patches import Patches
 
 
-def knows_no_repeats() -> Patches:
+def skips_deduplication() -> Patches:
     return [(appending, "first_result", lambda tx, operation, dedupe_id, topic: None)]
 
 
@@ -65,23 +65,23 @@ def ends_leases_by_its_own_clock() -> Patches:
     return [(InFlight, "advance", unguarded)]
 
 
-def keeps_what_it_buries() -> Patches:
+def keeps_dead_letters_in_flight() -> Patches:
     return [(dead_lettering, "drop_in_flight", lambda tx, topic, consumer, held: None)]
 
 
-def gives_weighted_topics_strictly() -> Patches:
+def ignores_weights() -> Patches:
     return [(scheduling, "_take_weighted", scheduling._take_strict)]
 
 
-def knows_no_repeated_batches() -> Patches:
+def skips_deduplication_of_batches() -> Patches:
     return [(appending, "results_of_repeats", lambda tx, operation, names, digests, topic: {})]
 
 
-def forgets_what_is_overdue() -> Patches:
+def ignores_overdue_messages() -> Patches:
     return [(scheduling, "_take_overdue", lambda choice: None)]
 
 
-def loses_what_is_due() -> Patches:
+def loses_due_messages() -> Patches:
     return [(releasing, "store", lambda tx, topic, part, first_id: None)]
 
 

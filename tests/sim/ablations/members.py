@@ -27,7 +27,7 @@ def counts_any_disk() -> Patches:
     ]
 
 
-def counts_a_learners_answers() -> Patches:
+def counts_acknowledgements_of_learners() -> Patches:
     return [(Membership, "counts", lambda self, peer: bool(self.disk_of(peer)))]
 
 
@@ -41,18 +41,18 @@ def forms_with_a_majority() -> Patches:
     ]  # fmt: skip
 
 
-def counts_by_the_applied_record() -> Patches:
+def uses_the_applied_membership() -> Patches:
     return [(LoggedDisks, "last_named", lambda self, member, after: None)]
 
 
-def takes_in_other_members() -> Patches:
+def accepts_a_wrong_member_list() -> Patches:
     return [
         (Admission, "_objection", lambda self, record: None),
         (Admission, "_of_other_members", lambda self, hello: None),
     ]
 
 
-def names_each_cluster_alike() -> Patches:
+def reuses_the_cluster_id() -> Patches:
     form = LeaderDuties._form
 
     def unguarded(self: LeaderDuties) -> Any:
@@ -85,5 +85,5 @@ def counts_removed_members() -> Patches:
     ]
 
 
-def counts_who_has_not_caught_up() -> Patches:
+def promotes_lagging_learners() -> Patches:
     return [(Replication, "caught_up_learners", lambda self: self._core.membership.learners())]

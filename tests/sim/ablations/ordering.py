@@ -24,11 +24,11 @@ from falconq_cluster.machine.state.state import ConsumerState
 from tests.sim.ablations.patches import Patches
 
 
-def gives_a_lane_twice() -> Patches:
+def leases_an_ordered_key_twice() -> Patches:
     return [(OrderingGate, "lets", lambda self, order_key, priority, place: True), (KeyQueues, "room", lambda *_: 1)]
 
 
-def frees_a_lane_by_a_nack() -> Patches:
+def unlocks_a_key_on_a_nack() -> Patches:
     enter = OrderingKeys.enter
 
     def unguarded(self: OrderingKeys, place: Any, row: Any) -> None:
@@ -46,7 +46,7 @@ def frees_a_lane_by_a_nack() -> Patches:
     return [(OrderingKeys, "enter", unguarded), (KeyQueues, "room", holders)]
 
 
-def holds_no_barrier() -> Patches:
+def ignores_order_across_partitions() -> Patches:
     def highest_partition_first(heads: list[Any]) -> None:
         heads.sort(key=lambda head: -head[1])
 
@@ -54,14 +54,14 @@ def holds_no_barrier() -> Patches:
     return [is_open, (key_index, "heapify", highest_partition_first)]
 
 
-def stores_where_it_was_routed() -> Patches:
+def accepts_stale_routing() -> Patches:
     def unguarded(tx: Any, operation: Any) -> Any:
         return append(tx, msgspec.structs.replace(operation, routed_by=0))
 
     return [(machine_module, "append", unguarded)]
 
 
-def gives_to_the_paused() -> Patches:
+def delivers_while_paused() -> Patches:
     def unguarded(tx: Any, operation: Any) -> Any:
         if isinstance(operation, PauseConsumer):
             operation = msgspec.structs.replace(operation, is_paused=False)
@@ -70,7 +70,7 @@ def gives_to_the_paused() -> Patches:
     return [(machine_module, "manage_consumer", unguarded)]
 
 
-def seeks_with_its_leases() -> Patches:
+def keeps_leases_after_a_seek() -> Patches:
     seek = managing._seek
 
     def unguarded(tx: Any, topic: Any, consumer: ConsumerState, operation: Any) -> Any:
@@ -105,7 +105,7 @@ def acknowledges_one_too_many() -> Patches:
     return [(machine_module, "open_stream", unguarded)]
 
 
-def goes_on_when_replaced() -> Patches:
+def keeps_a_replaced_stream() -> Patches:
     def unguarded(tx: Any, operation: Any) -> Any:
         if operation.stream is StreamKind.ALONE:
             operation = msgspec.structs.replace(operation, stream=StreamKind.SHARED)
@@ -114,7 +114,7 @@ def goes_on_when_replaced() -> Patches:
     return [(machine_module, "lease_pull", unguarded)]
 
 
-def counts_anew_after_a_seek() -> Patches:
+def resets_delivery_numbers_on_a_seek() -> Patches:
     seek = managing._seek
 
     def unguarded(tx: Any, topic: Any, consumer: ConsumerState, operation: Any) -> Any:

@@ -11,11 +11,11 @@ from falconq_cluster.raft.snapshots import backup
 from tests.sim.ablations.patches import Patches
 
 
-def proposes_what_others_do_not_know() -> Patches:
+def proposes_unsupported_operations() -> Patches:
     return [(pipeline, "require_version", lambda needed, current, awaited: None)]
 
 
-def rises_without_some_members() -> Patches:
+def raises_the_version_without_all_members() -> Patches:
     return [(Versions, "missing", lambda self, members: [])]
 
 
@@ -23,7 +23,7 @@ def forgets_the_version_of_a_backup() -> Patches:
     return [(backup, "unformed", lambda version: unformed(FIRST_VERSION))]
 
 
-def goes_on_with_an_old_release() -> Patches:
+def runs_with_an_outdated_release() -> Patches:
     return [
         (Versions, "objection", lambda self, version: None),
         (Versions, "refusal", lambda self, hello: None),

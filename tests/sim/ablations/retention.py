@@ -27,15 +27,15 @@ from falconq_cluster.machine.views.retention_scan import RetentionScanner
 from tests.sim.ablations.patches import Patches
 
 
-def gives_what_is_expired() -> Patches:
+def delivers_expired_messages() -> Patches:
     return [(RecordBatch, "is_expired", lambda batch, now_ms: batch.is_cancelled)]
 
 
-def gives_again_what_is_expired() -> Patches:
+def redelivers_expired_messages() -> Patches:
     return [(scheduling, "drop_if_expired", lambda tx, topic, consumer, held: False)]
 
 
-def asks_all_consumers_but_one() -> Patches:
+def ignores_one_consumer() -> Patches:
     see = RetentionScanner._see_cursors
 
     def unguarded(self: RetentionScanner, consumer: ConsumerState) -> Iterator[int]:
@@ -52,22 +52,22 @@ def drops_the_most_urgent() -> Patches:
     return [(retention.Trimming, "_rank", unguarded)]
 
 
-def takes_in_what_is_too_much() -> Patches:
+def overfills_a_topic() -> Patches:
     return [(appending, "refusal_of_full", lambda topic, parts, now_ms: None)]
 
 
-def leaves_leases_of_what_is_trimmed() -> Patches:
+def keeps_trimmed_messages_in_flight() -> Patches:
     def unguarded(*_: object) -> bool:
         return False
 
     return [(owner, "drop_if_trimmed", unguarded) for owner in (leasing, retention, scheduling)]
 
 
-def erases_what_an_attempt_names() -> Patches:
+def erases_messages_of_attempts() -> Patches:
     return [(RetentionScanner, "_see_attempts", lambda self, consumer: iter(()))]
 
 
-def leaves_keys_of_what_is_erased() -> Patches:
+def keeps_rows_of_erased_messages() -> Patches:
     def unguarded(*arguments: Any) -> int:
         level, spans, work = arguments[-3:]
         start, stop = spans[0][0], spans[-1][1]
@@ -77,11 +77,11 @@ def leaves_keys_of_what_is_erased() -> Patches:
     return [(retention, "_erase_level", unguarded)]
 
 
-def leaves_what_it_cancels() -> Patches:
+def keeps_cancelled_messages() -> Patches:
     return [(machine_module, "cancel_message", partial(_leaving, editing.cancel_message))]
 
 
-def leaves_what_it_changes() -> Patches:
+def keeps_the_old_copy_of_a_change() -> Patches:
     return [(machine_module, "change_message", partial(_leaving, editing.change_message))]
 
 
@@ -105,5 +105,5 @@ def _leaving(amend: Callable[[Transaction, Any], Result], tx: Transaction, opera
         return amend(tx, operation)
 
 
-def expects_nothing() -> Patches:
+def ignores_expected_offsets() -> Patches:
     return [(appending, "_refusal_of_expectation", lambda operation, topic: None)]

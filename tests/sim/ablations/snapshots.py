@@ -9,7 +9,7 @@ from falconq_cluster.raft.snapshots.transfer import IDLE_MS, SnapshotPuller
 from tests.sim.ablations.patches import Patches
 
 
-def closes_beside_the_queue() -> Patches:
+def closes_a_store_with_queued_writes() -> Patches:
     def unguarded(self: IncomingStore, work: Callable[[], None]) -> None:
         if self._store is not None:
             work()
