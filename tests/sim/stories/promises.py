@@ -43,7 +43,7 @@ class PromiseCommands(ABC):
         """Leases one message, as a new worker each time."""
         self._lease_count += 1
         nonce = self._lease_count.to_bytes(16, "big")
-        self._submit(via, LeasePull(0, TOPIC, CONSUMER, 1, 1 << 20, int(seconds) * 1000, 0, nonce, 0))
+        self._submit(via, LeasePull(0, TOPIC, CONSUMER, 1, 1 << 20, int(seconds) * 1000, 0, nonce, 100))
 
     def _submit(self, via: str, operation: ClientOperation) -> None:
         clients = self.run.clients

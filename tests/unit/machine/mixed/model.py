@@ -7,6 +7,7 @@ fails as soon as one of these promises is broken:
 - A message leaves its topic only for a reason: retention, a purge, an edit, or a move to another topic.
 - A consumer receives only what it is owed. It receives nothing that is leased, settled, cancelled or expired.
 - The messages of a key arrive in order, an ordered key is with one worker at a time, and no key exceeds its limit.
+- The keys of a fair topic take turns (`turns.py`).
 - Only the holder of a running lease can settle a message, and that holder always can.
 - Sends enter a FIFO queue in order, whatever happens to its delay. A new queue has no message of a deleted one.
 - A move task without a destination takes only dead letters, whatever headers a publisher has set.
@@ -27,7 +28,7 @@ from falconq_cluster.machine.commands.append import (
     ReleaseScheduled,
 )
 from falconq_cluster.machine.commands.base import Refused
-from falconq_cluster.machine.commands.consumers import DeleteConsumer, Expire, Ordering, Redrive, Seek, StartKind
+from falconq_cluster.machine.commands.consumers import DeleteConsumer, Expire, Ordering, Redrive, Seek, Start, StartKind
 from falconq_cluster.machine.commands.deliver import (
     SQS_CONSUMER,
     AckAndAppend,
@@ -55,6 +56,7 @@ from falconq_cluster.machine.versions import (
     KEY_QUEUES_VERSION,
     QUEUE_ENDS_VERSION,
 )
+from tests.unit.machine.mixed.turns import Turns
 
 NEVER_MS = 1 << 62
 
@@ -110,6 +112,7 @@ class Consumer:
     in_flight: dict[Message, Delivery] = field(default_factory=dict)
     received: set[Message] = field(default_factory=set)
     attempts: dict[tuple[str, str], list[Message]] = field(default_factory=dict)
+    turns: Turns = field(default_factory=Turns)
     lost_count: int = 0
     """The number of messages without a time to live that were trimmed before it settled them."""
 
@@ -226,6 +229,7 @@ class Model:
             if name not in topic.consumers:
                 state = topic.state.consumers[name]
                 start = operation.to if isinstance(operation, Seek) else state.config.start
+                start = Start(StartKind.LATEST) if isinstance(operation, PurgeQueue) else start
                 offsets = dict(enumerate(getattr(operation, "offsets", ())))
                 owed = (each for each in topic.retained if _is_owed(each, start, offsets))
                 if follows_deleted:
@@ -345,6 +349,7 @@ class Model:
             for name, consumer in topic.consumers.items():
                 assert message not in consumer.received, f"{message} was edited after {name} had received it"
                 consumer.waiting.pop(message, None)
+                consumer.turns.forget()
         return message
 
     # What the machine stores and removes.
@@ -418,7 +423,8 @@ class Model:
             del topic.retained[message]
             for consumer in topic.consumers.values():
                 consumer.lost_count += message in consumer.waiting and not message.has_ttl
-                consumer.waiting.pop(message, None)
+                if consumer.waiting.pop(message, False) is None:
+                    consumer.turns.forget()
 
     def _has_served_its_time(self, topic, message):
         retention, consumers = topic.state.config.retention, topic.consumers.values()
@@ -475,6 +481,9 @@ class Model:
         assert not consumer.state.is_paused or not messages
         assert len(messages) <= pull.count_max
         limit = topic.state.fairness.in_flight_per_key_max
+        is_fair = consumer.turns.begin_pull(self._tx, topic.state, consumer.state)
+        if isinstance(pull, Pull):  # A consume takes messages in their stored order.
+            consumer.turns.forget()
         for index, message in enumerate(messages):
             self.delivery_count += 1
             assert not message.is_trimmed, f"{message} was delivered after its removal"
@@ -482,6 +491,8 @@ class Model:
             holders, held = consumer.holders(message), consumer.in_flight.get(message)
             if held is None:
                 self._check_first_delivery(consumer, message, is_consume=isinstance(pull, Pull))
+                if is_fair and not isinstance(pull, Pull):
+                    consumer.turns.take(message, [each for each in consumer.waiting if not each.has_ttl])
                 assert not limit or len(holders) < limit, f"{message} exceeds its key's limit, after {holders}"
                 held = consumer.in_flight[message] = Delivery(b"", 0, consumer.is_ordered(message) or limit > 0)
             else:

@@ -123,12 +123,21 @@ class Run:
     def _apply(self, *operations, **header):
         if self.workload.random.random() < self.restart_rate:
             self.replicas.twin.reload()
+        would_sleep = bool(operations) and self._would_sleep(operations[0])
         results = self.replicas.apply(*operations, **header)
+        assert not (would_sleep and results and getattr(results[0], "ranges", None)), "a long poll would have slept"
         for result in results:
             for each in result.results if isinstance(result, LeasedEach) else [result]:
                 if isinstance(each, Leased) and each.expires_ms:
                     self.workload.remember_leases(each)
         return results
+
+    def _would_sleep(self, pull):
+        """Whether the dispatcher would let this pull wait, instead of proposing it."""
+        if not isinstance(pull, LeasePull) or pull.attempt or pull.in_flight_max or pull.auto_commit:
+            return False
+        twin = self.replicas.twin
+        return not twin.views.leasable_count(pull.topic, pull.consumer, pull.level_min, self.node.elapsed_ms)
 
     def _is_supported(self, kind):
         return kind.since <= self.node.machine.cluster.version
@@ -262,7 +271,18 @@ class Run:
             acks = [_acknowledgement(each) for each in results if isinstance(each, Leased) and each.ranges]
             idle_count = 0 if acks or state.held_count.value != held_count else idle_count + 1
             assert idle_count < 100, f"these messages are never delivered: {self._owed()}"
+        self._catch_up()
         assert problems_of(self.node) == []
+        for topic, name, consumer in self._consumers():
+            self._check_counts(self.model.topics[topic], name, consumer)
+
+    def _check_counts(self, topic, name, consumer):
+        """Compares the view of a drained consumer with the model. Cancelled and expired messages may count or not."""
+        view = self.node.views.consumers.consumer(topic.state.name, name)
+        doubtful_count = sum(each.is_cancelled or each.has_ttl for each in topic.messages.values())
+        assert sum(view.lag) <= doubtful_count
+        assert view.leased_count == view.returned_count == 0
+        assert consumer.lost_count <= sum(view.lost) <= consumer.lost_count + doubtful_count
 
     def _owed(self):
         """Returns the messages that consumers have yet to settle, by (topic, consumer)."""

@@ -1,0 +1,50 @@
+"""Checks fairness: no key gets a second turn while another key of its level has been waiting since the first."""
+
+from __future__ import annotations
+
+from falconq_cluster.machine.commands.consumers import Ordering
+from falconq_cluster.machine.limits import MachineLimits
+from falconq_cluster.machine.stored_settings import BY_KEY
+
+
+class Turns:
+    """The turns of one consumer. The model calls `forget` after anything that may rightly change their order."""
+
+    def __init__(self):
+        self._passed_by = {}
+        """By (level, key), the keys that have had a turn while it waited."""
+        self._index_number = 0
+
+    def forget(self):
+        self._passed_by.clear()
+
+    def begin_pull(self, tx, topic, consumer):
+        """Returns whether the pull that was just applied had to be fair. Both arguments are the machine's states."""
+        index = consumer.key_index
+        is_indexed = index is not None and not any(
+            cursor.unindexed_count(topic.partitions[number].levels[level])
+            for number, cursors in consumer.cursors.items()
+            for level, cursor in enumerate(cursors)
+        )
+        is_fair = (
+            is_indexed
+            and topic.fairness.policy == BY_KEY
+            and not topic.fairness.in_flight_per_key_max
+            and consumer.config.ordering is Ordering.NONE
+            # With fewer steps, a key may spend its turn on skipping messages that are gone.
+            and tx.limits.key_steps_max == MachineLimits().key_steps_max
+        )
+        if not is_fair or index.number != self._index_number:
+            self.forget()
+            self._index_number = index.number if is_fair else 0
+        return is_fair
+
+    def take(self, message, waiting):
+        """Notes the turn of the message's key. `waiting` has the other messages that the pull could have taken."""
+        lines = dict.fromkeys((each.level, each.key) for each in waiting if each.level == message.level)
+        lines.pop((message.level, message.key), None)
+        self._passed_by.pop((message.level, message.key), None)
+        for line in lines:
+            passed_by = self._passed_by.setdefault(line, set())
+            assert message.key not in passed_by, f"{message} has a second turn before the key {line[1]} has one"
+            passed_by.add(message.key)
