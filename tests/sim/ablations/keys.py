@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Any
 
 from falconq_cluster.machine.delivery import consumers, key_index, taken
@@ -42,7 +43,15 @@ def redelivers_a_key_out_of_order() -> Patches:
 
 
 def repeats_taken_messages() -> Patches:
-    return [(Queue, "_untaken_count", lambda self, count: count)]
+    take, calls = Queue.take, Counter[Queue]()
+
+    def bounded(self: Queue, *arguments: Any) -> int:
+        """The wrong counts can make a pull loop for ever, which would hang the test instead of failing the run."""
+        calls[self] += 1
+        assert calls[self] < 10_000, "a pull never ends"
+        return take(self, *arguments)
+
+    return [(Queue, "_untaken_count", lambda self, count: count), (Queue, "take", bounded)]
 
 
 def edits_taken_messages() -> Patches:
