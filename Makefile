@@ -45,8 +45,8 @@ $(VENV)/.installed: pyproject.toml falconq_cluster/__init__.py | $(BIN)/python
 	@$(BIN)/python -m tests.lowest $(@D)
 	@touch $@
 
-run: $(VENV)/.runtime ## A local cluster of three nodes with a small demo; Ctrl-C stops it
-	$(BIN)/falconq dev up --demo $(ARGS)
+run: $(VENV)/.runtime ## A local cluster of three nodes with a small demo; APPLY=topics.yaml declares topics and queues
+	$(BIN)/falconq dev up --demo $(if $(APPLY),--apply '$(APPLY)') $(ARGS)
 
 test: $(VENV)/.installed $(TESTED)/.installed ## Lint, types and all tests; LOWEST=1 for the oldest dependencies
 	$(BIN)/ruff check .

@@ -38,6 +38,16 @@ services:
     volumes: ["falconq-2:/var/lib/falconq"]
     ports: ["127.0.0.1:8083:8080", "127.0.0.1:9326:9324"]
 
+  # This ends once the file is applied. Other services can wait for it with the condition service_completed_successfully.
+  apply:
+    <<: *node
+    restart: "no"
+    depends_on: [falconq-0, falconq-1, falconq-2]
+    environment: {FALCONQ_URL: "http://falconq-0:8080,http://falconq-1:8080,http://falconq-2:8080"}
+    command: [apply, --file, /etc/falconq/topics.yaml, --yes, --timeout, 2m]
+    healthcheck: {disable: true}
+    volumes: ["${FALCONQ_APPLY_FILE:-./topics.yaml}:/etc/falconq/topics.yaml:ro"]
+
   prometheus:
     image: prom/prometheus:v2.53.4
     restart: unless-stopped

@@ -343,8 +343,10 @@ class Broker:
             return error
 
     def _consumer_info(self, topic: str, name: str, *, index: int, is_new: bool = False) -> ConsumerInfo:
-        log_time_ms = self._proposals.raft.log_time_ms()
-        return consumer_info(self._proposals.views(), topic, name, log_time_ms=log_time_ms, index=index, is_new=is_new)
+        views, raft = self._proposals.views(), self._proposals.raft
+        return consumer_info(
+            views, topic, name, log_time_ms=raft.log_time_ms(), elapsed_ms=raft.elapsed_ms(), index=index, is_new=is_new
+        )
 
     async def consumer(self, topic: str, consumer: str) -> ConsumerInfo:
         """The consumer on this node, whose state is refreshed first if the consumer is missing there."""
@@ -357,7 +359,15 @@ class Broker:
         if self._proposals.views().topic(topic) is None:
             await self._waits.fresh()
         views, raft = self._proposals.views(), self._proposals.raft
-        page = consumers_page(views, topic, after, limit, log_time_ms=raft.log_time_ms(), index=raft.applied_index)
+        page = consumers_page(
+            views,
+            topic,
+            after,
+            limit,
+            log_time_ms=raft.log_time_ms(),
+            elapsed_ms=raft.elapsed_ms(),
+            index=raft.applied_index,
+        )
         return page, bool(page) and views.consumers.more_after(topic, page[-1].view.name)
 
     async def leases(self, topic: str, consumer: str) -> LeasesView:

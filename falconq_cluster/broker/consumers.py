@@ -8,13 +8,20 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from itertools import islice
+
+from msgspec.structs import replace
 
 from falconq_cluster.broker.api.consumers import ConsumerInfo, ConsumerRequest, SeekRequest
 from falconq_cluster.broker.delivery.results import known_topic
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.consumers import Seek, SetBatchingConsumer, SetConsumer, Start, StartKind
+from falconq_cluster.machine.views.consumers import ConsumerView
+from falconq_cluster.machine.views.leases import EXAMINED_MAX
 from falconq_cluster.machine.views.topics import Views
+
+PARTITIONS_READ_MAX = 16
 
 
 def set_operation(request: ConsumerRequest, offsets: tuple[int, ...], version: int) -> SetConsumer:
@@ -31,7 +38,7 @@ def seek_operation(request: SeekRequest, offsets: tuple[int, ...]) -> Seek:
 
 
 def consumer_info(
-    views: Views, topic: str, consumer: str, *, log_time_ms: int, index: int, is_new: bool = False
+    views: Views, topic: str, consumer: str, *, log_time_ms: int, elapsed_ms: int, index: int, is_new: bool = False
 ) -> ConsumerInfo:
     """Reads the consumer from this node's state. Raises: topic_not_found, consumer_not_found."""
     levels = known_topic(views, topic).config.levels
@@ -39,18 +46,48 @@ def consumer_info(
     if view is None:
         text = f"topic {topic!r} has no consumer {consumer!r}; create it with PUT or a pull"
         raise FalconQError("consumer_not_found", text)
-    return ConsumerInfo(topic=topic, levels=levels, view=view, log_time_ms=log_time_ms, index=index, is_new=is_new)
+    view = _at(views, topic, view, elapsed_ms)
+    return ConsumerInfo(
+        topic=topic,
+        levels=levels,
+        view=view,
+        log_time_ms=log_time_ms,
+        index=index,
+        is_new=is_new,
+        oldest_returned_ms=_oldest_returned_ms(views, topic, consumer, elapsed_ms) if view.returned_count else None,
+    )
 
 
 def consumers_page(
-    views: Views, topic: str, after: str, limit: int, *, log_time_ms: int, index: int
+    views: Views, topic: str, after: str, limit: int, *, log_time_ms: int, elapsed_ms: int, index: int
 ) -> list[ConsumerInfo]:
     """Returns consumers whose names follow `after`. Raises: topic_not_found."""
     levels = known_topic(views, topic).config.levels
-    return [
-        ConsumerInfo(topic=topic, levels=levels, view=view, log_time_ms=log_time_ms, index=index)
-        for view in views.consumers.consumers_after(topic, after, limit)
+    found = (_at(views, topic, view, elapsed_ms) for view in views.consumers.consumers_after(topic, after, limit))
+    return [ConsumerInfo(topic=topic, levels=levels, view=view, log_time_ms=log_time_ms, index=index) for view in found]
+
+
+def _at(views: Views, topic: str, view: ConsumerView, elapsed_ms: int) -> ConsumerView:
+    """Counts the leases that have expired since the consumer's last operation as returned."""
+    leased_count = views.state.topics[topic].consumers[view.name].in_flight.leased_count_at(elapsed_ms)
+    return replace(
+        view, leased_count=leased_count, returned_count=view.returned_count + view.leased_count - leased_count
+    )
+
+
+def _oldest_returned_ms(views: Views, topic: str, consumer: str, elapsed_ms: int) -> int | None:
+    """Returns when the oldest message that waits for redelivery was published, among a bounded number of them."""
+    examined = islice(views.state.topics[topic].consumers[consumer].in_flight, EXAMINED_MAX)
+    places = [
+        (each.offset, each.partition) for each in examined if not each.row.nonce or each.row.until_ms <= elapsed_ms
     ]
+    lowest = {partition: offset for offset, partition in sorted(places, reverse=True)}
+    found = (
+        message.timestamp_ms
+        for partition, offset in islice(lowest.items(), PARTITIONS_READ_MAX)
+        for message in views.peek_slices(topic, partition=partition, offset=offset, count=1)
+    )
+    return min(found, default=None)
 
 
 async def offsets_at(views: Callable[[], Views], topic: str, start: Start | None) -> tuple[int, ...]:

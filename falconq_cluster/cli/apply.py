@@ -80,24 +80,37 @@ def apply(
         echo 'topics: {jobs: {retention: 7d, consumers: {builder: {leaseMs: 2m}}}}' | falconq apply -f - --yes
         echo 'queues: {uploads: {VisibilityTimeout: 2m}}' | falconq apply -f - --yes
     """
+    if file == STANDARD_STREAM and not (yes or dry_run):
+        raise stop("pass --yes or --dry-run with '-f -', because stdin can't also answer the question", EXIT_USAGE)
+    apply_wanted(connection, read_wanted(file), yes=yes, dry_run=dry_run, as_json=as_json)
+
+
+def read_wanted(file: Path) -> list[Wanted]:
+    """Reads and validates the file, or ends the command."""
     from falconq_cluster.cli.topic_file import read_topic_file
 
     is_stdin = file == STANDARD_STREAM
-    if is_stdin and not (yes or dry_run):
-        raise stop("pass --yes or --dry-run with '-f -', because stdin can't also answer the question", EXIT_USAGE)
     source = "stdin" if is_stdin else str(file)
     try:
-        wanted = read_topic_file(decode(sys.stdin.buffer.read() if is_stdin else file.read_bytes(), source), source)
+        return read_topic_file(decode(sys.stdin.buffer.read() if is_stdin else file.read_bytes(), source), source)
     except (OSError, ValueError) as error:
         raise stop(str(error), EXIT_USAGE) from error
+
+
+def apply_wanted(
+    connection: Connection, wanted: list[Wanted], *, yes: bool, dry_run: bool = False, as_json: bool = False
+) -> None:
+    """Shows and makes the changes, or ends the command."""
     with connection.client() as client:
         changes = list(_changes(client, wanted))
         if as_json:
             print_json([each.as_json() for each in changes])
         else:
             echo(*[line for each in changes for line in each.lines()] or ["no changes"])
-        if dry_run or not changes:
-            raise typer.Exit(EXIT_NOTHING if changes else 0)
+        if not changes:
+            return
+        if dry_run:
+            raise typer.Exit(EXIT_NOTHING)
         confirm("Apply these changes?", yes=yes)
         _make(client, changes)
     if not as_json:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
+from msgspec.structs import replace
 
 from falconq_cluster.cli import backups
 from falconq_cluster.cli.connection import Connection, with_connection
@@ -13,6 +14,9 @@ from falconq_cluster.cli.options import AsJson, ShardName
 from falconq_cluster.cli.output import EXIT_USAGE, echo, print_json, show, stop
 from falconq_cluster.cli.tables import table
 from falconq_cluster.errors import quoted
+
+if TYPE_CHECKING:
+    from falconq_cluster.client.answers import Cluster
 
 app = App(help="Show the status, change members, or make a backup.")
 
@@ -26,7 +30,7 @@ def status(*, shard: ShardName = None, as_json: AsJson = False, connection: Conn
         falconq cluster status
     """
     with connection.client() as client:
-        found = client.cluster(shard=shard)
+        found = _with_reports(client.cluster(shard=shard))
     if as_json:
         print_json(found)
         return
@@ -41,6 +45,21 @@ def status(*, shard: ShardName = None, as_json: AsJson = False, connection: Conn
         (each.id, each.state, each.version, each.http_address, each.match_index, each.lag_ms) for each in found.nodes
     ]
     table(("node", "state", "release", "address", "index", "lag ms"), rows)
+
+
+def _with_reports(cluster: Cluster) -> Cluster:
+    """Fills in what only the leader knows directly, from the reports that all members send each other."""
+    reports = {each.id: each.report for each in cluster.nodes if each.report is not None and each.connected}
+    if cluster.leader == cluster.node or cluster.leader not in reports:
+        return cluster
+    lags_ms = reports[cluster.leader].lags_ms
+    nodes = [
+        replace(each, match_index=reports[each.id].last_index, lag_ms=lags_ms.get(each.id))
+        if each.id in reports
+        else each
+        for each in cluster.nodes
+    ]
+    return replace(cluster, nodes=nodes)
 
 
 app.command()(backups.backup)

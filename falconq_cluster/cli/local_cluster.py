@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated
 
@@ -9,7 +10,7 @@ import typer
 
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.node_support import require_node
-from falconq_cluster.cli.output import stop, warn
+from falconq_cluster.cli.output import echo, stop, warn
 from falconq_cluster.errors import EXIT_CONFIGURATION
 
 HTTP_PORT, SQS_PORT = 8081, 9324
@@ -32,18 +33,24 @@ def up(
         typer.Option(min=1024, max=65000, help=f"SQS port of the first node; {SQS_PORT} with the default HTTP port."),
     ] = None,
     demo: Annotated[bool, typer.Option("--demo", help="Publish and consume a few messages first.")] = False,
+    file: Annotated[
+        Path | None,
+        typer.Option("--apply", exists=True, dir_okay=False, help="Apply this file of topics and queues at the start."),
+    ] = None,
     restart: Annotated[bool, typer.Option("--restart", help="Restart a node that was killed.")] = False,
 ) -> None:
     """Run a local cluster in the foreground until Ctrl-C.
 
     Examples:
         falconq dev up --demo
+        falconq dev up --apply topics.yaml
     """
     require_node()
     from rich.console import Console
 
     from falconq_cluster.dev import cluster, up
 
+    prepare = None if file is None else _applier(file, f"http://127.0.0.1:{http_port}")
     local = cluster.LocalCluster(
         count=nodes, data_dir=data_dir, http_port=http_port, raft_port=raft_port, shard_count=shards
     )
@@ -52,6 +59,21 @@ def up(
     if sqs_port is None and http_port == HTTP_PORT and not local.serve_sqs(SQS_PORT):
         warn(f"there is no SQS endpoint, because a port from {SQS_PORT} on is taken; choose others with --sqs-port")
     try:
-        raise typer.Exit(up.up(local, Console(), demo=demo, restart=restart))
+        raise typer.Exit(up.up(local, Console(), demo=demo, restart=restart, prepare=prepare))
     except (FileExistsError, NotADirectoryError, PermissionError) as error:
         raise stop(f"--data-dir {data_dir} can't be used: {error.strerror}", EXIT_CONFIGURATION) from error
+
+
+def _applier(file: Path, url: str) -> Callable[[], None]:
+    """Validates the file before any node starts, and returns the function that applies it."""
+    from falconq_cluster.cli import targets
+    from falconq_cluster.cli.apply import apply_wanted, read_wanted
+    from falconq_cluster.cli.connection import TIMEOUT_S, Connection
+
+    wanted = read_wanted(file)
+
+    def apply() -> None:
+        echo("", f"Applying {file}:")
+        apply_wanted(Connection(targets.choose(url=url, context=None), TIMEOUT_S, {}, frozenset()), wanted, yes=True)
+
+    return apply

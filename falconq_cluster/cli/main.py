@@ -24,6 +24,7 @@ COMMANDS = {
         "ack": ("consume", "ack"),
         "peek": ("consume", "peek"),
         "replay": ("consume", "replay"),
+        "explain": ("explain", "explain"),
     },
     "Topics and consumers": {
         "apply": ("apply", "apply"),

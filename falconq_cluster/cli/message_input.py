@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import io
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 
@@ -20,9 +20,19 @@ from falconq_cluster.text import decode, utf8_chunks
 CHUNK_BYTES = 1024 * 1024
 INDENTED_BYTES_MAX = 16 * 1024 * 1024
 """No node accepts a larger message, so an indented value that is still open at this size is broken."""
+SHOWN_BYTES = 20
+_POSITION = re.compile(r" \(byte ([0-9]+)\)$")
 _STRING = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"')
 _STARTS_LIKE_JSON = re.compile(r'\s*(?:[{"]|\[\s*(?:[-\d"\'{\[]|true|false|null|$))')
 """An argument such as `[INFO] started` does not match, and is published as text."""
+
+
+class NotJsonError(ValueError):
+    """The input is not JSON, although it could be published as text."""
+
+    def __init__(self, mistake: str) -> None:
+        super().__init__(f"{mistake}; pass --text to publish it as text")
+        self.mistake = mistake
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +50,7 @@ def read_argument(argument: str, *, is_text: bool) -> str | msgspec.Raw:
     if is_text:
         return text
     try:
-        return _json(text.encode(), quoted(text))
+        return _json(text.encode(), lambda _: quoted(text))
     except ValueError:
         if _STARTS_LIKE_JSON.match(text):
             raise
@@ -54,6 +64,7 @@ def read_entries(file: io.BufferedIOBase, source: str, *, is_text: bool) -> Iter
     line is refused at once. Raises ValueError, which names the line.
     """
     pending: list[bytes] = []
+    numbers: list[int] = []
     where, depth, size = source, 0, 0
     is_indented: bool | None = None
     for number, line in _lines(file, source):
@@ -63,7 +74,8 @@ def read_entries(file: io.BufferedIOBase, source: str, *, is_text: bool) -> Iter
         if not line.strip():
             continue
         if not pending:
-            where = f"{source}:{number}"
+            where, numbers = f"{source}:{number}", []
+        numbers.append(number)
         # Decoding each line also drops the byte order marks in the middle of concatenated files.
         text = decode(line, f"{source}:{number}")
         if is_text:
@@ -75,10 +87,10 @@ def read_entries(file: io.BufferedIOBase, source: str, *, is_text: bool) -> Iter
         pending.append(data)
         depth, size = depth + _depth(data) if is_indented else 0, size + len(data)
         if depth <= 0 or size > INDENTED_BYTES_MAX:
-            yield Entry(where, _json(b"\n".join(pending), where))
+            yield Entry(where, _json_of_lines(pending, numbers, source))
             pending, depth, size = [], 0, 0
     if pending:
-        yield Entry(where, _json(b"\n".join(pending), where))
+        yield Entry(where, _json_of_lines(pending, numbers, source))
 
 
 def _lines(file: io.BufferedIOBase, source: str) -> Iterator[tuple[int, bytes | None]]:
@@ -89,7 +101,8 @@ def _lines(file: io.BufferedIOBase, source: str) -> Iterator[tuple[int, bytes | 
         yield from enumerate(lines, first)
         first += len(lines)
         yield first, None
-    yield first, rest
+    # A carriage return ends a line only in input without any line feed. Elsewhere it may be part of a message.
+    yield from enumerate(rest.split(b"\r") if first == 1 else [rest], first)
 
 
 def _depth(line: bytes) -> int:
@@ -98,13 +111,23 @@ def _depth(line: bytes) -> int:
     return bare.count(b"{") + bare.count(b"[") - bare.count(b"}") - bare.count(b"]")
 
 
-def _json(data: bytes, where: str) -> msgspec.Raw:
-    """Returns the validated JSON on a single line."""
+def _json_of_lines(lines: list[bytes], numbers: list[int], source: str) -> msgspec.Raw:
+    data = b"\n".join(lines)
+    return _json(data, lambda position: f"{source}:{numbers[data.count(10, 0, position)]}")
+
+
+def _json(data: bytes, where: Callable[[int], str]) -> msgspec.Raw:
+    """Returns the validated JSON on a single line. `where` names the place of a byte in the input."""
     try:
         value = msgspec.json.decode(data, type=msgspec.Raw)
         return msgspec.Raw(msgspec.json.format(value, indent=0)) if b"\n" in data else value
     except RecursionError as error:
-        raise ValueError(f"{where} is nested too deeply") from error
+        raise ValueError(f"{where(0)} is nested too deeply") from error
     except msgspec.DecodeError as error:
         reason = str(error).removeprefix("JSON is malformed: ").replace("Input data was truncated", "it is incomplete")
-        raise ValueError(f"{where} is not valid JSON: {reason}; pass --text to publish it as text") from error
+        position = 0
+        if found := _POSITION.search(reason):
+            position = int(found[1])
+            rest = data[position : position + SHOWN_BYTES].partition(b"\n")[0].decode(errors="ignore").strip()
+            reason = reason[: found.start()] + (f" at {quoted(rest)}" if rest else "")
+        raise NotJsonError(f"{where(position)} is not valid JSON: {reason}") from error

@@ -22,7 +22,7 @@ import msgspec
 import typer
 
 from falconq_cluster.cli.connection import Connection, Topic, exit_code_of, with_connection
-from falconq_cluster.cli.message_input import Entry, read_argument, read_entries
+from falconq_cluster.cli.message_input import Entry, NotJsonError, read_argument, read_entries
 from falconq_cluster.cli.options import STANDARD_STREAM, AsJson, duration_option, to_ms
 from falconq_cluster.cli.output import EXIT_UNKNOWN, EXIT_USAGE, as_text, counted, show, stop, warn
 from falconq_cluster.errors import FalconQError, quoted
@@ -33,6 +33,9 @@ if TYPE_CHECKING:
 PROGRESS_S = 0.5
 SHOWN_FAILURES_MAX = 10
 SHOWN_CHARS_MAX = 80
+_TIMES_OF_EXPORTS = frozenset({"timestamp", "diedAt"})
+_IMPORTED = frozenset({"priority", "partitionKey", "headers"})
+"""A message that another command has printed with `--json` keeps these fields. The rest describe its old position."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,13 +100,18 @@ class Reader:
             yield from self._read(file, path)
 
     def _read(self, file: io.BufferedIOBase, path: Path) -> Iterator[Draft | None]:
-        for entry in read_entries(file, "stdin" if path == STANDARD_STREAM else str(path), is_text=self.is_text):
-            if entry is None:
-                yield None
-            elif self.is_batch:
-                yield from _batch_entries(entry)
-            else:
-                yield Draft(entry.where, {"message": entry.value})
+        try:
+            for entry in read_entries(file, "stdin" if path == STANDARD_STREAM else str(path), is_text=self.is_text):
+                if entry is None:
+                    yield None
+                elif self.is_batch:
+                    yield from _batch_entries(entry)
+                else:
+                    yield Draft(entry.where, {"message": entry.value})
+        except NotJsonError as error:
+            if self.is_batch:  # A batch can't be read as text, so that advice would be wrong.
+                raise ValueError(error.mistake) from error
+            raise
 
 
 class Composer:
@@ -199,6 +207,7 @@ def publish(
     Examples:
         falconq publish orders '{"order": 17}' --priority high
         falconq publish orders -f orders.jsonl --delay 5m
+        falconq replay orders --json | falconq publish copies --batch
         tail -f app.log | falconq publish logs --text
     """
     if messages == ["-"] and not file:
@@ -321,6 +330,10 @@ def _batch_entries(entry: Entry) -> Iterator[Draft]:
         where = f"{entry.where}, entry {number}" if isinstance(found, list) else entry.where
         if "message" not in fields:
             raise ValueError(f"{where} {expected}")
+        if "id" in fields and fields.keys() & _TIMES_OF_EXPORTS:
+            for name in fields.keys() - {"message"}:
+                if name not in _IMPORTED or bytes(fields[name]) == b"null":
+                    del fields[name]
         if unknown := fields.keys() - attributes.keys():
             raise ValueError(f"{where} has the field {quoted(min(unknown))}; use only {', '.join(attributes)}")
         arguments: dict[str, Any] = {"message": fields.pop("message")}

@@ -21,6 +21,17 @@ def as_stored(message: M) -> M:
     return msgspec.structs.replace(message, message=msgspec.Raw(msgspec.json.format(message.raw, indent=-1)))
 
 
+def with_stored_message(call: Call[Any]) -> Call[dict[str, Any]]:
+    """Like `as_dictionary`, with the field `message` as in `as_stored`."""
+
+    def read(response: Any) -> dict[str, Any]:
+        found = msgspec.json.decode(response.body, type=dict[str, msgspec.Raw])
+        stored = msgspec.Raw(msgspec.json.format(found["message"], indent=-1))
+        return {name: stored if name == "message" else msgspec.json.decode(value) for name, value in found.items()}
+
+    return replace(call, read=read)
+
+
 def with_verb(call: Call[T]) -> Call[tuple[T, str]]:
     """Adds to the result of a PUT whether the resource was "created" or "updated"."""
 

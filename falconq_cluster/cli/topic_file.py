@@ -6,6 +6,7 @@ True, read `5:00` as 300, and keep only the last of two equal keys. Settings are
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from typing import Any
 
@@ -19,12 +20,13 @@ from falconq_cluster.config.problems import suggestion
 from falconq_cluster.errors import FalconQError, quoted
 from falconq_cluster.gateway.parsing.bodies import read_body
 from falconq_cluster.gateway.parsing.topic_settings import SETTINGS, read_settings
-from falconq_cluster.gateway.routes.consuming.consumer_shapes import ConsumerBody, read_consumer_settings
+from falconq_cluster.gateway.routes.consuming.consumer_shapes import ORDERS, ConsumerBody, read_consumer_settings
 from falconq_cluster.machine.state.sqs_queues import topic_of
 from falconq_cluster.sqs.queue_settings import RETENTION
 
 DEPTH_MAX = 64
 _SECTIONS = ("topics", "queues")
+_WRONG_SPACE = re.compile(r"""(?: *|[^#"']*[:,{\[] *)\xa0""")
 _TAG = "tag:yaml.org,2002:"
 _CONSUMER_EXAMPLE = "{start: latest, leaseMs: 1m}"
 
@@ -51,6 +53,7 @@ def read_topic_file(text: str, source: str) -> list[Wanted]:
     Queues come first because only a queue that creates its topic may set that topic's retention and fairness.
     """
     try:
+        _check_spaces(text)
         documents = [value for node in yaml.compose_all(text, yaml.SafeLoader) if (value := _value(node)) is not None]
         if len(documents) > 1:
             raise ValueError("the file has several YAML documents; put all topics into one")
@@ -64,6 +67,13 @@ def read_topic_file(text: str, source: str) -> list[Wanted]:
         raise ValueError(f"{source} is nested too deeply, or has an alias that contains itself") from error
     except ValueError as error:
         raise ValueError(f"{source}: {error}") from error
+
+
+def _check_spaces(text: str) -> None:
+    """Refuses a no-break space where YAML needs a plain one. It looks the same, and becomes part of a name."""
+    for number, line in enumerate(text.splitlines(), 1):
+        if _WRONG_SPACE.match(line):
+            raise ValueError(f"line {number} has a no-break space, as text from a web page may; type a plain one")
 
 
 def _value(node: yaml.Node) -> Any:
@@ -146,5 +156,7 @@ def _validated(typed: Wanted) -> Wanted:
         known = ConsumerBody.__struct_encode_fields__ if typed.consumer else (*SETTINGS, "consumers")
         if name in typed.settings and name not in known and (hint := suggestion(name, known)):
             reason = f"{quoted(name)} is not a setting{hint}"
+        elif typed.consumer and name == "ordering":
+            reason = f"ordering must be one of {', '.join(ORDERS.values())}"
         raise ValueError(f"{typed.name}: {reason}") from error
     return Wanted(typed.topic, typed.consumer, settings)

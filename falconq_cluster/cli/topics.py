@@ -122,6 +122,7 @@ def set_topic(topic: Topic, settings: Settings = None, *, as_json: AsJson = Fals
     Examples:
         falconq topic create orders partitions=4 levels=low,normal,high
         falconq topic set orders leaseMs=2m maxDeliveries=5 retention=7d,10GB
+        falconq topic set orders retention=forever,acked
         falconq topic set orders 'retry={"minMs": "1s", "maxMs": "5m"}'
     """
     from falconq_cluster.client.calls import topics

@@ -87,14 +87,24 @@ def _convert(name: str, value: Any) -> Any:
 
 
 def _retention(text: str) -> dict[str, int]:
-    """Reads `7d`, `10GB` or `7d,10GB`. A plain number is refused, because it could be an age, a size or a count."""
-    limits: list[tuple[str, int]] = []
-    for part in text.split(","):
-        if parse_number(part) is not None:
-            raise ValueError(f"{quoted(part)} needs a unit, such as 7d or 10GB")
-        is_size = part.strip().lower().endswith(("b", "i"))
-        limits.append(("bytes", parse_size(part)) if is_size else ("ms", parse_duration_ms(part)))
-    return _without_repeats(limits)
+    """Reads a list such as `7d,10GB,acked`. A plain number is refused: it could be an age, a size or a count."""
+    return {
+        name: limit for name, limit in _without_repeats([*map(_limit, text.split(","))]).items() if limit is not None
+    }
+
+
+def _limit(text: str) -> tuple[str, int | None]:
+    word = text.strip().lower()
+    if word in ("forever", "acked"):
+        return ("ms", None) if word == "forever" else ("acked", True)
+    if parse_number(text) is not None:
+        raise ValueError(f"{quoted(text)} needs a unit, such as 7d or 10GB")
+    try:
+        return ("bytes", parse_size(text)) if word.endswith(("b", "i")) else ("ms", parse_duration_ms(text))
+    except ValueError as error:
+        raise ValueError(
+            f"{quoted(text)} is not a limit; write an age or size such as 7d or 10GB, forever, or acked"
+        ) from error
 
 
 def parse_position(text: str) -> str | dict[str, Any]:

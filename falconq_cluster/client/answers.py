@@ -220,6 +220,10 @@ class MemberReport(Answer, frozen=True):
 
     host_name: str | None = None
     """The machine that it runs on, or None unless its setting `host_name` is set."""
+    last_index: int | None = None
+    """The last entry in its log."""
+    lags_ms: dict[str, int] = {}
+    """Each member's replication lag. Only the leader reports it."""
 
 
 class Member(Answer, frozen=True):

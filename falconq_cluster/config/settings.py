@@ -397,7 +397,10 @@ class Settings(FromAllSources):
         """Returns warnings about settings that work but are probably mistakes."""
         # FALCONQ_URL and the like are for commands, which may run beside the node.
         known = {*type(self).model_fields, "url", "context", "token", "token_file", "ca_file"}
-        return unknown_variables(os.environ, ENVIRONMENT_PREFIX, known) + doubts_of_size(len(self.peers))
+        doubts = unknown_variables(os.environ, ENVIRONMENT_PREFIX, known) + doubts_of_size(len(self.peers))
+        if not self.data_dir.parts:
+            doubts.append("data_dir is empty or '.', so the data goes into whichever directory the node is started in")
+        return doubts
 
     @cached_property
     def secrets(self) -> tuple[str, ...]:

@@ -6,10 +6,13 @@ publishes to somebody else's cluster.
 
 from __future__ import annotations
 
+import shlex
 import signal
+import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from types import FrameType
 
 from rich.console import Console
@@ -32,8 +35,18 @@ class _Stopped(Exception):
     """The process received a signal to stop."""
 
 
-def up(cluster: LocalCluster, console: Console, *, demo: bool, restart: bool = False) -> int:
-    """Runs the cluster until Ctrl-C or SIGTERM; returns the exit code. With `restart`, a killed node comes back."""
+def up(
+    cluster: LocalCluster,
+    console: Console,
+    *,
+    demo: bool,
+    restart: bool = False,
+    prepare: Callable[[], None] | None = None,
+) -> int:
+    """Runs the cluster until Ctrl-C or SIGTERM; returns the exit code. With `restart`, a killed node comes back.
+
+    `prepare` is called once all nodes are ready. If it raises, they are stopped.
+    """
     taken = cluster.taken_port()
     if taken is not None:
         console.print(f"[red]Nothing was started:[/] {escape(taken)}", highlight=False, soft_wrap=True)
@@ -43,7 +56,7 @@ def up(cluster: LocalCluster, console: Console, *, demo: bool, restart: bool = F
     code = 0
     with _stop_signals():
         try:
-            code = _run(cluster, console, demo=demo, restart=restart)
+            code = _run(cluster, console, demo=demo, restart=restart, prepare=prepare)
         except _Stopped:
             console.print("\nStopping …")
         finally:
@@ -55,7 +68,9 @@ def up(cluster: LocalCluster, console: Console, *, demo: bool, restart: bool = F
     return code
 
 
-def _run(cluster: LocalCluster, console: Console, *, demo: bool, restart: bool) -> int:
+def _run(
+    cluster: LocalCluster, console: Console, *, demo: bool, restart: bool, prepare: Callable[[], None] | None
+) -> int:
     with console.status(f"Starting {len(cluster.nodes)} nodes …"):
         cluster.start()
         failed = cluster.wait_ready()
@@ -66,6 +81,8 @@ def _run(cluster: LocalCluster, console: Console, *, demo: bool, restart: bool) 
         console.print(f"Its log: {failed.log_file}", highlight=False, soft_wrap=True)
         return 1
     _show_nodes(cluster, console)
+    if prepare is not None:
+        prepare()
     if demo and not _show_demo(cluster, console):
         return 1
     _show_next(cluster, console)
@@ -115,12 +132,16 @@ def _show_next(cluster: LocalCluster, console: Console) -> None:
     first, last = cluster.nodes[0].http_port, cluster.nodes[-1].http_port
     header = "-H 'Content-Type: application/json'"
     body = """-d '{"message": "hello", "priority": "high"}'"""
+    urls = ",".join(f"http://127.0.0.1:{node.http_port}" for node in cluster.nodes)
     lines = [
-        f"curl -X POST http://127.0.0.1:{first}/topic/orders/publish {header} {body}",
-        f"curl 'http://127.0.0.1:{last}/topic/orders/consume?consumerID=me&batch=10'",
-        f"curl http://127.0.0.1:{first}/v1/cluster",
+        *_activation(),
+        f"export FALCONQ_URL={urls}",
+        "falconq publish orders newsletter",
+        f"curl http://127.0.0.1:{last}/v1/topics/orders/messages {header} {body}",
+        "falconq consume orders billing",
+        "falconq top",
     ]
-    console.print("\n[bold]Try next[/], on any of the nodes:")
+    console.print("\n[bold]Try next[/], in another terminal:")
     for line in lines:
         console.print(f"  {line}", highlight=False, markup=False, soft_wrap=True)
     leader = next(iter(cluster.leaders()), None)
@@ -130,6 +151,12 @@ def _show_next(cluster: LocalCluster, console: Console) -> None:
     # The dashboard comes last, where it is seen first.
     console.print(f"\n[bold]Dashboard:[/] http://127.0.0.1:{first}/dashboard", highlight=False, soft_wrap=True)
     console.print("Ctrl-C stops all nodes.")
+
+
+def _activation() -> list[str]:
+    """Returns the line that puts `falconq` on the PATH of a new terminal, if it runs from a virtual environment."""
+    script = Path(sys.prefix, "bin", "activate")
+    return [f". {shlex.quote(str(script))}"] if script.exists() else []
 
 
 def _show_sqs(cluster: LocalCluster, console: Console) -> None:

@@ -287,8 +287,7 @@ class Sampler:
 
     def _read_consumer(self, consumer: _Consumer, topic: TopicState, state: ConsumerState, published: int) -> Flow:
         shown, (passed, lag), held = consumer.shown, _position(topic, state), len(state.in_flight)
-        is_leasing = held > 0 and state.in_flight.is_leased_at(self._raft.elapsed_ms())
-        in_flight = state.in_flight.leased_count if is_leasing else 0
+        in_flight = state.in_flight.leased_count_at(self._raft.elapsed_ms()) if held else 0
         backlog, dead_lettered = lag + held - in_flight, self._dead_lettered.pop(shown.name, 0)
         delivered = settled = 0
         if self._is_counting and self._is_comparable(consumer, topic, state):

@@ -5,6 +5,7 @@ import os
 import shlex
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ from typer.testing import CliRunner
 from falconq_cluster.cli.main import app
 from falconq_cluster.client import Client
 from tests.cluster.single import single_node
+from tests.cluster.waiting import DEADLINE_SECONDS
 
 INPUTS = Path(__file__).parents[1] / "inputs"
 TOKEN = "example-token-not-a-secret"
@@ -99,6 +101,13 @@ def test_a_mistake_in_a_pipe_is_reported_with_the_number_that_was_published(falc
     assert falconq("replay piped").stdout == "1\n2\n"
 
 
+def test_broken_json_is_shown_at_its_own_line(falconq):
+    text = '[\n {"message": 1},\n\n {"message": NaN}\n]\n'
+    mistake = "stdin:4 is not valid JSON: invalid character at 'NaN}'"
+    assert f"{mistake}; pass --text" in falconq("publish broken", stdin=text, code=2).stderr
+    assert f"{mistake}. Nothing" in falconq("publish broken --batch", stdin=text, code=2).stderr
+
+
 def test_a_dash_reads_stdin(falconq):
     assert falconq("publish dash -", stdin='"hi"\n').stdout == "published 1 message\n"
     falconq("publish dash -f -", stdin='{\n  "a": "}"\n}\n[\n  1\n]\n')
@@ -159,6 +168,9 @@ def test_apply_takes_units_anchors_and_times_in_any_zone(falconq, client):
         (b"topics: &a {valid: *a}", "contains itself"),
         (b"topics:\n\tvalid: {}", "not valid YAML: line 2"),
         (b"topics: {valid: {}} # Zo\xeb", "is not UTF-8"),
+        ("topics:\n  valid:\n    partitions:\xa02".encode(), "line 3 has a no-break space"),
+        ("queues: {valid: {tags: {team:\xa0media}}}".encode(), "line 1 has a no-break space"),
+        (b"topics: {valid: {consumers: {c: {ordering: key.}}}}", "ordering must be one of none, key, partition"),
         (b"topic: {}", "'topic' is not a top-level key; did you mean topics?"),
         (b"queues: {valid: {}, a.b: {}}", "'a.b' is not a valid name for an SQS queue"),
         (b"queues: {valid: {}, q: {visibilityTimeout: 5}}", "did you mean VisibilityTimeout?"),
@@ -183,6 +195,53 @@ def test_topic_set_shows_what_it_has_replaced(falconq):
     falconq("""topic create work 'retention={"ms": "1h", "acked": true}'""")
     changes = falconq("topic set work retention=10GB").stderr
     assert changes == '    retention: {"ms":3600000,"acked":true} -> {"bytes":10000000000}\n'
+
+
+def test_a_retention_may_be_forever_and_may_drop_what_is_acknowledged(falconq, client):
+    for typed, expected in (
+        ("forever", {}),
+        ("Forever,acked", {"acked": True}),
+        ("1h,acked", {"ms": 3_600_000, "acked": True}),
+    ):
+        falconq(f"topic set kept retention={typed}")
+        assert client.topic("kept").settings["retention"] == expected
+    assert "such as 7d or 10GB, forever, or acked" in falconq("topic set kept retention=always", code=2).stderr
+
+
+def test_an_export_is_imported_with_its_priorities_keys_and_headers(falconq, client):
+    falconq(f"publish exported '{NUMBERS}' --priority high --key k -H from=shop")
+    client.publish("exported", b"\xff")
+
+    def stored(topic):
+        return [(each.raw, each.priority, each.partition_key, each.headers) for each in client.replay(topic).messages]
+
+    falconq("publish imported --batch", stdin=falconq("replay exported --json").stdout)
+    for job in client.pull("exported", "c", count=2):
+        job.reject("no")
+    falconq("publish revived --batch", stdin=falconq("dlq list exported --json").stdout)
+    assert stored("imported") == stored("revived") == stored("exported")
+    assert client.replay("imported").messages[1].data == b"\xff"
+
+
+@pytest.mark.parametrize(("data", "stored"), [(b"a\rb\r", ["a", "b"]), (b"a\rb\r\nc", ["a\rb", "c"])])
+def test_a_carriage_return_ends_a_line_only_in_a_file_without_line_feeds(falconq, client, tmp_path, data, stored):
+    (file := tmp_path / "lines.txt").write_bytes(data)
+    falconq(f"publish returns-{len(data)} --text -f {file}")
+    assert [each.message for each in client.replay(f"returns-{len(data)}").messages] == stored
+
+
+def test_a_message_is_explained_and_an_expired_lease_is_not_in_flight(falconq, client):
+    message_id = json.loads(falconq(f"publish explained '{NUMBERS}' --json").stdout)["id"]
+    client.put_consumer("explained", "idle")
+    client.pull("explained", "crashed", lease_ms=100)
+    deadline = time.monotonic() + DEADLINE_SECONDS
+    while (shown := json.loads(falconq("consumer show explained crashed --json").stdout))["inFlight"]:
+        assert time.monotonic() < deadline
+    assert shown["returned"] == 1
+    lines = falconq(f"explain explained {message_id}").stdout.splitlines()
+    assert ["message", NUMBERS] in [line.split() for line in lines]
+    assert lines[-1].split() == ["idle", "ready", "0", "0"]
+    assert "has no message 1.0" in falconq("explain explained 1.0", code=65).stderr
 
 
 def test_one_dead_letter_is_redriven_by_its_id_or_the_original_one(falconq, client):

@@ -90,9 +90,21 @@ def test_a_second_local_cluster_on_the_same_ports_starts_nothing_and_says_whose_
         assert call("GET", node.http_port, "/topics").body == {"topics": []}
 
 
-def test_the_sqs_port_is_opened_and_shown_with_an_example(tmp_path: Path) -> None:
+def test_a_wrong_file_starts_no_node(tmp_path: Path) -> None:
+    node = LocalNode(tmp_path)
+    command = [*node.command, "--apply", ROOT / "tests/inputs/topics-typo.yaml"]
+    done = subprocess.run(command, env=node.environment, capture_output=True, text=True, check=False)
+    assert (done.returncode, "did you mean partitions?" in done.stderr) == (2, True)
+    assert not (tmp_path / "data").exists()
+
+
+def test_a_file_is_applied_at_the_start_and_the_suggested_commands_work(tmp_path: Path) -> None:
     node, (port,) = LocalNode(tmp_path), free_ports(1)
-    with node.up("--sqs-port", str(port)):
+    with node.up("--sqs-port", str(port), "--apply", str(ROOT / "tests/inputs/queues.yaml")):
+        assert call("GET", node.http_port, "/v1/topics/uploads/sqs-queue").body["deadLetterQueue"] == "uploads-dlq"
+        lines = node.text.partition("in another terminal:")[2].partition("falconq top")[0]
+        done = subprocess.run(["bash", "-ec", lines], capture_output=True, text=True, check=True)
+        assert done.stdout.endswith('"hello"\n"newsletter"\n')
         assert f"aws --endpoint-url http://127.0.0.1:{port} sqs create-queue" in node.text
         assert call("GET", port, "/readyz").status == OK
 

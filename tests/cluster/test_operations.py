@@ -7,10 +7,14 @@ Rules: a clean stop exits 0 and hands leadership over; nothing acknowledged is l
 from __future__ import annotations
 
 import asyncio
+import json
 import signal
 import time
 from collections.abc import Callable
 
+from typer.testing import CliRunner
+
+from falconq_cluster.cli.main import app
 from tests.cluster.clients import Http, Publishers
 from tests.cluster.harness import Cluster
 from tests.cluster.ledger import Ledger
@@ -59,6 +63,17 @@ async def test_an_operator_moves_the_leader_to_each_member_through_each_node_and
                 await publishers.acknowledged_after(time.monotonic())
     assert publishers.counts["unknown"] == 0, "a change of the leader leaves no client without an answer"
     await cluster.verify(ledger, "t")
+
+
+async def test_the_status_shows_each_index_and_lag_through_a_follower(cluster: Cluster) -> None:
+    follower, other = await cluster.followers()
+
+    async def is_complete() -> bool:
+        done = await asyncio.to_thread(CliRunner().invoke, app, ["cluster", "status", "--json", "--url", follower.url])
+        nodes = {each["id"]: each for each in json.loads(done.stdout)["nodes"]}
+        return all(each["matchIndex"] for each in nodes.values()) and nodes[other.name]["lagMs"] is not None
+
+    await until("the follower shows what the others report", is_complete)
 
 
 async def test_a_node_that_got_sigterm_has_everything_in_its_store_when_it_starts_again(

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import yaml
 
+from falconq_cluster.cli.topic_file import read_topic_file
 from falconq_cluster.config.addresses import parse_peers
 from tests.cluster.clients import Http
 from tests.cluster.processes import free_ports
@@ -31,14 +32,16 @@ class Published:
     url: str
 
 
-def resolved() -> dict[str, Any]:
+def resolved(**variables: str) -> dict[str, Any]:
     """What docker-compose makes of the file."""
-    text = run(tool("docker-compose"), "-f", COMPOSE, "config", FALCONQ_CLUSTER_SECRET="made-for-this-test-alone")
+    text = run(
+        tool("docker-compose"), "-f", COMPOSE, "config", FALCONQ_CLUSTER_SECRET="made-for-this-test-alone", **variables
+    )
     return dict(yaml.safe_load(text))
 
 
 def test_the_file_is_taken_but_not_without_a_secret() -> None:
-    assert set(resolved()["services"]) == {*NODES, "prometheus", "grafana"}
+    assert set(resolved()["services"]) == {*NODES, "apply", "prometheus", "grafana"}
     refused = subprocess.run(
         [tool("docker-compose"), "-f", COMPOSE, "config"],
         env={"PATH": "/usr/bin:/bin"},
@@ -63,6 +66,12 @@ def test_nodes_name_each_other_and_prometheus_scrapes_them_all() -> None:
     assert jobs[0]["static_configs"][0]["targets"] == [f"{node}:8080" for node in NODES]
 
 
+def test_the_default_file_is_valid_and_so_are_its_examples() -> None:
+    text = (COMPOSE.parent / "topics.yaml").read_text()
+    assert read_topic_file(text, "topics.yaml") == []
+    assert len(read_topic_file(text.replace("  # ", "  "), "topics.yaml")) == 4
+
+
 def test_what_is_mounted_is_there() -> None:
     for service in resolved()["services"].values():
         for mount in service.get("volumes", []):
@@ -79,14 +88,17 @@ def socket(podman: Podman) -> Iterator[str]:
         yield f"unix://{path}"
 
 
-async def test_three_nodes_of_the_file_are_a_cluster(podman: Podman, socket: str, http: Http, tmp_path: Path) -> None:
-    made = resolved()
+async def test_three_nodes_of_the_file_are_a_cluster_with_the_declared_queues(
+    podman: Podman, socket: str, http: Http, tmp_path: Path
+) -> None:
+    made = resolved(FALCONQ_APPLY_FILE=str(ROOT / "tests/inputs/queues.yaml"))
     ports = free_ports(len(NODES))
-    made["services"] = {name: made["services"][name] for name in NODES}
-    for name, port in zip(NODES, ports, strict=True):
-        service = made["services"][name]
+    made["services"] = {name: made["services"][name] for name in (*NODES, "apply")}
+    for service in made["services"].values():
         del service["build"]
-        service |= {"image": IMAGE, "ports": [f"127.0.0.1:{port}:8080"], "restart": "no"}
+        service |= {"image": IMAGE, "restart": "no"}
+    for name, port in zip(NODES, ports, strict=True):
+        made["services"][name]["ports"] = [f"127.0.0.1:{port}:8080"]
     file = tmp_path / "compose.yaml"
     file.write_text(yaml.safe_dump(made))
     compose = (tool("docker-compose"), "--project-name", podman.network, "-f", str(file))
@@ -96,9 +108,14 @@ async def test_three_nodes_of_the_file_are_a_cluster(podman: Podman, socket: str
         answers = [await http.ask(node, "/readyz") for node in nodes]
         return all(answer is not None and answer.status == 200 for answer in answers)
 
+    async def is_applied() -> bool:
+        answer = await http.ask(nodes[1], "/v1/topics/uploads")
+        return answer is not None and answer.body.get("partitions") == 2 and "sqsQueue" in answer.body
+
     try:
         await to_thread(run, *compose, "up", "--detach", DOCKER_HOST=socket)
         await until("all nodes are ready", are_ready)
+        await until("the file is applied", is_applied)
         published = await http.publish(nodes[0], "t", "hello")
         assert published.kind == "acknowledged", published
         taken = await http.get(nodes[2], "/topic/t/consume", consumerID="c", waitMs=5000)

@@ -249,6 +249,11 @@ def test_an_even_number_of_members_is_doubted() -> None:
     assert not [text for text in load_settings({"peers": THREE}).doubts() if "members" in text]
 
 
+def test_an_empty_data_directory_is_doubted(tmp_path: Path) -> None:
+    (file := tmp_path / "falconq.toml").write_text('data_dir = ""\n')
+    assert [text for text in load_settings({"config": file}).doubts() if "data_dir is empty" in text]
+
+
 def test_a_file_with_an_unknown_key_or_no_toml_is_refused(tmp_path: Path) -> None:
     file = tmp_path / "falconq.toml"
     file.write_text("hartbeat_ms = 50\n")

@@ -66,7 +66,7 @@ def test_a_frame_has_all_parts_and_shortens_names_before_numbers() -> None:
     lines = [line for line, _ in frame(seen, row_count=1, width=80)]
     assert max(map(len, lines)) == 80
     text = " ".join(" ".join(lines).split())
-    assert text.startswith("cluster None, leader n1, term 7, index 9")
+    assert text.startswith("cluster not formed yet, leader n1, term 7, index 9")
     assert "n1 leader 7 3 1.0 of 4.0 GiB" in text
     assert "…tfast 1,000 0.0 0" in text
     assert "slow" not in text

@@ -42,3 +42,5 @@ class ConsumerInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     index: int
     """Log index of the state shown."""
     is_new: bool = False
+    oldest_returned_ms: int | None = None
+    """Log time at which the oldest message that waits for redelivery was published. A list leaves it out."""

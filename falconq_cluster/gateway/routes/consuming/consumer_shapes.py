@@ -126,8 +126,8 @@ class ConsumerAnswer(msgspec.Struct, frozen=True):
         dict[str, int | None],
         describe("For each level, the age of the oldest undelivered message, in ms; null if none."),
     ] = msgspec.field(name="oldestAgeMs")
-    leased_count: Annotated[int, describe("Number of leased messages at the last delivery or settlement.")] = (
-        msgspec.field(name="inFlight")
+    leased_count: Annotated[int, describe("Number of messages whose lease has not ended.")] = msgspec.field(
+        name="inFlight"
     )
     returned_count: Annotated[int, describe("Number of messages waiting for redelivery.")] = msgspec.field(
         name="returned"

@@ -179,7 +179,8 @@ class ActivityRoutes:
             await asyncio.sleep(0)  # The age is read from the store, once for each partition and priority.
             with suppress(FalconQError):  # The consumer was deleted after the sample.
                 info = await self._service.consumer(*row.name)
-                ages = (max(info.log_time_ms - at_ms, 0) for at_ms in info.view.oldest_ms if at_ms is not None)
+                times = (*info.view.oldest_ms, info.oldest_returned_ms)
+                ages = (max(info.log_time_ms - at_ms, 0) for at_ms in times if at_ms is not None)
                 oldest_age_ms = max(ages, default=None)
         return ConsumerActivityRow(
             topic=row.name[0],

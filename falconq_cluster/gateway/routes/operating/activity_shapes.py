@@ -95,7 +95,7 @@ class ConsumerActivityRow(msgspec.Struct, frozen=True, rename="camel"):
         str | None,
         describe("When a worker last pulled or waited, to a few seconds; null if none has.", format="date-time"),
     ]
-    oldest_age_ms: Annotated[int | None, describe("Age of the oldest undelivered message; null without one.")]
+    oldest_age_ms: Annotated[int | None, describe("Age of the oldest message of the backlog; null without one.")]
 
 
 class ConsumerActivityPage(msgspec.Struct, frozen=True):
