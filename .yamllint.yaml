@@ -1,4 +1,5 @@
 extends: default
+ignore: [k8s/chart/templates/]
 rules:
   document-start: disable
   # One long value, the list of members, and alert texts.

@@ -52,7 +52,7 @@ spec:
             timeoutSeconds: 5
           resources:
             requests:
-              cpu: 500m
+              cpu: 100m
               memory: 512Mi
             # The judge holds the whole history, about 0.9 GB for a million operations.
             limits:

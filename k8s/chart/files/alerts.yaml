@@ -1,0 +1,258 @@
+# Made by deploy/prometheus/copy_alerts.py: a chart can read only its own files.
+groups:
+  - name: falconq
+    rules:
+      - alert: FalconQNoMetrics
+        expr: absent(up{job="falconq"} == 1)
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: No node of the cluster can be scraped.
+          description: Either all nodes are down, or Prometheus does not reach them; nothing else would be noticed now.
+          runbook: Request a node's /readyz. If it responds, fix the scrape job or the network policy; if none does, look at why the processes ended (their logs' last lines, exit codes 70, 74, 78).
+      - alert: FalconQNoLeader
+        expr: max by (namespace, job, shard) (falconq_raft_is_leader) < 1
+        for: 30s
+        labels:
+          severity: critical
+        annotations:
+          summary: No node of {{ $labels.shard }} leads; its topics accept no publish or pull.
+          description: There has been no leader for 30 s, although an election takes under a second. Writes are refused with 503 no_leader and lose nothing.
+          runbook: Check /readyz on each node; it names who is missing. Bring back members until a majority runs and is connected. Never delete volumes to get there.
+      - alert: FalconQQuorumCritical
+        expr: (falconq_raft_is_leader == 1) and (falconq_raft_configured_members > 1) and (falconq_raft_connected_peers + 1 <= floor(falconq_raft_configured_members / 2) + 1)
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: With one more node of {{ $labels.shard }} gone, its writes stop.
+          description: The leader is connected to just enough members for a majority.
+          runbook: Bring back the missing member before anything else; drain, update and restart nothing meanwhile.
+      - alert: FalconQNodeDown
+        expr: up{job="falconq"} == 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} can't be scraped."
+          description: The node has been down, or out of reach of Prometheus, for two minutes.
+          runbook: Look at its last log lines and exit code. 70 is a bug or a divergence, 74 a disk error, 78 a start that can't work; the log says which.
+      - alert: FalconQNodeNotReady
+        expr: falconq_node_is_ready == 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} runs and does not serve."
+          description: It has not been ready for five minutes, so the cluster has one node less than it seems to have.
+          runbook: Its /readyz says why, in words. While it catches up, its applied index grows; without a leader, see FalconQNoLeader.
+      - alert: FalconQNodeLags
+        expr: max by (namespace, job, shard) (falconq_raft_commit_index) - on (namespace, job, shard) group_right () falconq_raft_applied_index > 5000
+        for: 3m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} is {{ $value }} entries behind."
+          description: It applies more slowly than the cluster commits, and the gap exceeds 5,000 entries. It shows old data, and its clients wait for their responses.
+          runbook: Compare its sync time and CPU with the others'. A member that falls behind the journal gets a snapshot by itself.
+      - alert: FalconQLeaderChanges
+        expr: max by (namespace, job, shard) (max_over_time(falconq_raft_current_term[15m]) - min_over_time(falconq_raft_current_term[15m])) > 4
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: The leader of {{ $labels.shard }} changed {{ $value }} times within 15 minutes.
+          description: Each change halts writes for up to a second. A restart causes one, and more than four in 15 minutes suggest another cause.
+          runbook: Look for slow syncs (FalconQSyncSlow), CPU limits, and packets lost between nodes. Logs have campaign_started, leader_elected and leader_stepped_down, with terms and reasons.
+      - alert: FalconQSyncSlow
+        expr: histogram_quantile(0.99, sum by (namespace, job, shard, instance, le) (rate(falconq_journal_sync_seconds_bucket[5m]))) > 0.1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} needs {{ $value | humanizeDuration }} for a sync (99 %)."
+          description: More than 1% of its syncs take over 100 ms, and every publish waits for a sync on a majority. Above 800 ms a leader steps down.
+          runbook: Look at the volume's IOPS and throughput limits, and at what else writes there. Move the node to a faster disk, one node at a time.
+      - alert: FalconQDiskLow
+        expr: falconq_disk_free_bytes / falconq_disk_size_bytes < 0.15
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of its disk left."
+          description: That is less than 15%. New messages are refused (disk_low) before the disks are full; all members fill at the same pace.
+          runbook: Delete topics that nobody needs, or enlarge the volumes. Which topic is large is shown by falconq topic list, or GET /v1/topics (stored).
+      - alert: FalconQDiskFillsSoon
+        expr: predict_linear(falconq_disk_free_bytes[1h], 4 * 3600) < 0 and falconq_disk_free_bytes / falconq_disk_size_bytes < 0.4
+        for: 15m
+        labels:
+          severity: critical
+        annotations:
+          summary: At this pace the disk of {{ $labels.instance }} is full within four hours.
+          description: Free space is below 40 % and shrinks by the hour.
+          runbook: Act now as for FalconQDiskLow, and slow down publishers if you can.
+      - alert: FalconQLogTimeDiffers
+        expr: abs(falconq_raft_log_time_skew_seconds) > 5
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: Log time is {{ $value }} s off the clock of {{ $labels.instance }}.
+          description: Due times, times to live and retention run by log time, which is drawn to the leader's wall clock by at most 5 %. If one node differs, its clock is wrong; if all do, the leader's was.
+          runbook: Check time synchronisation on all nodes (chronyc tracking, timedatectl). Log time comes back by itself, 3 s a minute.
+      - alert: FalconQLagGrows
+        expr: >-
+          (max by (namespace, job, topic, consumer, priority) (falconq_consumer_lag_messages) > max by (namespace, job, topic, consumer, priority) (falconq_consumer_lag_messages offset 10m))
+          and (max by (namespace, job, topic, consumer, priority) (falconq_consumer_oldest_age_seconds) > 300)
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.consumer }} falls behind on {{ $labels.topic }}, priority {{ $labels.priority }}: {{ $value }} messages wait."
+          description: More is published than this consumer takes, for ten minutes, and the oldest message has waited for five.
+          runbook: Check whether its workers run, and whether they fail. If they are too slow, start more with the same consumer name. If nobody wants the messages any more, delete the consumer.
+      - alert: FalconQLagNotShown
+        expr: max by (namespace, job, shard) (falconq_consumer_unshown_consumers) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The metrics leave out the lag of {{ $value }} consumers.
+          description: A scrape reads 20,000 levels of partitions, and at most 500 for one consumer. FalconQLagGrows can't see what is beyond.
+          runbook: Use GET /v1/topics/{topic}/consumers for the lag of those that matter. Delete consumers that nobody uses, or use fewer partitions in new topics.
+      - alert: FalconQUnknownOutcomes
+        expr: sum by (namespace, job, shard) (increase(falconq_broker_unknown_outcomes_total[5m])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: Clients were told that an outcome is unknown (504).
+          description: Requests timed out while their operations were under way. Those may or may not have been applied; with an Idempotency-Key a retry is safe.
+          runbook: Look at what else fires now. If nothing does, clients' deadlines are too short for this load.
+      - alert: FalconQTwoProcesses
+        expr: sum by (namespace, job, shard, instance) (increase(falconq_raft_refused_processes_total[5m])) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} refuses a second process under a member's name."
+          description: Two processes say that they are the same member; only the one whose disk is on record takes part. Nothing is lost, and the other one never gets ready.
+          runbook: The log line second_process_refused names the member and both disks. End the process whose disk is not on record for good, an old pod or machine that was thought dead.
+      - alert: FalconQOverloaded
+        expr: sum by (namespace, job, shard) (rate(falconq_broker_refused_operations_total[5m])) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.shard }} refuses operations with 429, because too many wait."
+          description: More comes in than the cluster can commit.
+          runbook: Spread clients over all nodes, publish in batches, find the slow part (FalconQSyncSlow, CPU). The limits are waiting_operations_max and waiting_bytes_max.
+      - alert: FalconQRequestsFail
+        expr: sum by (namespace, job) (rate(falconq_http_requests_total{status=~"5..",route!~"/readyz|/livez"}[5m])) / sum by (namespace, job) (rate(falconq_http_requests_total{route!~"/readyz|/livez"}[5m])) > 0.01
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of all requests fail."
+          description: More than 1% of responses are server errors. After 503 nothing was done, after 504 the outcome is unknown, and 500 is a bug.
+          runbook: The error code says which (docs/errors.md). With 503, see FalconQNoLeader and FalconQNodeNotReady; a 500 has a line in the node's log.
+      - alert: FalconQShardMissing
+        expr: max by (namespace, job) (falconq_directory_shards) - count by (namespace, job) (count by (namespace, job, shard) (falconq_raft_current_term)) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value }} shards have no node that can be scraped."
+          description: All members of a shard are down or out of reach of Prometheus, so no other alert describes that shard.
+          runbook: Run falconq shard list. Start the members of a shard that does not respond. If all respond, add the missing ones to the scrape job.
+      - alert: FalconQDirectoryCopyOld
+        expr: min by (namespace, job, shard) (falconq_directory_copy_age_seconds) > 60
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.shard }} has not heard from shard-0 for {{ $value | humanizeDuration }}."
+          description: The shard serves its families, but still accepts tokens that were revoked since then.
+          runbook: Check that shard-0 has a leader, and that this shard reaches the addresses in its directory setting. Its log has directory_unreachable with the reason.
+      - alert: FalconQFamiliesPaused
+        expr: max by (namespace, job, shard) (falconq_families_moving) > 0
+        for: 15m
+        labels:
+          severity: critical
+        annotations:
+          summary: A split has paused {{ $value }} families of {{ $labels.shard }} for 15 minutes.
+          description: Requests for the topics of these families get 503 until the split is finished or aborted.
+          runbook: Run falconq shard list. Continue with falconq shard split, or abort with falconq shard remove.
+  - name: falconq-publishes
+    rules:
+      - record: namespace_job:falconq_publishes:rate5m
+        expr: sum by (namespace, job) (rate(falconq_http_requests_total{method="POST",route=~".*/(publish|messages|messages:batch|sink)"}[5m]))
+      - record: namespace_job:falconq_failed_publishes:rate5m
+        expr: >-
+          sum by (namespace, job) (rate(falconq_http_requests_total{method="POST",route=~".*/(publish|messages|messages:batch|sink)",status=~"5.."}[5m]))
+          or 0 * namespace_job:falconq_publishes:rate5m
+      - record: namespace_job:falconq_slow_publishes:rate5m
+        expr: >-
+          sum by (namespace, job) (rate(falconq_http_latency_seconds_count{method="POST",route=~".*/(publish|messages|messages:batch|sink)"}[5m]))
+          - sum by (namespace, job) (rate(falconq_http_latency_seconds_bucket{method="POST",route=~".*/(publish|messages|messages:batch|sink)",le="0.25"}[5m]))
+      # Shares of all publishes. Less than one in ten seconds count as one in ten seconds: a single failure at night wakes nobody.
+      - record: namespace_job:falconq_failed_publishes:ratio_rate5m
+        expr: namespace_job:falconq_failed_publishes:rate5m / clamp_min(namespace_job:falconq_publishes:rate5m, 0.1)
+      - record: namespace_job:falconq_failed_publishes:ratio_rate30m
+        expr: avg_over_time(namespace_job:falconq_failed_publishes:rate5m[30m]) / clamp_min(avg_over_time(namespace_job:falconq_publishes:rate5m[30m]), 0.1)
+      - record: namespace_job:falconq_failed_publishes:ratio_rate1h
+        expr: avg_over_time(namespace_job:falconq_failed_publishes:rate5m[1h]) / clamp_min(avg_over_time(namespace_job:falconq_publishes:rate5m[1h]), 0.1)
+      - record: namespace_job:falconq_failed_publishes:ratio_rate6h
+        expr: avg_over_time(namespace_job:falconq_failed_publishes:rate5m[6h]) / clamp_min(avg_over_time(namespace_job:falconq_publishes:rate5m[6h]), 0.1)
+      - record: namespace_job:falconq_failed_publishes:ratio_rate3d
+        expr: avg_over_time(namespace_job:falconq_failed_publishes:rate5m[3d]) / clamp_min(avg_over_time(namespace_job:falconq_publishes:rate5m[3d]), 0.1)
+      - record: namespace_job:falconq_slow_publishes:ratio_rate5m
+        expr: namespace_job:falconq_slow_publishes:rate5m / clamp_min(namespace_job:falconq_publishes:rate5m, 0.1)
+      - record: namespace_job:falconq_slow_publishes:ratio_rate30m
+        expr: avg_over_time(namespace_job:falconq_slow_publishes:rate5m[30m]) / clamp_min(avg_over_time(namespace_job:falconq_publishes:rate5m[30m]), 0.1)
+      - record: namespace_job:falconq_slow_publishes:ratio_rate1h
+        expr: avg_over_time(namespace_job:falconq_slow_publishes:rate5m[1h]) / clamp_min(avg_over_time(namespace_job:falconq_publishes:rate5m[1h]), 0.1)
+      - record: namespace_job:falconq_slow_publishes:ratio_rate6h
+        expr: avg_over_time(namespace_job:falconq_slow_publishes:rate5m[6h]) / clamp_min(avg_over_time(namespace_job:falconq_publishes:rate5m[6h]), 0.1)
+      - record: namespace_job:falconq_slow_publishes:ratio_rate3d
+        expr: avg_over_time(namespace_job:falconq_slow_publishes:rate5m[3d]) / clamp_min(avg_over_time(namespace_job:falconq_publishes:rate5m[3d]), 0.1)
+      - alert: FalconQPublishesFail
+        expr: >-
+          (namespace_job:falconq_failed_publishes:ratio_rate1h > 14.4 * 0.001 and namespace_job:falconq_failed_publishes:ratio_rate5m > 14.4 * 0.001)
+          or (namespace_job:falconq_failed_publishes:ratio_rate6h > 6 * 0.001 and namespace_job:falconq_failed_publishes:ratio_rate30m > 6 * 0.001)
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of all publishes fail."
+          description: At this pace the failures that the objective allows for 30 days (0.1 %) are used up within two to five days.
+          runbook: Look at what else fires, FalconQNoLeader and FalconQNodeNotReady first. Otherwise the error code says why (docs/errors.md); FalconQUnknownOutcomes is about 504, and a 500 has a line in the node's log.
+      - alert: FalconQFailedPublishesAddUp
+        expr: namespace_job:falconq_failed_publishes:ratio_rate3d > 0.001 and namespace_job:falconq_failed_publishes:ratio_rate6h > 0.001
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of all publishes failed within three days."
+          description: Failures have slowly exceeded the objective of 0.1%, and continue.
+          runbook: Find what they have in common in the Requests dashboard. Each change of leader fails some, see FalconQLeaderChanges; so does a load balancer that still sends requests to a node that stops.
+      - alert: FalconQPublishesSlow
+        expr: >-
+          (namespace_job:falconq_slow_publishes:ratio_rate1h > 14.4 * 0.01 and namespace_job:falconq_slow_publishes:ratio_rate5m > 14.4 * 0.01)
+          or (namespace_job:falconq_slow_publishes:ratio_rate6h > 6 * 0.01 and namespace_job:falconq_slow_publishes:ratio_rate30m > 6 * 0.01)
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of all publishes take longer than 0.25 s."
+          description: At this pace the slow publishes that the objective allows for 30 days (1 %) are used up within two to five days. Nothing is lost.
+          runbook: The log line request_slow says where the time went, with slow_request_ms = 250. sync_ms is this node's disk (FalconQSyncSlow), replication_ms other disks or the network, queue_ms too much load (FalconQOverloaded).
+      - alert: FalconQSlowPublishesAddUp
+        expr: namespace_job:falconq_slow_publishes:ratio_rate3d > 0.01 and namespace_job:falconq_slow_publishes:ratio_rate6h > 0.01
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of all publishes took longer than 0.25 s within three days."
+          description: Slow publishes have gradually exceeded the objective of 1%, and continue.
+          runbook: Proceed as for FalconQPublishesSlow. If you publish batches of thousands of messages, they take this long; then raise the limit in slo.yaml.

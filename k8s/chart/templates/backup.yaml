@@ -1,0 +1,44 @@
+{{- if .Values.backup.enabled }}
+{{- $name := print (include "falconq.name" .) "-backup" }}
+{{- $labels := dict "app.kubernetes.io/name" $name }}
+{{- $backup := .Values.backup }}
+{{- /* Like the secrets, the claim is a hook that is created once, so that Helm never deletes the backups. */}}
+{{- if and (not $backup.existingClaim) (include "falconq.isOnline" .) (not (lookup "v1" "PersistentVolumeClaim" .Release.Namespace $name)) }}
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  {{- include "falconq.metadata" (list $ $name $labels) | nindent 2 }}
+  annotations:
+    helm.sh/hook: pre-install,pre-upgrade
+spec:
+  accessModes: [ReadWriteOnce]
+  {{- with $backup.storageClass }}
+  storageClassName: {{ quote . }}
+  {{- end }}
+  resources:
+    requests:
+      storage: {{ $backup.size | quote }}
+{{- end }}
+---
+apiVersion: batch/v1
+kind: CronJob
+metadata: {{- include "falconq.metadata" (list $ $name $labels) | nindent 2 }}
+spec:
+  schedule: {{ quote $backup.schedule }}
+  timeZone: {{ quote $backup.timeZone }}
+  concurrencyPolicy: Forbid
+  startingDeadlineSeconds: 14400
+  jobTemplate:
+    metadata:
+      labels: {{- toYaml $labels | nindent 8 }}
+    spec:
+      backoffLimit: 4
+      activeDeadlineSeconds: 14400
+      template:
+        metadata:
+          labels: {{- merge (dict "falconq.io/client" "true") $labels | toYaml | nindent 12 }}
+        {{- $container := dict "name" "backup" "args" (list "cluster" "backup" "/backups" "--keep" "$(KEEP)") }}
+        {{- $env := list (dict "name" "KEEP" "value" (toString (int $backup.keep))) }}
+        {{- $volume := dict "name" "backups" "persistentVolumeClaim" (dict "claimName" (include "falconq.backupClaim" .)) }}
+        spec: {{- include "falconq.clientPod" (dict "root" . "container" $container "env" $env "volume" $volume "mountPath" "/backups") | nindent 10 }}
+{{- end }}

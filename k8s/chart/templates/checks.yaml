@@ -1,0 +1,85 @@
+{{- /* This file renders nothing. It refuses values that contradict each other, and changes that would harm a running cluster. */}}
+{{- $name := include "falconq.name" . }}
+{{- $namespace := .Release.Namespace }}
+{{- $values := .Values }}
+{{- $kubectl := print "kubectl -n " $namespace }}
+{{- $sets := printf "statefulset -l app.kubernetes.io/name=%s" $name }}
+
+{{- $reserved := splitList " " "config node_id data_dir http_address http_advertise http_hosts admin_address raft_address peers shard shard_address shard_advertise directory sqs_address host_name cluster_secret cluster_secret_file admin_token admin_token_file sqs_secret sqs_secret_file http_cert_file http_key_file raft_cert_file raft_key_file raft_ca_file" }}
+{{- range keys $values.settings }}
+{{- if has . $reserved }}{{ fail (printf "settings.%s can't be set: the chart derives the nodes' addresses, host names, secrets and certificates from its other values." .) }}{{ end }}
+{{- end }}
+{{- with $values.ingress }}
+{{- if .enabled }}
+{{- if not .host }}{{ fail "An Ingress needs ingress.host." }}{{ end }}
+{{- if not $values.tokens.enabled }}{{ fail "Without tokens, an Ingress would let anybody read and delete every topic. Set tokens.enabled=true." }}{{ end }}
+{{- if and .sqsHost (not $values.sqs.enabled) }}{{ fail "ingress.sqsHost needs sqs.enabled=true." }}{{ end }}
+{{- if and $values.networkPolicy.enabled (not .controllerNamespace) }}{{ fail "The network policy would block the Ingress controller. Set ingress.controllerNamespace to its namespace." }}{{ end }}
+{{- end }}
+{{- end }}
+{{- with $values.tls }}
+{{- if and (not .enabled) (or .existingSecret .certManager.enabled) }}{{ fail "tls.existingSecret and tls.certManager have no effect without tls.enabled=true." }}{{ end }}
+{{- if and .existingSecret .certManager.enabled }}{{ fail "Set either tls.existingSecret or tls.certManager.enabled, not both." }}{{ end }}
+{{- end }}
+{{- if and $values.placement.oneMachine $values.placement.requireZones }}{{ fail "Set either placement.oneMachine or placement.requireZones, not both." }}{{ end }}
+
+{{- range $shard := include "falconq.shards" . | fromJsonArray }}
+{{- $running := lookup "apps/v1" "StatefulSet" $namespace $shard.set }}
+{{- $restart := "" }}
+{{- if not (dig "status" "readyReplicas" 0 $running) }}
+{{- $restart = printf "\n\nTo start over after a failed first install instead, run this, which DELETES ALL DATA:\n\n  %s delete statefulset,pvc -l 'app.kubernetes.io/name in (%s,%s-shard)'" $kubectl $name $name }}
+{{- end }}
+
+{{- /* While scale.sh has removed the StatefulSet, the pods tell the size. After an uninstall, the volumes do. */}}
+{{- $members := dig "spec" "selector" "matchLabels" "falconq.io/members" "" $running }}
+{{- $members = $members | default (lookup "v1" "Pod" $namespace (print $shard.set "-0") | dig "metadata" "labels" "falconq.io/members" "") }}
+{{- if not $members }}
+{{- range $ordinal, $size := list "1" "3" "3" "5" "5" }}
+{{- if lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s-%d" $shard.set $ordinal) }}{{ $members = $size }}{{ end }}
+{{- end }}
+{{- end }}
+{{- if and $members (ne (int $members) (int $values.members)) }}
+{{- if has 1 (list (int $members) (int $values.members)) }}
+{{- fail (printf "%s has members=%s, and scaling works only between three and five. Restore a backup into a new release instead.%s" $shard.set $members $restart) }}
+{{- end }}
+{{- $first := ternary "" (printf "Install it with members=%s first. " $members) (not (empty $running)) }}
+{{- fail (printf "%s has %s members, and Helm alone can't make that %d: Raft must change its members one at a time. %sThis does it while the cluster serves:\n\n  NAMESPACE=%s NAME=%s k8s/scripts/scale.sh %d helm upgrade %s CHART ...\n\nGive it the helm command that you just ran.%s" $shard.set $members (int $values.members) $first $namespace $name (int $values.members) $.Release.Name $restart) }}
+{{- end }}
+
+{{- $notes := dig "metadata" "annotations" dict $running }}
+{{- with get $notes "falconq.io/volume" }}
+{{- if ne . (include "falconq.volume" $) }}
+{{- fail (printf "The volumes of %s have %s, and a StatefulSet can't change that. Enlarge each claim with 'kubectl edit pvc'; another class needs a backup and a new cluster. Then run this, which leaves the pods running, and upgrade again:\n\n  %s delete %s --cascade=orphan%s" $shard.set . $kubectl $sets $restart) }}
+{{- end }}
+{{- end }}
+{{- with get $notes "falconq.io/scheme" }}
+{{- if ne . (include "falconq.scheme" $) }}
+{{- fail (printf "Nodes with and without TLS can't talk to each other, so all must switch at once. Stop them with this, which keeps the data, and upgrade again:\n\n  %s delete %s --cascade=foreground" $kubectl $sets) }}
+{{- end }}
+{{- end }}
+
+{{- $used := "" }}
+{{- range dig "spec" "template" "spec" "volumes" list $running }}{{ if eq .name "secret" }}{{ $used = .secret.secretName }}{{ end }}{{ end }}
+{{- $wanted := include "falconq.clusterSecret" $ }}
+{{- if $used }}
+{{- $before := lookup "v1" "Secret" $namespace $used | dig "data" "secret" "" }}
+{{- $after := lookup "v1" "Secret" $namespace $wanted | dig "data" "secret" "" }}
+{{- if or (not $after) (and $before (ne $before $after)) }}
+{{- fail (printf "The running nodes would refuse pods with another cluster secret. Create %s with the value that they got from %s. To change the value, use k8s/scripts/rotate-secret.sh." $wanted $used) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- /* Helm would delete the StatefulSets that it no longer renders. */}}
+{{- $rendered := list }}
+{{- range include "falconq.shards" . | fromJsonArray }}{{ $rendered = append $rendered .set }}{{ end }}
+{{- range lookup "apps/v1" "StatefulSet" $namespace "" | dig "items" list }}
+{{- if and (eq (dig "annotations" "falconq.io/owner" "" .metadata) (include "falconq.owner" $)) (not (has .metadata.name $rendered)) }}
+{{- $was := get .metadata.labels "app.kubernetes.io/name" }}
+{{- $shard := get .metadata.labels "falconq.io/shard" }}
+{{- if ne $was $name }}
+{{- fail (printf "The cluster is named %s, and the name %s would replace it with an empty one. Set name=%s, or move the data by a backup." $was $name $was) }}
+{{- end }}
+{{- fail (printf "Lowering shards.count would stop %s, and the topics that live there. Delete those topics, run this, and upgrade again:\n\n  %s exec %s-0 -- falconq shard remove %s &&\n  %s delete statefulset,pvc -l 'app.kubernetes.io/name in (%s,%s-shard),falconq.io/shard=%s'" $shard $kubectl $name $shard $kubectl $name $name $shard) }}
+{{- end }}
+{{- end }}

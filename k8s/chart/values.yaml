@@ -1,0 +1,144 @@
+# docs/helm.md explains these values. The chart creates each secret once, unless existingSecret names your own.
+
+# The name of the Service, and the prefix of all other names. It defaults to the release's name, followed by the chart's
+# name unless it contains that already.
+name: ""
+
+image:
+  repository: falconq-cluster
+  # It defaults to the chart's appVersion.
+  tag: ""
+  digest: ""
+  pullPolicy: IfNotPresent
+# For example: [{name: my-registry}]
+imagePullSecrets: []
+
+# Members of each shard: 1, 3 or 5. On a running cluster, only k8s/scripts/scale.sh can change this.
+members: 3
+
+shards:
+  count: 1
+  # Whether an added shard gets new families automatically.
+  open: true
+  # The dots within a family's name. It can't be changed once there are two shards.
+  familyDots: 0
+
+# The CPU request defaults to 500m, or to 50m with placement.oneMachine. A CPU limit causes elections.
+resources:
+  requests:
+    memory: 512Mi
+  limits:
+    memory: 1Gi
+
+# The volume of each member. An empty class selects the cluster's default.
+volume:
+  size: 10Gi
+  storageClass: ""
+
+placement:
+  # Lets members share a machine, as on kind or minikube. Losing that machine then loses the data.
+  oneMachine: false
+  # Requires three zones, instead of preferring them.
+  requireZones: false
+  nodeSelector: {}
+  nodeAffinity: {}
+  tolerations: []
+  priorityClassName: ""
+
+# Settings of docs/configuration.md, such as {log_level: warning}. A change restarts the pods one at a time.
+settings: {}
+
+# Further names by which clients reach the cluster, such as that of a load balancer. With these, or with an Ingress, the
+# nodes refuse names that they don't know.
+hosts: []
+clusterDomain: cluster.local
+
+clusterSecret:
+  # A secret with the key "secret".
+  existingSecret: ""
+
+tokens:
+  enabled: true
+  # A secret with the admin token in the key "token".
+  existingSecret: ""
+
+# TLS for clients and between nodes. By default the chart creates a CA and a certificate.
+tls:
+  enabled: false
+  # A secret with the keys "tls.crt", "tls.key" and "ca.crt".
+  existingSecret: ""
+  certManager:
+    enabled: false
+    # An issuer that provides ca.crt, such as {name: private-ca, kind: ClusterIssuer}. By default the chart adds one.
+    issuerRef: {}
+
+sqs:
+  enabled: false
+  # A secret with the key "secret", from which the key pairs derive.
+  existingSecret: ""
+
+# A ServiceMonitor and the alerts, for the Prometheus Operator.
+monitoring:
+  enabled: false
+  # The labels by which your Prometheus selects them, such as {release: prometheus}.
+  labels: {}
+  alerts: true
+  # A secret with a metrics token in the key "token". It defaults to NAME-metrics-token, and you create it.
+  tokenSecret: ""
+
+backup:
+  enabled: false
+  schedule: "17 3 * * *"
+  timeZone: Etc/UTC
+  keep: 14
+  # The chart creates the claim once, unless existingClaim names your own.
+  size: 20Gi
+  storageClass: ""
+  existingClaim: ""
+
+service:
+  type: ClusterIP
+  annotations: {}
+
+ingress:
+  enabled: false
+  className: ""
+  annotations: {}
+  host: ""
+  # A second host, for the SQS endpoint.
+  sqsHost: ""
+  # A secret with the certificate for these hosts.
+  tlsSecret: ""
+  # The network policy admits the pods of this namespace.
+  controllerNamespace: ""
+
+# It admits pods labelled falconq.io/client=true, and namespaces labelled falconq.io/clients=true.
+networkPolicy:
+  enabled: true
+  # Further peers that may reach the clients' ports, such as [{ipBlock: {cidr: 10.0.0.0/8}}].
+  extraClients: []
+  # Further egress rules of the nodes, such as one for a trace collector.
+  extraEgress: []
+
+# Topics and their consumers, as in the file of "falconq apply". Nothing is ever deleted.
+topics: {}
+
+# The jobs that add shards, declare topics and send a test message.
+setup:
+  # Keep it below Helm's --timeout, so that a failing job can say why.
+  timeoutSeconds: 270
+  testMessage: true
+
+podLabels: {}
+podAnnotations: {}
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile:
+    type: RuntimeDefault
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []

@@ -1,0 +1,345 @@
+"""The Helm chart renders the overlays' pods, keeps its secrets, and refuses changes that would harm a cluster."""
+
+from __future__ import annotations
+
+import base64
+import copy
+import json
+import os
+import re
+import textwrap
+
+import pytest
+import yaml
+from cryptography import x509
+
+from falconq_cluster import __version__
+from falconq_cluster.config.settings import Settings
+from tests.deploy import crds
+from tests.deploy.chart import CHART, RefusedError, template
+from tests.deploy.podspec import VARIABLE
+from tests.deploy.tools import ROOT, only, render, run, tool
+
+EVERYTHING = {
+    "shards": {"count": 3},
+    "tls": {"enabled": True, "certManager": {"enabled": True}},
+    "sqs": {"enabled": True},
+    "monitoring": {"enabled": True},
+    "backup": {"enabled": True},
+}
+INGRESS = {"enabled": True, "host": "queue.example", "controllerNamespace": "ingress"}
+NO_TOKENS = {"tokens": {"enabled": False}}
+ALL_COMPONENTS = ["monitoring", "backup", "sqs", "access", "tls", "shard-names"]
+
+
+def of_kind(resources, kind):
+    return {each["metadata"]["name"]: each for each in resources if each["kind"] == kind}
+
+
+def overlay(directory, base, components):
+    up = os.path.relpath(ROOT / "k8s", directory.resolve())
+    written = {
+        "namespace": "falconq",
+        "resources": [f"{up}/overlays/{base}"],
+        "components": [f"{up}/components/{name}" for name in components],
+    }
+    (directory / "kustomization.yaml").write_text(yaml.safe_dump(written))
+    return render(str(directory))
+
+
+def effective(pod, resources):
+    """Returns a pod's spec with its variables resolved, and without the order of named lists."""
+    spec = copy.deepcopy(pod["spec"])
+    spec["volumes"].sort(key=lambda volume: volume["name"])
+    for container in spec["containers"]:
+        environment = {}
+        for source in container.pop("envFrom", ()):
+            environment |= of_kind(resources, "ConfigMap")[source["configMapRef"]["name"]]["data"]
+        for variable in container["env"]:
+            source = json.dumps(variable.get("valueFrom"), sort_keys=True)
+            if label := re.search(r"metadata\.labels\['(.*)'\]", source):
+                source = pod["metadata"]["labels"][label[1]]
+            value = variable.get("value", source)
+            environment[variable["name"]] = VARIABLE.sub(lambda found, known=environment: known[found[1]], value)
+        container["env"] = environment
+        for field in ("ports", "volumeMounts"):
+            container.get(field, []).sort(key=lambda item: item["name"])
+    return spec
+
+
+def workloads(resources):
+    """Returns what decides how the nodes and the backups run."""
+    found = {}
+    for kind in ("StatefulSet", "PodDisruptionBudget", "CronJob", "Certificate", "Issuer", "ServiceMonitor"):
+        for name, resource in of_kind(resources, kind).items():
+            spec = found[kind, name] = copy.deepcopy(resource["spec"])
+            owner = spec["jobTemplate"]["spec"] if kind == "CronJob" else spec
+            if "template" in owner:
+                owner["template"] = effective(owner["template"], resources)
+            for claim in spec.get("volumeClaimTemplates", ()):
+                claim["metadata"].pop("labels", None)
+            spec.get("dnsNames", []).sort()
+    return found
+
+
+@pytest.mark.parametrize(
+    ("base", "components", "values"),
+    [
+        ("prod", [], NO_TOKENS),
+        ("prod", ["access", "one-machine"], {"placement": {"oneMachine": True}}),
+        (
+            "five",
+            ["backup", "tls-secret"],
+            NO_TOKENS | {"members": 5, "backup": {"enabled": True}, "tls": {"enabled": True}},
+        ),
+        ("shards", ALL_COMPONENTS, EVERYTHING),
+        ("shards", ["five", "access"], {"members": 5, "shards": {"count": 3}}),
+    ],
+    ids=["prod", "one-machine", "five", "everything", "shards-of-five"],
+)
+def test_the_pods_equal_those_of_the_overlays(base, components, values, tmp_path):
+    assert workloads(template(values)) == workloads(overlay(tmp_path, base, components))
+
+
+@pytest.fixture(scope="module")
+def everything():
+    ingress = INGRESS | {"sqsHost": "sqs.example", "tlsSecret": "public"}
+    return template(EVERYTHING | {"ingress": ingress, "topics": {"orders": {"partitions": 2}}}, release="one")
+
+
+def test_all_resources_fit_their_schemas(everything, tmp_path):
+    file = tmp_path / "rendered.yaml"
+    custom = ("monitoring.coreos.com/v1", "cert-manager.io/v1")
+    file.write_text(yaml.safe_dump_all(each for each in everything if each["apiVersion"] not in custom))
+    run(tool("kubernetes-validate"), "--strict", "-k", "1.32", file)
+    for kind in ("ServiceMonitor", "PrometheusRule"):
+        assert crds.mistakes(only(everything, kind, "one-falconq"), crds.DEFINITIONS) == []
+
+
+def test_the_chart_passes_helm_lint_and_has_this_version():
+    run(tool("helm"), "lint", "--strict", CHART)
+    chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
+    assert (chart["appVersion"], chart["version"]) == (__version__, __version__.replace(".dev", "-dev"))
+
+
+def test_every_metric_in_an_alert_is_narrowed_to_the_release(everything, tmp_path):
+    spec = only(everything, "PrometheusRule", "one-falconq")["spec"]
+    (tmp_path / "rules.yaml").write_text(yaml.safe_dump(spec))
+    run(tool("promtool"), "check", "rules", tmp_path / "rules.yaml")
+    for rule in (rule for group in spec["groups"] for rule in group["rules"]):
+        selectors = re.findall(r"\b(?:up|[\w:]*falconq_[\w:]+)\b(\{[^}]*\})?", rule["expr"])
+        assert selectors, rule
+        assert all(each.startswith('{namespace="falconq",job="one-falconq"') for each in selectors), rule
+        assert 'job="falconq"' not in rule["expr"]
+
+
+def pod_labels(resources):
+    owners = [each["spec"].get("jobTemplate", each)["spec"] for each in resources if "spec" in each]
+    return [owner["template"]["metadata"]["labels"] for owner in owners if "template" in owner]
+
+
+def selects(selector, labels):
+    is_in = all(labels.get(rule["key"]) in rule["values"] for rule in selector.get("matchExpressions", ()))
+    return is_in and selector.get("matchLabels", {}).items() <= labels.items()
+
+
+def test_two_aliases_in_one_parent_chart_share_no_name_and_select_none_of_each_others_pods(tmp_path):
+    (tmp_path / "charts").mkdir()
+    (tmp_path / "charts/falconq").symlink_to(CHART)
+    dependencies = [
+        {"name": "falconq", "version": ">=0.0.0-0", "alias": alias, "condition": f"{alias}.enabled"}
+        for alias in ("jobs", "events")
+    ]
+    parent = {"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": dependencies}
+    (tmp_path / "Chart.yaml").write_text(yaml.safe_dump(parent))
+    values = EVERYTHING | {"enabled": True}
+    resources = template({"global": {"team": "a"}, "jobs": values, "events": values}, release="shop", chart=tmp_path)
+    jobs, events = (
+        [each for each in resources if each["metadata"]["name"].startswith(f"shop-{alias}")]
+        for alias in ("jobs", "events")
+    )
+    assert len(jobs) == len(events) == len({(each["kind"], each["metadata"]["name"]) for each in resources}) / 2
+    selectors = [{"matchLabels": each["spec"]["selector"]} for each in of_kind(jobs, "Service").values()]
+    selectors += [each["spec"]["podSelector"] for each in of_kind(jobs, "NetworkPolicy").values()]
+    for kind in ("StatefulSet", "PodDisruptionBudget"):
+        selectors += [each["spec"]["selector"] for each in of_kind(jobs, kind).values()]
+    for selector in selectors:
+        assert any(selects(selector, labels) for labels in pod_labels(jobs)), selector
+        assert not any(selects(selector, labels) for labels in pod_labels(events)), selector
+    owners = {
+        each["metadata"]["annotations"]["falconq.io/owner"] for each in of_kind(resources, "StatefulSet").values()
+    }
+    assert len(owners) == 2
+
+
+def test_values_reach_every_pod():
+    placement = {
+        "nodeSelector": {"pool": "queue"},
+        "tolerations": [{"key": "queue", "operator": "Exists"}],
+        "priorityClassName": "high",
+    }
+    resources = template({
+        "name": "queue",
+        "image": {"repository": "registry.example:5000/queue", "tag": 20270101},
+        "imagePullSecrets": [{"name": "pull"}],
+        "placement": placement | {"requireZones": True},
+        "resources": {"requests": {"cpu": 2}, "limits": {"memory": "4Gi"}},
+        "volume": {"size": "1Ti", "storageClass": "fast"},
+        "settings": {"journal_bytes_max": 268435456, "auto_create": False, "traces_ratio": 0.5},
+        "clusterSecret": {"existingSecret": "my-secret"},
+        "tokens": {"existingSecret": "my-token"},
+        "tls": {"enabled": True, "existingSecret": "my-tls"},
+        "backup": {"enabled": True, "existingClaim": "my-claim"},
+    }, existing=[])  # fmt: skip
+    assert not of_kind(resources, "Secret")
+    assert not of_kind(resources, "PersistentVolumeClaim")
+    owners = [each["spec"].get("jobTemplate", each)["spec"] for each in resources if "spec" in each]
+    pods = [owner["template"]["spec"] for owner in owners if "template" in owner]
+    pods += [pod["spec"] for pod in of_kind(resources, "Pod").values()]
+    assert len(pods) == 4
+    for pod in pods:
+        assert pod.items() >= (placement | {"imagePullSecrets": [{"name": "pull"}]}).items()
+        assert pod["containers"][0]["image"] == "registry.example:5000/queue:20270101"
+        secrets = {volume["secret"]["secretName"] for volume in pod["volumes"] if "secret" in volume}
+        assert secrets - {"my-secret"} == {"my-token", "my-tls"}
+    spec = only(resources, "StatefulSet", "queue")["spec"]
+    (node,) = effective(spec["template"], resources)["containers"]
+    assert node["resources"] == {"requests": {"cpu": 2, "memory": "512Mi"}, "limits": {"memory": "4Gi"}}
+    assert node["env"]["FALCONQ_JOURNAL_BYTES_MAX"] == "268435456"
+    assert (node["env"]["FALCONQ_AUTO_CREATE"], node["env"]["FALCONQ_TRACES_RATIO"]) == ("false", "0.5")
+    claim = spec["volumeClaimTemplates"][0]["spec"]
+    assert (claim["storageClassName"], claim["resources"]["requests"]["storage"]) == ("fast", "1Ti")
+    assert spec["template"]["spec"]["topologySpreadConstraints"][0]["minDomains"] == 3
+
+
+def test_a_changed_setting_restarts_the_pods_and_a_changed_topic_does_not():
+    before, topic, setting = (
+        only(template(values), "StatefulSet")
+        for values in ({}, {"topics": {"orders": {}}}, {"settings": {"log_level": "debug"}})
+    )
+    assert before == topic
+    assert before["spec"]["template"] != setting["spec"]["template"]
+
+
+def test_the_ingress_is_admitted_and_its_hosts_are_known_to_the_nodes(everything):
+    rules = only(everything, "Ingress", "one-falconq")["spec"]["rules"]
+    ports = {rule["host"]: rule["http"]["paths"][0]["backend"]["service"]["port"]["name"] for rule in rules}
+    assert ports == {"queue.example": "http", "sqs.example": "sqs"}
+    hosts = only(everything, "ConfigMap", "one-falconq")["data"]["FALCONQ_HTTP_HOSTS"].split(",")
+    assert {*ports, "one-falconq", "one-falconq.falconq", "*.falconq.svc"} <= set(hosts)
+    controller = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "ingress"}}}
+    for name in of_kind(everything, "StatefulSet"):
+        (rule,) = [
+            each for each in only(everything, "NetworkPolicy", name)["spec"]["ingress"] if controller in each["from"]
+        ]
+        assert [port["port"] for port in rule["ports"]] == ["http", "sqs"]
+
+
+SECURED = {"tls": {"enabled": True}, "sqs": {"enabled": True}, "backup": {"enabled": True}}
+
+
+@pytest.fixture(scope="module")
+def installed():
+    """The objects that a first install leaves in the cluster."""
+    return template(SECURED | {"shards": {"count": 3}}, existing=[])
+
+
+def upgrade(existing, **values):
+    return template(SECURED | {"shards": {"count": 3}} | values, existing=existing)
+
+
+def certificate(secret, key="tls.crt"):
+    return x509.load_pem_x509_certificate(base64.b64decode(secret["data"][key]))
+
+
+def test_secrets_and_the_backup_claim_are_created_once_and_helm_does_not_own_them(installed):
+    created = of_kind(installed, "Secret") | of_kind(installed, "PersistentVolumeClaim")
+    assert set(created) == {
+        f"falconq-{name}" for name in ("cluster-secret", "admin-token", "sqs-secret", "ca", "tls", "backup")
+    }
+    assert all(
+        each["metadata"]["annotations"]["helm.sh/hook"] == "pre-install,pre-upgrade" for each in created.values()
+    )
+    assert not [each for each in upgrade(installed) if each["kind"] in ("Secret", "PersistentVolumeClaim")]
+
+
+def test_rendering_without_a_cluster_invents_no_secret_and_is_repeatable():
+    resources = template(SECURED)
+    assert not of_kind(resources, "Secret")
+    assert resources == template(SECURED)
+
+
+@pytest.mark.parametrize("cause", ["new shard", "age"])
+def test_the_certificate_is_renewed_by_the_same_authority(installed, cause):
+    existing = copy.deepcopy(installed)
+    if cause == "age":
+        only(existing, "Secret", "falconq-tls")["metadata"]["annotations"]["falconq.io/renew-after"] = "2020-01-01"
+    count = 3 if cause == "age" else 4
+    (renewed,) = of_kind(upgrade(existing, shards={"count": count}), "Secret").values()
+    authority = certificate(only(installed, "Secret", "falconq-ca"))
+    certificate(renewed).verify_directly_issued_by(authority)
+    assert certificate(renewed, "ca.crt") == authority
+    names = certificate(renewed).extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    assert f"falconq-shard-{count - 1}-0.falconq-peers-shard-{count - 1}" in names.get_values_for_type(x509.DNSName)
+
+
+@pytest.mark.parametrize(
+    ("values", "advice"),
+    [
+        ({"members": 5}, "NAMESPACE=falconq NAME=falconq k8s/scripts/scale.sh 5 helm upgrade"),
+        ({"members": 1}, "Restore a backup into a new release"),
+        ({"shards": {"count": 2}}, "falconq shard remove shard-2"),
+        ({"name": "other"}, "name=falconq"),
+        ({"volume": {"size": "20Gi"}}, "--cascade=orphan"),
+        ({"tls": {"enabled": False}}, "delete statefulset"),
+        ({"clusterSecret": {"existingSecret": "other"}}, "rotate-secret.sh"),
+    ],
+    ids=lambda each: next(iter(each)) if isinstance(each, dict) else "",
+)
+def test_a_harmful_upgrade_is_refused_with_the_way_to_do_it(installed, values, advice):
+    with pytest.raises(RefusedError, match=re.escape(advice)):
+        upgrade(installed, **values)
+
+
+def test_the_volumes_of_an_uninstalled_cluster_fix_its_size_unless_the_scaling_script_has_relabelled_its_pods():
+    claims = [{"kind": "PersistentVolumeClaim", "metadata": {"name": f"data-falconq-{number}"}} for number in (0, 2)]
+    assert template(existing=claims)
+    with pytest.raises(RefusedError, match="members=3 first"):
+        template({"members": 5}, existing=claims)
+    pod = {"kind": "Pod", "metadata": {"name": "falconq-0", "labels": {"falconq.io/members": "5"}}}
+    assert only(template({"members": 5}, existing=[*claims, pod]), "StatefulSet")["spec"]["replicas"] == 5
+
+
+@pytest.mark.parametrize(
+    ("values", "named"),
+    [
+        ({"members": 2}, "members"),
+        ({"replicas": 3}, "replicas"),
+        ({"name": "My_Queue"}, "name"),
+        ({"image": {"repository": "registry.example/queue:1.0"}}, "repository"),
+        ({"volume": {"size": "10GB"}}, "size"),
+        ({"settings": {"admin_token": "secret"}}, "admin_token"),
+        ({"tls": {"existingSecret": "mine"}}, "tls.enabled"),
+        ({"ingress": INGRESS} | NO_TOKENS, "tokens.enabled"),
+        ({"ingress": INGRESS | {"controllerNamespace": ""}}, "controllerNamespace"),
+    ],
+    ids=lambda each: each if isinstance(each, str) else "",
+)
+def test_a_wrong_value_is_refused_by_name(values, named):
+    with pytest.raises(RefusedError, match=named):
+        template(values)
+
+
+def test_the_settings_that_the_chart_reserves_exist():
+    reserved = re.search(r'reserved := splitList " " "(.*)"', (CHART / "templates/checks.yaml").read_text())[1]
+    assert set(reserved.split()) <= Settings.model_fields.keys()
+
+
+def test_the_guide_names_every_value_and_its_examples_render():
+    guide = (ROOT / "docs/helm.md").read_text()
+    for name in yaml.safe_load((CHART / "values.yaml").read_text()):
+        assert re.search(rf"`{name}[`.]", guide), name
+    examples = re.findall(r"^    # values\.yaml\n((?:    .*\n)+)", guide, re.MULTILINE)
+    assert examples
+    for example in examples:
+        assert template(yaml.safe_load(textwrap.dedent(example)))
