@@ -301,6 +301,21 @@ tests:
         exp_samples:
           - {labels: '{alertname="FalconQLagGrows"}', value: 1}
 
+  - name: A worker begins to reject messages
+    interval: 15s
+    input_series:
+      - series: up{job="falconq", instance="a"}
+        values: 1x80
+      - series: falconq_topic_dead_letters_total{job="falconq", instance="a", topic="t", shard="shard-0"}
+        values: 7x40 8+1x39
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 9m
+      - expr: *firing
+        eval_time: 12m
+        exp_samples:
+          - {labels: '{alertname="FalconQDeadLetters"}', value: 1}
+
   - name: There are more consumers than a scrape shows
     interval: 15s
     input_series:

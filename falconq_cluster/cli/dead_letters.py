@@ -46,11 +46,20 @@ def list_dead_letters(
             print_json(each)
         return
     rows = [
-        (each.id, each.died_at, each.consumer, each.delivery_count, each.reason, as_text(each.message))
+        (
+            each.id,
+            each.died_at,
+            each.consumer,
+            each.delivery_count,
+            each.reason,
+            each.origin and each.origin.id,
+            each.error,
+            as_text(each.message),
+        )
         for each in found
     ]
-    columns = ("id", "failed at", "consumer", "deliveries", "reason", "message")
-    table(columns, rows, shorten=("consumer", "reason", "message"))
+    columns = ("id", "failed at", "consumer", "deliveries", "reason", "original id", "error", "message")
+    table(columns, rows, shorten=("consumer", "reason", "error", "message"))
 
 
 @app.command("show")

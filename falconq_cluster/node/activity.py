@@ -15,6 +15,7 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from falconq_cluster.broker.api.activity import (
+    FAILURES_MIN,
     HISTORY_MS,
     NO_FLOW,
     NO_RATES,
@@ -30,8 +31,10 @@ from falconq_cluster.broker.api.activity import (
     Status,
     TopicActivity,
 )
+from falconq_cluster.broker.dead_letter_queues import dead_letter_queue_of, is_dead_letter_queue, undeleted_count
 from falconq_cluster.clock import Clock, Timer, until_tick_ms
 from falconq_cluster.machine.commands.consumers import StartKind
+from falconq_cluster.machine.commands.deliver import SQS_CONSUMER
 from falconq_cluster.machine.events import DeadLettered, Event, MessagesExpired
 from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.operations.topics import dead_letter_count
@@ -77,7 +80,11 @@ class _Meter:
             return NO_RATES
         total, seconds = self.total, max(now_ms - max(window_start_ms, self.since_ms), PERIOD_MS) / 1000
         return Rates(
-            total.published / seconds, total.delivered / seconds, total.acked / seconds, total.backlog / seconds
+            total.published / seconds,
+            total.delivered / seconds,
+            total.acked / seconds,
+            total.backlog / seconds,
+            total.failed / seconds,
         )
 
 
@@ -95,6 +102,9 @@ class _Consumer:
     passed: int = 0
     held: int = 0
     used_ms: int = 0
+    failures_in_a_row: int = 0
+    failed_ms: int = 0
+    """The failures since the last acknowledgement, and the monotonic time of the latest."""
 
 
 @dataclass(slots=True)
@@ -242,16 +252,17 @@ class Sampler:
     def _read_topic(self, topic: _Topic, state: TopicState) -> Iterator[int]:
         shown, published = topic.shown, 0
         accepted = state.delayed_count + sum([partition.next_offset for partition in state.partitions])
-        if self._is_counting and not state.is_dead_letters:
+        shown.holds_dead_letters = state.is_dead_letters or is_dead_letter_queue(self._machine().state, state)
+        if self._is_counting and not shown.holds_dead_letters:
             if topic.number == state.number:
                 published = max(accepted - topic.accepted, 0)
             elif self._is_new(state.number):
                 published = accepted
         topic.number, topic.accepted = state.number, accepted
-        shown.holds_dead_letters, shown.partitions = state.is_dead_letters, len(state.partitions)
+        shown.is_sqs_queue, shown.partitions = state.sqs is not None, len(state.partitions)
         shown.stored, shown.stored_bytes = state.retained_count - state.tombstone_count, state.retained_bytes
-        shown.delayed, shown.dead_letters = state.delayed_count, dead_letter_count(self._machine().state, state)
-        shown.dead_letter_topic = dead_letter_topic(state.name, state.config) if shown.dead_letters else ""
+        counts = shown.dead_letter_counts = self._dead_letter_counts(state)
+        shown.delayed, shown.dead_letters = state.delayed_count, sum(counts.values())
         yield SERIES_WORK + len(state.partitions)
         flow = NO_FLOW
         if state.consumers or topic.consumers:
@@ -260,6 +271,14 @@ class Sampler:
             flow = Flow(published, flow.delivered, flow.acked, flow.backlog)
             self._total += self._record(shown, flow)
         shown.rates = topic.meter.add(flow, self._times[-1], self._times[0])
+
+    def _dead_letter_counts(self, topic: TopicState) -> dict[str, int]:
+        state, counts = self._machine().state, {}
+        if count := dead_letter_count(state, topic):
+            counts[dead_letter_topic(topic.name, topic.config)] = count
+        if (queue := dead_letter_queue_of(state, topic.name)) is not None:
+            counts[queue.name] = undeleted_count(state, queue)
+        return counts
 
     def _read_consumers(self, topic: _Topic, state: TopicState, published: int) -> Generator[int, None, Flow]:
         """Returns the flow of all consumers together."""
@@ -275,11 +294,13 @@ class Sampler:
             flow = self._read_consumer(consumer, state, current, published)
             if flow != NO_FLOW:
                 total += flow
+            yield SERIES_WORK + len(current.cursors) * len(state.config.levels)
+            if name == SQS_CONSUMER and topic.shown.holds_dead_letters and consumer.shown.status == "no_workers":
+                continue  # A dead-letter queue needs no workers, and its messages are counted as dead letters.
             consumers.append(consumer.shown)
             backlog += consumer.shown.backlog
             in_flight += consumer.shown.in_flight
             attention_count += consumer.shown.needs_attention
-            yield SERIES_WORK + len(current.cursors) * len(state.config.levels)
         shown, change = topic.shown, backlog - topic.shown.backlog if self._is_counting else 0
         shown.consumers, shown.backlog, shown.in_flight = consumers, backlog, in_flight
         shown.attention_count = attention_count
@@ -289,14 +310,19 @@ class Sampler:
         shown, (passed, lag), held = consumer.shown, _position(topic, state), len(state.in_flight)
         in_flight = state.in_flight.leased_count_at(self._raft.elapsed_ms()) if held else 0
         backlog, dead_lettered = lag + held - in_flight, self._dead_lettered.pop(shown.name, 0)
-        delivered = settled = 0
+        delivered = settled = failed = 0
         if self._is_counting and self._is_comparable(consumer, topic, state):
             delivered, settled = passed - consumer.passed, passed - held - (consumer.passed - consumer.held)
+            failed = dead_lettered
             if self._expired and (expired := min(self._expired[topic.name], max(settled, 0))):
                 self._expired -= Counter({topic.name: expired})
                 delivered, settled = delivered - expired, settled - expired
         change = backlog - shown.backlog if self._is_counting else 0
-        flow = self._record(shown, Flow(published, max(delivered, 0), max(settled - dead_lettered, 0), change))
+        flow = self._record(shown, Flow(published, max(delivered, 0), max(settled - dead_lettered, 0), change, failed))
+        if flow.acked or consumer.number != state.number:
+            consumer.failures_in_a_row = 0
+        if failed and not flow.acked:
+            consumer.failures_in_a_row, consumer.failed_ms = consumer.failures_in_a_row + failed, self._times[-1]
         self._see_pulls(consumer, state, has_delivered=delivered > 0)
         consumer.number, consumer.passed, consumer.held = state.number, passed, held
         shown.backlog, shown.in_flight = backlog, in_flight
@@ -338,6 +364,8 @@ class Sampler:
         status: Status
         if is_paused:
             status = "paused"
+        elif _is_failing(consumer, now_ms) and (has_pulled or shown.in_flight or not shown.backlog):
+            status = "failing"
         elif not has_pulled and not shown.in_flight:
             status = "no_workers"
         elif now_ms - consumer.kept_up_ms < GRACE_MS:
@@ -349,7 +377,15 @@ class Sampler:
         shown.status = status
         shown.catch_up_ms = round(1000 * shown.backlog / -shown.rates.backlog) if status == "catching_up" else None
         is_recovering = shown.catch_up_ms is not None and shown.catch_up_ms <= HISTORY_MS
-        shown.needs_attention = shown.backlog > 0 and status != "keeping_up" and not is_recovering
+        is_behind = shown.backlog > 0 and status != "keeping_up" and not is_recovering
+        shown.needs_attention = is_behind or status == "failing"
+
+
+def _is_failing(consumer: _Consumer, now_ms: int) -> bool:
+    """Whether most recent deliveries have failed. A quiet consumer is judged by its last ones."""
+    recent = consumer.meter.total
+    is_unbroken = consumer.failures_in_a_row >= FAILURES_MIN and now_ms - consumer.failed_ms < HISTORY_MS
+    return is_unbroken or recent.failed >= max(recent.acked, FAILURES_MIN)
 
 
 def _position(topic: TopicState, consumer: ConsumerState) -> tuple[int, int]:

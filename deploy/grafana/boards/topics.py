@@ -125,7 +125,7 @@ SETTLED = [
         {"{{topic}}": largest(rate("falconq_topic_dead_letters_total", "topic", CHOSEN))},
         "Workers failed at these as often as the topic allows, or rejected them. `falconq dlq list` has the reasons.",
         "ops",
-        alerts=("FalconQLagGrows",),
+        alerts=("FalconQDeadLetters",),
     ),
     Panel(
         "Why leases ended",

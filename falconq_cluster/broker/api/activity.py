@@ -13,8 +13,10 @@ RATE_WINDOW_MS = 30_000
 """Current rates are means over this time."""
 SILENCE_MS = 60_000
 """A consumer has no workers after this time without a pull, and is stalled after this time without progress."""
+FAILURES_MIN = 5
+"""Fewer failed deliveries don't make a consumer `failing`."""
 
-Status = Literal["no_workers", "stalled", "falling_behind", "paused", "catching_up", "keeping_up"]
+Status = Literal["failing", "no_workers", "stalled", "falling_behind", "paused", "catching_up", "keeping_up"]
 SeriesName = tuple[str, str]
 """(topic, consumer); the consumer is empty for the topic as a whole."""
 
@@ -26,6 +28,7 @@ class Flow(msgspec.Struct, frozen=True, gc=False):
     delivered: int = 0
     acked: int = 0
     backlog: int = 0
+    failed: int = 0
 
     def __add__(self, other: Flow) -> Flow:
         return Flow(
@@ -33,10 +36,11 @@ class Flow(msgspec.Struct, frozen=True, gc=False):
             self.delivered + other.delivered,
             self.acked + other.acked,
             self.backlog + other.backlog,
+            self.failed + other.failed,
         )
 
     def __neg__(self) -> Flow:
-        return Flow(-self.published, -self.delivered, -self.acked, -self.backlog)
+        return Flow(-self.published, -self.delivered, -self.acked, -self.backlog, -self.failed)
 
 
 class Rates(NamedTuple):
@@ -46,6 +50,7 @@ class Rates(NamedTuple):
     delivered: float = 0
     acked: float = 0
     backlog: float = 0
+    failed: float = 0
 
 
 NO_FLOW = Flow()
@@ -87,8 +92,9 @@ class TopicActivity(Series):
     stored_bytes: int = 0
     delayed: int = 0
     dead_letters: int = 0
-    dead_letter_topic: str = ""
-    """Topic that holds its dead letters; several topics may share one."""
+    dead_letter_counts: Mapping[str, int] | None = None
+    """Its dead letters by the topic or SQS queue that holds them, which several topics may share."""
+    is_sqs_queue: bool = False
     consumers: Sequence[ConsumerActivity] = ()
     attention_count: int = 0
     """Consumers that need attention."""

@@ -77,6 +77,7 @@ CONSUMER_SORTS: Mapping[str, Callable[[ConsumerActivity], Any]] = {
     "inFlight": attrgetter("in_flight"),
     "deliveryRate": attrgetter("rates.delivered"),
     "ackRate": attrgetter("rates.acked"),
+    "failureRate": attrgetter("rates.failed"),
     "lastPullAt": lambda row: row.pulled_ms or 0,
 }
 
@@ -191,6 +192,7 @@ class ActivityRoutes:
             in_flight=row.in_flight,
             delivery_rate=row.rates.delivered,
             ack_rate=row.rates.acked,
+            failure_rate=row.rates.failed,
             backlog_rate=row.rates.backlog,
             catch_up_ms=row.catch_up_ms,
             last_pull_at=None if row.pulled_ms is None else rfc3339(row.pulled_ms),
@@ -210,7 +212,10 @@ async def _topics(sample: Activity, caller: Caller, query: Query) -> TopicActivi
         lambda row: row.name if sort is None else sort(counts(row)),
         query,
     )
-    rows = [TopicActivityRow(row.name[0], row.partitions, row.holds_dead_letters, counts(row)) for row in page]
+    rows = [
+        TopicActivityRow(row.name[0], row.partitions, row.holds_dead_letters, counts(row), row.is_sqs_queue)
+        for row in page
+    ]
     return TopicActivityPage(rows, total)
 
 
@@ -223,7 +228,7 @@ async def _report(sample: Activity, caller: Caller, query: Query) -> ActivityRep
             for topic in step:
                 if caller.sees(topic.name[0]):
                     _add(totals, topic, caller)
-                    dead_letters[topic.dead_letter_topic] = topic.dead_letters
+                    dead_letters.update(topic.dead_letter_counts or {})
                     incomplete_until_ms = max(incomplete_until_ms, topic.incomplete_until_ms)
         totals.dead_letters = sum(dead_letters.values())
     elif consumers and caller.may(Role.CONSUME, consumers[0].name[0]):

@@ -61,8 +61,9 @@ class TopicActivityRow(msgspec.Struct, frozen=True, rename="camel"):
 
     topic: Annotated[str, describe("Topic name.")]
     partitions: Annotated[int, describe("Number of partitions.")]
-    holds_dead_letters: Annotated[bool, describe("Whether it is a dead-letter topic.")]
+    holds_dead_letters: Annotated[bool, describe("Whether it is a dead-letter topic or queue.")]
     totals: Annotated[ActivityCounts, describe("Its counts and rates.")]
+    is_sqs_queue: Annotated[bool, describe("Whether it is an SQS queue.")]
 
 
 class TopicActivityPage(msgspec.Struct, frozen=True):
@@ -81,14 +82,16 @@ class ConsumerActivityRow(msgspec.Struct, frozen=True, rename="camel"):
         Status,
         describe(
             f"`no_workers`: no lease is open, and nobody has pulled or waited on any node for {SILENCE_MS // 1000} s. "
-            "`stalled`: it has workers and a backlog, and has settled nothing for as long."
+            "`stalled`: it has workers and a backlog, and has settled nothing for as long. "
+            "`failing`: most of its recent deliveries have failed."
         ),
     ]
-    needs_attention: Annotated[bool, describe("Whether it has a backlog that will not be gone within 15 minutes.")]
+    needs_attention: Annotated[bool, describe("Whether it is failing, or its backlog will last over 15 minutes.")]
     backlog: Backlog
     in_flight: InFlight
     delivery_rate: DeliveryRate
     ack_rate: AckRate
+    failure_rate: Annotated[float, describe(f"Failed deliveries {_MEAN}")]
     backlog_rate: Annotated[float, describe(f"Growth of the backlog {_MEAN} It is negative while the backlog shrinks.")]
     catch_up_ms: Annotated[int | None, describe("Estimated time until the backlog is gone; only with `catching_up`.")]
     last_pull_at: Annotated[

@@ -19,10 +19,11 @@ export function problems() {
   const { cluster, error } = store;
   if (!cluster) return error ? [error] : [];
   const gone = cluster.nodes.filter((node) => !node.connected).map((node) => node.id);
+  const isLastMajority = cluster.leader && cluster.nodes.length - gone.length === Math.floor(cluster.nodes.length / 2) + 1;
   return [
     error,
     !cluster.leader && "There is no leader. Writes are refused until one is elected.",
-    gone.length && `${cluster.node} can't reach ${gone.join(" and ")}.`,
+    gone.length && `${cluster.node} can't reach ${gone.join(" and ")}.${isLastMajority ? " One more failure may stop all writes." : ""}`,
     ...cluster.nodes.map((node) => node.diskLow && `The disk of ${node.id} is low. Publishing stops unless a majority of the nodes has room.`),
     ...cluster.reasons.map((reason) => `${cluster.node} is not ready: ${reason}.`),
   ].filter(Boolean);

@@ -8,6 +8,7 @@ import { store } from "./store.js";
 import { PAGE_SIZE, badge, card, dimZero, empty, filters, muted, nameLink, offsetPager, pageTitle, searchBox, select, table, time } from "./widgets.js";
 
 const STATUSES = {
+  failing: ["Failing", "bad"],
   no_workers: ["No workers", "bad"],
   stalled: ["Stalled", "bad"],
   falling_behind: ["Falling behind", "warn"],
@@ -28,7 +29,7 @@ export function catchUp({ status, backlog, catchUpMs }) {
 }
 
 function trend({ status, backlog, backlogRate }) {
-  if (!backlog || !backlogRate || status === "keeping_up") return muted("–");
+  if (!backlog || Math.abs(backlogRate) < 0.1 || status === "keeping_up") return muted("–");
   return make("span", { class: backlogRate > 0 ? "rising" : "falling" }, `${backlogRate > 0 ? "+" : "−"}${rate(Math.abs(backlogRate))}/s`);
 }
 
@@ -54,6 +55,7 @@ export function consumerTable({ consumers, error }, { none, isSortable, showsTop
     numeric("In flight", "inFlight", (row) => row.inFlight),
     numeric("Delivered/s", "deliveryRate", (row) => row.deliveryRate, rate),
     numeric("Acked/s", "ackRate", (row) => row.ackRate, rate),
+    numeric("Failed/s", "failureRate", (row) => row.failureRate, (value) => make("b", { class: "bad" }, rate(value))),
     { title: "Last pull", sort: "lastPullAt", class: "n", cell: lastPull },
     { title: "Caught up", class: "n", cell: catchUp },
   ];
@@ -63,10 +65,10 @@ export function consumerTable({ consumers, error }, { none, isSortable, showsTop
 
 export function topicTable({ topics, error }, { none, isShort = false }) {
   if (error) return empty(error);
-  const name = ({ topic, holdsDeadLetters }) =>
-    make("div", { class: "pair" }, nameLink(topic, "topics", topic), holdsDeadLetters ? badge("Dead letters") : null);
+  const name = ({ topic, holdsDeadLetters, isSqsQueue }) =>
+    make("div", { class: "pair" }, nameLink(topic, "topics", topic), holdsDeadLetters ? badge("Dead letters") : isSqsQueue && badge("SQS", "info"));
   const consumers = ({ totals }) =>
-    totals.needingAttention ? badge(`${number(totals.needingAttention)} of ${number(totals.consumers)} behind`, "warn") : dimZero(totals.consumers);
+    totals.needingAttention ? badge(`${number(totals.needingAttention)} of ${number(totals.consumers)} need attention`, "warn") : dimZero(totals.consumers);
   const total = (title, field, format) => numeric(title, field, (row) => row.totals[field], format);
   const columns = [
     { title: "Topic", sort: "name", class: "first", cell: name },

@@ -164,22 +164,25 @@ export const deadLettersTab = {
   role: "consume",
   isStatic: true,
   load: ({ topic }, query) => get(topicPath(topic, "dead-letters"), { max: PAGE_SIZE, after: cursorOf(query) }, IN_LIST),
-  view({ deadLetters, next }, { topic, deadLetterTopic }) {
+  view({ deadLetters, next, deadLetterQueue, redriveFailure }, { topic, deadLetterTopic }) {
     const describe = (letter) => ({
       when: time(letter.diedAt, ago),
-      note: letter.reason,
+      note: letter.error ?? letter.reason,
       moreFacts: [
         ["Reason", letter.reason ?? "It was published to the dead-letter topic."],
+        letter.error && ["Last error", letter.error],
         letter.consumer && ["Consumer", letter.consumer],
         letter.deliveryCount && ["Deliveries", letter.deliveryCount],
         letter.origin && ["Origin", `${letter.origin.id} in ${letter.origin.topic}`],
         ["Failed", time(letter.diedAt)],
       ],
-      actions: actionButton("redriveOne", { topic, id: letter.id }),
+      actions: letter.storedIn !== deadLetterQueue && actionButton("redriveOne", { topic, id: letter.id }),
     });
-    const source = deadLetters.length > 0 && [muted("Stored in"), nameLink(deadLetterTopic, "topics", deadLetterTopic)];
+    const holders = [...new Set(deadLetters.map((letter) => letter.storedIn ?? deadLetterTopic))];
+    const source = holders.length > 0 && [muted("Stored in"), holders.map((name) => nameLink(name, "topics", name))];
+    const failure = redriveFailure && make("p", { class: "notice warn" }, `The last redrive stopped: ${redriveFailure}.`);
     const controls = [source, refreshButton(), deadLetters.length > 0 && actionButton("redrive", { topic })];
-    return card("Dead letters", controls, messageList({ messages: deadLetters, next }, "Failed", "There are no dead letters.", describe));
+    return [failure, card("Dead letters", controls, messageList({ messages: deadLetters, next }, "Failed", "There are no dead letters.", describe))];
   },
 };
 

@@ -15,7 +15,7 @@ export async function loadSchema() {
     if (api.error) return api;
     const resolved = (part) => {
       const own = part.$ref ? { ...api.components.schemas[part.$ref.split("/").at(-1)], ...part } : part;
-      const fields = Object.entries(own.properties ?? {}).map(([name, field]) => [name, resolved(field)]);
+      const fields = Object.entries(own.properties ?? {}).filter(([, field]) => !field.deprecated).map(([name, field]) => [name, resolved(field)]);
       return fields.length ? { ...own, properties: Object.fromEntries(fields) } : own;
     };
     schema = resolved(api.paths["/v1/topics/{topic}"].put.requestBody.content["application/json"].schema);
@@ -32,12 +32,23 @@ function kindOf(field) {
 
 // Writes a number of milliseconds or bytes in larger units.
 export function inUnits(name, value) {
-  if (!(Number(value) > 0)) return "";
-  return /(\.ms|Ms)$/.test(name) ? duration(Number(value)) : /bytes/i.test(name) ? bytes(Number(value)) : "";
+  const amount = isDuration(name) ? milliseconds(String(value)) : Number(value);
+  if (!(amount > 0)) return "";
+  return isDuration(name) ? duration(amount) : /bytes/i.test(name) ? bytes(amount) : "";
+}
+
+const isDuration = (name) => /(\.ms|Ms)$/.test(name);
+const UNIT_MS = { ms: 1, min: 6e4, s: 1e3, m: 6e4, h: 36e5, d: 864e5 };
+const DURATION_PART = /(\d+(?:\.\d+)?)\s*(ms|min|s|m|h|d)\s*/g;
+
+// Reads milliseconds, or a duration with units such as "1h 30m". Returns NaN for anything else.
+function milliseconds(text) {
+  if (text.trim().replace(DURATION_PART, "")) return Number(text);
+  return Math.round([...text.matchAll(DURATION_PART)].reduce((sum, [, amount, unit]) => sum + amount * UNIT_MS[unit], 0));
 }
 
 function control(name, field, value) {
-  const kind = kindOf(field);
+  const kind = kindOf(field) === "number" && isDuration(name) ? "duration" : kindOf(field);
   const written = { list: value?.join?.(", "), json: JSON.stringify(value), flag: Boolean(value) }[kind] ?? value;
   const initial = String(written ?? "");
   const own = { name, id: `setting-${name}`, "aria-describedby": `help-${name}`, "data-kind": kind, "data-initial": initial };
@@ -45,7 +56,7 @@ function control(name, field, value) {
   if (kind === "flag") return make("input", { ...own, type: "checkbox", checked: written });
   if (kind === "number")
     return make("input", { ...own, type: "number", value: initial, min: field.minimum, max: field.maximum, step: field.type === "integer" ? 1 : "any" });
-  const placeholder = { list: "Separate names with commas", json: "JSON" }[kind];
+  const placeholder = { list: "Separate names with commas", json: "JSON", duration: "Such as 30s or 2h" }[kind];
   return make("input", { ...own, value: initial, placeholder, autocomplete: "off", spellcheck: "false" });
 }
 
@@ -78,6 +89,8 @@ function valueOf({ name, value, checked, dataset: { kind } }) {
   if (kind === "text") return value.trim();
   if (!value.trim()) return undefined;
   if (kind === "list") return value.split(",").map((each) => each.trim());
+  if (kind === "duration" && Number.isNaN(milliseconds(value))) throw new Error(`The setting ${name} must be milliseconds, or a duration such as 30s or 2h`);
+  if (kind === "duration") return milliseconds(value);
   if (kind !== "json") return kind === "number" ? Number(value) : value;
   try {
     return JSON.parse(value);

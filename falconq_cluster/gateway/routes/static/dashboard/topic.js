@@ -11,7 +11,7 @@ import { totalTiles } from "./overview.js";
 import { href } from "./route.js";
 import { loadSchema, settingsFields } from "./settings.js";
 import { store } from "./store.js";
-import { badge, card, dimZero, empty, filters, link, muted, offsetPager, pageTitle, searchBox, table } from "./widgets.js";
+import { badge, card, dimZero, empty, facts, filters, link, muted, offsetPager, pageTitle, searchBox, table } from "./widgets.js";
 
 const sum = (values) => values.reduce((total, value) => total + value, 0);
 
@@ -71,8 +71,8 @@ const partitionsTab = {
 const settingsTab = {
   title: "Settings",
   isStatic: true,
-  load: async (info) => ({ ...(await loadSchema()), info }),
-  view({ schema, info }) {
+  load: async (info) => ({ ...(await loadSchema()), info, queue: info.sqsQueue && (await get(topicPath(info.topic, "sqs-queue"))) }),
+  view({ schema, info, queue }) {
     const mayEdit = store.may("manage", info.topic);
     const form = make(
       "form",
@@ -80,7 +80,11 @@ const settingsTab = {
       settingsFields(schema, info, { mayEdit }),
       make("div", { class: "buttons" }, make("p", { class: "error", role: "alert" }), mayEdit && make("button", { class: "primary" }, "Save changes")),
     );
-    return card("Settings", mayEdit ? null : muted("Changing them needs the role manage."), form);
+    const note = muted("SQS clients follow these instead of leaseMs, retry, maxDeliveries and deadLetterTopic");
+    return [
+      queue && card("SQS attributes", note, queue.error ? empty(queue.error) : facts(Object.entries(queue.attributes))),
+      card("Settings", mayEdit ? null : muted("Changing them needs the role manage."), form),
+    ];
   },
 };
 
@@ -105,13 +109,16 @@ export const topicPage = {
   view({ info, data }, { path, query }) {
     const [topic, current, trail] = [path[1], tabOf(path), [["Topics", href("topics")]]];
     if (info.error) return [pageTitle(topic, { trail }), empty(info.error)];
+    const queue = info.sqsQueue;
     const summary = [
       count(info.partitions, "partition"),
       `${info.levels.length} ${info.levels.length === 1 ? "priority" : "priorities"}`,
       info.retention.ms ? `retention ${duration(info.retention.ms)}` : "no age limit",
-      `lease ${duration(info.leaseMs)}`,
+      queue ? `visibility timeout ${duration(queue.visibilityTimeoutMs)}` : `lease ${duration(info.leaseMs)}`,
+      ...(queue?.deadLetterQueue ? [`to ${queue.deadLetterQueue} after ${count(queue.maxReceiveCount, "receive")}`] : []),
     ];
-    const notes = [info.holdsDeadLetters && badge("Dead-letter topic"), muted(summary.join(" · "))];
+    const kinds = [queue && badge(queue.fifo ? "SQS FIFO queue" : "SQS queue", "info"), queue?.isDeadLetterQueue && badge("Dead-letter queue")];
+    const notes = [kinds, info.holdsDeadLetters && badge("Dead-letter topic"), muted(summary.join(" · "))];
     const actions = [!info.holdsDeadLetters && "publish", "purge", "deleteTopic"].map((name) => name && actionButton(name, { topic }));
     const tabs = Object.entries(TABS)
       .filter(([, tab]) => (!tab.role || store.may(tab.role, topic)) && !(tab === deadLettersTab && info.holdsDeadLetters))
