@@ -112,6 +112,14 @@ groups:
           summary: "{{ $labels.consumer }} falls behind on {{ $labels.topic }}, priority {{ $labels.priority }}: {{ $value }} messages wait."
           description: More is published than this consumer takes, for ten minutes, and the oldest message has waited for five.
           runbook: Check whether its workers run, and whether they fail. If they are too slow, start more with the same consumer name. If nobody wants the messages any more, delete the consumer.
+      - alert: FalconQDeadLetters
+        expr: sum by (namespace, job, topic) (increase(falconq_topic_dead_letters_total[10m])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: Messages of {{ $labels.topic }} have become dead letters.
+          description: In the last ten minutes, workers rejected messages, or failed at them as often as the topic or SQS queue allows.
+          runbook: Read the reasons with falconq dlq list, and look for a failing consumer in the dashboard. After fixing the cause, run falconq dlq redrive.
       - alert: FalconQLagNotShown
         expr: max by (namespace, job, shard) (falconq_consumer_unshown_consumers) > 0
         for: 5m
