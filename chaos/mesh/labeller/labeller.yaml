@@ -42,7 +42,6 @@ roleRef:
 subjects:
   - kind: ServiceAccount
     name: falconq-labeller
-    namespace: falconq
 ---
 apiVersion: apps/v1
 kind: Deployment
