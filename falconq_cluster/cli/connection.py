@@ -149,13 +149,14 @@ def _locate(target: Target) -> Target | None:
     """Fills in missing addresses with those of the node that the environment describes, or of a local cluster."""
     if target.url:
         return target
-    from falconq_cluster.cli.discovery import find_local_cluster
+    from falconq_cluster.cli.discovery import find_local_cluster, why_no_connection
     from falconq_cluster.cli.own_node import find_own_node
 
-    if own := find_own_node(target):
+    own = find_own_node(target)
+    if own and not why_no_connection([own.url]):
         return own
     url = find_local_cluster()
-    return None if url is None else replace(target, url=url)
+    return own if url is None else replace(target, url=url)  # The own node may still be starting.
 
 
 def _client(target: Target, timeout_s: float) -> Client:

@@ -5,10 +5,12 @@ The node's admin token is sent only to the address in the same settings.
 
 from __future__ import annotations
 
+import socket
 from contextlib import suppress
 from dataclasses import replace
+from urllib.parse import urlsplit
 
-from falconq_cluster.cli.discovery import why_no_connection
+from falconq_cluster.cli.discovery import RESPONSE_S
 from falconq_cluster.cli.targets import Target
 from falconq_cluster.environment import variable
 from falconq_cluster.errors import ConfigurationError
@@ -18,7 +20,7 @@ MARKS = ("FALCONQ_HTTP_ADDRESS", "FALCONQ_CONFIG")
 
 
 def find_own_node(given: Target) -> Target | None:
-    """Returns the node as a target, or None if there is no such node or it does not listen.
+    """Returns the node as a target, or None if the environment describes none.
 
     A token or an authority in `given` takes precedence over the node's.
     """
@@ -30,11 +32,25 @@ def find_own_node(given: Target) -> Target | None:
         node = load_access_settings()
     except ConfigurationError:
         return None
-    if why_no_connection([node.url]):
-        return None
     token = given.token
     with suppress(ValueError):  # A user who may not read the node's token gets the usual refusal.
         token = token or node.read_admin_token()
     ca_file = given.ca_file or (str(node.raft_ca_file) if node.http_cert_file and node.raft_ca_file else None)
+    *preferred, last = node.urls
+    url = next((each for each in preferred if not _lacks_name(each, ca_file)), last)
     # Network policies keep a node from reaching the HTTP ports of other shards.
-    return replace(given, url=node.url, token=token, ca_file=ca_file, source="the node's settings", is_direct=False)
+    return replace(given, url=url, token=token, ca_file=ca_file, source="the node's settings", is_direct=False)
+
+
+def _lacks_name(url: str, ca_file: str | None) -> bool:
+    """Whether the node's certificate is refused under this name. The request itself explains any other failure."""
+    import ssl
+
+    parts = urlsplit(url)
+    try:
+        context = ssl.create_default_context(cafile=ca_file)
+        with socket.create_connection((parts.hostname, parts.port or 0), RESPONSE_S) as connection:
+            context.wrap_socket(connection, server_hostname=parts.hostname).close()
+    except OSError as error:
+        return isinstance(error, ssl.SSLCertVerificationError)
+    return False

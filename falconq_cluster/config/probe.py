@@ -33,14 +33,20 @@ class AccessSettings(ProbeSettings):
     admin_token_file: Path | None = None
 
     @property
-    def url(self) -> str:
-        """The address that serves every route. With TLS it has the advertised name, which the certificate lists."""
+    def urls(self) -> list[str]:
+        """The candidates for the port that serves every route, the best first.
+
+        Loopback needs no DNS, which may give a restarted pod's old address. But a certificate may lack `localhost`.
+        """
         address = self.admin_address or self.http_address
         has_tls = self.http_cert_file is not None
-        if address.is_wildcard:
-            loopback = "::1" if ":" in address.host else "127.0.0.1"
-            address = Address(self.http_advertise.host if has_tls and self.http_advertise else loopback, address.port)
-        return f"{'https' if has_tls else 'http'}://{address}"
+        if not address.is_wildcard:
+            hosts = [address.host]
+        elif has_tls:
+            hosts = ["localhost", *([self.http_advertise.host] if self.http_advertise else [])]
+        else:
+            hosts = ["::1" if ":" in address.host else "127.0.0.1"]
+        return [f"{'https' if has_tls else 'http'}://{Address(host, address.port)}" for host in hosts]
 
     def read_admin_token(self) -> str | None:
         """Returns the admin token, or the first of two during a rotation. Raises ValueError."""
