@@ -15,6 +15,7 @@ QUICK := tests/unit/machine tests/unit/broker tests/sim/test_stories.py --ignore
 .PHONY: tutorial first-run interpreters celery-suites celery-kills task-outage rolling-update shard-faults sqs-tofu
 .PHONY: model model-fixed properties full-load release-check
 .PHONY: typescript-types
+.PHONY: deploy kube-test
 
 help: ## What can be made
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST)
@@ -48,6 +49,13 @@ $(VENV)/.installed: pyproject.toml falconq_cluster/__init__.py | $(BIN)/python
 run: $(VENV)/.runtime ## A local cluster of three nodes with a small demo; APPLY=topics.yaml declares topics and queues
 	$(BIN)/falconq dev up --demo $(if $(APPLY),--apply '$(APPLY)') $(ARGS)
 
+# The values reach the program through the environment, so that the shell does not interpret them.
+deploy: ## Install or update on Kubernetes from a pushed IMAGE, and send a test message; docs/kubernetes.md has more variables
+	@$(PYTHON) -u k8s/deploy $(if $(IMAGE),--image "$$IMAGE") $(if $(NAMESPACE),--namespace "$$NAMESPACE") \
+	  $(if $(VOLUME_SIZE),--volume-size "$$VOLUME_SIZE") $(if $(STORAGE_CLASS),--storage-class "$$STORAGE_CLASS") \
+	  $(if $(PULL_SECRET),--pull-secret "$$PULL_SECRET") $(if $(BASE),--base "$$BASE") \
+	  $(if $(OVERLAY),--overlay "$$OVERLAY") $(if $(CONTEXT),--context "$$CONTEXT") $(if $(TIMEOUT),--timeout "$$TIMEOUT")
+
 test: $(VENV)/.installed $(TESTED)/.installed ## Lint, types and all tests; LOWEST=1 for the oldest dependencies
 	$(BIN)/ruff check .
 	@# The tests are compiled once, beside mypy, and not by each worker.
@@ -79,6 +87,9 @@ task-outage: $(VENV)/.installed ## 1,000 tasks each of Celery, Dramatiq and Task
 
 rolling-update: $(VENV)/.installed ## Pods are updated and rolled back under 500 publishes a second; needs root
 	ROLLING_RATE=500 $(BIN)/python -m pytest -q -s tests/deploy/test_rolling.py
+
+kube-test: $(VENV)/.installed ## The guides' commands on a real Kubernetes; ARGS=--short for install and kills only; needs root
+	$(BIN)/python -m tests.kube $(ARGS)
 
 shard-faults: $(VENV)/.installed ## ROUNDS (default 3) of kills, partitions and splits of real shards, under the chaos judge
 	ROUNDS=$(or $(ROUNDS),3) $(BIN)/python -m pytest -q -s tests/cluster/test_shard_faults.py

@@ -1,4 +1,4 @@
-# A pod on the volume of falconq-0 while no node runs: for k8s/scripts/restore.sh, and for work by hand.
+# An idle pod on the volume of falconq-0. The scripts start it with the cluster's own image, namespace and claims.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: falconq

@@ -1,55 +1,81 @@
 #!/usr/bin/env bash
-# A backup becomes what the cluster holds: stops all nodes, moves their data aside, restores it on falconq-0, starts all.
+# Replaces one shard's data with a backup: it stops the shard's nodes, moves their data aside, and starts them again.
 #
-#   k8s/scripts/restore.sh FILE [SHARD]     FILE is what GET /v1/cluster/backup gave
+#   k8s/scripts/restore.sh FILE [SHARD]     SHARD defaults to shard-0, the only shard of most clusters
 #
-# With several shards, the restored pods become ready only after 'falconq shard accept', 'adopt' or 'split'.
-#
-# The old data stays on the volumes as data.before-TIME; remove it when nobody wants it back. If it is interrupted, run it
-# again.
+# The old data stays on the volumes as data.before-TIME until you remove it. If the script is interrupted, run it again.
+# common.sh describes NAMESPACE and the other variables.
 set -euo pipefail
+source "$(dirname "$0")/common.sh"
 
-k8s=$(cd "$(dirname "$0")/.." && pwd)
 file=${1:?name the backup}
-timeout=${TIMEOUT:-300s}
-set=falconq nodes=app.kubernetes.io/name=falconq
-if [ "${2:-shard-0}" != shard-0 ]; then set=falconq-$2 nodes=falconq.io/shard=$2; fi
-pods=app.kubernetes.io/name=falconq-restore
+shard=${2:-shard-0}
 stamp=$(date -u +%Y%m%dT%H%M%SZ)
+next=accept
 
-k() { kubectl -n falconq "$@"; }
-say() { printf '== %s\n' "$*"; }
+# The check runs in a pod of its own, because the nodes may be down, and because their release must be able to read the file.
+check_backup() {
+  local checked written_by
+  say "checking $file"
+  start_helper "$name-restore-check"
+  await_helpers
+  checked=$(k exec -i "$name-restore-check" -- falconq backup check --json /dev/stdin < "$file") || fail "Nothing was changed."
+  stop_helpers
+  written_by=$(sed -n 's/.*"shard": *"\([^"]*\)".*/\1/p' <<< "$checked")
+  if [ -z "$written_by" ]; then
+    say "the nodes' release can't tell which shard wrote $file, so make sure that it was $shard"
+  elif [ "$written_by" != "$shard" ]; then
+    is_split "$checked" || fail "$file is a backup of $written_by, not of $shard. Nothing was changed." \
+      "To restore $written_by, run: $0 $file $written_by"
+    next=split
+  fi
+}
 
-[ -r "$file" ] || { echo "$file can't be read" >&2; exit 1; }
-members=$(k get "statefulset/$set" -o 'jsonpath={.spec.selector.matchLabels.falconq\.io/members}')
-image=$(k get "statefulset/$set" -o 'jsonpath={.spec.template.spec.containers[0].image}')
+# A new shard starts from its source's backup, but only while the split into it lasts.
+is_split() {
+  grep -q "\"splits\": *\[[^]]*\"$shard\"" <<< "$1" &&
+    k exec "$name-0" -- falconq shard list | grep -E "^$shard +splitting " > /dev/null
+}
 
-read -r -p "All $members nodes of $set will be stopped, and hold what $file has. Type restore to go on: " answer
-if [ "$answer" != restore ]; then
-  echo "Nothing was changed."
-  exit 1
-fi
+# A restored shard of several has formed, but is not ready, until the operator confirms it.
+has_formed() {
+  status=$(k exec "$set-0" -- falconq ready 2> /dev/null) || [[ $status == *"'falconq shard "* && $status != *$'\n'* ]]
+}
 
-say "stopping all nodes"
+[[ -f $file && -r $file ]] || fail "$file can't be read."
+find_cluster
+read -r _ set members _ < <(grep "^$shard " <<< "$shards") || fail "There is no StatefulSet of $shard in $namespace."
+check_backup
+
+read -r -p "All $members nodes of $set will be stopped, and hold what $file has. Type restore to go on: " answer || true
+[ "$answer" = restore ] || fail "Nothing was changed."
+
+say "stopping the nodes of $set"
 k scale "statefulset/$set" --replicas=0
-k wait --for=delete pod -l "$nodes" "--timeout=$timeout"
-k delete pod -l "$pods" --ignore-not-found
 for ((n = 0; n < members; n++)); do
-  kubectl kustomize "$k8s/restore" | sed "s|falconq-restore-0|falconq-restore-$n|; s|data-falconq-0|data-$set-$n|; s|image: falconq-cluster.*|image: $image|" | kubectl apply -f -
+  k wait --for=delete "pod/$set-$n" "--timeout=${timeout}s"
+  start_helper "$name-restore-$n" "data-$set-$n"
 done
-k wait --for=condition=Ready pod -l "$pods" "--timeout=$timeout"
+await_helpers
 
 say "reading the backup into the volume of $set-0"
-k exec -i falconq-restore-0 -- sh -c 'rm -rf /var/lib/falconq/restored && cat > /var/lib/falconq/incoming' < "$file"
-k exec falconq-restore-0 -- falconq node restore /var/lib/falconq/incoming --data-dir /var/lib/falconq/restored
+k exec -i "$name-restore-0" -- sh -c 'rm -rf /var/lib/falconq/restored && cat > /var/lib/falconq/incoming' < "$file"
+k exec "$name-restore-0" -- falconq node restore /var/lib/falconq/incoming --data-dir /var/lib/falconq/restored
 
 say "moving the old data aside"
 aside="if [ -e /var/lib/falconq/data ]; then mv /var/lib/falconq/data /var/lib/falconq/data.before-$stamp; fi"
-for ((n = 0; n < members; n++)); do k exec "falconq-restore-$n" -- sh -c "$aside"; done
-k exec falconq-restore-0 -- sh -c 'mv /var/lib/falconq/restored /var/lib/falconq/data && rm /var/lib/falconq/incoming'
-k delete pod,networkpolicy -l "$pods"
+for ((n = 0; n < members; n++)); do k exec "$name-restore-$n" -- sh -c "$aside"; done
+k exec "$name-restore-0" -- sh -c 'mv /var/lib/falconq/restored /var/lib/falconq/data && rm /var/lib/falconq/incoming'
+stop_helpers
 
-say "starting all nodes"
+say "starting the nodes of $set"
 k scale "statefulset/$set" "--replicas=$members"
-k rollout status "statefulset/$set" "--timeout=$timeout"
-say "the cluster holds the backup"
+wait_until "they have formed a cluster" has_formed
+if [ "$status" = ready ]; then
+  k rollout status "statefulset/$set" "--timeout=${timeout}s"
+  say "$shard holds the backup, and serves"
+  [[ $shards == *$'\n'* && $next != split ]] || exit 0
+fi
+if [ "$shard" = shard-0 ]; then next=adopt; else next+=" $shard"; fi
+say "$shard holds the backup. When you have restored all shards that need it, run this, for shard-0 first:"
+echo "kubectl -n $namespace exec $name-0 -- falconq shard $next"

@@ -1,88 +1,113 @@
 #!/usr/bin/env bash
-# Gives the cluster as many members as an overlay has, while it serves: five instead of three, or three instead of five.
+# Gives each shard as many members as an overlay has, while it serves: five instead of three, or three instead of five.
 #
-#   k8s/scripts/scale.sh OVERLAY
+#   k8s/scripts/scale.sh OVERLAY              works in the overlay's namespace
+#   k8s/scripts/scale.sh COUNT COMMAND...     for Helm: COMMAND installs the StatefulSets with COUNT members
 #
-# If it is interrupted, run it again with the same overlay. TIMEOUT is the number of seconds for each wait.
+# If it is interrupted, run it again with the same arguments. common.sh describes NAMESPACE and the other variables.
 set -euo pipefail
+source "$(dirname "$0")/common.sh"
 
-overlay=${1:?name the overlay with the members that you want, such as k8s/overlays/five}
-timeout=${TIMEOUT:-900}
-timeout=${timeout%s}
+target=${1:?name the overlay with the members that you want, such as k8s/overlays/five}
+shift
 
-k() { kubectl -n falconq "$@"; }
-say() { printf '== %s\n' "$*"; }
-fail() { echo "$*" >&2; exit 1; }
-
-# Runs "falconq cluster ..." in the first pod, with that pod's port, authority and admin token: no secret leaves it.
-cluster() {
-  # shellcheck disable=SC2016
-  k exec falconq-0 -- sh -ec '
-    address=${FALCONQ_ADMIN_ADDRESS:-$FALCONQ_HTTP_ADDRESS}
-    export FALCONQ_URL="http${FALCONQ_HTTP_CERT_FILE:+s}://${FALCONQ_HTTP_ADVERTISE%:*}:${address##*:}"
-    [ -z "$FALCONQ_RAFT_CA_FILE" ] || export FALCONQ_CA_FILE="$FALCONQ_RAFT_CA_FILE"
-    [ -z "$FALCONQ_ADMIN_TOKEN_FILE" ] || read -r FALCONQ_TOKEN _ < "$FALCONQ_ADMIN_TOKEN_FILE" || true
-    export FALCONQ_TOKEN
-    exec falconq cluster "$@"' sh "$@"
+# The functions below work on one shard: "set" is its StatefulSet, which has "have" members and should have "want".
+# Usage: each_shard FUNCTION
+each_shard() {
+  while read -r -u 3 shard set want service _; do
+    have=$(awk -v set="$set" '$2 == set {print $3}' <<< "$installed")
+    "$1"
+  done 3<<< "$wanted"
 }
 
-# These two judge the table in $status.
-are_serving() { [ "$(grep -Ec "^falconq-[0-$(($1 - 1))] +(leader|follower) " <<< "$status")" = "$1" ]; }
-is_gone() { ! grep -q "^$1 " <<< "$status"; }
+cluster() { k exec "$set-0" -- falconq cluster "$@"; }
+# A cluster of several shards changes members only when the shard is named.
+change() { if [[ $wanted == *$'\n'* ]]; then cluster "$@" --shard "$shard"; else cluster "$@"; fi; }
+are_serving() { status=$(cluster status) && [ "$(grep -Ec "^$set-[0-$(($1 - 1))] +(leader|follower) " <<< "$status")" = "$1" ]; }
+is_gone() { status=$(cluster status) && ! grep -q "^$1 " <<< "$status"; }
 
-wait_until() {
-  local what=$1 end=$((SECONDS + timeout))
-  shift
-  say "waiting until $what"
-  until status=$(cluster status) && "$@"; do
-    ((SECONDS < end)) || fail "$status"$'\n'"Gave up after $timeout s. Repair the cause, and run this again."
-    sleep 1
-  done
+check() {
+  if [ -z "$have" ]; then
+    # An earlier run ended after it had removed the StatefulSet, and left its pods.
+    status=$(cluster status) || fail "$set is not installed in the namespace $namespace. Install it first."
+    [ "$(grep -c "^$set-" <<< "$status")" = "$want" ] || fail "Finish the earlier run first, with the same arguments."
+  elif ((have > want)); then
+    for ((n = want; n < have; n++)); do leaving+=" $set-$n"; done
+  fi
 }
 
 grow() {
-  wait_until "the first $have members serve" are_serving "$have"
-  for ((n = have; n < want; n++)); do cluster add "falconq-$n=falconq-$n.falconq-peers:7000"; done
+  wait_until "the first $have members of $set serve" are_serving "$have"
+  for ((n = have; n < want; n++)); do change add "$set-$n=$set-$n.$service:7000"; done
 }
 
 shrink() {
-  read -r -p "The members from falconq-$want on will be removed, and their volumes deleted. Type remove to go on: " answer
-  [ "$answer" = remove ] || fail "Nothing was changed."
-  replicas=$(k get statefulset/falconq -o 'jsonpath={.spec.replicas}')
+  replicas=$(k get "statefulset/$set" -o 'jsonpath={.spec.replicas}')
   for ((n = have - 1; n >= want; n--)); do
     # The pod stops first: it then sends its clients elsewhere and finishes their requests, which a removed node can't.
     if ((n < replicas)); then
-      wait_until "the first $n members serve" are_serving "$n"
-      k scale statefulset/falconq "--replicas=$n"
+      wait_until "the first $n members of $set serve" are_serving "$n"
+      k scale "statefulset/$set" "--replicas=$n"
     fi
-    k wait --for=delete "pod/falconq-$n" "--timeout=${timeout}s"
-    status=$(cluster status)
-    is_gone "falconq-$n" || cluster remove "falconq-$n"
-    wait_until "falconq-$n is no member" is_gone "falconq-$n"
+    k wait --for=delete "pod/$set-$n" "--timeout=${timeout}s"
+    is_gone "$set-$n" || change remove "$set-$n"
+    wait_until "$set-$n is no member" is_gone "$set-$n"
     # A removed disk is refused for good, so it would keep the cluster from growing again.
-    k delete "pvc/data-falconq-$n" --ignore-not-found
+    k delete "pvc/data-$set-$n" --ignore-not-found
   done
 }
 
-want=$(kubectl kustomize "$overlay" | sed -n 's|^ *falconq.io/members: "\([0-9]*\)"$|\1|p' | sort -u)
-[[ $want == [35] ]] || fail "$overlay has ${want:-no} members; this is for three or five"
-have=$(k get statefulset/falconq --ignore-not-found -o 'jsonpath={.spec.selector.matchLabels.falconq\.io/members}')
+change_members() {
+  if ((${have:-$want} < want)); then grow; elif ((${have:-$want} > want)); then shrink; fi
+}
 
-if [ -z "$have" ]; then
-  # An earlier run ended after it had removed the StatefulSet.
-  status=$(cluster status)
-  [ "$(grep -c '^falconq-' <<< "$status")" = "$want" ] || fail "Finish the earlier run first, with its overlay."
-elif ((have != want)); then
-  if ((have < want)); then grow; else shrink; fi
-  # The number of members is in the selector, which can't be changed. The pods go on, and the next StatefulSet adopts them.
-  k delete statefulset/falconq --cascade=orphan
+# The number of members is in the selector, which can't be changed. The pods go on, and the next StatefulSet adopts them.
+release_pods() {
+  ((${have:-$want} == want)) || k delete "statefulset/$set" --cascade=orphan
+  for pod in $(k get pod "$set-"{0..4} --ignore-not-found -o name); do
+    k label "$pod" "falconq.io/members=$want" --overwrite
+  done
+}
+
+await_rollout() {
+  # A new StatefulSet knows no earlier revision, so "rollout status" alone would not wait for the pods that it adopted.
+  k wait "statefulset/$set" "--for=jsonpath={.status.updatedReplicas}=$want" "--timeout=${timeout}s"
+  k rollout status "statefulset/$set" "--timeout=${timeout}s"
+  wait_until "all members of $set serve" are_serving "$want"
+  say "$want members serve in $set"
+}
+
+# The peers' Services tell the shards, because an interrupted run may have removed their StatefulSets.
+shards_with() {
+  k get services -o 'jsonpath={range .items[*]}{.metadata.name},{.spec.selector.falconq\.io/shard}{"\n"}{end}' |
+    awk -F, -v name="$name" -v count="$1" '
+      $1 == name "-peers" {print "shard-0", name, count, $1}
+      $1 == name "-peers-" $2 {print $2, name "-" $2, count, $1}'
+}
+
+if (($# == 0)); then
+  wanted=$(shards_of "$target")
+  [ -n "$wanted" ] || fail "$target has no StatefulSet $name."
+  read -r _ _ _ _ own_namespace <<< "$wanted"
+  namespace=${own_namespace:-$namespace}
+  set -- kubectl apply -k "$target"
+else
+  wanted=$(shards_with "$target")
+  [ -n "$wanted" ] || fail "The namespace $namespace has no cluster $name. Set NAMESPACE and NAME."
 fi
-k label pod -l app.kubernetes.io/name=falconq "falconq.io/members=$want" --overwrite
-
-say "applying $overlay: the old pods restart one by one, with the new list of members"
-kubectl apply -k "$overlay"
-# A new StatefulSet knows no earlier revision, so "rollout status" alone would not wait for the pods that it adopted.
-k wait statefulset/falconq "--for=jsonpath={.status.updatedReplicas}=$want" "--timeout=${timeout}s"
-k rollout status statefulset/falconq "--timeout=${timeout}s"
-wait_until "all members serve" are_serving "$want"
-say "$want members serve. From now on apply $overlay"
+say "working on $name in the namespace $namespace of the context $(kubectl config current-context)"
+while read -r _ set want _; do
+  [[ $want == [35] ]] || fail "$set would have ${want:-no} members; this is for three or five"
+done <<< "$wanted"
+installed=$(installed_shards)
+leaving=
+each_shard check
+if [ -n "$leaving" ]; then
+  read -r -p "These members will be removed, and their volumes deleted:$leaving. Type remove to go on: " answer || true
+  [ "$answer" = remove ] || fail "Nothing was changed."
+fi
+each_shard change_members
+each_shard release_pods
+say "applying the new size: the old pods restart one by one, with the new list of members"
+"$@"
+each_shard await_rollout

@@ -19,20 +19,21 @@ import yaml
 from aiohttp import web
 
 from tests.deploy.pods import Pods, mounted
-from tests.deploy.tools import only, peers_of, render, tool
+from tests.deploy.tools import only, peers_of, render, run, tool
 
 PROGRAM = """\
 #!{python}
 import base64, json, os, subprocess, sys, urllib.request
 words = sys.argv[1:]
-if words[0] == "kustomize" or "--dry-run=client" in words:
+if words[0] == "kustomize" or "--dry-run=client" in words or "--local" in words:
     os.execv({real!r}, [{real!r}, *words])
 is_read = words[-2:] == ["-f", "-"] or words[2:4] == ["exec", "-i"]
 stdin = base64.b64encode(sys.stdin.buffer.read()).decode() if is_read else ""
 request = urllib.request.Request({url!r}, json.dumps({{"words": words, "stdin": stdin}}).encode())
 with urllib.request.urlopen(request) as answer:
     said = json.load(answer)
-print(said["text"])
+print(said["text"], end="")
+print(said["text"] if said["code"] else "", end="", file=sys.stderr)
 sys.exit(said["code"])
 """
 JOB_SECONDS = 60.0
@@ -50,8 +51,8 @@ class FakeKubectl:
         """Pods that only wait to be told what to do."""
         self._is_deleted = False
         """Whether the StatefulSet is."""
-        self._label = _members_of(pods.resources)
-        """The number of members in the labels of the pods."""
+        self._labels: dict[str, str] = {}
+        """The number of members that the script has written into a pod's labels."""
         self.refuses_once: list[str] = []
         """Beginnings of commands that fail the next time, as if the connection broke."""
         self.words: list[str] = []
@@ -92,22 +93,28 @@ class FakeKubectl:
         return web.json_response({"text": text, "code": code})
 
     async def _obey(self, words: list[str], stdin: bytes) -> str:
-        stateful = only(self._pods.resources, "StatefulSet")["spec"]
+        stateful = only(self._pods.resources, "StatefulSet")
         match words:
-            case ["get", "statefulset/falconq", *_, "-o", path] if "replicas" in path:
-                return "" if self._is_deleted else str(stateful["replicas"])
-            case ["get", "statefulset/falconq", "-o", path] if "image" in path:
-                return str(stateful["template"]["spec"]["containers"][0]["image"])
-            case ["get", "statefulset/falconq", *_, "-o", path] if "members" in path:
-                return "" if self._is_deleted else _members_of(self._pods.resources)
+            case ["config", "current-context"]:
+                return "fake"
+            case ["get", "statefulsets", "-o", path]:
+                item_path = path.replace("{range .items[*]}", "").removesuffix("{end}")
+                return "" if self._is_deleted else await asyncio.to_thread(_printed, stateful, item_path)
+            case ["get", "statefulset/falconq", "-o", path]:
+                assert not self._is_deleted, "not found"
+                return await asyncio.to_thread(_printed, stateful, path)
+            case ["get", "pod", *names, "--ignore-not-found", "-o", "name"]:
+                return "".join(f"pod/{name}\n" for name in names if name in self._pods.pods)
+            case ["get", claim, "-o", "name"]:
+                assert (self._pods.directory / claim.removeprefix("pvc/data-")).is_dir(), "not found"
             case ["get", "secret/falconq-tls", *_]:
                 return base64.b64encode(self._pods.secrets.get("falconq-tls", {}).get("ca.crt", "").encode()).decode()
             case ["scale", "statefulset/falconq", word]:
                 self._scale(int(word.removeprefix("--replicas=")))
             case ["delete", "statefulset/falconq", "--cascade=orphan"]:
                 self._is_deleted = True
-            case ["label", "pod", "-l", "app.kubernetes.io/name=falconq", label, "--overwrite"]:
-                self._label = label.removeprefix("falconq.io/members=")
+            case ["label", pod, label, "--overwrite"]:
+                self._labels[pod.removeprefix("pod/")] = label.removeprefix("falconq.io/members=")
             case ["wait", "--for=delete", *_]:
                 assert self._deletions is not None
                 return f"exit codes {await self._deletions}"
@@ -115,13 +122,14 @@ class FakeKubectl:
                 owner = claim.removeprefix("pvc/data-")
                 assert owner not in self._pods.pods, "the volume is in use"
                 shutil.rmtree(self._pods.directory / owner, ignore_errors=True)
-            case ["delete", "pod" | "pod,networkpolicy", "-l", "app.kubernetes.io/name=falconq-restore", *_]:
-                self._hands.clear()
+            case ["delete", *names, "--ignore-not-found"] if names[0].startswith("pod/falconq-restore-"):
+                for name in names:
+                    self._hands.pop(name.removeprefix("pod/"), None)
             case ["apply", *_, "-f", "-"]:
                 for resource in yaml.safe_load_all(stdin):
                     self._create(resource)
-            case ["wait", "--for=condition=Ready", "pod", *_]:
-                assert self._hands, "no pod"
+            case ["wait", "--for=condition=Ready", *names]:
+                assert {name.removeprefix("pod/") for name in names} == self._hands.keys()
             case ["exec", pod, "--", *command] if pod in self._pods.pods:
                 code, said = await self._pods.pods[pod].execute(*command)
                 assert code == 0, said
@@ -129,6 +137,7 @@ class FakeKubectl:
             case ["exec", "-i", pod, "--", *command] | ["exec", pod, "--", *command]:
                 done = await asyncio.to_thread(self._run, pod, self._hands[pod], command, stdin)
                 assert done.returncode == 0, done.stdout
+                return done.stdout.decode()
             case ["apply", "-k", overlay]:
                 self._apply(await asyncio.to_thread(render, overlay))
             case ["wait", "statefulset/falconq", condition] if "updatedReplicas" in condition:
@@ -149,7 +158,8 @@ class FakeKubectl:
     def _apply(self, rendered: list[dict[str, Any]]) -> None:
         is_same = _members_of(rendered) == _members_of(self._pods.resources)
         assert is_same or self._is_deleted, "updates to statefulset spec for fields other than ... are forbidden"
-        assert _members_of(rendered) == self._label, "the StatefulSet would not adopt the pods"
+        labels = {self._labels.get(name, _members_of(self._pods.resources)) for name in self._pods.pods}
+        assert labels == {_members_of(rendered)}, "the StatefulSet would not adopt the pods"
         self._is_deleted = False
         self._pods.resources = rendered
         self._scale(only(rendered, "StatefulSet")["spec"]["replicas"])
@@ -185,8 +195,10 @@ class FakeKubectl:
         (mount,) = container["volumeMounts"]
         image = only(self._pods.resources, "StatefulSet")["spec"]["template"]["spec"]["containers"][0]["image"]
         assert container["image"] == image
-        owner = volume["persistentVolumeClaim"]["claimName"].removeprefix("data-")
+        owner = name if "emptyDir" in volume else volume["persistentVolumeClaim"]["claimName"].removeprefix("data-")
         path = self._pods.directory / owner
+        if "emptyDir" in volume:
+            path.mkdir(exist_ok=True)
         assert path.is_dir(), f"there is no volume of {owner}"
         environment = {variable["name"]: variable["value"] for variable in container.get("env", ())}
         done = subprocess.run(
@@ -200,6 +212,12 @@ class FakeKubectl:
         )
         print(f"--- {name} exits with {done.returncode}\n{done.stdout.decode()}")
         return done
+
+
+def _printed(resource: dict[str, Any], output: str) -> str:
+    """The real kubectl evaluates the template."""
+    words = ("patch", "--local", "-f", "-", "--type", "merge", "-p", "{}", "-o", output)
+    return run(tool("kubectl"), *words, stdin=yaml.safe_dump(resource))
 
 
 def _members_of(resources: list[dict[str, Any]]) -> str:

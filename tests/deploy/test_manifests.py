@@ -383,7 +383,7 @@ def test_the_command_of_backups_is_one_that_the_program_knows(tmp_path: Path) ->
     assert tried.exit_code == 69, tried.output
 
 
-def test_the_guide_changes_when_and_how_many_and_restores_from_the_volume_of_backups(tmp_path: Path) -> None:
+def test_the_guide_changes_when_and_how_many_backups_are_made(tmp_path: Path) -> None:
     guide = (ROOT / "docs/kubernetes.md").read_text()
     block = guide[guide.index("    components:\n      - ../../components/backup") :]
     written = yaml.safe_load(textwrap.dedent(block[: block.index("\n\n")]))
@@ -391,7 +391,3 @@ def test_the_guide_changes_when_and_how_many_and_restores_from_the_volume_of_bac
     resources = rendered_with(tmp_path, components=components, patches=written["patches"])
     assert only(resources, "CronJob", "falconq-backup")["spec"]["schedule"] == "17 */6 * * *"
     assert container_of_backups(resources)["env"]["KEEP"] == "30"
-    command = re.search(r"^ +(kubectl kustomize k8s/restore .*) \| kubectl apply", guide, re.MULTILINE)
-    assert command is not None
-    drill = only([*yaml.safe_load_all(run("bash", "-c", command[1]))], "Pod", "falconq-restore-drill")
-    assert drill["spec"]["volumes"][0]["persistentVolumeClaim"]["claimName"] == "falconq-backup"

@@ -53,7 +53,7 @@ async def test_three_members_become_five_and_three_again_under_load_also_when_th
         traffic = Traffic(http, service, ledger, topic=TOPIC, rate=20, workers=5, does_retry=True)
         async with traffic:
             assert await scale("k8s/overlays/dev", "", "this is for three or five") == 1
-            kubectl.refuses_once = ["label pod", "delete pvc/data-falconq-3"]
+            kubectl.refuses_once = ["label pod/", "delete pvc/data-falconq-3"]
             assert await scale("k8s/overlays/five", "", "interrupted") == 1
             assert await scale("k8s", "", "Finish the earlier run first") == 1
             assert await scale("k8s/overlays/five", "", "5 members serve") == 0
@@ -115,6 +115,8 @@ async def test_the_script_makes_a_backup_what_the_cluster_holds_and_keeps_the_ol
     assert (await http.publish(members[0], TOPIC, "after the backup")).kind == "acknowledged"
     script = (ROOT / "k8s/scripts/restore.sh", backup)
     async with FakeKubectl(pods, tmp_path / "programs") as kubectl:
+        code, said = await run_script(tmp_path / "programs", "restore", script[0], ROOT / "Makefile")
+        assert (code, "this is no backup" in said, pods.pods["falconq-0"].is_ready) == (1, True, True), said
         code, said = await run_script(tmp_path / "programs", "no", *script)
         assert (code, pods.pods["falconq-0"].is_ready) == (1, True), said
         code, said = await run_script(tmp_path / "programs", "restore", *script)

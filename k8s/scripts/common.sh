@@ -1,0 +1,81 @@
+# What the scripts of this folder share. They read these variables:
+#
+#   NAMESPACE   the cluster's namespace (default: falconq)
+#   NAME        the StatefulSet of shard-0, which only the Helm chart can rename (default: falconq)
+#   TIMEOUT     the limit of each wait, such as 300 or 20m (default: 15m)
+# shellcheck shell=bash
+
+k8s=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
+name=${NAME:-falconq}
+namespace=${NAMESPACE:-falconq}
+helpers=
+
+k() { kubectl -n "$namespace" "$@"; }
+say() { printf '== %s\n' "$*" >&2; }
+fail() { printf '%s\n' "$@" >&2; exit 1; }
+
+[[ ${TIMEOUT:-15m} =~ ^([1-9][0-9]*)([smh]?)$ ]] || fail "TIMEOUT must be a number of seconds, or a time such as 20m."
+case ${BASH_REMATCH[2]} in
+  h) timeout=$((BASH_REMATCH[1] * 3600)) ;;
+  m) timeout=$((BASH_REMATCH[1] * 60)) ;;
+  *) timeout=${BASH_REMATCH[1]} ;;
+esac
+
+# Usage: wait_until DESCRIPTION COMMAND...
+wait_until() {
+  local what=$1 end=$((SECONDS + timeout))
+  shift
+  say "waiting until $what"
+  until "$@"; do
+    ((SECONDS < end)) || fail "${status:-}" "Gave up after $timeout s. Repair the cause, and run this again."
+    sleep 2
+  done
+}
+
+# installed_shards and shards_of OVERLAY print a line for each shard: SHARD STATEFULSET MEMBERS SERVICE NAMESPACE.
+shard_fields='{.kind},{.metadata.name},{.spec.selector.matchLabels.falconq\.io/shard},'
+shard_fields+='{.spec.selector.matchLabels.falconq\.io/members},{.spec.serviceName},{.metadata.namespace}{"\n"}'
+only_shards() {
+  awk -F, -v name="$name" '$1 == "StatefulSet" && ($2 == name || $2 == name "-" $3) {print ($2 == name ? "shard-0" : $3), $2, $4, $5, $6}'
+}
+installed_shards() { k get statefulsets -o "jsonpath={range .items[*]}$shard_fields{end}" | only_shards; }
+shards_of() { kubectl kustomize "$1" | kubectl patch --local -f - --type merge -p '{}' -o "jsonpath=$shard_fields" | only_shards; }
+
+# Sets "shards" to the installed shards, and says which cluster the script works on.
+find_cluster() {
+  shards=$(installed_shards)
+  [ -n "$shards" ] || fail "The namespace $namespace has no StatefulSet $name. Set NAMESPACE, or NAME for a Helm release."
+  say "working on $name in the namespace $namespace of the context $(kubectl config current-context)"
+}
+
+# Usage: start_helper POD [CLAIM]
+# Starts an idle pod with the nodes' image and placement, and with the claim or an empty directory at /var/lib/falconq.
+start_helper() {
+  local volume='"emptyDir": {}' spec='.spec.template.spec' image account secrets tolerations machines found
+  [ -z "${2:-}" ] || k get "pvc/$2" -o name > /dev/null
+  [ -z "${2:-}" ] || volume="\"persistentVolumeClaim\": {\"claimName\": \"$2\"}"
+  found=$(k get "statefulset/$name" -o \
+    "jsonpath={$spec.containers[0].image}|{$spec.serviceAccountName}|{$spec.imagePullSecrets}|{$spec.tolerations}|{$spec.nodeSelector}")
+  IFS='|' read -r image account secrets tolerations machines <<< "$found"
+  helpers+=" pod/$1"
+  trap stop_helpers EXIT
+  k delete "pod/$1" --ignore-not-found > /dev/null
+  k apply -f - < "$k8s/restore/networkpolicy.yaml" > /dev/null
+  kubectl patch --local -f "$k8s/restore/pod.yaml" -o json --type json -p '[
+    {"op": "add", "path": "/metadata/name", "value": "'"$1"'"},
+    {"op": "add", "path": "/spec/containers/0/image", "value": "'"$image"'"},
+    {"op": "add", "path": "/spec/serviceAccountName", "value": "'"$account"'"},
+    {"op": "add", "path": "/spec/imagePullSecrets", "value": '"${secrets:-null}"'},
+    {"op": "add", "path": "/spec/tolerations", "value": '"${tolerations:-null}"'},
+    {"op": "add", "path": "/spec/nodeSelector", "value": '"${machines:-null}"'},
+    {"op": "add", "path": "/spec/volumes", "value": [{"name": "data", '"$volume"'}]}]' | k apply -f - > /dev/null
+}
+
+# shellcheck disable=SC2086
+await_helpers() { k wait --for=condition=Ready $helpers "--timeout=${timeout}s" > /dev/null; }
+
+stop_helpers() {
+  # shellcheck disable=SC2086
+  [ -z "$helpers" ] || k delete $helpers networkpolicy/falconq-restore --ignore-not-found > /dev/null
+  helpers=
+}
