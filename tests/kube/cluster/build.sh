@@ -26,6 +26,10 @@ case $1 in
   *) sed -n '2,7p' "$0" >&2; exit 2 ;;
 esac
 archive=$KUBE_DIR/images/$1-$tag.tar
-save_image "$image" "$archive"
+id=$(builder images --no-trunc --format '{{.ID}}' "$image")
+if [[ ! -e $archive || $id != "$(cat "$archive.id" 2> /dev/null)" ]]; then
+  save_image "$image" "$archive"
+  echo "$id" > "$archive.id"
+fi
 [ ! -e "$KUBE_DIR/state/ready" ] || "$here/cluster.sh" load "$archive"
 echo "Built $image in $SECONDS s."

@@ -1,0 +1,100 @@
+"""`make kube-test` runs this folder's tests on a real Kubernetes: one that it starts itself, or one that you name.
+
+Other arguments go to pytest, such as `-k shards`. A cluster that you started with `cluster/cluster.sh up` stays up.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from tests.history import RELEASE_0_2_0, ROOT, export
+
+SCRIPTS = Path(__file__).with_name("cluster")
+CLUSTER = SCRIPTS / "cluster.sh"
+OWN_IMAGES = {
+    "image": "localhost/falconq-cluster:test",
+    "judge_image": "localhost/falconq-judge:test",
+    "old_image": "localhost/falconq-cluster:0.2.0",
+}
+
+
+def why_impossible() -> str:
+    """Returns why this machine can't run its own cluster, or an empty string."""
+    checked = subprocess.run([CLUSTER, "check"], capture_output=True, text=True, check=False)
+    return checked.stderr.strip() if checked.returncode else ""
+
+
+def build(*, is_short: bool) -> None:
+    if missing := [name for name in ("apt-get", "micromamba") if not shutil.which(name)]:
+        sys.exit(f"Kubernetes is installed with {' and '.join(missing)}, which this machine lacks. Use --context.")
+    subprocess.run([SCRIPTS / "prepare.sh"], check=True)
+    subprocess.run([SCRIPTS / "build.sh", "node", "test"], check=True)
+    if not is_short:
+        subprocess.run([SCRIPTS / "build.sh", "judge", "test"], check=True)
+        with tempfile.TemporaryDirectory() as source:
+            subprocess.run([SCRIPTS / "build.sh", "node", "0.2.0", export(RELEASE_0_2_0, Path(source))], check=True)
+
+
+def run_tests(prefix: list[str | Path], arguments: list[str], images: dict[str, str], **environment: str) -> int:
+    environment |= {f"KUBE_TEST_{name.upper()}": image for name, image in images.items() if image}
+    command = [*prefix, sys.executable, "-m", "pytest", "-v", "--durations=0", "tests/kube", *arguments]
+    return subprocess.run(command, cwd=ROOT, env=os.environ | environment, check=False).returncode
+
+
+def on_own_cluster(arguments: list[str]) -> int:
+    if subprocess.run([CLUSTER, "run", "true"], capture_output=True, check=False).returncode == 0:
+        return run_tests([CLUSTER, "run"], arguments, OWN_IMAGES)
+    subprocess.run([CLUSTER, "down"], check=True)  # A run that was killed leaves its state behind.
+    try:
+        subprocess.run([CLUSTER, "up"], check=True)
+        return run_tests([CLUSTER, "run"], arguments, OWN_IMAGES)
+    finally:
+        subprocess.run([CLUSTER, "down"], check=True)
+
+
+def on_named_cluster(context: str, arguments: list[str], images: dict[str, str]) -> int:
+    """The guides use the current context, so the tests get a configuration that has no other."""
+    view = ["kubectl", "config", "view", "--minify", "--flatten", "--context", context]
+    with tempfile.NamedTemporaryFile() as configuration:
+        subprocess.run(view, stdout=configuration, check=True)
+        return run_tests([], arguments, images, KUBECONFIG=configuration.name)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser("make kube-test ARGS=", description=__doc__, allow_abbrev=False)
+    parser.add_argument("--short", action="store_true", help="only install, and kill pods and containers under load")
+    parser.add_argument("--build-only", action="store_true", help="only install the programs and build the images")
+    parser.add_argument("--may-skip", action="store_true", help="succeed if this machine can't run a cluster")
+    parser.add_argument("--context", help="a disposable cluster, in which the tests create and delete namespaces")
+    parser.add_argument("--image", help="with --context: this source's image, with a tag")
+    parser.add_argument("--judge-image", help="with --context: the judge's image, with a tag")
+    parser.add_argument("--old-image", help="with --context: the image of release 0.2.0, with a tag")
+    options, arguments = parser.parse_known_args()
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("Terminated."))
+    if options.short:
+        arguments += ["-m", "short", "-k", "prod"]
+
+    if options.context:
+        needed = ["image"] if options.short else list(OWN_IMAGES)
+        if missing := [f"--{name.replace('_', '-')}" for name in needed if not getattr(options, name)]:
+            parser.error(f"--context needs {', '.join(missing)}")
+        return on_named_cluster(options.context, arguments, {name: getattr(options, name) for name in OWN_IMAGES})
+    if reason := why_impossible():
+        print(f"SKIPPED: the tests on Kubernetes did not run. {reason} Name another cluster with --context.")
+        return 0 if options.may_skip else 1
+    build(is_short=options.short)
+    return 0 if options.build_only else on_own_cluster(arguments)
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(main())
+    except subprocess.CalledProcessError as error:
+        sys.exit(str(error))

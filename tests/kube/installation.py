@@ -1,0 +1,144 @@
+"""A reader's checkout and shell, and the cluster that the reader installs from it."""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import yaml
+
+from falconq_cluster import __version__
+from tests.history import ROOT
+from tests.kube.guides import block
+from tests.kube.kubectl import DEADLINE_SECONDS, image, items, kubectl, start_idle_pod
+
+EXAMPLE_IMAGE = "registry.example/team/falconq-cluster"
+NODES = "app.kubernetes.io/name in (falconq,falconq-shard)"
+LOAD = Path(__file__).with_name("load.py")
+PROCEDURE_SECONDS = 2400
+MAKE_VARIABLES = ("MAKEFLAGS", "MAKELEVEL", "ARGS", "NAME", "IMAGE", "BASE", "OVERLAY", "CONTEXT", "TIMEOUT")
+
+
+def copy_checkout(directory: Path) -> None:
+    """Copies what the guides use, without a developer's own overlay."""
+    for name in ("k8s", "chaos"):
+        shutil.rmtree(directory / name, ignore_errors=True)
+        shutil.copytree(ROOT / name, directory / name, ignore=shutil.ignore_patterns("mine", "__pycache__"))
+    shutil.copy(ROOT / "Makefile", directory)
+
+
+class Installation:
+    """The guides' commands run as written, except for the names of the images and the namespaces."""
+
+    def __init__(self, directory: Path, namespace: str, *, has_shards: bool = False) -> None:
+        self.directory, self.namespace, self.has_shards = directory, namespace, has_shards
+        self.clients = f"{namespace}-shop"
+        self.overlay = directory / "k8s/overlays/mine/kustomization.yaml"
+        self.families = ["f0", "f1", "f2"] if has_shards else ["f0"]
+        """Each shard has one of these."""
+        self.client_environment = {"FALCONQ_URL": f"http://falconq.{namespace}:8080"}
+        copy_checkout(directory)
+
+    def adapted(self, text: str) -> str:
+        name, _, tag = image().rpartition(":")
+        text = text.replace(EXAMPLE_IMAGE, name).replace(__version__, tag).replace("~/", f"{self.directory}/")
+        text = re.sub(r"(-n|namespace:) falconq\b", rf"\1 {self.namespace}", text)
+        return re.sub(r"(-n|namespace) shop\b", rf"\1 {self.clients}", text)
+
+    @contextmanager
+    def shell(self, commands: str, **variables: str) -> Iterator[subprocess.Popen]:
+        environment = {name: value for name, value in os.environ.items() if name not in MAKE_VARIABLES}
+        environment |= {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "NAMESPACE": self.namespace}
+        with subprocess.Popen(
+            ["bash", "-euo", "pipefail", "-c", self.adapted(commands)],
+            cwd=self.directory,
+            env=environment | variables,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            start_new_session=True,
+        ) as process:
+            try:
+                yield process
+            finally:
+                with suppress(ProcessLookupError):
+                    os.killpg(process.pid, signal.SIGKILL)
+
+    def run(self, commands: str, *, typed: str = "", fails: bool = False, **variables: str) -> str:
+        """Returns what the commands print. They must succeed, or fail if `fails` is set."""
+        print(f"{time.strftime('%T')} $ {self.adapted(commands)}")
+        with self.shell(commands, **variables) as process:
+            output, _ = process.communicate(typed, timeout=PROCEDURE_SECONDS)
+        print(output)
+        assert bool(process.returncode) == fails, f"The exit code was {process.returncode}:\n{output[-3000:]}"
+        return output
+
+    def k(self, *words: str, **options) -> str:
+        return kubectl("-n", self.namespace, *words, **options)
+
+    def falconq(self, *words: str) -> str:
+        return self.k("exec", "falconq-0", "--", "falconq", *words)
+
+    def status(self) -> dict:
+        return json.loads(self.falconq("cluster", "status", "--json"))
+
+    def messages(self, topic: str) -> list[str]:
+        return list(map(json.loads, self.falconq("consume", topic, f"reader-{time.monotonic_ns()}").splitlines()))
+
+    def secret(self, name: str, key: str, namespace: str = "") -> str:
+        found = json.loads(kubectl("-n", namespace or self.namespace, "get", "secret", name, "-o", "json"))
+        return base64.b64decode(found["data"][key]).decode()
+
+    def pods(self) -> dict[str, dict]:
+        return {pod["metadata"]["name"]: pod for pod in items(self.namespace, "pods", "-l", NODES)}
+
+    def containers(self) -> dict[str, str]:
+        """Returns the ids of the nodes' ready containers, which change with any kind of restart."""
+        found = {name: pod["status"].get("containerStatuses", [{}])[0] for name, pod in self.pods().items()}
+        return {name: container["containerID"] for name, container in found.items() if container.get("ready")}
+
+    @contextmanager
+    def edited_overlay(self) -> Iterator[dict]:
+        written = yaml.safe_load(self.overlay.read_text())
+        yield written
+        self.overlay.write_text(yaml.safe_dump(written))
+
+    def connect_client(self, token: str = "") -> None:
+        """Starts a client's pod in another namespace, with the guide's label, and its token unless one is given."""
+        kubectl("create", "namespace", self.clients)
+        commands = block("kubernetes.md", "label namespace shop")
+        self.run(commands.splitlines()[0] if token else commands)
+        start_idle_pod(self.clients, "client")
+        self.client_environment["FALCONQ_TOKEN"] = token or self.secret("falconq-token", "token", self.clients)
+
+    def in_client(self, *command: str) -> list[str]:
+        """Returns kubectl's arguments for a command in the client's pod."""
+        variables = [f"{name}={value}" for name, value in self.client_environment.items()]
+        return ["-n", self.clients, "exec", "-i", "client", "--", "env", *variables, *command]
+
+    @contextmanager
+    def under_load(self, name: str) -> Iterator[None]:
+        """A client publishes to every shard before, during and after the block. No acknowledged message may be lost."""
+        topics = [f"{family}.{name}" for family in self.families]
+        command = ["kubectl", *self.in_client("python", "-c", LOAD.read_text(), *topics)]
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+        with subprocess.Popen(command, text=True, **pipes) as load:
+            try:
+                assert load.stdout.readline() == "started\n"
+                yield
+                output, _ = load.communicate(timeout=DEADLINE_SECONDS)
+            finally:
+                load.kill()
+        print(f"The load of {name}: {output}")
+        assert (load.returncode, " 0 lost, 0 duplicated" in output) == (0, True), output

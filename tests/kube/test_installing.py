@@ -1,0 +1,100 @@
+"""The ways to install, the way back from a wrong first install, and the upgrade from the previous release."""
+
+from __future__ import annotations
+
+import json
+import shutil
+
+import yaml
+
+from falconq_cluster.machine.versions import LATEST_VERSION
+from tests.history import RELEASE_0_2_0, export
+from tests.kube.guides import block
+from tests.kube.installation import copy_checkout
+from tests.kube.kubectl import image, items, until
+
+GUIDE = "kubernetes.md"
+MISTYPED = "localhost/falconq-clustr:mistyped"
+
+
+def write_overlay(reader, text):
+    """The guide's file for the namespace is changed as a reader with another namespace would change it."""
+    reader.overlay.parent.mkdir(exist_ok=True)
+    reader.overlay.write_text(reader.adapted(text))
+    file = reader.directory / "k8s/namespace.yaml"
+    file.write_text(file.read_text().replace("name: falconq\n", f"name: {reader.namespace}\n"))
+
+
+def test_with_deploy_a_wrong_first_install_is_explained_and_repaired(reader):
+    assert "no storage class fastest" in reader.run(f"make deploy IMAGE={image()} STORAGE_CLASS=fastest", fails=True)
+    assert not reader.overlay.exists()
+    assert not reader.k("get", "namespace", reader.namespace, "--ignore-not-found")
+
+    output = reader.run(f"make deploy IMAGE={MISTYPED}", fails=True)
+    assert output.startswith(f"Deploying to the namespace {reader.namespace} of the kubectl context")
+    assert "Check IMAGE" in output
+    reader.overlay.write_text(reader.overlay.read_text().replace("LOG_LEVEL=info", "LOG_LEVEL=loud"))
+    assert "log_level" in reader.run(block(GUIDE, "make deploy IMAGE="), fails=True).lower()
+    reader.overlay.write_text(reader.overlay.read_text().replace("LOG_LEVEL=loud", "LOG_LEVEL=info"))
+    assert "Published and read" in reader.run("make deploy")
+
+
+def test_by_hand_a_wrong_first_install_is_repaired(reader):
+    """On one machine, the first attempt leaves one pod running and two without a machine."""
+    write_overlay(reader, block(GUIDE, "kind: Kustomization"))
+    reader.run(block(GUIDE, "k8s/namespace.yaml"))
+    if len(items(reader.namespace, "nodes")) == 1:
+        assert "one-machine" in reader.run("make deploy TIMEOUT=10", fails=True)
+    reader.overlay.write_text(
+        reader.overlay.read_text().replace("# - ../../components/one-", "- ../../components/one-")
+    )
+    reader.run(block(GUIDE, "apply -k", "delete pod -l"))
+    assert reader.run(block(GUIDE, "publish greetings")).endswith('"hello"\n')
+
+
+def test_the_dev_overlay_takes_the_guides_settings(reader):
+    write_overlay(reader, block(GUIDE, "kind: Kustomization").replace("../prod", "../dev"))
+    assert "Published and read" in reader.run("make deploy")
+    assert list(reader.pods()) == ["falconq-0"]
+
+
+def test_with_helm_one_command_gives_a_first_message(reader):
+    values = f"--set image.tag={image().rpartition(':')[2]},placement.oneMachine=true,resources.requests.cpu=50m"
+    reader.run(f"{block('helm.md', 'helm upgrade --install', '--set image.repository').strip()} {values} --timeout 15m")
+    assert "world" in reader.run(block("helm.md", "falconq peek hello"))
+
+
+def test_an_upgrade_from_the_previous_release_under_load_loses_nothing(reader):
+    shutil.rmtree(reader.directory / "k8s")
+    old = export(RELEASE_0_2_0, reader.directory, "k8s", "docs")
+    overlay = yaml.safe_load(block(GUIDE, "kind: Kustomization", root=old))
+    name, _, tag = image("OLD_IMAGE").rpartition(":")
+    overlay["images"][0] |= {"newName": name, "newTag": tag}
+    overlay["components"] = ["../../components/one-machine", "../../components/access"]
+    small = [{"op": "add", "path": "/spec/template/spec/containers/0/resources/requests/cpu", "value": "50m"}]
+    overlay["patches"] = [{"target": {"kind": "StatefulSet"}, "patch": json.dumps(small)}]
+    write_overlay(reader, "")
+    reader.overlay.write_text(yaml.safe_dump(overlay | {"namespace": reader.namespace}))
+    reader.run(block(GUIDE, "k8s/namespace.yaml"))
+    reader.k("rollout", "status", "statefulset/falconq", "--timeout=10m")
+
+    kept = reader.overlay.read_text()
+    copy_checkout(reader.directory)
+    reader.overlay.parent.mkdir()
+    reader.overlay.write_text(kept)
+    # That release's command does not find its node's token by itself.
+    reader.connect_client(token=reader.secret("falconq-admin-token", "token"))
+
+    def status():
+        return json.loads(reader.k("exec", "falconq-2", "--", "falconq", "cluster", "status", "--json"))
+
+    with reader.under_load("upgrade"):
+        with reader.edited_overlay() as overlay:
+            overlay["patches"] += yaml.safe_load(block("upgrade.md", "partition"))["patches"]
+        reader.run(block("upgrade.md", "make deploy"))
+        assert status()["awaitedUpgrades"] == ["falconq-0"]
+        assert "Finish the upgrade first" in reader.run(block(GUIDE, "rotate-secret.sh"), fails=True)
+        with reader.edited_overlay() as overlay:
+            overlay["patches"].pop()
+        reader.run(block("upgrade.md", "make deploy"))
+        until("the cluster version has risen", lambda: status()["clusterVersion"] == LATEST_VERSION)

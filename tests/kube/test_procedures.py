@@ -1,0 +1,236 @@
+"""The guides' procedures, one after the other on the same installation: first on `prod`, and then on `shards`."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+
+import pytest
+import yaml
+
+from tests.kube import faults
+from tests.kube.guides import block
+from tests.kube.kubectl import image, kubectl, until
+
+GUIDE = "kubernetes.md"
+COUNT_RELAYED = """\
+import os, re, ssl, sys, time, urllib.request
+from falconq_cluster.client import Client
+
+url, metrics_token = sys.argv[1:]
+ca_file = os.environ["FALCONQ_CA_FILE"]
+
+def relayed():
+    request = urllib.request.Request(f"{url}/metrics", headers={"Authorization": f"Bearer {metrics_token}"})
+    text = urllib.request.urlopen(request, context=ssl.create_default_context(cafile=ca_file)).read().decode()
+    return sum(map(float, re.findall(r"^falconq_relayed_requests_total\\S* (\\S+)", text, re.M)))
+
+with Client(url, token=os.environ["FALCONQ_TOKEN"], ca_file=ca_file) as client:
+    before = relayed()
+    for number in range(50):
+        client.publish("f1.direct", number)
+    print(int(relayed() - before))
+"""
+
+
+def deploy_command(installation):
+    return block("shards.md", "BASE=shards") if installation.has_shards else block(GUIDE, "make deploy IMAGE=")
+
+
+@pytest.fixture(scope="module")
+def cluster(installation):
+    output = installation.run(deploy_command(installation), VOLUME_SIZE="2Gi")
+    assert "Published and read the test message" in output
+    for number, family in enumerate(installation.families[1:], start=1):
+        installation.falconq("shard", "place", family, f"shard-{number}")
+    installation.connect_client()
+    return installation
+
+
+@pytest.fixture(scope="module")
+def secured(cluster):
+    """The running cluster gets backups, SQS and TLS."""
+    cluster.falconq("publish", "f0.early", "before-tls")
+    if not cluster.has_shards:
+        cluster.k("delete", "secret", "falconq-sqs-secret")  # A cluster that was installed by hand has none.
+    of_backups = yaml.safe_load(block(GUIDE, "components/backup"))
+    with cluster.edited_overlay() as overlay:
+        added = [*of_backups["components"], "../../components/sqs", "../../components/tls-secret"]
+        overlay["components"] = [each for each in overlay["components"] if each not in added] + added
+        overlay["patches"] += of_backups["patches"]
+    cluster.run(block(GUIDE, "backup-volume.yaml"))
+    assert "certificates.sh" in cluster.run("make deploy", fails=True)
+    cluster.run(block(GUIDE, "certificates.sh"))
+    cluster.run(block(GUIDE, "--replicas=0"))
+    kubectl(*cluster.in_client("sh", "-c", "cat > /tmp/ca.crt"), stdin=cluster.secret("falconq-tls", "ca.crt"))
+    url = f"https://falconq.{cluster.namespace}:8080"
+    cluster.client_environment |= {"FALCONQ_URL": url, "FALCONQ_CA_FILE": "/tmp/ca.crt"}
+    return cluster
+
+
+@pytest.mark.short
+def test_killing_the_leaders_container_and_pod_under_load_loses_nothing(cluster, killer):
+    count = len(cluster.pods())
+    for kill in (faults.kill_container, faults.kill_pod):
+        leader = until("there is a leader", lambda: cluster.status()["leader"])
+        pod = cluster.pods()[leader]
+        before = pod["status"]["containerStatuses"][0]["containerID"]
+
+        def is_replaced(leader=leader, before=before):
+            ready = cluster.containers()
+            return len(ready) == count and ready[leader] != before
+
+        with cluster.under_load(kill.__name__):
+            kill(pod)
+            until(f"{leader} runs again", is_replaced)
+        after = cluster.pods()[leader]
+        if kill is faults.kill_container:
+            assert after["status"]["containerStatuses"][0]["lastState"]["terminated"]["exitCode"] == 137
+        else:
+            assert after["metadata"]["uid"] != pod["metadata"]["uid"]
+
+
+def test_deploy_turns_tokens_on_and_changes_nothing_when_it_is_repeated(cluster):
+    def state():
+        secrets = cluster.k("get", "secrets", "-o", "jsonpath={.items[*].data}")
+        return cluster.containers(), secrets, cluster.overlay.read_text()
+
+    before = state()
+    cluster.run(deploy_command(cluster), VOLUME_SIZE="2Gi")
+    assert "another VOLUME_SIZE" in cluster.run("make deploy VOLUME_SIZE=5Gi", fails=True)
+    assert "not from elsewhere" in cluster.run(f"make deploy IMAGE={image()} OVERLAY=elsewhere", fails=True)
+    assert state() == before
+    assert set(cluster.k("get", "pvc", "-o", "jsonpath={.items[*].spec.resources.requests.storage}").split()) == {"2Gi"}
+    assert "requires a token" in kubectl(
+        *cluster.in_client("sh", "-c", "FALCONQ_TOKEN= falconq topic list 2>&1 || true")
+    )
+    assert "leader" in cluster.run(block(GUIDE, "falconq cluster status"))
+    machines = {node["report"]["hostName"] for node in cluster.status()["nodes"]}
+    assert machines <= {pod["spec"]["nodeName"] for pod in cluster.pods().values()}
+
+
+@pytest.fixture
+def judged(cluster):
+    """The overlay has the component `chaos` during the test."""
+    before, added = cluster.overlay.read_text(), yaml.safe_load(block("chaos.md", "components/chaos"))
+    name, _, tag = image("JUDGE_IMAGE").rpartition(":")
+    with cluster.edited_overlay() as overlay:
+        overlay["components"] += added["components"]
+        overlay["images"].append(added["images"][0] | {"newName": name, "newTag": tag})
+    faults.install_definition()
+    yield cluster
+    cluster.overlay.write_text(before)
+    cluster.k("delete", "job/falconq-judge", "deployment/falconq-labeller", "--ignore-not-found")
+
+
+def test_the_judge_finds_both_kinds_of_kill_valid(judged, killer):
+    faults.prepare_killer(judged.pods()["falconq-0"])
+    with faults.chaos_controller(judged.namespace) as actions:
+        output = judged.run(block("chaos.md", "in-turn.sh"), HOLD="20", SHARD=f"shard-{int(judged.has_shards)}")
+    assert actions == ["container-kill", "pod-kill"]
+    assert re.search(r"\bvalid\b", output)
+    judged.run(block("chaos.md", "report.sh"))
+    assert list(judged.directory.glob("build/chaos/**/report.html"))
+
+
+def test_the_same_commands_fail_when_no_fault_is_injected(judged):
+    assert "void" in judged.run(block("chaos.md", "in-turn.sh"), HOLD="5", fails=True)
+
+
+def test_a_cluster_with_tls_keeps_its_data_and_is_reached_through_a_forwarded_port(secured):
+    assert secured.messages("f0.early") == ["before-tls"]
+    token, forward = block(GUIDE, "port-forward").splitlines()
+    with secured.shell(forward.replace(" 8080", " :8080")) as forwarding:
+        port = re.search(r"127\.0\.0\.1:(\d+)", forwarding.stdout.readline())[1]
+        assert "f0.early" in secured.run(f"{token}\n{block(GUIDE, 'FALCONQ_CA_FILE').replace('8080', port)}")
+
+
+def test_prometheus_gets_a_token_and_clients_of_another_namespace_go_straight_to_a_shard(secured):
+    secured.run(block(GUIDE, "falconq-metrics-token"))
+    url = f"https://falconq-0.falconq-peers.{secured.namespace}.svc:8080"
+    token = secured.secret("falconq-metrics-token", "token")
+    relayed = int(kubectl(*secured.in_client("python", "-c", COUNT_RELAYED, url, token)))
+    assert relayed in (range(1, 25) if secured.has_shards else [0])
+
+
+def test_an_interrupted_rotation_continues_and_keeps_every_shard_and_the_sqs_keys(secured):
+    old, keys = secured.secret("falconq-cluster-secret", "secret"), secured.falconq("token", "keys", "shop")
+    with secured.under_load("rotation"):
+        assert "run this again" in secured.run(block(GUIDE, "rotate-secret.sh"), TIMEOUT="1", fails=True)
+        both = secured.secret("falconq-cluster-secret", "secret")
+        secured.run(block(GUIDE, "rotate-secret.sh"))
+    assert both == f"{old} {secured.secret('falconq-cluster-secret', 'secret')}"
+    assert secured.falconq("token", "keys", "shop") == keys
+
+
+def test_each_shard_is_restored_from_its_own_backup_and_refuses_another(secured):
+    topics = [f"{family}.saved" for family in secured.families]
+    for topic in topics:
+        secured.falconq("publish", topic, "before")
+    drill = secured.run(block(GUIDE, "backups.sh drill"))
+    assert re.findall(r"restores shard-(\d)", drill) == [family[1] for family in secured.families]
+    for topic in topics:
+        secured.falconq("publish", topic, "after")
+
+    output = secured.run(block(GUIDE, "backups.sh fetch"), typed="restore\n" * len(topics))
+    confirmations = re.findall(r"^kubectl .* falconq shard .*$", output, re.MULTILINE)
+    assert len(confirmations) == (3 if secured.has_shards else 0)
+    for command in confirmations:
+        secured.run(command)
+    before = until("all pods are ready", lambda: len(found := secured.containers()) == 3 * len(topics) and found)
+    assert [secured.messages(topic) for topic in topics] == [["before"]] * len(topics)
+
+    wrong = "backups/shard-2.backup" if secured.has_shards else "Makefile"
+    refusal = secured.run(f"k8s/scripts/restore.sh {wrong}", typed="restore\n", fails=True)
+    assert ("a backup of shard-2, not of shard-0" if secured.has_shards else "this is no backup") in refusal
+    assert secured.containers() == before
+
+
+def test_members_grow_to_five_and_shrink_to_three_under_load(secured):
+    shard_count = len(secured.families)
+    with secured.under_load("scaling"):
+        with secured.edited_overlay() as overlay:
+            overlay["components"].append("../../components/five")
+        assert "scale.sh" in secured.run("make deploy", fails=True)
+        assert secured.run(block(GUIDE, "scale.sh")).count("5 members serve") == shard_count
+        with secured.edited_overlay() as overlay:
+            overlay["components"].pop()
+        assert secured.run(block(GUIDE, "scale.sh"), typed="remove\n").count("3 members serve") == shard_count
+    assert len(secured.pods()) == secured.k("get", "pvc").count("data-") == 3 * shard_count
+
+
+def test_a_member_gets_an_empty_disk(cluster):
+    with cluster.under_load("disk"):
+        before, claim = (
+            cluster.containers()["falconq-1"],
+            ("get", "pvc/data-falconq-1", "-o", "jsonpath={.metadata.uid}"),
+        )
+        old_claim = cluster.k(*claim)
+        cluster.run(block("recovery.md", "delete pvc data-falconq-1"))
+        until("the member is back", lambda: cluster.containers().get("falconq-1") not in (None, before))
+    assert cluster.k(*claim) != old_claim
+
+
+def test_a_split_fills_a_new_shard_or_a_sole_survivor_starts_a_new_cluster(secured):
+    secured.falconq("publish", "shop.orders", "kept")
+    if secured.has_shards:
+        shards = secured.directory / "k8s/overlays/shards"
+        added = shutil.copytree(shards / "shard-2", shards / "shard-3") / "kustomization.yaml"
+        added.write_text(added.read_text().replace("shard-2", "shard-3"))
+        listed = shards / "kustomization.yaml"
+        listed.write_text(listed.read_text().replace("  - shard-2\n", "  - shard-2\n  - shard-3\n"))
+        secured.run(block(GUIDE, "certificates.sh"))
+        assert "shard-3 does not serve yet" in secured.run("make deploy")
+        secured.run(block("shards.md", "restore.sh").replace("shard-2", "shard-3"), typed="restore\n")
+        assert json.loads(secured.falconq("shard", "place", "shop", "--json"))["shard"] == "shard-3"
+    else:
+        secured.run(block("recovery.md", "on-volume.sh"), typed="falconq-1\n")
+    assert secured.messages("shop.orders") == ["kept"]
+
+
+def test_uninstalling_keeps_the_data_and_the_secrets(cluster):
+    before = cluster.k("get", "pvc,secrets", "-o", "name")
+    cluster.run(block(GUIDE, "kubectl delete -k"))
+    until("the pods are gone", lambda: not cluster.pods())
+    assert cluster.k("get", "pvc,secrets", "-o", "name") == before
