@@ -45,6 +45,9 @@ class MachineLimits:
     """Rows of key queues that it writes for them: about 3 ms (P12)."""
     key_steps_max: int = 600
     """Record batches that one entry's cursors pass, and runs that its turns skip: about 3 ms."""
+    retry_moves_max: int = 200
+    """Retries that one entry moves to the store, and also that it sorts into key queues: about 4 ms each (P12). A pull
+    may always move as many as it asks for."""
     consumers_per_topic_max: int = 10_000
     """Deleting a topic visits each."""
     attempts_per_consumer_max: int = 30_000

@@ -192,6 +192,11 @@ class Machine:
         return self._limits
 
     @property
+    def reader(self) -> Reader:
+        """The store as the last entry left it."""
+        return self._reader
+
+    @property
     def state(self) -> State:
         """For reading only; holds until the next `apply`."""
         return self._state

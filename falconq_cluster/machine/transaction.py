@@ -23,7 +23,7 @@ from falconq_cluster.machine.state.key_store import KeyStore
 from falconq_cluster.machine.state.lease_runs import LeaseRun
 from falconq_cluster.machine.state.levels import Cursor, PartitionState, cursor_row
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
-from falconq_cluster.machine.versions import SORTED_CHANGES_VERSION
+from falconq_cluster.machine.versions import SORTED_CHANGES_VERSION, STORED_RETRIES_VERSION
 from falconq_cluster.storage.store import Change, Reader
 
 _ORDINAL_BITS = 20
@@ -94,6 +94,8 @@ class Transaction:
         "reader",
         "remembered",
         "retention_default_ms",
+        "retries_left",
+        "sorts_left",
         "state",
     )
 
@@ -117,6 +119,8 @@ class Transaction:
         """What the entry may still move from one topic to another (P12)."""
         self.blocked_left = limits.blocked_max
         """Messages that the entry may still block for ordering (P12)."""
+        self.retries_left = self.sorts_left = limits.retry_moves_max
+        """Retries that the entry may still move to the store, and sort into key queues (P12)."""
         self.edit_bytes = 0
         """Bytes of the batches rewritten to edit single messages (P12)."""
         self.retention_default_ms = RETENTION_DEFAULT_MS
@@ -130,7 +134,7 @@ class Transaction:
         self._ordinal = 0
         self._partitions: dict[tuple[int, int], PartitionState] = {}
         self._consumers: dict[tuple[int, int], tuple[TopicState, ConsumerState]] = {}
-        self._cursors: dict[tuple[int, int, int], ConsumerState] = {}
+        self._cursors: dict[tuple[int, int, int], tuple[TopicState, ConsumerState]] = {}
         self._generations: dict[int, None] = {}
         self._runs: dict[bytes, LeaseRun] = {}
 
@@ -138,6 +142,10 @@ class Transaction:
     def ahead_ms(self) -> int:
         """Log time minus elapsed time."""
         return self.log_time_ms - self.elapsed_ms
+
+    @property
+    def stores_retries(self) -> bool:
+        return self.state.cluster.version >= STORED_RETRIES_VERSION
 
     @property
     def key_store(self) -> KeyStore:
@@ -209,7 +217,7 @@ class Transaction:
         return (topic.number, partition.number) in self._partitions
 
     def cursors_changed(self, topic: TopicState, consumer: ConsumerState, partition: int) -> None:
-        self._cursors[topic.number, consumer.number, partition] = consumer
+        self._cursors[topic.number, consumer.number, partition] = topic, consumer
 
     def run_changed(self, topic: TopicState, consumer: ConsumerState, run: LeaseRun) -> None:
         self._runs[keys.lease_run_key(topic.number, consumer.number, run.partition, run.base)] = run
@@ -238,11 +246,14 @@ class Transaction:
             self.put(keys.partition_key(topic, number), partition.row())
             for level in partition.levels:
                 level.settle()
-        cursors = (consumer.cursors[place] for (_, _, place), consumer in self._cursors.items())
+        cursors = (consumer.cursors[place] for (_, _, place), (_, consumer) in self._cursors.items())
         assert_touched(self.state, self._partitions.values(), cursors)
-        for (topic, number, place), consumer in self._cursors.items():
-            self.put(keys.cursor_key(topic, number, place), cursor_row(consumer.cursors[place]))
-        if self.state.cluster.version >= SORTED_CHANGES_VERSION:
+        is_sorted = self.state.cluster.version >= SORTED_CHANGES_VERSION
+        for (topic, number, place), (of, consumer) in self._cursors.items():
+            # A view may have moved the cursors past trimmed messages on this node alone, so all nodes do it here.
+            levels = consumer.cursors_of(of.partitions[place]) if is_sorted else consumer.cursors[place]
+            self.put(keys.cursor_key(topic, number, place), cursor_row(levels))
+        if is_sorted:
             self.changes = sorted(dict(self.changes).items())
 
 

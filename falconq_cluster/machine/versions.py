@@ -63,6 +63,12 @@ QUEUE_ENDS_VERSION = 9
 """A topic remembers where its deleted SQS queue ended, and the next queue starts there."""
 CHECKED_MOVES_VERSION = 9
 """A move task returns only real dead letters to their source, and a restart can't change when it ends."""
+STORED_RETRIES_VERSION = 9
+"""Messages that wait for a retry live in the store, and take the turns of their keys."""
+FAILURE_DETAILS_VERSION = 9
+"""A nack can carry an error, a release can postpone its message, and a consumer counts its failures."""
+UNGROUPED_ORDER_VERSION = 9
+"""In a fair SQS queue, messages without a group go before later messages."""
 
 
 def require_readable(version: int, reads: int = LATEST_VERSION) -> None:

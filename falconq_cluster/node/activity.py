@@ -307,7 +307,7 @@ class Sampler:
         return Flow(0, total.delivered, total.acked, change)
 
     def _read_consumer(self, consumer: _Consumer, topic: TopicState, state: ConsumerState, published: int) -> Flow:
-        shown, (passed, lag), held = consumer.shown, _position(topic, state), len(state.in_flight)
+        shown, (passed, lag), held = consumer.shown, _position(topic, state), state.unsettled_count
         in_flight = state.in_flight.leased_count_at(self._raft.elapsed_ms()) if held else 0
         backlog, dead_lettered = lag + held - in_flight, self._dead_lettered.pop(shown.name, 0)
         delivered = settled = failed = 0

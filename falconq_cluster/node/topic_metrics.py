@@ -199,7 +199,8 @@ def _in_flight(topic: TopicState, consumer: ConsumerView) -> Iterator[tuple[str,
     """Yields (priority, count) for the messages that are leased or wait for redelivery."""
     state = topic.consumers.get(consumer.name)  # The topic may have been replaced between two steps.
     for number, priority in enumerate(topic.config.levels):
-        yield priority, 0 if state is None else state.in_flight.counts.get(number, 0)
+        stored_count = 0 if state is None else sum(line.count for line in state.retries[number : number + 1])
+        yield priority, 0 if state is None else state.in_flight.counts.get(number, 0) + stored_count
 
 
 def _kept(topic: TopicState) -> Iterator[tuple[str, int, int]]:

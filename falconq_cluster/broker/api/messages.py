@@ -110,11 +110,11 @@ class LeaseAction(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     lease_id: str
     ms: int = 0
     """NACK: delay before redelivery, AS_RETRIED for the topic's setting; EXTEND: new duration of the lease, from now
-    on."""
+    on; RELEASE: for how long the message is postponed."""
     priority: str | int | None = None
     """NACK: the level in which it is redelivered; None keeps its level."""
     reason: str = ""
-    """REJECT: the reason, stored with the dead letter."""
+    """REJECT: the reason, stored with the dead letter; NACK: the worker's error."""
 
 
 class SettleRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):

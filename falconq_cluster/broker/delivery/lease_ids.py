@@ -37,6 +37,7 @@ from falconq_cluster.machine.commands.deliver import (
 )
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES
+from falconq_cluster.machine.versions import FAILURE_DETAILS_VERSION, LATEST_VERSION
 
 _OFFSET = "(0|[1-9][0-9]{0,18})"
 _LEASE_ID = re.compile(rf"(0|[1-9][0-9]{{0,9}})\.{_OFFSET}(?:-{_OFFSET})?\.([0-9a-f]{{{2 * NONCE_BYTES}}})", re.ASCII)
@@ -109,8 +110,8 @@ def key_of(leases: Sequence[Lease]) -> str:
 class Settlement:
     """Translates a client's request into the items of a `Settle` operation, and its result back."""
 
-    def __init__(self, request: SettleRequest, levels: Sequence[str]) -> None:
-        """Raises: bad_request, if the request names too many leases."""
+    def __init__(self, request: SettleRequest, levels: Sequence[str], version: int = LATEST_VERSION) -> None:
+        """`version` is the cluster's. Raises: bad_request, if the request names too many leases."""
         self._request = request
         self._failed: list[tuple[int, FailedAction]] = []
         self._action_indexes: list[int] = []
@@ -129,6 +130,8 @@ class Settlement:
             if len(leases) > 1:
                 leases = [lease for lease in leases if lease_id(*lease) not in named]
             kind = SettleKind(action.kind)
+            if kind is SettleKind.RELEASE and action.ms and version < FAILURE_DETAILS_VERSION:
+                kind = SettleKind.NACK  # Until all members can postpone, only a nack makes the message wait.
             self.items += [SettleItem(kind, *lease, action.ms, priority, action.reason) for lease in leases]
             self._action_indexes += [position] * len(leases)
             # A valid request names a lease at most twice: singly, and in a range.

@@ -46,7 +46,7 @@ class Settling(Pending[Settled | FalconQError]):
             if views.version >= AckRanges.since and (ranges := as_ranges(request)) is not None:
                 self._waiter = proposals.submit(ranges, deadline_ms=request.deadline_ms, done=self._applied)
                 return
-            settlement = self._settlement = Settlement(request, self._levels)
+            settlement = self._settlement = Settlement(request, self._levels, views.version)
             if not settlement.items:
                 self.finish(settlement.settled(None, proposals.raft.applied_index))
                 return

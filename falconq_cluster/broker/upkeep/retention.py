@@ -166,6 +166,8 @@ class RetentionSweep:
         if not self._raft.is_leader:
             self._forget()
             return
+        if self._scan is not None and self._scan.machine is not self._machine():
+            self._scan = None  # A snapshot has replaced the store that it reads.
         budget, topics = LOOKS_MAX, 0
         while budget > 0 and topics < TOPICS_MAX and (scan := self._scan or self._begin(is_round=is_round)):
             self._scan = scan
@@ -185,14 +187,8 @@ class RetentionSweep:
             else:
                 name = self._round.popleft()
             if name in machine.state.trimmable and name not in self._found:
-                return RetentionScanner(
-                    machine.state.topics[name],
-                    machine.applied_index,
-                    machine.limits,
-                    log_time_ms=self._raft.log_time_ms(),
-                    elapsed_ms=self._raft.elapsed_ms(),
-                    version=machine.cluster.version,
-                )
+                times = {"log_time_ms": self._raft.log_time_ms(), "elapsed_ms": self._raft.elapsed_ms()}
+                return RetentionScanner(machine, machine.state.topics[name], **times)
         return None
 
     def _record(self, scan: RetentionScanner) -> None:

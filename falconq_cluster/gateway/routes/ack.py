@@ -35,6 +35,7 @@ from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.routes.consistency import wait_min_index
+from falconq_cluster.machine.delivery.failures import ERROR_BYTES_MAX, shortened
 from falconq_cluster.machine.machine import DEFAULT_LIMITS
 from falconq_cluster.machine.operations.dead_letters.dead_letters import REASON_CHARS_MAX
 from falconq_cluster.machine.stored_settings import LEASE_MS_MAX, LEASE_MS_MIN, RETURN_MS_MAX
@@ -61,6 +62,22 @@ class NackBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     ] = msgspec.field(name="delayMs", default=None)
     priority: Annotated[Level | None, describe("Level for the redelivery, by name or number; default: unchanged.")] = (
         None
+    )
+    error: Annotated[
+        str | None,
+        describe(
+            f"What went wrong. Its first {ERROR_BYTES_MAX} bytes are kept, and the consumer's `lastErrors` and the "
+            "dead letter's header `falconq-dead-error` show them."
+        ),
+    ] = None
+
+
+class PostponeBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """A message to redeliver later, without counting a failure."""
+
+    id: LeaseId
+    delay_ms: Annotated[int, msgspec.Meta(ge=0, le=RETURN_MS_MAX), describe("Delay before redelivery, in ms.")] = (
+        msgspec.field(name="delayMs")
     )
 
 
@@ -103,6 +120,10 @@ class AckBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
         Annotated[list[LeaseId], msgspec.Meta(max_length=LEASES_MAX)],
         describe("Leases of messages that were not tried: redelivered at once, without counting as a failed delivery."),
     ] = []
+    postpone: Annotated[
+        Annotated[list[PostponeBody], msgspec.Meta(max_length=LEASES_MAX)],
+        describe("Messages to redeliver after a delay, without counting as a failed delivery."),
+    ] = []
 
 
 class FailedAnswer(msgspec.Struct, frozen=True):
@@ -138,8 +159,9 @@ ACK = HttpOperation(
     summary="Acknowledge",
     tag="Queues",
     role=Role.CONSUME,
-    text="Acknowledges, nacks, rejects, extends or releases leases. Each succeeds or fails separately: an expired "
-    "lease fails with `lease_lost` and changes nothing. If all fail, the status is 409 and `details` has `failed`.",
+    text="Acknowledges, nacks, rejects, extends, releases or postpones leases. Each succeeds or fails separately: an "
+    "expired lease fails with `lease_lost` and changes nothing. If all fail, the status is 409 and `details` has "
+    "`failed`.",
     headers=(MIN_INDEX,),
     body=Body(content={JSON: AckBody}, examples={JSON: ACK_EXAMPLE}),
     replies=(HttpReply(text="The outcome of each lease.", body=SettledAnswer),),
@@ -195,6 +217,7 @@ def _actions(body: AckBody) -> list[LeaseAction]:
                 lease_id=nack.id,
                 ms=AS_RETRIED if nack.delay_ms is None else nack.delay_ms,
                 priority=nack.priority,
+                reason=shortened(nack.error or ""),
             )
             for nack in body.nack
         ),
@@ -204,6 +227,8 @@ def _actions(body: AckBody) -> list[LeaseAction]:
         ),
         *(LeaseAction(kind=ActionKind.EXTEND, lease_id=extend.id, ms=extend.lease_ms) for extend in body.extend),
         *(LeaseAction(kind=ActionKind.RELEASE, lease_id=name) for name in body.release),
+        # A release without a delay would go before all other messages, again and again.
+        *(LeaseAction(kind=ActionKind.RELEASE, lease_id=each.id, ms=max(each.delay_ms, 1)) for each in body.postpone),
     ]
 
 

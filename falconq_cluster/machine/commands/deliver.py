@@ -161,11 +161,12 @@ class SettleItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
     offset: int
     nonce: bytes
     ms: int = 0
-    """From now. NACK: until redelivery, -1 takes the topic's retry; EXTEND: until the lease ends."""
+    """From now. NACK: until redelivery, -1 takes the topic's retry; EXTEND: until the lease ends; RELEASE: for
+    how long the message is postponed."""
     priority: int = -1
     """NACK: the level for redelivery; -1 leaves it."""
     reason: str = ""
-    """REJECT: why, for people; stored with the message."""
+    """REJECT: why, for people; NACK: the worker's error. Both are stored with the message."""
 
 
 class Settle(Operation, frozen=True, tag=21):

@@ -24,7 +24,7 @@ from falconq_cluster.machine.events import KeysExpired, LeftUndone, MessagesExpi
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import RecordBatch
 from falconq_cluster.machine.format.records import record_keys
-from falconq_cluster.machine.format.rows import RUN, KeyIndex
+from falconq_cluster.machine.format.rows import RUN, KeyIndex, RetryLine
 from falconq_cluster.machine.state.levels import Cursor, LevelState, PartitionState
 from falconq_cluster.machine.state.state import ConsumerState, Deletion, State, TopicState
 from falconq_cluster.machine.stored_settings import NO_FAIRNESS
@@ -110,11 +110,19 @@ def index_appended(tx: Transaction) -> None:
                 tx.events.append(LeftUndone(((topic.name, name),), ()))
 
 
+def open_index(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> KeyIndex:
+    """Returns the consumer's index, and starts one if it has none. The caller marks the consumer as changed."""
+    if consumer.key_index is None or not consumer.key_index.number:
+        consumer.key_index = KeyIndex(tx.next_number(), consumer.config.ordering, topic.fairness.in_flight_per_key_max)
+    return consumer.key_index
+
+
 def erase_index(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> None:
     """Has the rows of the consumer's key queues erased later (P12)."""
-    if consumer.key_index is not None and consumer.key_index.count:
+    index = consumer.key_index
+    if index is not None and (index.count or any(line.queued_count for line in consumer.retries)):
         number = tx.next_number()
-        tx.state.deletions[number] = deletion = Deletion(topic.number, b"", consumer.key_index.number)
+        tx.state.deletions[number] = deletion = Deletion(topic.number, b"", index.number)
         tx.put(keys.deletion_key(number), deletion.row())
         tx.events.append(KeysExpired())
 
@@ -140,6 +148,8 @@ def _is_obsolete(state: State, topic: TopicState, consumer: ConsumerState, level
 def _drop(tx: Transaction, topic: TopicState, consumer: ConsumerState, levels: Sequence[_Level]) -> None:
     erase_index(tx, topic, consumer)
     consumer.key_index = KeyIndex()
+    consumer.retries = [RetryLine(line.count, line.first, unsorted=line.first) for line in consumer.retries]
+    consumer.forget_empty_retries()
     tx.consumer_changed(topic, consumer)
     for partition, _, _, cursor in levels:
         if cursor.indexed is not None:
@@ -246,10 +256,7 @@ class _Indexing:
 
     def _store(self) -> None:
         tx, topic, consumer = self._tx, self._topic, self._consumer
-        index = consumer.key_index
-        if index is None or not index.number:
-            limit = topic.fairness.in_flight_per_key_max
-            index = consumer.key_index = KeyIndex(tx.next_number(), consumer.config.ordering, limit)
+        index = open_index(tx, topic, consumer)
         queues = KeyQueues(tx.key_store, topic, consumer, index)
         is_hashed = index.ordering is Ordering.PARTITION
         for key, runs in self._runs.items():

@@ -9,6 +9,7 @@ Rules (P16):
 - A queue is *parked*, outside the ring, while its key may not have another message in flight. A message of that key
   that leaves flight puts it back at the ring's end.
 - A queue of an ordered key is also parked while the key has a more urgent one.
+- Due retries wait in a second queue of their key, and share the turns of the first (machine/delivery/retry_index.py).
 - Queues are only an index. They may name messages that were trimmed, cancelled or consumed since; a turn skips those.
 """
 
@@ -21,9 +22,9 @@ from operator import attrgetter
 
 from falconq_cluster.machine.commands.consumers import Ordering
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.keys import KEY_HASH_BYTES
-from falconq_cluster.machine.format.rows import RUN, KeyIndex, KeyQueue, Ring
-from falconq_cluster.machine.state.key_store import KeyEntry, KeyStore
+from falconq_cluster.machine.format.keys import KEY_HASH_BYTES, DueRetry
+from falconq_cluster.machine.format.rows import RUN, KeyIndex, KeyQueue, RetryTallyRow, Ring, decode_row
+from falconq_cluster.machine.state.key_store import RETRY_LEVELS, KeyEntry, KeyStore
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 
 NO_KEY = b"\xff" * KEY_HASH_BYTES
@@ -47,10 +48,11 @@ def partition_hash(partition: int) -> bytes:
 class KeyQueues:
     """Reads and changes the key queues of one consumer. The caller marks the consumer's row as changed."""
 
-    __slots__ = ("_consumer", "_owner", "_store", "index")
+    __slots__ = ("_consumer", "_owner", "_store", "_topic", "index")
 
     def __init__(self, store: KeyStore, topic: TopicState, consumer: ConsumerState, index: KeyIndex) -> None:
         self._store, self._consumer, self.index = store, consumer, index
+        self._topic = topic.number
         self._owner = keys.owner(topic.number, index.number)
 
     def entry(self, key: bytes) -> KeyEntry:
@@ -63,12 +65,26 @@ class KeyQueues:
         """Returns the most messages that the key delivers in one turn."""
         return self._consumer.messages_per_key if self.is_ordered(key) else 1
 
+    def unsettled_count(self, key: bytes) -> int:
+        """Returns the number of delivered and unsettled messages of a key that is ordered or has a limit."""
+        consumer = self._consumer
+        count = len(consumer.in_flight.holders.of(key))
+        name = keys.retry_tally_key(self._topic, consumer.number, key) if consumer.retries else None
+        tally = None if name is None else self._store.rows.get(name)
+        return count if tally is None else count + decode_row(tally, RetryTallyRow).count
+
+    def may_deliver(self, entry: KeyEntry, queue: KeyQueue) -> bool:
+        """Whether the key belongs in the ring of this level: it has a due retry, or a new message and room for it."""
+        if entry.retries and entry.retry_queue(queue.level) is not None:
+            return True
+        return queue.count > 0 and self.room(entry, queue) > 0
+
     def room(self, entry: KeyEntry, queue: KeyQueue) -> int:
-        """Returns how many messages the queue may put in flight now."""
+        """Returns how many new messages the queue may put in flight now."""
         limit, in_flight = self.index.in_flight_max, self._consumer.in_flight
         if not self.is_ordered(entry.key):
-            return max(limit - len(in_flight.holders.of(entry.key)), 0) if limit else UNLIMITED
-        if in_flight.holders.of(entry.key) or queue is not entry.queues[-1]:
+            return max(limit - self.unsettled_count(entry.key), 0) if limit else UNLIMITED
+        if queue is not entry.queues[-1] or not queue.count or self.unsettled_count(entry.key):
             return 0
         if entry.key in in_flight.order_keys:
             # The key has messages in flight or blocked since before cluster version 8.
@@ -79,15 +95,41 @@ class KeyQueues:
 
     def append(self, entry: KeyEntry, level: int, runs: bytes, count: int) -> None:
         """Adds runs of `count` messages to the key's queue."""
-        entry.is_changed = True
         self.index.count += count
+        queue = self._queue(entry, level)
+        was_empty = not queue.count
+        self._add_runs(entry, queue, runs, count)
+        if was_empty and not queue.next_key and self.room(entry, queue):
+            self._link(entry, queue)
+
+    def append_retry(self, entry: KeyEntry, level: int, due: DueRetry) -> None:
+        """Adds a due retry to the key's queue of retries, which takes the key's turns in this level."""
+        self._consumer.retries[level].queued_count += 1
+        retries = entry.retry_queue(level)
+        if retries is None:
+            insort(entry.retries, retries := KeyQueue(level + RETRY_LEVELS, 0, b""), key=_LEVEL)
+        self._add_runs(entry, retries, RUN.pack(due[1], due[2], 0, 1, 0, 0, due[0], 0), 1)
+        if not (queue := self._queue(entry, level)).next_key:
+            self._link(entry, queue)
+
+    def remove_retry(self, entry: KeyEntry, retries: KeyQueue) -> None:
+        """Removes the first retry of the queue, and the queue with its last one."""
+        self._consumer.retries[retries.level - RETRY_LEVELS].queued_count -= 1
+        self._consumer.forget_empty_retries()
+        self._remove_first(entry, retries, 1)
+        if not retries.count:
+            entry.retries.remove(retries)
+
+    def _queue(self, entry: KeyEntry, level: int) -> KeyQueue:
         queue = entry.queue(level)
         if queue is None:
-            queue = KeyQueue(level, 0, runs[:PAGE_BYTES])
-            runs = runs[PAGE_BYTES:]
-            insort(entry.queues, queue, key=_LEVEL)
-            if self.room(entry, queue):
-                self._link(entry, queue)
+            insort(entry.queues, queue := KeyQueue(level, 0, b""), key=_LEVEL)
+        return queue
+
+    def _add_runs(self, entry: KeyEntry, queue: KeyQueue, runs: bytes, count: int) -> None:
+        entry.is_changed = True
+        if not queue.count:
+            queue.head, runs = runs[:PAGE_BYTES], runs[PAGE_BYTES:]
         queue.count += count
         runs = queue.tail + runs
         full_count = len(runs) // PAGE_BYTES
@@ -98,9 +140,12 @@ class KeyQueues:
 
     def remove_first(self, entry: KeyEntry, queue: KeyQueue, count: int) -> None:
         """Removes this many messages of the queue's first run."""
+        self.index.count -= count
+        self._remove_first(entry, queue, count)
+
+    def _remove_first(self, entry: KeyEntry, queue: KeyQueue, count: int) -> None:
         entry.is_changed = True
         queue.count -= count
-        self.index.count -= count
         partition, offset, ordinal, run_count, *batch = RUN.unpack_from(queue.head)
         queue.head = queue.head[RUN.size :]
         if count < run_count:
@@ -149,7 +194,7 @@ class KeyQueues:
         """Moves the ring's first queue to its end, or takes it out if it is empty or its key is full."""
         ring = self.index.rings[queue.level]
         ring.first = queue.next_key
-        if queue.count and self.room(entry, queue):
+        if self.may_deliver(entry, queue):
             ring.last = entry.key
             return
         ring.count -= 1
@@ -179,7 +224,7 @@ class KeyQueues:
 
     def wake(self, entry: KeyEntry) -> bool:
         """Puts the key's parked queues back into their rings if they may deliver; returns whether there was one."""
-        woken = [queue for queue in entry.queues if not queue.next_key and self.room(entry, queue)]
+        woken = [queue for queue in entry.queues if not queue.next_key and self.may_deliver(entry, queue)]
         for queue in woken:
             self._link(entry, queue)
         return bool(woken)

@@ -3,6 +3,7 @@
 Rules (P16):
 - In its turn a key delivers one message. An ordered key delivers up to the consumer's `messagesPerKey`, and is then
   locked until all of them are settled.
+- A key's retries use its turns. They alternate with its new messages, or go first if the key is ordered.
 - A key whose next message does not fit into the pull keeps its turn.
 - A pull skips a bounded number of messages and keys that can't be delivered, and then ends (P12).
 - A pull ends at a level that has only unindexed messages, so that less urgent ones do not overtake them.
@@ -10,21 +11,27 @@ Rules (P16):
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from itertools import islice
 
+from falconq_cluster.machine.commands.consumers import Ordering
 from falconq_cluster.machine.commands.deliver import Range
 from falconq_cluster.machine.delivery.key_index import update_index
-from falconq_cluster.machine.delivery.key_queues import UNLIMITED, KeyQueues
+from falconq_cluster.machine.delivery.key_queues import NO_KEY, UNLIMITED, KeyQueues
 from falconq_cluster.machine.delivery.queue import Room, Taken
+from falconq_cluster.machine.delivery.retries import stored_retry
+from falconq_cluster.machine.delivery.retry_index import has_unsorted, sort_due, with_key
 from falconq_cluster.machine.delivery.taken import PAGE_STEPS, TakenBits, pass_taken
 from falconq_cluster.machine.events import LeftUndone, MessagesExpired
 from falconq_cluster.machine.format.keys import RecordBatch
 from falconq_cluster.machine.format.rows import RUN, KeyIndex, KeyQueue
 from falconq_cluster.machine.state.key_holders import UNRANKED
 from falconq_cluster.machine.state.key_store import KeyEntry
+from falconq_cluster.machine.state.leases_in_flight import InFlightMessage
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.stored_settings import BY_KEY
 from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.machine.versions import UNGROUPED_ORDER_VERSION
 
 AGES_MAX = 32
 """The policy `aged` looks at the first message of this many keys of a level, those whose turns come next."""
@@ -45,13 +52,25 @@ class KeyTurns:
         *,
         is_leased: bool,
         per_key_max: int,
+        redeliver: Callable[[InFlightMessage, int, int], int],
     ) -> None:
+        """`redeliver` takes a stored retry, a level and the most messages to deliver, and returns how many it did."""
+        self._redeliver = redeliver
+        self._turn_key = b""
+        """The key whose turn a retry is taking."""
         self._tx, self._topic, self._consumer, self._room, self._taken = tx, topic, consumer, room, taken
         self._is_leased = is_leased
         self.per_key_max = min(per_key_max, topic.fairness.in_flight_per_key_max or UNLIMITED)
         """The most messages of one ordered key that the pull may take."""
         tx.key_work.allow(room.count_left)
         self._unindexed = update_index(tx, topic, consumer)
+        if consumer.retries:
+            sort_due(tx, topic, consumer)
+        self._serves_ungrouped = (
+            topic.is_queue(consumer.name)
+            and consumer.config.ordering is Ordering.NONE
+            and tx.state.cluster.version >= UNGROUPED_ORDER_VERSION
+        )
         self._queues = KeyQueues(tx.key_store, topic, consumer, consumer.key_index or KeyIndex())
         self._bits: dict[tuple[int, int], TakenBits] = {}
         """The bitmaps that the pull has changed, by (partition, level)."""
@@ -80,22 +99,23 @@ class KeyTurns:
         """Takes new messages of an ordered key, all of whose messages in flight this pull redelivers."""
         entry = self._queues.entry(key)
         queue = entry.queues[-1] if entry.queues else None
-        if queue is None or queue.next_key or queue.level != level:
+        if queue is None or queue.level != level or (queue.next_key and key != self._turn_key):
             return 0
         count = self._take_from(entry, queue, count_max)
-        self._queues.drop_if_empty(entry, queue)
+        if not queue.next_key:
+            self._queues.drop_if_empty(entry, queue)
         self._tx.consumer_changed(self._topic, self._consumer)
         return count
 
     def oldest_ms(self, level: int) -> int | None:
         """Returns the log time of the oldest message that one of the next turns may deliver; None without one."""
-        return min((_stamp_ms(queue) for _, queue in self._next_queues(level)), default=None)
+        return min((self._stamp_ms(*each) for each in self._next_queues(level)), default=None)
 
     def take_oldest(self, level: int) -> None:
         """Gives a turn to the key of the oldest message. On a fair topic, the next key gets it instead."""
         if self._topic.fairness.policy != BY_KEY:
             found = self._next_queues(level)
-            position = min(range(len(found)), key=lambda position: _stamp_ms(found[position][1]))
+            position = min(range(len(found)), key=lambda position: self._stamp_ms(*found[position]))
             if position:
                 self._queues.move_to_front(found[position - 1][0].key, *found[position])
         self._turn(level, self._room.count_left, is_alone=False)
@@ -103,7 +123,7 @@ class KeyTurns:
     def close(self) -> None:
         """Moves the cursors past what the turns have taken."""
         tx, topic, consumer = self._tx, self._topic, self._consumer
-        is_unfinished = any(self._unindexed)
+        is_unfinished = any(self._unindexed) or has_unsorted(tx.state, topic, consumer, tx.elapsed_ms)
         for partition, level in self._bits:
             pass_taken(tx, topic, consumer, topic.partitions[partition], level)
             tx.cursors_changed(topic, consumer, partition)
@@ -118,15 +138,66 @@ class KeyTurns:
         """Gives the ring's first key its turn; a key that is alone takes many turns at once."""
         queues, room, work = self._queues, self._room, self._tx.key_work
         entry, queue = queues.linked(queues.index.rings[level].first, level)
-        turn_count = self.per_key_max if queues.is_ordered(entry.key) else count_max if is_alone else 1
-        count = self._take_from(entry, queue, min(count_max, turn_count, queues.room(entry, queue)))
         self._tx.consumer_changed(self._topic, self._consumer)
+        if self._serves_ungrouped and (count := self._take_ungrouped(entry, queue)):
+            return count
+        retries, bit = entry.retry_queue(level) if entry.retries else None, 1 << level
+        fresh_max = queues.room(entry, queue) if queue.count else 0
+        if retries is not None and not (fresh_max and entry.retried_levels & bit):
+            count = self._take_retry(entry, retries, level, count_max)
+            entry.retried_levels |= bit
+        else:
+            is_alone = is_alone and retries is None
+            turn_count = self.per_key_max if queues.is_ordered(entry.key) else count_max if is_alone else 1
+            count = self._take_from(entry, queue, min(count_max, turn_count, fresh_max))
+            if count:
+                entry.retried_levels &= ~bit
         if count or not room.is_full:
             queues.end_turn(entry, queue)
         if not count:
             work.steps_left -= PAGE_STEPS
             room.is_full = room.is_full or work.steps_left < 1
         return count
+
+    def _take_ungrouped(self, entry: KeyEntry, queue: KeyQueue) -> int:
+        """Takes the oldest message without a group out of turn, if it is older than that of the key whose turn it is.
+
+        On Amazon each such message is a tenant by itself, so it never waits for messages that were sent after it.
+        """
+        ungrouped = self._queues.entry(NO_KEY)
+        oldest = None if entry is ungrouped else ungrouped.queue(queue.level)
+        if oldest is None or not oldest.count or not oldest.next_key or not self._queues.room(ungrouped, oldest):
+            return 0
+        own = self._stamp_ms(entry, queue), RUN.unpack_from(queue.head)[:2] if queue.count else (0, 0)
+        run = RUN.unpack_from(oldest.head)
+        return self._take_from(ungrouped, oldest, 1) if (run[_STAMP], run[:2]) < own else 0
+
+    def _take_retry(self, entry: KeyEntry, retries: KeyQueue, level: int, count_max: int) -> int:
+        """Redelivers the first retry of the queue, and skips those that have left the store since they were sorted."""
+        tx, room = self._tx, self._room
+        while retries.count and tx.key_work.steps_left > 0:
+            run = RUN.unpack_from(retries.head)
+            held = stored_retry(tx.key_store.rows, self._topic, self._consumer, *run[:2])
+            if held is not None and (held.ready_ms, held.row.priority) == (run[_STAMP], level):
+                if not room.fits(held.row.size_bytes):
+                    return 0
+                self._queues.remove_retry(entry, retries)
+                self._turn_key = entry.key
+                count = self._redeliver(with_key(held, entry.key), level, count_max)
+                self._turn_key = b""
+                return count
+            self._queues.remove_retry(entry, retries)
+            tx.key_work.steps_left -= 1
+        return 0
+
+    def _stamp_ms(self, entry: KeyEntry, queue: KeyQueue) -> int:
+        """Returns the log time since which the key's oldest message of this level waits."""
+        stamps: list[int] = [RUN.unpack_from(queue.head)[_STAMP]] if queue.count else []
+        if (retries := entry.retry_queue(queue.level)) is not None:
+            if stamps and not self._queues.room(entry, queue):
+                stamps = []  # New messages wait behind the retry, so their age must not speed it up.
+            stamps.append(RUN.unpack_from(retries.head)[_STAMP] + self._tx.ahead_ms)
+        return min(stamps, default=0)
 
     def _take_from(self, entry: KeyEntry, queue: KeyQueue, count_max: int) -> int:
         """Takes up to `count_max` messages from the front of the queue, and skips those that are gone."""
@@ -189,11 +260,6 @@ class KeyTurns:
             return key + UNRANKED
         # A key that has blocked messages from before cluster version 8 keeps their form until they are settled.
         return key if key in self._consumer.in_flight.order_keys else key + self._tx.next_number().to_bytes(8, "big")
-
-
-def _stamp_ms(queue: KeyQueue) -> int:
-    stamp_ms: int = RUN.unpack_from(queue.head)[_STAMP]
-    return stamp_ms
 
 
 def _continues(last: Range, found: Range) -> bool:

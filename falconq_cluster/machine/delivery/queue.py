@@ -78,6 +78,11 @@ class Room:
         self.is_full = True
         return False
 
+    def fits(self, message_bytes: int) -> bool:
+        """Whether one more message of this size fits; if not, the pull ends."""
+        self.is_full = self.is_full or not (self.is_empty or message_bytes <= self.bytes_left)
+        return not self.is_full
+
     def take(self, count: int, message_bytes: int) -> int:
         """Reserve room for up to `count` messages; returns how many fit. The first one fits whatever its size."""
         fitting = max(self.bytes_left // message_bytes, 1 if self.is_empty else 0)

@@ -4,8 +4,8 @@ Rules:
 - `strict` delivers the most urgent level first; `weighted` gives each level its share of a round; `aged` first
   delivers messages that waited longer than their level's limit, then continues as `strict`.
 - A redelivery counts for the level that its priority names. Released messages go before new ones; failed ones take
-  turns with new ones.
-- In an SQS FIFO queue, a group that becomes visible again lets one waiting group go first, as on Amazon.
+  turns with new ones, or use the turns of their keys if the consumer has key queues.
+- Before cluster version 9, a group of an SQS FIFO queue that becomes visible again lets one waiting group go first.
 - For new messages, the partition after the last one served goes first, and delivers all it may before the next.
   If the consumer has key queues, its keys take turns instead (machine/delivery/key_turns.py).
 - Bytes are counted as the batch's average, so `bytes_max` may be exceeded by less than one batch.
@@ -27,8 +27,9 @@ from falconq_cluster.machine.delivery.key_index import is_keyed, update_index
 from falconq_cluster.machine.delivery.key_turns import KeyTurns
 from falconq_cluster.machine.delivery.ordering import OrderingGate
 from falconq_cluster.machine.delivery.queue import Queue, Room, Taken
+from falconq_cluster.machine.delivery.retries import first_due, recall
 from falconq_cluster.machine.format.keys import KEY_HASH_BYTES
-from falconq_cluster.machine.state.key_holders import UNRANKED, is_held_by_key
+from falconq_cluster.machine.state.key_holders import is_ranked
 from falconq_cluster.machine.state.leases_in_flight import InFlightMessage, Phase
 from falconq_cluster.machine.state.levels import first_undelivered
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
@@ -51,7 +52,7 @@ class Demand(msgspec.Struct, frozen=True, gc=False):
     level_min: int = 0
     """Deliver only this level and more urgent ones."""
     fresh_max: int | None = None
-    """Limit for new messages, beside redeliveries; None for new messages only, without redeliveries."""
+    """Limit for messages that are not in memory yet; None for new messages only, without redeliveries."""
     is_leased: bool = False
     is_for_one_worker: bool = True
     """Otherwise each message goes to another worker, so no two may have the same ordering key."""
@@ -161,7 +162,14 @@ class _Choice:
         if demand.fresh_max is not None and is_keyed(tx.state, topic, consumer):
             per_key_max = consumer.messages_per_key if demand.is_for_one_worker else 1
             self.turns = KeyTurns(
-                tx, topic, consumer, self.room, self.taken, is_leased=demand.is_leased, per_key_max=per_key_max
+                tx,
+                topic,
+                consumer,
+                self.room,
+                self.taken,
+                is_leased=demand.is_leased,
+                per_key_max=per_key_max,
+                redeliver=self._take_held,
             )
         elif is_ordered:
             self.gate = OrderingGate(tx, topic, consumer)
@@ -186,8 +194,27 @@ class _Choice:
             < partition.levels[number].appended_count
             and (self.gate is None or self.gate.is_open(partition.number, number))
         )
-        returned_count = 0 if self.demand.fresh_max is None else self.consumer.in_flight.ready_count(number)
+        returned_count = 0
+        if self.demand.fresh_max is not None:
+            returned_count = self.consumer.in_flight.ready_count(number)
+            if self.consumer.retries and first_due(self.tx, self.topic, self.consumer, number) is not None:
+                returned_count += self.consumer.retries[number].count
         return _Level(number, self.room, queues, returned_count)
+
+    def first_ready(self, number: int) -> InFlightMessage | None:
+        """Returns the next redelivery of this priority that does not wait for the turn of its key."""
+        in_flight = self.consumer.in_flight
+        held = in_flight.first_ready(number)
+        if self.turns is not None:
+            is_to_be_stored = (
+                held is not None and self.tx.stores_retries and in_flight.is_idle(held, self.tx.elapsed_ms)
+            )
+            return None if is_to_be_stored else held
+        if self.consumer.retries and self.room.fresh_left > 0:
+            stored = first_due(self.tx, self.topic, self.consumer, number)
+            if stored is not None and (held is None or stored.entry < held.entry):
+                return stored
+        return held
 
     def take(self, level: _Level, count_max: int) -> int:
         """Take up to `count_max` messages of one level; returns how many.
@@ -213,7 +240,7 @@ class _Choice:
     def _take_group(self, turns: KeyTurns, level: _Level, count_max: int) -> int:
         """Takes a group that was waiting when the next redelivery became ready, or that redelivery, in turns."""
         consumer, bit = self.consumer, 1 << level.number
-        held = consumer.in_flight.first_ready(level.number)
+        held = self.first_ready(level.number)
         if held is not None and level.has_fresh and not consumer.returned_levels & bit:
             waiting_ms = turns.oldest_ms(level.number)
             if waiting_ms is not None and waiting_ms <= held.ready_ms + self.tx.ahead_ms:
@@ -227,7 +254,7 @@ class _Choice:
     def _is_turn_of_fresh(self, number: int) -> bool:
         if self.consumer.config.ordering is not Ordering.NONE or not self.consumer.returned_levels >> number & 1:
             return False
-        held = self.consumer.in_flight.first_ready(number)
+        held = self.first_ready(number)
         return held is not None and held.has_failed
 
     def take_returned(self, level: _Level, count_max: int) -> int:
@@ -235,25 +262,37 @@ class _Choice:
 
         The result is 0 if the message does not fit, or was dropped.
         """
-        held = self.consumer.in_flight.first_ready(level.number)
+        held = self.first_ready(level.number)
         if held is None:
-            # Another message took its ordering key meanwhile.
+            # Another message took its ordering key meanwhile, or the other stored retries are not due.
             level.returned_count = 0
             return 0
-        if self._drop_if_gone(held):
+        if held.is_stored and not self.room.fits(held.row.size_bytes):
+            return 0
+        count = self._take_held(held, level.number, count_max)
+        if count:
+            level.returned_count -= 1
+            if held.has_failed:
+                self.consumer.returned_levels |= 1 << level.number
+        elif self._was_dropped(held):
             level.returned_count -= 1
             if self.turns is not None:  # The next message of its key may be ready now.
                 level.returned_count = self.consumer.in_flight.ready_count(level.number)
+        return count
+
+    def _was_dropped(self, held: InFlightMessage) -> bool:
+        return self.consumer.in_flight.get(held.partition, held.offset) is None
+
+    def _take_held(self, held: InFlightMessage, number: int, count_max: int) -> int:
+        """Redelivers the message, and what follows it in its ordered key; returns how many."""
+        if held.is_stored:
+            held = recall(self.tx, self.topic, self.consumer, held)
+            self.room.fresh_left -= 1
+        if self._drop_if_gone(held) or not self._redeliver(held):
             return 0
-        if not self._redeliver(held):
-            return 0
-        level.returned_count -= 1
-        if held.has_failed:
-            self.consumer.returned_levels |= 1 << level.number
-        order_key = held.row.order_key
-        if self.turns is None or not is_held_by_key(order_key) or order_key[KEY_HASH_BYTES:] == UNRANKED:
+        if self.turns is None or not is_ranked(held.row.order_key):
             return 1
-        return self._take_rest_of_key(self.turns, order_key[:KEY_HASH_BYTES], level.number, count_max)
+        return self._take_rest_of_key(self.turns, held.row.order_key[:KEY_HASH_BYTES], number, count_max)
 
     def _take_rest_of_key(self, turns: KeyTurns, key: bytes, number: int, count_max: int) -> int:
         """Continue a key whose first message is redelivered, up to one that must wait; returns the count with it."""
@@ -389,7 +428,7 @@ class _Line(msgspec.Struct, frozen=True, gc=False):
         """Log time from which the first message waits; None without one."""
         if self.queue is not None:
             return self.queue.oldest_ms
-        held = self.choice.consumer.in_flight.first_ready(self.level.number) if self.level.returned_count else None
+        held = self.choice.first_ready(self.level.number) if self.level.returned_count else None
         return None if held is None else held.entry[0] + self.choice.tx.ahead_ms
 
 

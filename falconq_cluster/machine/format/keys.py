@@ -19,6 +19,10 @@
     34 topic number, index number, key hash                      key queues: the ends of each, and its next key
     35 topic number, index number, key hash, level, page         runs in the middle of a key queue
     36 topic number, index number, size class, key hash          key with many waiting messages, the largest first
+    37 topic number, consumer number, partition, level, offset   stored retry: a message that waits for redelivery
+    38 topic number, consumer number, priority, time, position   due key of a stored retry
+    39 topic number, consumer number, key hash                   tally of the stored retries of one key
+    3a topic number, consumer number                             the last errors of the consumer's workers
     40 due time, topic number, log index, first number, count    due scheduled messages: topic name, size
     41 topic number, log index, first number, count, due time    scheduled messages
     42 topic number, log index, first number, count              position of messages that entered with existing ids
@@ -58,6 +62,10 @@ TAKEN = b"\x33"
 KEY_QUEUE = b"\x34"
 KEY_PAGE = b"\x35"
 KEY_SIZE = b"\x36"
+RETRY = b"\x37"
+RETRY_DUE = b"\x38"
+RETRY_TALLY = b"\x39"
+ERRORS = b"\x3a"
 DUE = b"\x40"
 DELAYED = b"\x41"
 PLACED = b"\x42"
@@ -66,6 +74,7 @@ DEDUPE = b"\x60"
 GENERATIONS = b"\x61"
 DELETION = b"\x68"
 
+OF_RETRIES = (RETRY, RETRY_DUE, RETRY_TALLY, ERRORS)
 OF_TOPICS = (
     PARTITION,
     CONSUMER,
@@ -79,6 +88,7 @@ OF_TOPICS = (
     KEY_QUEUE,
     KEY_PAGE,
     KEY_SIZE,
+    *OF_RETRIES,
     DELAYED,
     PLACED,
     DEAD_LETTERED,
@@ -90,7 +100,7 @@ OF_TOPICS = (
 Not DUE: those keys are deleted when they are due, even if the topic is gone.
 """
 
-OF_CONSUMERS = (CURSOR, ATTEMPT, LEASE, LEASE_RUN, TAKEN, KEY_QUEUE, KEY_PAGE, KEY_SIZE)
+OF_CONSUMERS = (CURSOR, ATTEMPT, LEASE, LEASE_RUN, TAKEN, KEY_QUEUE, KEY_PAGE, KEY_SIZE, *OF_RETRIES)
 """Every prefix that the numbers of a topic and of a consumer follow: the keys that outlive a consumer's deletion.
 
 A consumer's key queues have a number of their own, so that they can be erased without it.
@@ -119,7 +129,12 @@ _DELAYED = struct.Struct(">QQIIQ")
 _ID = struct.Struct(">QQI")
 NUMBER_MAX = (1 << 32) - 2
 """Highest number of a message within its log index; one below the maximum, so that number + 1 fits a key too."""
-INDEX_MAX = (1 << 64) - 1
+INDEX_MAX = OFFSET_MAX = (1 << 64) - 1
+_RETRY = struct.Struct(">QQIBQ")
+_RETRY_DUE = struct.Struct(">QQHQIQ")
+
+DueRetry = tuple[int, int, int]
+"""(elapsed time from which it is ready, partition, offset) of a stored retry."""
 
 
 class RecordBatch(NamedTuple):
@@ -299,6 +314,33 @@ def key_page_key(of: bytes, key: bytes, level: int, page: int) -> bytes:
 
 def key_size_key(of: bytes, size_class: int, key: bytes) -> bytes:
     return KEY_SIZE + of + bytes((255 - size_class,)) + key
+
+
+def retry_key(topic: int, consumer: int, partition: int, level: int, offset: int) -> bytes:
+    return RETRY + _RETRY.pack(topic, consumer, partition, level, offset)
+
+
+def read_retry_key(key: bytes) -> tuple[int, int, int]:
+    """Returns (partition, level, offset)."""
+    _, _, partition, level, offset = _RETRY.unpack_from(key, 1)
+    return partition, level, offset
+
+
+def retry_due_key(topic: int, consumer: int, priority: int, due: DueRetry = (0, 0, 0)) -> bytes:
+    return RETRY_DUE + _RETRY_DUE.pack(topic, consumer, priority, *due)
+
+
+def read_retry_due_key(key: bytes) -> DueRetry:
+    *_, ready_ms, partition, offset = _RETRY_DUE.unpack_from(key, 1)
+    return ready_ms, partition, offset
+
+
+def retry_tally_key(topic: int, consumer: int, key: bytes) -> bytes:
+    return RETRY_TALLY + _TOPIC_THING.pack(topic, consumer) + key
+
+
+def errors_key(topic: int, consumer: int) -> bytes:
+    return ERRORS + _TOPIC_THING.pack(topic, consumer)
 
 
 def dedupe_key(topic: int, generation: int, name: str, *, is_producer: bool) -> bytes:

@@ -21,6 +21,7 @@ from falconq_cluster.machine.commands.consumers import ConsumerConfig, Ordering
 from falconq_cluster.machine.commands.deliver import Range
 from falconq_cluster.machine.commands.directory import CopyState, Entry
 from falconq_cluster.machine.commands.sqs import QueueConfig
+from falconq_cluster.machine.format.keys import DueRetry
 from falconq_cluster.machine.stored_settings import NO_FAIRNESS, NO_QUOTAS, Fairness, Quotas, TopicConfig
 from falconq_cluster.machine.versions import FIRST_VERSION
 
@@ -266,7 +267,12 @@ class KeyQueue(msgspec.Struct, array_like=True, gc=False):
 class KeyRow(Row, frozen=True):
     """The queues of one key, the least urgent first; from cluster version 8 on."""
 
+    later_count: ClassVar[int] = 2
     queues: list[KeyQueue]
+    retries: list[KeyQueue] = []
+    """The key's due retries, by priority. They take the turns of the queue with the same level, which always exists."""
+    retried_levels: int = 0
+    """Bit n is set if the key's last turn in level n went to a retry, so that a new message goes next."""
 
 
 class Ring(msgspec.Struct, array_like=True, gc=False):
@@ -291,8 +297,47 @@ class KeyIndex(msgspec.Struct, array_like=True):
     """By level. Missing rings are empty."""
 
 
+class RetryLine(msgspec.Struct, array_like=True, gc=False):
+    """What a consumer keeps in memory of its stored retries of one priority (machine/delivery/retries.py)."""
+
+    count: int = 0
+    first: DueRetry | None = None
+    """No due key is below this one. It is None if there is none."""
+    sorted_to: DueRetry | None = None
+    """The due keys up to this one are in key queues, except those in `late`."""
+    unsorted: DueRetry | None = None
+    """No due key is between `sorted_to` and this one. It is None if there is none after `sorted_to`."""
+    late: tuple[DueRetry, ...] = ()
+    queued_count: int = 0
+    """Retries in key queues, including those that a turn will skip."""
+
+
+class RetryTallyRow(Row, frozen=True):
+    """The stored retries of a key that is ordered or has a limit."""
+
+    count: int
+    positions: tuple[tuple[int, int], ...] = ()
+    """(partition, offset) of each, in order, if the key is ordered."""
+
+
+class LastError(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """An error that workers gave with a nack or a rejection."""
+
+    text: str
+    at_ms: int
+    """The log time at which it was last given."""
+    count: int
+    """How often it was given since it came among the last errors."""
+
+
+class ErrorsRow(Row, frozen=True):
+    """A consumer's last errors, the newest first (machine/delivery/failures.py)."""
+
+    errors: tuple[LastError, ...]
+
+
 class ConsumerRow(Row, frozen=True):
-    later_count: ClassVar[int] = 2
+    later_count: ClassVar[int] = 4
     number: int
     created_ms: int
     last_partition: int
@@ -316,6 +361,10 @@ class ConsumerRow(Row, frozen=True):
     messages_per_key: int = 1
     """The most messages of one ordering key that a pull takes."""
     key_index: KeyIndex | None = None
+    retries: tuple[RetryLine, ...] = ()
+    """By priority. It is empty without stored retries."""
+    failed_count: int = 0
+    """Deliveries that ended in a nack, a rejection or an expired lease."""
 
 
 class CursorPosition(Row, frozen=True):
@@ -342,9 +391,11 @@ class KeyPosition(Row, frozen=True):
 class CursorRow(Row, frozen=True):
     """A consumer's cursors in one partition, one per level. Missing cursors are at 0 (P16)."""
 
-    later_count: ClassVar[int] = 1
+    later_count: ClassVar[int] = 2
     levels: list[CursorPosition]
     by_key: tuple[KeyPosition, ...] = ()
+    retries: tuple[tuple[int, int], ...] = ()
+    """By level, `retry_count` and `retry_from` of `state.Cursor`."""
 
 
 class AttemptRow(Row, frozen=True):
@@ -368,7 +419,7 @@ class AttemptRow(Row, frozen=True):
 class InFlightRow(Row, frozen=True):
     """A message in flight: leased and not settled, waiting for redelivery, or blocked by its ordering key."""
 
-    later_count: ClassVar[int] = 1
+    later_count: ClassVar[int] = 4
     level: int
     """The level in which it is stored."""
     batch_offset: int
@@ -402,6 +453,12 @@ class InFlightRow(Row, frozen=True):
     """(line, number) of its delivery to an event stream that was replaced since; None without one."""
     received: tuple[int, int] | None = None
     """In an SQS queue, the log time of its first delivery and the elapsed time of its latest."""
+    key_hash: bytes = b""
+    """The hash of its key, once a retry has taken that key's turn. It is empty if `order_key` has it."""
+    is_postponed: bool = False
+    """A worker has put it off without a failure."""
+    error: str = ""
+    """The last error that a nack has given."""
 
     @property
     def first_ms(self) -> int:
@@ -473,6 +530,8 @@ RowT = TypeVar("RowT", bound=Row)
 
 
 def encode_row(row: Row) -> bytes:
+    if type(row) is KeyRow and not row.retries and not row.retried_levels:  # Fast path: every turn writes such a row.
+        return _VERSION_BYTE + _encoder.encode((row.queues,))
     if type(row) is LeaseRunRow:
         return _VERSION_BYTE + _encoder.encode((_without_later(row.lease), row.members))
     return _VERSION_BYTE + _encoder.encode(_without_later(row) if row.later_count else row)

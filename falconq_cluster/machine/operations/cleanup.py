@@ -10,8 +10,10 @@ Rules (P12, P15):
 from __future__ import annotations
 
 from falconq_cluster.machine.commands.consumers import Expire
-from falconq_cluster.machine.delivery.key_index import has_index_work, update_index
+from falconq_cluster.machine.delivery.key_index import current_index, has_index_work, update_index
 from falconq_cluster.machine.delivery.repeated_pulls import forget_over, has_over
+from falconq_cluster.machine.delivery.retries import store_idle
+from falconq_cluster.machine.delivery.retry_index import has_unsorted, sort_due
 from falconq_cluster.machine.events import ConsumerExpired, ExpireApplied, InFlightChanged, LeftUndone
 from falconq_cluster.machine.operations.consumers import delete_consumer, is_abandoned
 from falconq_cluster.machine.operations.dead_letters.dead_letters import dead_letter_failed
@@ -19,6 +21,7 @@ from falconq_cluster.machine.operations.dead_letters.redrive import redrive_on
 from falconq_cluster.machine.operations.sqs.moves import move_on
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.machine.versions import STORED_RETRIES_VERSION
 
 ATTEMPTS_LATE_MS = 60_000
 """Delay before Expire drops an expired attempt: a consumer that continues to pull drops it earlier by itself."""
@@ -30,7 +33,15 @@ def is_due(state: State, topic: TopicState, consumer: ConsumerState, elapsed_ms:
     """Whether an Expire has work for the consumer at this elapsed time. Reads only."""
     if consumer.in_flight.has_dead_at(elapsed_ms) or is_abandoned(consumer, elapsed_ms):
         return True
-    return has_over(consumer, elapsed_ms - ATTEMPTS_LATE_MS) or has_index_work(state, topic, consumer)
+    if has_over(consumer, elapsed_ms - ATTEMPTS_LATE_MS) or _has_retry_work(state, topic, consumer, elapsed_ms):
+        return True
+    return has_index_work(state, topic, consumer)
+
+
+def _has_retry_work(state: State, topic: TopicState, consumer: ConsumerState, elapsed_ms: int) -> bool:
+    if state.cluster.version < STORED_RETRIES_VERSION:
+        return False
+    return consumer.in_flight.first_idle(elapsed_ms) is not None or has_unsorted(state, topic, consumer, elapsed_ms)
 
 
 def expire(tx: Transaction, operation: Expire) -> None:
@@ -70,7 +81,13 @@ def _expire_consumer(tx: Transaction, topic: TopicState, consumer: ConsumerState
     if tx.key_work.may_index and has_index_work(tx.state, topic, consumer):
         update_index(tx, topic, consumer)
         tx.events.append(InFlightChanged(topic.name, consumer.name))
-    return has_over(consumer, tx.elapsed_ms) or has_index_work(tx.state, topic, consumer)
+    if _has_retry_work(tx.state, topic, consumer, tx.elapsed_ms):
+        store_idle(tx, topic, consumer)
+        if consumer.key_index is None or not consumer.key_index.number or current_index(tx.state, topic, consumer):
+            sort_due(tx, topic, consumer)
+        tx.events.append(InFlightChanged(topic.name, consumer.name))
+    is_left = has_over(consumer, tx.elapsed_ms) or _has_retry_work(tx.state, topic, consumer, tx.elapsed_ms)
+    return is_left or has_index_work(tx.state, topic, consumer)
 
 
 def _find(state: State, topic_name: str, name: str) -> tuple[TopicState, ConsumerState] | None:

@@ -174,7 +174,7 @@ def set_consumer(tx: Transaction, topic: TopicState, operation: SetConsumer) -> 
         if config.start != consumer.config.start:
             text = f"consumer {consumer.name!r} already exists with a different 'start'"
             return Refused("already_exists", f"{text}; move it with seek, or leave 'start' out")
-        if config.ordering != consumer.config.ordering and len(consumer.in_flight):
+        if config.ordering != consumer.config.ordering and consumer.unsettled_count:
             text = f"consumer {consumer.name!r} has messages in flight, so its ordering can't change; settle them first"
             return Refused("bad_request", text)
         consumer.config, consumer.messages_per_key = config, per_key
@@ -209,6 +209,7 @@ def _unlink(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> None
     tx.state.deletions[number] = deletion = Deletion(topic.number, b"", consumer.number)
     tx.put(keys.deletion_key(number), deletion.row())
     erase_index(tx, topic, consumer)
+    topic.retry_count -= consumer.retry_count
     consumer.in_flight.forget()
     consumer.attempts.forget()
     tx.events.append(ConsumerUnlinked(topic.name, consumer.name))

@@ -41,10 +41,8 @@ def pull(tx: Transaction, operation: Pull) -> Pulled | Refused:
     if consumer.is_paused:
         return Pulled(topic.name, consumer.name, [], is_replay=False, start_offsets={})
     advance(tx, topic, consumer)
-    if len(consumer.in_flight):
-        text = (
-            f"consumer {consumer.name!r} has {len(consumer.in_flight)} messages in flight, which consume never returns"
-        )
+    if count := consumer.unsettled_count:
+        text = f"consumer {consumer.name!r} has {count} messages in flight, which consume never returns"
         return Refused("messages_in_flight", f"{text}; settle them, use pull, or seek")
     demand = Demand(operation.partition, min(operation.count_max, tx.limits.pull_count_max), operation.bytes_max)
     taken = take_next(tx, topic, consumer, demand)

@@ -30,6 +30,7 @@ from falconq_cluster.machine.commands.topics import (
     RetentionScan,
 )
 from falconq_cluster.machine.delivery.consumers import drop_if_trimmed
+from falconq_cluster.machine.delivery.retries import lowest_retry, recall, stored_retry
 from falconq_cluster.machine.events import Erased, TopicPurged
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import RecordBatch
@@ -37,7 +38,8 @@ from falconq_cluster.machine.operations.consumers import refusal_of_deletion
 from falconq_cluster.machine.operations.delayed.scheduled import purge_delayed
 from falconq_cluster.machine.operations.erasure import seeks_allowed
 from falconq_cluster.machine.operations.quota_refusals import refusal_of_stored
-from falconq_cluster.machine.state.levels import LevelState, PartitionState
+from falconq_cluster.machine.state.buffered_rows import BufferedRows
+from falconq_cluster.machine.state.levels import LevelState
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.stored_settings import DROP_LOWEST, DROP_OLDEST, REJECT, Retention
 from falconq_cluster.machine.transaction import Transaction, index_of
@@ -203,14 +205,12 @@ def _is_over_age(level: LevelState, retention: Retention, now_ms: int) -> bool:
     return 0 < retention.ms <= now_ms - level.first_ms
 
 
-def _needed_by(consumers: list[ConsumerState], partition: PartitionState, number: int, offset: int) -> int:
-    """The offset, or the lowest one below it that a consumer still needs: undelivered, or in flight."""
-    for consumer in consumers:
-        held = consumer.in_flight.lowest(partition.number, number)
-        offset = min(
-            offset, consumer.cursors_of(partition)[number].next_offset, offset if held is None else held.offset
-        )
-    return offset
+def needed_by(rows: BufferedRows, topic: TopicState, consumer: ConsumerState, place: _Place, offset: int) -> int:
+    """Returns the offset, or the lowest one below it that the consumer has in flight or stored for a retry."""
+    held = consumer.in_flight.lowest(*place)
+    first_offset = topic.partitions[place[0]].levels[place[1]].first_offset
+    stored = lowest_retry(rows, topic, consumer, *place, first_offset) if consumer.retries else None
+    return min(offset, offset if held is None else held.offset, offset if stored is None else stored)
 
 
 @dataclass(slots=True)
@@ -320,6 +320,22 @@ def _release(tx: Transaction, topic: TopicState, scan: RetentionScan, work: _Wor
             if not drop_if_trimmed(tx, topic, consumer, held):
                 break
             work.keys_left -= 2  # for the lease, and the cursors' row
+        if consumer.retries:
+            _release_retries(tx, topic, consumer, (partition, level), work)
+
+
+def _release_retries(tx: Transaction, topic: TopicState, consumer: ConsumerState, place: _Place, work: _Work) -> None:
+    """Drops the stored retries of trimmed messages."""
+    rows, level = tx.key_store.rows, topic.partitions[place[0]].levels[place[1]]
+    while work.keys_left >= _KEYS_LEAST and (offset := lowest_retry(rows, topic, consumer, *place)) is not None:
+        consumer.cursors[place[0]][place[1]].retry_from = offset
+        tx.cursors_changed(topic, consumer, place[0])
+        held = stored_retry(rows, topic, consumer, place[0], offset)
+        if held is None or not level.is_trimmed(offset):
+            return
+        held_count = len(consumer.in_flight)
+        drop_if_trimmed(tx, topic, consumer, recall(tx, topic, consumer, held))
+        work.keys_left -= _KEYS_LEAST * (1 + len(consumer.in_flight) - held_count)
 
 
 class Trimming:
@@ -355,7 +371,10 @@ class Trimming:
         for partition_number, number, offset in scan.acked[: _PAIRS_MAX // max(len(newer), 1)]:
             partition = topic.partitions[partition_number]
             level = partition.levels[number]
-            needed = _needed_by(newer, partition, number, offset)
+            needed = offset
+            for consumer in newer:
+                needed = min(needed, consumer.cursors_of(partition)[number].next_offset)
+                needed = needed_by(self._tx.key_store.rows, topic, consumer, (partition_number, number), needed)
             while level.retained_count and needed > level.first_offset and self._may_drop((partition_number, number)):
                 self.drop((partition_number, number), level, needed - level.first_offset)
 

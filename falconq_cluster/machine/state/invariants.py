@@ -81,6 +81,9 @@ def _broken_consumer(topic: TopicState, consumer: ConsumerState) -> Iterator[str
                 yield f"{place}: {cursor.taken_count} messages are taken beyond the first {cursor.delivered_count}"
             if not 0 <= cursor.batch_offset <= cursor.next_offset <= partition.next_offset:
                 yield f"{place}: the cursor is at {cursor.next_offset} in a batch at {cursor.batch_offset}"
+    by_level = sum(cursor.retry_count for cursors in consumer.cursors.values() for cursor in cursors)
+    if by_level != consumer.retry_count:
+        yield f"{consumer.retry_count} retries are counted by priority, and {by_level} by level"
     yield from _broken_in_flight(consumer.in_flight)
 
 

@@ -23,6 +23,11 @@ def is_held_by_key(order_key: bytes) -> bool:
     return len(order_key) > KEY_HASH_BYTES
 
 
+def is_ranked(order_key: bytes) -> bool:
+    """Whether the ordering key is that of an ordered key, from cluster version 8 on."""
+    return len(order_key) > KEY_HASH_BYTES and order_key[KEY_HASH_BYTES:] != UNRANKED
+
+
 class KeyHolders:
     """The messages in flight of one consumer, by key."""
 

@@ -13,22 +13,26 @@ from collections.abc import Iterator
 from falconq_cluster.errors import CorruptionError
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import KeyQueue, KeyRow, decode_key_row, encode_row
+from falconq_cluster.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.storage.store import Change, Reader
 
 RANKED_COUNT_MIN = 8
 """Keys with at least this many waiting messages are also listed by size, so that a view finds the largest."""
+RETRY_LEVELS = 128
+"""This is added to the level of a queue of retries, so that its pages have keys of their own."""
 
 
 class KeyEntry:
     """The queues of one key: one for each level in which it has waiting messages, the least urgent first."""
 
-    __slots__ = ("is_changed", "key", "queues", "stored_count")
+    __slots__ = ("is_changed", "is_stored", "key", "queues", "retried_levels", "retries", "stored_count")
 
-    def __init__(self, key: bytes, queues: list[KeyQueue]) -> None:
+    def __init__(self, key: bytes, row: KeyRow | None) -> None:
         self.key = key
-        self.queues = queues
-        self.stored_count = self.count if queues else 0
-        self.is_changed = False
+        self.is_changed, self.is_stored = False, row is not None
+        row = row or KeyRow([])
+        self.queues, self.retries, self.retried_levels = row.queues, row.retries, row.retried_levels
+        self.stored_count = self.count
 
     @property
     def count(self) -> int:
@@ -42,6 +46,13 @@ class KeyEntry:
                 return queue
         return None
 
+    def retry_queue(self, level: int) -> KeyQueue | None:
+        """Returns the key's due retries of this priority, or None if it has none."""
+        for queue in self.retries:
+            if queue.level == level + RETRY_LEVELS:
+                return queue
+        return None
+
 
 def _size_class(count: int) -> int:
     return count.bit_length() if count >= RANKED_COUNT_MIN else 0
@@ -50,10 +61,12 @@ def _size_class(count: int) -> int:
 class KeyStore:
     """Reads rows on demand, and collects their changes."""
 
-    __slots__ = ("_bits", "_entries", "_pages", "_reader", "_stored_bits")
+    __slots__ = ("_bits", "_entries", "_pages", "_reader", "_stored_bits", "rows")
 
     def __init__(self, reader: Reader) -> None:
         self._reader = reader
+        self.rows = BufferedRows(reader)
+        """The rows of stored retries (machine/delivery/retries.py)."""
         self._entries: dict[bytes, dict[bytes, KeyEntry]] = {}
         """The entries that were read, by `keys.owner` of their index and by key."""
         self._pages: dict[bytes, bytes | None] = {}
@@ -68,7 +81,7 @@ class KeyStore:
         entry = entries.get(key)
         if entry is None:
             value = self._reader.get(keys.KEY_QUEUE + owner + key)
-            entry = entries[key] = KeyEntry(key, [] if value is None else decode_key_row(value).queues)
+            entry = entries[key] = KeyEntry(key, None if value is None else decode_key_row(value))
         return entry
 
     def page(self, name: bytes) -> bytes:
@@ -98,9 +111,10 @@ class KeyStore:
         """Yields what the entry has changed."""
         for owner, entries in self._entries.items():
             for key, entry in entries.items():
-                if not entry.is_changed or not (entry.queues or entry.stored_count):
+                if not entry.is_changed or not (entry.queues or entry.is_stored):
                     continue
-                yield keys.KEY_QUEUE + owner + key, encode_row(KeyRow(entry.queues)) if entry.queues else None
+                row = KeyRow(entry.queues, entry.retries, entry.retried_levels)
+                yield keys.KEY_QUEUE + owner + key, encode_row(row) if entry.queues else None
                 before, after = _size_class(entry.stored_count), _size_class(entry.count)
                 if before != after:
                     if before:
@@ -108,6 +122,7 @@ class KeyStore:
                     if after:
                         yield keys.key_size_key(owner, after, key), b""
         yield from self._pages.items()
+        yield from self.rows.changes()
         for name, bits in self._bits.items():
             if bits != self._stored_bits[name]:
                 yield name, bits.to_bytes((bits.bit_length() + 7) // 8, "little") if bits else None

@@ -12,11 +12,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from enum import Enum
-from heapq import heapify, heappop, heappush
+from heapq import heapify, heappop, heappush, heapreplace
 
 from falconq_cluster.machine.format.keys import KEY_HASH_BYTES
 from falconq_cluster.machine.format.rows import InFlightRow
-from falconq_cluster.machine.state.key_holders import UNRANKED, KeyHolders, is_held_by_key
+from falconq_cluster.machine.state.key_holders import UNRANKED, KeyHolders, is_held_by_key, is_ranked
 from falconq_cluster.machine.state.lease_runs import LeaseRun, LeaseRuns
 from falconq_cluster.machine.state.ordering_keys import OrderingKeys
 from falconq_cluster.machine.state.timeline import Timeline
@@ -43,7 +43,7 @@ class Phase(Enum):
 class InFlightMessage:
     """One message in flight."""
 
-    __slots__ = ("_leases", "entry", "is_held_back", "may_die", "offset", "partition", "ready_ms", "row")
+    __slots__ = ("_leases", "entry", "is_held_back", "is_stored", "may_die", "offset", "partition", "ready_ms", "row")
 
     def __init__(self, partition: int, offset: int, row: InFlightRow, leases: Timeline) -> None:
         """`leases` provides the current elapsed time."""
@@ -52,6 +52,8 @@ class InFlightMessage:
         self.row = row
         self.is_held_back = row.is_blocked
         """Another message of its ordering key goes first, so it is in no heap. It is never set with `may_die`."""
+        self.is_stored = False
+        """It waits for a retry in the store, and is not among the messages in flight."""
         self._leases = leases
         self.may_die = bool(row.reason or (row.nonce and row.is_last))
         """Whether it is dead, or will be when its lease ends. Such a message is never ready."""
@@ -78,8 +80,19 @@ class InFlightMessage:
 
     @property
     def has_failed(self) -> bool:
-        """Whether a delivery of it failed: by a nack, or by the end of the lease that it is or was under."""
-        return self.row.failed_count > 0 or bool(self.row.nonce)
+        """Whether a delivery of it failed: by a nack, or by the end of the lease that it is or was under.
+
+        A postponed message waits and takes turns as if it had failed.
+        """
+        return self.row.failed_count > 0 or bool(self.row.nonce) or self.row.is_postponed
+
+    @property
+    def idle_ms(self) -> int | None:
+        """The elapsed time from which no worker has it; None if it must stay in memory even then."""
+        row = self.row
+        if self.may_die or row.number or row.stream_before or (row.order_key and not is_held_by_key(row.order_key)):
+            return None
+        return row.until_ms if row.nonce else 0
 
 
 class InFlightCount:
@@ -104,6 +117,7 @@ class InFlight:
     __slots__ = (
         "_dying",
         "_held",
+        "_idle",
         "_implied_count",
         "_leases",
         "_numbered",
@@ -128,6 +142,8 @@ class InFlight:
         """By priority, a heap of messages that are ready or only wait for their time."""
         self._dying: list[_Entry] = []
         """Heap of messages that are dead, or will be when their lease ends."""
+        self._idle: list[_Entry] = []
+        """Heap of messages that may go to the store, each at its time or at an earlier one."""
         self._numbered: dict[int, tuple[int, int]] = {}
         """Event stream delivery number -> (partition, offset)."""
         self._places: dict[tuple[int, int], list[int]] = {}
@@ -165,6 +181,55 @@ class InFlight:
         if held is None and (run := self.runs.find(partition, offset)) is not None:
             return InFlightMessage(partition, offset, run.lease, self._leases)
         return held
+
+    def outside(self, partition: int, offset: int, row: InFlightRow) -> InFlightMessage:
+        """Returns a stored retry, whose phase follows this consumer's time."""
+        held = InFlightMessage(partition, offset, row, self._leases)
+        held.is_stored = True
+        return held
+
+    def of_key(self, held: InFlightMessage) -> list[InFlightMessage]:
+        """Returns all messages of this one's ordered key, in order."""
+        places = (holder[1:] for holder in self.holders.of(held.row.order_key[:KEY_HASH_BYTES]))
+        return [self._held[place] for place in places if place in self._held]
+
+    def idle_from(self, held: InFlightMessage) -> int | None:
+        """Returns the elapsed time from which the message belongs in the store, or None if it stays in memory.
+
+        A released message stays, because it goes out next. The first message of an ordered key decides for all of them.
+        """
+        if held.is_held_back or not held.has_failed:
+            return None
+        if not is_ranked(held.row.order_key):
+            return held.idle_ms
+        times = [each.idle_ms for each in self.of_key(held)]
+        return None if None in times else max(at_ms or 0 for at_ms in times)
+
+    def is_idle(self, held: InFlightMessage, now_ms: int) -> bool:
+        """Whether the message belongs in the store at this time."""
+        at_ms = self.idle_from(held)
+        return at_ms is not None and at_ms <= now_ms
+
+    def first_idle(self, now_ms: int) -> InFlightMessage | None:
+        """Returns the next message that belongs in the store at this time, which may be after the last `advance`."""
+        heap = self._idle
+        while heap and heap[0][0] <= now_ms:
+            held = self._held.get(heap[0][1:])
+            at_ms = None if held is None else self.idle_from(held)
+            if at_ms is None:
+                heappop(heap)
+            elif at_ms == heap[0][0]:
+                return held
+            else:
+                heapreplace(heap, (at_ms, heap[0][1], heap[0][2]))
+        return None
+
+    def _watch_idle(self, held: InFlightMessage) -> None:
+        heap = self._idle
+        heappush(heap, (held.row.until_ms if held.row.nonce else 0, held.partition, held.offset))
+        if len(heap) > 2 * len(self._held) + _SLACK:
+            heap[:] = [(each.idle_ms or 0, each.partition, each.offset) for each in self._held.values()]
+            heapify(heap)
 
     def numbered(self) -> list[InFlightMessage]:
         """Messages delivered to event streams, in delivery order."""
@@ -226,6 +291,7 @@ class InFlight:
             self._leases.add(row.until_ms)
         if not row.is_blocked:
             self._enter(held)
+            self._watch_idle(held)
         if not row.order_key:
             return
         if is_held_by_key(row.order_key):
@@ -305,6 +371,7 @@ class InFlight:
         self._returns.clear()
         self._queues.clear()
         self._dying.clear()
+        self._idle.clear()
         self._numbered.clear()
         self._places.clear()
         self.order_keys.clear()
@@ -359,6 +426,8 @@ class InFlight:
             held = self._held.get((partition, offset))
             if held is not None:
                 self._hold_back(held, is_held_back=position > 0)
+                if not position:
+                    self._watch_idle(held)
 
     def _hold_back(self, held: InFlightMessage, *, is_held_back: bool) -> None:
         if held.is_held_back != is_held_back and not held.may_die:

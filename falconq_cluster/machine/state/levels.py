@@ -38,6 +38,9 @@ class Cursor:
     """The cursor's next message may be a taken one, which an entry had no room to pass."""
     indexed: Cursor | None = None
     """The position up to which messages are in key queues (machine/delivery/key_index.py)."""
+    retry_count: int = 0
+    retry_from: int = 0
+    """The level's stored retries, and an offset below which there is none (machine/delivery/retries.py)."""
     head: RecordBatch | None = field(default=None, compare=False)
     head_from: int = field(default=0, compare=False)
     head_splits: int = field(default=0, compare=False)
@@ -308,10 +311,14 @@ def offset_at(reader: Reader, partition: PartitionState, time_ms: int, *, least:
 
 def cursor_row(cursors: list[Cursor]) -> CursorRow:
     positions = [CursorPosition(c.batch_offset, c.next_offset, c.delivered_count, c.lost_count) for c in cursors]
+    by_key: tuple[KeyPosition, ...] = ()
+    retries: tuple[tuple[int, int], ...] = ()
     for cursor in cursors:
-        if cursor.taken_count or cursor.is_behind or cursor.indexed is not None:
-            return CursorRow(positions, tuple(map(_key_position, cursors)))
-    return CursorRow(positions)
+        if not by_key and (cursor.taken_count or cursor.is_behind or cursor.indexed is not None):
+            by_key = tuple(map(_key_position, cursors))
+        if cursor.retry_count and not retries:
+            retries = tuple((each.retry_count, each.retry_from) for each in cursors)
+    return CursorRow(positions, by_key, retries)
 
 
 def _key_position(cursor: Cursor) -> KeyPosition:
@@ -326,4 +333,6 @@ def read_cursors(row: CursorRow) -> list[Cursor]:
         cursor.taken_count, cursor.is_behind = stored.taken_count, stored.is_behind
         if (at := stored.indexed) is not None:
             cursor.indexed = Cursor(at.batch_offset, at.next_offset, at.delivered_count)
+    for cursor, retries in zip(cursors, row.retries, strict=False):
+        cursor.retry_count, cursor.retry_from = retries
     return cursors

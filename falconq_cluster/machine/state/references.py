@@ -102,6 +102,8 @@ class References:
                 yield from self._see_cursors(key, row)
             case BatchHeader():
                 yield from self._see_batch(key, row)
+            case rows.InFlightRow() if key.startswith(keys.RETRY):
+                yield from self._see_position(topic, *keys.read_retry_key(key))
             case rows.InFlightRow():
                 _, _, partition, offset = keys.read_lease_key(key)
                 yield from self._see_position(topic, partition, row.level, offset)

@@ -32,6 +32,7 @@ from falconq_cluster.machine.format.rows import (
     PartitionRow,
     QueueRow,
     RedriveRow,
+    RetryLine,
     TokenRow,
     TopicRow,
     decode_row,
@@ -90,7 +91,24 @@ class ConsumerState:
     returned_levels: int = 0
     messages_per_key: int = 1
     key_index: KeyIndex | None = None
-    """These five are as in `rows.ConsumerRow`."""
+    retries: list[RetryLine] = field(default_factory=list)
+    failed_count: int = 0
+    """These seven are as in `rows.ConsumerRow`."""
+
+    @property
+    def retry_count(self) -> int:
+        """The number of messages that wait for a retry in the store."""
+        return sum(line.count for line in self.retries)
+
+    @property
+    def unsettled_count(self) -> int:
+        """The number of messages that were delivered and are not settled, in memory and in the store."""
+        return len(self.in_flight) + self.retry_count
+
+    def forget_empty_retries(self) -> None:
+        """Drops the retry lines once nothing is left in them, so that pulls can skip all work for retries."""
+        if not any(line.count or line.queued_count for line in self.retries):
+            self.retries.clear()
 
     def row(self) -> ConsumerRow:
         """The consumer as stored, without cursors, attempts and messages in flight."""
@@ -108,6 +126,8 @@ class ConsumerState:
             returned_levels=self.returned_levels,
             messages_per_key=self.messages_per_key,
             key_index=self.key_index,
+            retries=tuple(self.retries),
+            failed_count=self.failed_count,
         )
 
     def cursors_of(self, partition: PartitionState) -> list[Cursor]:
@@ -167,6 +187,8 @@ class TopicState:
     """Both are totals over all levels and partitions."""
     held_count: InFlightCount = field(kw_only=True)
     """Messages in flight of its consumers."""
+    retry_count: int = 0
+    """Stored retries of its consumers."""
     last_erased: tuple[int, int] = field(default=(0, 0), compare=False)
     """The (partition, level) at which the next scan resumes erasure. It is not stored, and only guides scans."""
 
@@ -178,7 +200,7 @@ class TopicState:
     @property
     def may_have_trimmed_in_flight(self) -> bool:
         """Whether trimmed messages may be in flight: some messages are in flight, and some are trimmed."""
-        return self.held_count.value > 0 and any(
+        return self.held_count.value + self.retry_count > 0 and any(
             level.trimmed_count for partition in self.partitions for level in partition.levels
         )
 
@@ -388,6 +410,8 @@ def add_consumer(state: State, topic: TopicState, name: str, row: ConsumerRow) -
     consumer.delivery_number, consumer.stream = row.delivery_number, row.stream
     consumer.returned_levels = row.returned_levels
     consumer.messages_per_key, consumer.key_index = row.messages_per_key, row.key_index
+    consumer.retries, consumer.failed_count = list(row.retries), row.failed_count
+    topic.retry_count += consumer.retry_count
     topic.consumers[name] = consumer
     return consumer
 

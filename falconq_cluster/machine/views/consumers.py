@@ -12,6 +12,9 @@ import msgspec
 
 from falconq_cluster.machine.commands.consumers import ConsumerConfig
 from falconq_cluster.machine.delivery.consumers import USED_GRAIN_MS, in_flight_max_of, lease_ms_of
+from falconq_cluster.machine.delivery.failures import last_errors
+from falconq_cluster.machine.format.rows import LastError
+from falconq_cluster.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.machine.state.levels import offset_at
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.machine.views.keys import KeysView, largest_keys
@@ -45,6 +48,10 @@ class ConsumerView(msgspec.Struct, frozen=True, gc=False):
     lost: list[int]
     """By level, messages that were trimmed before the consumer settled them."""
     messages_per_key: int = 1
+    failed_count: int = 0
+    """Deliveries that ended in a nack, a rejection or an expired lease."""
+    errors: tuple[LastError, ...] = ()
+    """The last different errors that its workers gave, the newest first."""
 
 
 class ConsumerViews:
@@ -119,7 +126,7 @@ class ConsumerViews:
     def has_in_flight(self, topic: str, name: str) -> bool:
         """Whether messages of the consumer are leased or wait for redelivery."""
         consumer = self._find(topic, name)
-        return consumer is not None and len(consumer.in_flight) > 0
+        return consumer is not None and consumer.unsettled_count > 0
 
     def is_in_flight_full(self, topic: str, name: str) -> bool:
         """Whether the consumer has as many leased messages as its setting allows, so that it gets no more."""
@@ -167,7 +174,9 @@ def _consumer_view(reader: Reader, topic: TopicState, consumer: ConsumerState, *
         lag=lag,
         oldest_ms=oldest,
         leased_count=in_flight.leased_count,
-        returned_count=len(in_flight) - in_flight.leased_count,
+        returned_count=consumer.unsettled_count - in_flight.leased_count,
         lost=lost,
         messages_per_key=consumer.messages_per_key,
+        failed_count=consumer.failed_count,
+        errors=last_errors(BufferedRows(reader), topic, consumer),
     )

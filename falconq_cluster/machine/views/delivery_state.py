@@ -14,6 +14,7 @@ import msgspec
 
 from falconq_cluster.machine.delivery.key_index import current_index, is_keyed
 from falconq_cluster.machine.delivery.key_queues import KeyQueues
+from falconq_cluster.machine.delivery.retries import unsettled
 from falconq_cluster.machine.delivery.taken import TakenBits
 from falconq_cluster.machine.state.key_store import KeyStore
 from falconq_cluster.machine.state.leases_in_flight import InFlightMessage, Phase
@@ -93,7 +94,7 @@ class MessageStates:
 
     def of(self, consumer: ConsumerState) -> ConsumersPart:
         """The state for this consumer."""
-        held = consumer.in_flight.get(self._place.partition, self._place.offset)
+        held = self._unsettled(consumer)
         if held is not None:
             return self._held(consumer, held)
         if self._is_passed(consumer):
@@ -110,7 +111,7 @@ class MessageStates:
         fresh: list[ConsumerState] = []
         has_acked = False
         for consumer in self._topic.consumers.values():
-            held = consumer.in_flight.get(self._place.partition, self._place.offset)
+            held = self._unsettled(consumer)
             if held is None and not self._is_passed(consumer):
                 fresh.append(consumer)
             elif held is not None or consumer.number in self._dead_lettered:
@@ -144,6 +145,9 @@ class MessageStates:
             ahead += sum(level.retained_count for p in partitions for level in p.levels[place.level + 1 :])
         return ConsumersPart("", "ready", ahead, 0, 0)
 
+    def _unsettled(self, consumer: ConsumerState) -> InFlightMessage | None:
+        return unsettled(self._store.rows, self._topic, consumer, self._place.partition, self._place.offset)
+
     def _is_passed(self, consumer: ConsumerState) -> bool:
         # The cursor is read without moving it past trimmed messages: this message is retained, so the result is the
         # same.
@@ -169,6 +173,8 @@ class MessageStates:
         return ConsumersPart(consumer.name, "ready", self._ahead_of_held(consumer, held), count, 0, waits_for)
 
     def _ahead_of_held(self, consumer: ConsumerState, held: InFlightMessage) -> int | None:
+        if held.is_stored or consumer.retries:
+            return None
         if held.phase is not Phase.READY or len(consumer.in_flight) > RETURNED_MAX:
             return None
         urgent_count = self._urgent_count(consumer, held.row.priority)

@@ -93,19 +93,17 @@ def largest_keys(reader: Reader, state: State, topic: TopicState, consumer: Cons
         # Small keys are not listed by size. Each is in a ring, or is parked because of its messages in flight.
         in_rings = (entry.key for level in range(len(index.rings)) for entry, _ in queues.in_turn(level))
         names += islice(chain(in_rings, consumer.in_flight.holders), EXAMINED_MAX)
-    entries = [entry for entry in map(queues.entry, dict.fromkeys(names)) if entry.queues]
+    entries = [entry for entry in map(queues.entry, dict.fromkeys(names)) if entry.count]
     largest = nlargest(limit, entries, key=lambda entry: entry.count)
-    views = [view for entry in largest if (view := _key_view(reader, topic, consumer, queues, entry)) is not None]
+    views = [view for entry in largest if (view := _key_view(reader, topic, queues, entry)) is not None]
     return KeysView(views, True, unindexed_count, is_exact=len(names) < EXAMINED_MAX)
 
 
-def _key_view(
-    reader: Reader, topic: TopicState, consumer: ConsumerState, queues: KeyQueues, entry: KeyEntry
-) -> KeyView | None:
+def _key_view(reader: Reader, topic: TopicState, queues: KeyQueues, entry: KeyEntry) -> KeyView | None:
     """Returns None if the messages that could tell the key's name are gone: queues hold only its hash."""
     is_counted = queues.is_ordered(entry.key) or queues.index.in_flight_max > 0
-    in_flight_count = len(consumer.in_flight.holders.of(entry.key)) if is_counted else None
-    oldest_ms = min(RUN.unpack_from(queue.head)[-2] for queue in entry.queues)
+    in_flight_count = queues.unsettled_count(entry.key) if is_counted else None
+    oldest_ms = min(RUN.unpack_from(queue.head)[-2] for queue in entry.queues if queue.count)
     for queue in entry.queues:
         for partition, first, _, count, *_ in reversed(list(RUN.iter_unpack(queue.head + queue.tail))):
             level = topic.partitions[partition].levels[queue.level]

@@ -14,12 +14,12 @@ from collections.abc import Iterable, Iterator
 
 from falconq_cluster.machine.commands import topics as keeping
 from falconq_cluster.machine.commands.topics import ApplyRetention, ApplyRetentionWithGaps, LevelGaps
-from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.machine import Machine
-from falconq_cluster.machine.operations.retention import is_over
+from falconq_cluster.machine.operations.retention import is_over, needed_by
+from falconq_cluster.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.machine.state.levels import LevelState
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
-from falconq_cluster.machine.versions import ERASURE_GAPS_VERSION, LATEST_VERSION
+from falconq_cluster.machine.versions import ERASURE_GAPS_VERSION
 
 _LEVELS_PER_LOOK = 8
 """Levels that take as long to check as one cursor."""
@@ -31,22 +31,19 @@ class RetentionScanner:
 
     def __init__(
         self,
+        machine: Machine,
         topic: TopicState,
-        index: int,
-        limits: MachineLimits,
         *,
         log_time_ms: int,
         elapsed_ms: int,
-        version: int = LATEST_VERSION,
     ) -> None:
-        """`index` is the applied index, and `version` is the cluster's."""
-        self.topic = topic
+        self.machine, self.topic = machine, topic
         self.is_over = False
         """Whether the topic exceeds its limit of age or size."""
         self.is_done = False
-        self._index, self._limits = index, limits
+        self._index, self._limits = machine.applied_index, machine.limits
         self._log_time_ms, self._elapsed_ms = log_time_ms, elapsed_ms
-        self._may_erase_gaps = version >= ERASURE_GAPS_VERSION
+        self._may_erase_gaps = machine.cluster.version >= ERASURE_GAPS_VERSION
         self._trimmed: dict[_Place, int] = {}
         """Maps each level that has something to erase to the base offset below which it is trimmed."""
         self._kept: dict[_Place, list[tuple[int, int]]] = {}
@@ -106,8 +103,8 @@ class RetentionScanner:
             yield 1
             if self._trimmed:
                 yield from self._see_attempts(consumer)
-            if has_trimmed and len(consumer.in_flight):
-                yield self._see_hand(consumer)
+            if has_trimmed and consumer.unsettled_count:
+                yield self._see_held(consumer)
             yield from self._see_cursors(consumer)
         # Erasure takes the levels in turns, so that busy ones can't keep the others waiting.
         for place in sorted(self._trimmed, key=lambda place: (place < topic.last_erased, place)):
@@ -137,13 +134,18 @@ class RetentionScanner:
         if gaps and room:
             self.gaps.append(LevelGaps(self.topic.name, self.topic.number, *place, gaps[:room]))
 
-    def _see_hand(self, consumer: ConsumerState) -> int:
+    def _see_held(self, consumer: ConsumerState) -> int:
         looks = 0
         for held in consumer.in_flight.lowest_of_levels():
             looks += 1
             place = held.partition, held.row.level
             if self._level(place).is_trimmed(held.offset):
                 self._held.append((consumer.name, *place))
+        for partition, cursors in consumer.cursors.items() if consumer.retries else ():
+            looks += 1
+            for number, cursor in enumerate(cursors):
+                if cursor.retry_count and self._level((partition, number)).is_trimmed(cursor.retry_from):
+                    self._held.append((consumer.name, partition, number))
         return looks
 
     def _see_cursors(self, consumer: ConsumerState) -> Iterator[int]:
@@ -152,10 +154,10 @@ class RetentionScanner:
             cursors = consumer.cursors.get(partition, [])
             levels = self.topic.partitions[partition].levels
             yield 1 + len(acked) // 2
+            rows = BufferedRows(self.machine.reader)
             for number, known in list(acked.items()):
                 offset = cursors[number].next_offset if number < len(cursors) else 0
-                held = consumer.in_flight.lowest(partition, number)
-                offset = min(known, offset if held is None else min(offset, held.offset))
+                offset = needed_by(rows, self.topic, consumer, (partition, number), min(known, offset))
                 if offset > levels[number].first_offset:
                     acked[number] = offset
                 else:
@@ -177,7 +179,7 @@ def trim_now(machine: Machine, names: Iterable[str], now_ms: int) -> ApplyRetent
     found, over, gaps = [], [], []
     for topic in (machine.state.topics[name] for name in names if name in machine.state.topics):
         times = {"log_time_ms": now_ms, "elapsed_ms": now_ms - machine.ahead_ms}
-        scan = RetentionScanner(topic, machine.applied_index, machine.limits, version=machine.cluster.version, **times)
+        scan = RetentionScanner(machine, topic, **times)
         scan.look(1 << 60)
         found.append(scan.found)
         gaps += scan.gaps

@@ -14,11 +14,12 @@ import msgspec
 from falconq_cluster.machine.commands.capacity import Capacity
 from falconq_cluster.machine.delivery.consumers import in_flight_max_of
 from falconq_cluster.machine.delivery.key_index import current_index
+from falconq_cluster.machine.delivery.retries import due_retry_count, next_return_ms
 from falconq_cluster.machine.format.rows import TokenRow
 from falconq_cluster.machine.operations.homes import is_foreign
 from falconq_cluster.machine.operations.topics import dead_letter_count
 from falconq_cluster.machine.state.levels import PartitionState, first_undelivered
-from falconq_cluster.machine.state.state import State, TopicState
+from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.machine.stored_settings import Fairness, Quotas, TopicConfig, dead_letter_topic
 from falconq_cluster.machine.views.consumers import ConsumerViews
 from falconq_cluster.machine.views.keys import deliverable_count
@@ -188,9 +189,9 @@ class Views(StoredMessages):
         if (index := current_index(self._machine.state, topic, state)) is not None:
             fresh_count = min(fresh_count, deliverable_count(self._reader, topic, state, index, level_min))
         in_flight = state.in_flight
-        return_ms = in_flight.next_ms()
+        return_ms = next_return_ms(state)
         due_count = 0 if return_ms is None or return_ms > elapsed_ms else 1
-        ready_count = sum(in_flight.ready_count(level) for level in range(level_min, len(topic.config.levels)))
+        ready_count = _ready_count(topic, state, level_min)
         room = in_flight_max_of(topic, state) - in_flight.leased_count
         return min(fresh_count + ready_count + due_count, max(room, due_count))
 
@@ -203,14 +204,14 @@ class Views(StoredMessages):
         leased_count, most = state.in_flight.leased_count, in_flight_max_of(topic, state)
         if leased_count < most:
             return None
-        ready_count = sum(state.in_flight.ready_count(level) for level in range(level_min, len(topic.config.levels)))
+        ready_count = _ready_count(topic, state, level_min)
         return (leased_count, most) if ready_count or any(self.pending(name, consumer)[level_min:]) else None
 
     def next_return_ms(self, name: str, consumer: str) -> int | None:
         """Elapsed time at which the consumer's next lease or retry delay ends; None without one."""
         topic = self._topic(name)
         state = None if topic is None else topic.consumers.get(consumer)
-        return None if state is None else state.in_flight.next_ms()
+        return None if state is None else next_return_ms(state)
 
     def next_offset(self, name: str, consumer: str, partition: int) -> int | None:
         """The lowest undelivered offset of the consumer; None for an unknown topic or partition."""
@@ -252,6 +253,13 @@ class Views(StoredMessages):
 
     def _topic(self, name: str) -> TopicState | None:
         return self._machine.state.topics.get(name)
+
+
+def _ready_count(topic: TopicState, consumer: ConsumerState, level_min: int) -> int:
+    """Returns at least the number of redeliveries that were ready at the consumer's last operation."""
+    in_flight = consumer.in_flight
+    count = sum(in_flight.ready_count(level) for level in range(level_min, len(topic.config.levels)))
+    return count + due_retry_count(consumer, level_min, in_flight.now_ms) if consumer.retries else count
 
 
 def _waiting(topic: TopicState, consumer: str, partition: int) -> Iterator[tuple[int, int]]:

@@ -92,7 +92,7 @@ class Pipelines(Workload):
         if several := [result for result, count in results.items() if count > 1]:
             raise Violation(f"{len(several)} messages have more than one result, first {several[0]!r}")
         acked_count = topic.partitions[0].next_offset - sum(views.pending(RAW, CONSUMER))
-        acked_count -= len(topic.consumers[CONSUMER].in_flight)
+        acked_count -= topic.consumers[CONSUMER].unsettled_count
         if len(results) != acked_count:
             raise Violation(f"{acked_count} messages are acknowledged, and {len(results)} have a result")
         self.done_count = acked_count

@@ -472,7 +472,7 @@ class SharedTopics(Workload):
             if name != VISITOR
             and (
                 found.delayed_count
-                or len(consumer.in_flight)
+                or consumer.unsettled_count
                 or any(
                     cursor.left_count(level)
                     for partition in found.partitions

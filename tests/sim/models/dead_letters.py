@@ -17,6 +17,7 @@ from falconq_cluster.machine.views.topics import Views
 from tests.sim.models.retention_consumers import Consumer, Place, Stock
 from tests.sim.world.moment import Moment
 from tests.sim.world.time import Violation
+from tests.unsettled import all_unsettled
 
 PEEKED_MAX = 1_000_000
 
@@ -47,7 +48,7 @@ def check_hand(views: Views, topic: str, state: ConsumerState, consumer: Consume
     Each must have been delivered and not acknowledged. Each such message must be in flight or be a dead letter, unless
     it has expired or was trimmed.
     """
-    in_flight = {(held.partition, held.offset) for held in state.in_flight}
+    in_flight = {(held.partition, held.offset) for held in all_unsettled(views, topic, state.name)}
     dead_lettered = {place for name, place in _dead_lettered(views, topic) if name == state.name}
     known = {place: held.message for place, held in consumer.held.items()} | consumer.dead
     wrong = [place for place in in_flight if place not in known or known[place].is_gone or place in dead_lettered]

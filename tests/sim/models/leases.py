@@ -35,13 +35,13 @@ from falconq_cluster.machine.commands.deliver import (
 from falconq_cluster.machine.commands.topics import TopicSet
 from falconq_cluster.machine.machine import DEFAULT_LIMITS, Applied
 from falconq_cluster.machine.operations.dead_letters import dead_letters as dead_letter_headers
-from falconq_cluster.machine.state.state import ConsumerState, State
 from falconq_cluster.machine.stored_settings import AGED, WEIGHTED, TopicConfig
 from falconq_cluster.machine.views.topics import Views
 from tests.sim.models.dead_letters import RedrivePace, buried_of
 from tests.sim.models.retries import drawing_place, drawn_wait_ms
 from tests.sim.world.moment import Moment
 from tests.sim.world.time import Violation
+from tests.unsettled import all_unsettled
 
 FOREVER_MS = 1 << 60
 
@@ -232,7 +232,7 @@ class QueueModel:
         free = (operation.in_flight_max or topic.config.in_flight_max) - leased_count
         pull.expect_end(max(min(operation.count_max, free, DEFAULT_LIMITS.lease_count_max), 0))
 
-    def check_end(self, views: Views, state: State) -> None:
+    def check_end(self, views: Views) -> None:
         """Checks that every unacknowledged message is pending, in flight or dead-lettered. Raises Violation."""
         for name, topic in self._topics.items():
             dead_lettered, moved = buried_of(views, name), Counter[tuple[str, bytes]]()
@@ -241,9 +241,8 @@ class QueueModel:
                 for message in views.peek(name, partition=None, offset=0, count=1_000_000, bytes_max=1 << 40)
             }
             for consumer_name, consumer in topic.consumers.items():
-                gone = self._check_dead(
-                    state.topics[name].consumers[consumer_name], consumer, dead_lettered.get(consumer_name, set())
-                )
+                in_flight = {(held.partition, held.offset) for held in all_unsettled(views, name, consumer_name)}
+                gone = self._check_dead(consumer_name, in_flight, consumer, dead_lettered.get(consumer_name, set()))
                 moved.update((consumer_name, stored[place].message) for place in gone)
             if dead_lettered.keys() - topic.consumers.keys():
                 raise Violation(f"{name} has dead letters of unknown consumers: {list(dead_lettered)}")
@@ -261,15 +260,16 @@ class QueueModel:
                 if views.pending(name, consumer_name) != pending:
                     raise Violation(f"{consumer_name} of {name} should have {pending} pending, but the machine differs")
 
-    def _check_dead(self, state: ConsumerState, consumer: _Consumer, dead_lettered: set[Place]) -> set[Place]:
+    def _check_dead(
+        self, name: str, in_flight: set[Place], consumer: _Consumer, dead_lettered: set[Place]
+    ) -> set[Place]:
         """Checks that each failed message is in flight or was dead-lettered, and returns those that were redriven."""
-        in_flight = {(held.partition, held.offset) for held in state.in_flight}
         dead = consumer.dead | {place for place, held in consumer.held.items() if held.is_dead(self._now.elapsed)}
         moved = dead - in_flight
         self.dead_count += len(moved)
         if dead_lettered - moved or (consumer.dead | consumer.held.keys()) != moved | in_flight:
             raise Violation(
-                f"{state.name}: failed {sorted(dead)}, dead-lettered {sorted(dead_lettered)}, "
+                f"{name}: failed {sorted(dead)}, dead-lettered {sorted(dead_lettered)}, "
                 f"in flight {sorted(in_flight)}; the model has {sorted(consumer.held)} in flight"
             )
         return moved - dead_lettered

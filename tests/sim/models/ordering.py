@@ -63,6 +63,7 @@ from tests.sim.models.ordering_state import Consumer, Held, Message, Topic, chec
 from tests.sim.models.retries import drawing_place, drawn_wait_ms
 from tests.sim.world.moment import Moment
 from tests.sim.world.time import Violation
+from tests.unsettled import all_unsettled
 
 
 class OrderModel:
@@ -385,8 +386,8 @@ class OrderModel:
                 raise Violation(f"{name} has the consumers {sorted(found)}, not {sorted(topic.consumers)}")
             dead_lettered = buried_of(views, name)
             for consumer_name, consumer in topic.consumers.items():
-                pending = views.pending(name, consumer_name)
-                check_consumer(f"{consumer_name} of {name}", consumer, found[consumer_name], pending)
+                pending, unsettled = views.pending(name, consumer_name), all_unsettled(views, name, consumer_name)
+                check_consumer(f"{consumer_name} of {name}", consumer, found[consumer_name], unsettled, pending)
                 if dead_lettered.pop(consumer_name, set()) != consumer.dead:
                     raise Violation(f"the dead letters of {consumer_name} of {name} should be {consumer.dead}")
             if dead_lettered:

@@ -17,6 +17,7 @@ from math import gcd
 from falconq_cluster.machine.commands.consumers import Ordering
 from falconq_cluster.machine.machine import DEFAULT_LIMITS
 from falconq_cluster.machine.stored_settings import AGED, WEIGHTED
+from falconq_cluster.machine.versions import STORED_RETRIES_VERSION
 from tests.sim.models.ordering_state import Consumer, Held, Lane, Message, Place, Topic
 from tests.sim.world.moment import Moment
 from tests.sim.world.time import Violation
@@ -238,6 +239,8 @@ class Giving:
         for waiting in rivals:
             if waiting.is_fresh or (given.is_fresh and not self._is_ordered):
                 continue
+            if waiting.has_failed and self._is_ordered and self._now.version >= STORED_RETRIES_VERSION:
+                continue  # It waits for the turn of its key.
             # A message that was blocked by ordering is queued among the redeliveries, by its time.
             slack_ms = self._slack_ms if given.is_fresh else 0
             if (waiting.since_ms + slack_ms, waiting.place) < (given.since_ms, given.place):

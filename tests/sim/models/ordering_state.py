@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 from falconq_cluster.machine.commands.consumers import ConsumerConfig, Ordering
 from falconq_cluster.machine.commands.deliver import OpenStream, StreamKind
 from falconq_cluster.machine.operations.stream import LINE_BYTES
-from falconq_cluster.machine.state.leases_in_flight import Phase
+from falconq_cluster.machine.state.leases_in_flight import InFlightMessage, Phase
 from falconq_cluster.machine.state.state import ConsumerState
 from falconq_cluster.machine.stored_settings import TopicConfig
 from tests.sim.world.time import Violation
@@ -199,13 +199,15 @@ class Topic:
         return 0 < self.config.deliveries_max <= delivery_count
 
 
-def check_consumer(name: str, consumer: Consumer, found: ConsumerState, pending: list[int]) -> None:
+def check_consumer(
+    name: str, consumer: Consumer, found: ConsumerState, unsettled: list[InFlightMessage], pending: list[int]
+) -> None:
     """Checks the machine's pending and in-flight messages against the model. Raises Violation."""
     in_flight: set[Place] = set()
     to_come = [0] * len(pending)
     for message in consumer.to_come():
         to_come[message.level] += 1
-    for held in found.in_flight:
+    for held in unsettled:
         if held.phase is Phase.BLOCKED or not held.row.acquired_count:
             pending[held.row.level] += 1
         else:

@@ -112,7 +112,7 @@ class Reference:
             self._queues.applied(applied, operations, views)
             self.kept.applied(applied, operations, views)
             self.orders.applied(applied, operations)
-            self.tenants.applied(applied, operations, state)
+            self.tenants.applied(applied, operations, state, views)
 
     def _read_messages(self) -> dict[bytes, list[Place]]:
         """Returns where each marker is stored, and checks for gaps in the offsets and for duplicates.
@@ -249,7 +249,7 @@ class Reference:
                     raise Violation(f"entry {index} delivers levels {levels} to {result.consumer}")
                 given.setdefault((result.topic, result.consumer), []).extend(messages)
         views = Views(self.machine, self.store)
-        self._queues.check_end(views, self.machine.state)
+        self._queues.check_end(views)
         self.orders.check_end(views, self.machine.state)
         for (topic, consumer), messages in given.items():
             for level in (0, 1):

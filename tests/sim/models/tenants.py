@@ -23,8 +23,10 @@ from falconq_cluster.machine.format.records import iter_records
 from falconq_cluster.machine.machine import Applied
 from falconq_cluster.machine.state.state import State, TopicState
 from falconq_cluster.machine.stored_settings import BY_KEY, NO_FAIRNESS, Fairness
+from falconq_cluster.machine.views.topics import Views
 from tests.sim.clients.tenants import FIFO, MESSAGES_PER_KEY, TENANTS
 from tests.sim.world.time import Violation
+from tests.unsettled import all_unsettled
 
 Position = tuple[int, int]
 
@@ -67,7 +69,7 @@ class TenantModel:
         self._edit_count = 0
         self.delivered_count = 0
 
-    def applied(self, applied: Applied, operations: Sequence[AnyOperation], state: State) -> None:
+    def applied(self, applied: Applied, operations: Sequence[AnyOperation], state: State, views: Views) -> None:
         """Checks each result of the entry. Raises Violation."""
         topic = state.topics.get(TENANTS)
         if topic is None:
@@ -80,7 +82,7 @@ class TenantModel:
                     raise Violation(f"entry {applied.index}: {operation} -> {result}: {violation}") from violation
         self._check_trimming(topic)
         for name, consumer in self._consumers.items():
-            self._check_counts(topic, name, consumer)
+            self._check_counts(views, topic, name, consumer)
 
     def _applied(self, applied: Applied, operation: AnyOperation, result: Result) -> None:
         match operation, result:
@@ -161,9 +163,9 @@ class TenantModel:
                     consumer.lost_max += 1
         self._forget_turns()
 
-    def _check_counts(self, topic: TopicState, name: str, consumer: Consumer) -> None:
+    def _check_counts(self, views: Views, topic: TopicState, name: str, consumer: Consumer) -> None:
         lag = lost_count = 0
-        in_flight = topic.consumers[name].in_flight
+        in_flight = all_unsettled(views, topic.name, name)
         consumer.has_trimmed_in_flight = any((held.partition, held.offset) not in self._stored for held in in_flight)
         for partition in topic.partitions:
             for level, cursor in zip(partition.levels, topic.consumers[name].cursors_of(partition), strict=True):
@@ -183,6 +185,8 @@ class TenantModel:
             is_ordered, earlier = consumer.is_ordered and message.key is not None, consumer.holders(message.key)
             if message in consumer.unsettled:
                 earlier = earlier[: earlier.index(message)] if is_ordered else []
+                for keys in consumer.owed.values():
+                    keys.discard(message.key)  # A redelivery uses its key's turn.
             else:
                 self._check_first(consumer, message, is_keyed=is_keyed)
                 if 0 < limit <= len(earlier):

@@ -84,5 +84,5 @@ def catch_up(node):
 
 
 def key_rows(node):
-    """Returns the stored keys of all key queues and taken messages."""
-    return list(node.store.scan_keys(keys.TAKEN, keys.prefix_end(keys.KEY_SIZE)))
+    """Returns the stored keys of all key queues, taken messages and stored retries."""
+    return list(node.store.scan_keys(keys.TAKEN, keys.prefix_end(keys.RETRY_TALLY)))

@@ -142,9 +142,7 @@ def test_a_seek_ends_the_leases_and_forgets_what_was_in_hand_and_given() -> None
         0,
     ]
     trimmed(node)
-    assert [len([k for k, _ in node.everything() if k[:1] == prefix]) for prefix in keys.OF_CONSUMERS] == [1, 1] + [
-        0
-    ] * 6
+    assert [key[:1] for key, _ in node.everything() if key[:1] in keys.OF_CONSUMERS] == [keys.CURSOR, keys.ATTEMPT]
     node.reload()
     assert node.consume() == []
 

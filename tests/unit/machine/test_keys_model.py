@@ -37,8 +37,9 @@ from tests.unit.machine.keyed import (
     set_consumer,
     set_topic,
 )
+from tests.unsettled import all_unsettled
 
-TIGHT = MachineLimits(index_reads_max=20, index_rows_max=2, key_steps_max=3)
+TIGHT = MachineLimits(index_reads_max=20, index_rows_max=2, key_steps_max=3, retry_moves_max=2)
 SCHEDULERS = Scheduler(), Scheduler(WEIGHTED, (("high", 2),)), Scheduler(AGED, (), (("low", 30),))
 KEYS = "a", "a", "a", "b", "b", "c", "d", "e", ""
 
@@ -198,8 +199,8 @@ class Model:
 
     def see_drops(self, keep=()):
         """The machine drops expired and trimmed messages in flight when it meets them."""
-        in_flight = self.topic.consumers["c"].in_flight
-        for message in [each for each in self.in_flight if each not in keep and not in_flight.get(*each.position)]:
+        held = {(each.partition, each.offset) for each in all_unsettled(self.node.views, "t", "c")}
+        for message in [each for each in self.in_flight if each not in keep and each.position not in held]:
             assert self.is_expired(message) or self.is_trimmed(message)
             self.lost_count += self.is_trimmed(message)
             del self.in_flight[message]
@@ -209,14 +210,16 @@ class Model:
         leased = [each for each, (until_ms, is_leased, _) in self.in_flight.items() if is_leased and until_ms > now_ms]
         chosen = [(each, self.random.choice(kinds)) for each in leased[:400] if self.random.random() < share]
         self.random.shuffle(chosen)
-        self.node.result(Settle(0, "t", "c", [SettleItem(kind, *each.position, NONCE, 5) for each, kind in chosen]))
+        delays_ms = {each: self.random.choice((0, 5)) for each, _ in chosen}
+        items = [SettleItem(kind, *each.position, NONCE, delays_ms[each]) for each, kind in chosen]
+        self.node.result(Settle(0, "t", "c", items))
         for message, kind in chosen:
             if self.is_trimmed(message):
                 continue
             if kind is SettleKind.ACK:
                 del self.in_flight[message]
             else:
-                self.in_flight[message] = now_ms + 5 * (kind is SettleKind.NACK), False, self.in_flight[message][2]
+                self.in_flight[message] = now_ms + delays_ms[message], False, self.in_flight[message][2]
         self.see_drops()
 
     def edit(self):

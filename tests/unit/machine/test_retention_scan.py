@@ -40,13 +40,8 @@ def first_offsets(node: Node) -> list[int]:
 
 
 def survey_of(node: Node) -> RetentionScanner:
-    return RetentionScanner(
-        node.machine.state.topics["t"],
-        node.machine.applied_index,
-        node.limits,
-        log_time_ms=node.now_ms,
-        elapsed_ms=node.elapsed_ms,
-    )
+    topic = node.machine.state.topics["t"]
+    return RetentionScanner(node.machine, topic, log_time_ms=node.now_ms, elapsed_ms=node.elapsed_ms)
 
 
 def seen(scan: RetentionScanner) -> ApplyRetention:

@@ -12,6 +12,7 @@ from falconq_cluster.gateway.declarations import describe
 from falconq_cluster.gateway.parsing.query import read_time_ms
 from falconq_cluster.gateway.rendering.times import rfc3339
 from falconq_cluster.machine.commands.consumers import ConsumerSettings, Ordering, Start, StartKind
+from falconq_cluster.machine.delivery.failures import ERRORS_MAX
 from falconq_cluster.machine.operations.consumers import (
     EXPIRE_AFTER_MS_MAX,
     EXPIRE_AFTER_MS_MIN,
@@ -95,6 +96,14 @@ class PlaceAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
     time: Annotated[str | None, describe("Time of the position.", format="date-time")] = None
 
 
+class LastErrorAnswer(msgspec.Struct, frozen=True):
+    """An error that a worker gave with a nack, or its reason for a rejection."""
+
+    error: Annotated[str, describe("The worker's text.")]
+    at: Annotated[str, describe("Time at which it was last given.", format="date-time")]
+    count: Annotated[int, describe("How often it was given since it came into this list.")]
+
+
 class ConsumerAnswer(msgspec.Struct, frozen=True):
     """A consumer with its settings and lag."""
 
@@ -136,6 +145,16 @@ class ConsumerAnswer(msgspec.Struct, frozen=True):
         dict[str, int],
         describe("For each level, the number of messages removed by retention before the consumer settled them."),
     ]
+    failed_count: Annotated[
+        int,
+        describe(
+            "Number of deliveries that ended in a nack, a rejection or an expired lease, since the consumer was "
+            "created or moved. An expired lease counts when its message is delivered again or becomes a dead letter."
+        ),
+    ] = msgspec.field(name="failed")
+    errors: Annotated[
+        list[LastErrorAnswer], describe(f"The last {ERRORS_MAX} different errors that workers gave, the newest first.")
+    ] = msgspec.field(name="lastErrors")
 
 
 class ConsumerPageAnswer(msgspec.Struct, frozen=True):
@@ -214,6 +233,8 @@ def shown_consumer(info: ConsumerInfo) -> ConsumerAnswer:
         leased_count=view.leased_count,
         returned_count=view.returned_count,
         lost=dict(zip(info.levels, view.lost, strict=True)),
+        failed_count=view.failed_count,
+        errors=[LastErrorAnswer(each.text, rfc3339(each.at_ms), each.count) for each in view.errors],
     )
 
 

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from falconq_cluster.errors import CorruptionError
 from falconq_cluster.machine.commands.append import Part
 from falconq_cluster.machine.delivery.consumers import add_in_flight, drop_if_trimmed, drop_in_flight
+from falconq_cluster.machine.delivery.failures import count_failures
 from falconq_cluster.machine.events import DeadLettered, TopicChanged
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format import sqs_messages as sqs
@@ -40,6 +41,7 @@ TOO_OFTEN = "maxDeliveries"
 PREFIX = "falconq-dead-"
 REASON, ID, DELIVERIES, CONSUMER = PREFIX + "reason", PREFIX + "id", PREFIX + "deliveries", PREFIX + "consumer"
 TOPIC, PARTITION, OFFSET = PREFIX + "topic", PREFIX + "partition", PREFIX + "offset"
+ERROR = PREFIX + "error"
 
 
 class DeadLettering:
@@ -67,6 +69,7 @@ class DeadLettering:
         record = self._marked(held, stored)
         self._mover.add(self._dead_topic, held.partition % len(self._dead_topic.partitions), dead_level, record)
         drop_in_flight(self._tx, self._topic, self._consumer, held)
+        count_failures(self._tx, self._topic, self._consumer, 1 if held.row.nonce else 0)
         self._tx.changes.append((keys.dead_lettered_key(level.prefix, held.offset, self._consumer.number), b""))
         self._count += 1
         return True
@@ -90,6 +93,8 @@ class DeadLettering:
             CONSUMER: self._consumer.name,
             DELIVERIES: str(deliveries),
         }
+        if row.error:
+            headers[ERROR] = row.error
         if self._topic.sqs is not None and self._dead_topic is not None and self._dead_topic.sqs is not None:
             _keep_history(headers, self._topic.sqs.id_seed, stored, deliveries, row.first_ms)
             if is_fifo(self._topic.name):

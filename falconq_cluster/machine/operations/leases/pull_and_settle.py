@@ -45,8 +45,10 @@ from falconq_cluster.machine.delivery.consumers import (
     used,
     wake_key,
 )
+from falconq_cluster.machine.delivery.failures import count_failures
 from falconq_cluster.machine.delivery.queue import Taken
 from falconq_cluster.machine.delivery.repeated_pulls import forget_over, recalled, refusal_of_attempt, remember
+from falconq_cluster.machine.delivery.retries import due_retry_count, store_idle
 from falconq_cluster.machine.delivery.scheduler import ALL_PARTITIONS, Demand, take_next
 from falconq_cluster.machine.events import InFlightChanged, LeftUndone
 from falconq_cluster.machine.format import keys
@@ -59,7 +61,7 @@ from falconq_cluster.machine.state.leases_in_flight import InFlightMessage, Phas
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.stored_settings import LEASE_MS_MAX, LEASE_MS_MIN, RETURN_MS_MAX
 from falconq_cluster.machine.transaction import Transaction
-from falconq_cluster.machine.versions import KEY_QUEUES_VERSION, LEASE_RUNS_VERSION
+from falconq_cluster.machine.versions import FAILURE_DETAILS_VERSION, KEY_QUEUES_VERSION, LEASE_RUNS_VERSION
 
 NONCE_BYTES = 16
 _LOST = "the lease was already settled, or has expired"
@@ -113,6 +115,9 @@ def lease_pull(tx: Transaction, operation: LeasePull, nonces: Sequence[bytes] = 
         return Leased(topic.name, consumer.name, again, operation.nonce, 0)
     if consumer.is_paused:
         return Leased(topic.name, consumer.name, [], operation.nonce, 0)
+    count = min(operation.count_max, tx.limits.lease_count_max)
+    tx.retries_left, tx.sorts_left = max(tx.retries_left, count), max(tx.sorts_left, count)
+    store_idle(tx, topic, consumer)
     taken = _choose(tx, topic, consumer, operation, is_for_one_worker=not nonces)
     while isinstance(taken, Taken) and dead_letter_exhausted(tx, topic, consumer, taken) and not taken.ranges:
         taken = _choose(tx, topic, consumer, operation, is_for_one_worker=not nonces)
@@ -134,6 +139,7 @@ def lease_pull(tx: Transaction, operation: LeasePull, nonces: Sequence[bytes] = 
         consumer.delivery_number += sum(found.count for found in taken.ranges)
         tx.consumer_changed(topic, consumer)
     expired_count = sum(1 for row in taken.returned.values() if row.nonce)
+    count_failures(tx, topic, consumer, expired_count)
     expires_ms = tx.log_time_ms + lease_ms if until_ms else 0
     return Leased(topic.name, consumer.name, ranges, operation.nonce, expires_ms, first_number, expired_count)
 
@@ -169,6 +175,7 @@ def settle(tx: Transaction, operation: Settle) -> LeaseSettled | Refused:
             continue
         _settle_one(tx, topic, consumer, held, item, dead_lettering)
     dead_lettering.close()
+    store_idle(tx, topic, consumer)
     if consumer.in_flight.first_dead() is not None:
         tx.events.append(LeftUndone(((topic.name, consumer.name),), ()))
     if len(failed) < len(operation.items):
@@ -223,7 +230,8 @@ def advance(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> None
 
 
 def _has_fresh(topic: TopicState, consumer: ConsumerState, level_min: int) -> bool:
-    return any(
+    """Whether a message waits that is not in memory: a new one, or a due retry."""
+    return due_retry_count(consumer, level_min, consumer.in_flight.now_ms) > 0 or any(
         cursor.left_count(level)
         for partition in topic.partitions
         for cursor, level in zip(consumer.cursors_of(partition)[level_min:], partition.levels[level_min:], strict=True)
@@ -237,7 +245,7 @@ def _choose(
     count = fresh_max = min(operation.count_max, limits.lease_count_max)
     quota_left = None
     if not operation.auto_commit:
-        # `maxInFlight` limits leased messages; the limits of held ones count those that wait for redelivery, too.
+        # `maxInFlight` limits leased messages. The other limits count all messages in memory.
         count = min(count, (operation.in_flight_max or in_flight_max_of(topic, consumer)) - in_flight.leased_count)
         held_left = limits.held_per_consumer_max - len(in_flight)
         if tx.state.cluster.version >= KEY_QUEUES_VERSION:
@@ -389,15 +397,20 @@ def _settle_one(
     dead_lettering: DeadLettering,
 ) -> None:
     place, row = (held.partition, held.offset), held.row
-    now_ms = tx.elapsed_ms
+    now_ms, has_details = tx.elapsed_ms, tx.state.cluster.version >= FAILURE_DETAILS_VERSION
     match item.kind:
         case SettleKind.ACK:
             drop_in_flight(tx, topic, consumer, held)
         case SettleKind.EXTEND:
             add_in_flight(tx, topic, consumer, place, replace(row, until_ms=now_ms + item.ms))
         case SettleKind.RELEASE:
-            add_in_flight(tx, topic, consumer, place, replace(row, nonce=b"", until_ms=now_ms, number=0))
+            released = replace(row, nonce=b"", until_ms=now_ms, number=0, is_postponed=False)
+            if item.ms > 0 and has_details:
+                until_ms = now_ms + min(item.ms, RETURN_MS_MAX)
+                released = replace(released, until_ms=until_ms, is_postponed=True, stream_before=None)
+            add_in_flight(tx, topic, consumer, place, released)
         case SettleKind.NACK:
+            count_failures(tx, topic, consumer, 1, item.reason)
             priority = row.priority if item.priority < 0 else item.priority
             failed_count = row.failed_count + 1
             until_ms = now_ms + (retry_of(topic, consumer).wait_ms(failed_count, *place) if item.ms < 0 else item.ms)
@@ -409,6 +422,7 @@ def _settle_one(
                 failed_count=failed_count,
                 number=0,
                 stream_before=None,
+                error=(item.reason or row.error) if has_details else "",
             )
             if row.is_last and not topic.is_dead_letters:
                 _dead_letter(
@@ -417,6 +431,7 @@ def _settle_one(
             else:
                 add_in_flight(tx, topic, consumer, place, waiting)
         case SettleKind.REJECT:
+            count_failures(tx, topic, consumer, 1, item.reason)
             failed_count, reason = row.failed_count + 1, item.reason or REJECTED
             dead = replace(row, nonce=b"", until_ms=now_ms, failed_count=failed_count, reason=reason, number=0)
             _dead_letter(tx, topic, consumer, place, dead, dead_lettering)

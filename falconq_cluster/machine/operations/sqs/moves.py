@@ -49,7 +49,7 @@ def visible_count(topic: TopicState, elapsed_ms: int) -> int:
         for partition in topic.partitions
         for level, cursor in zip(partition.levels, consumer.cursors_of(partition), strict=True)
     )
-    return undelivered_count + len(consumer.in_flight) - consumer.in_flight.leased_count_at(elapsed_ms)
+    return undelivered_count + consumer.unsettled_count - consumer.in_flight.leased_count_at(elapsed_ms)
 
 
 def start_move(tx: Transaction, topic: TopicState, queue: QueueRow, operation: StartMove) -> Done | Refused:

@@ -21,6 +21,7 @@ from falconq_cluster.machine.commands.sqs import (
     Receipt,
 )
 from falconq_cluster.machine.delivery.consumers import add_in_flight, drop_if_trimmed, drop_in_flight, used
+from falconq_cluster.machine.delivery.retries import recall, store_idle, unsettled
 from falconq_cluster.machine.events import InFlightChanged
 from falconq_cluster.machine.operations.leases.pull_and_settle import advance
 from falconq_cluster.machine.state.leases_in_flight import Phase
@@ -45,6 +46,7 @@ def settle_receipts(tx: Transaction, topic: TopicState, receipts: Sequence[Recei
     for index, receipt in enumerate(receipts):
         if (failure := _settle(tx, topic, consumer, receipt)) is not None:
             failed.append((index, *failure))
+    store_idle(tx, topic, consumer)
     return LeaseSettled(len(receipts) - len(failed), failed)
 
 
@@ -52,8 +54,14 @@ def _settle(tx: Transaction, topic: TopicState, consumer: ConsumerState, receipt
     """Returns the reason and the explanation if the receipt fails."""
     if receipt.topic_number != topic.number:
         return FOREIGN_RECEIPT, "The receipt handle is not valid for this queue."
-    held = consumer.in_flight.get(receipt.partition, receipt.offset)
-    if held is None or not held.row.acquired_count or drop_if_trimmed(tx, topic, consumer, held):
+    held = unsettled(tx.key_store.rows, topic, consumer, receipt.partition, receipt.offset)
+    if held is not None and not (held.is_stored and is_fifo(topic.name)):
+        held = recall(tx, topic, consumer, held)
+    if (
+        held is None
+        or not held.row.acquired_count
+        or (not held.is_stored and drop_if_trimmed(tx, topic, consumer, held))
+    ):
         return None if receipt.visibility_ms == DELETE else _GONE
     row = held.row
     if is_fifo(topic.name) and (held.phase is not Phase.LEASED or row.nonce != receipt.nonce):

@@ -13,6 +13,7 @@ from falconq_cluster.machine.commands.deliver import DEAD_PER_ENTRY_MAX, Leased,
 from falconq_cluster.machine.delivery.consumers import add_in_flight
 from falconq_cluster.machine.delivery.queue import Taken
 from falconq_cluster.machine.delivery.repeated_pulls import remember
+from falconq_cluster.machine.delivery.retries import recall, unsettled
 from falconq_cluster.machine.events import InFlightChanged, LeftUndone
 from falconq_cluster.machine.format.rows import AttemptRow
 from falconq_cluster.machine.operations.dead_letters.dead_letters import TOO_OFTEN, DeadLettering, dead_letter_queue
@@ -57,7 +58,7 @@ def receive_again(
     ranges = []
     for found, counts in zip(attempt.ranges, attempt.counts, strict=False):
         for offset in range(found.offset, found.offset + found.count):
-            held = consumer.in_flight.get(found.partition, offset)
+            held = unsettled(tx.key_store.rows, topic, consumer, found.partition, offset)
             if held is None or not held.row.nonce or held.row.received is None:
                 return Refused(KEY_REUSED, _CHANGED)
             is_trimmed = topic.partitions[found.partition].levels[found.level].is_trimmed(offset)
@@ -68,7 +69,9 @@ def receive_again(
     if not messages:
         return None
     until_ms = tx.elapsed_ms + lease_ms
-    for held in messages:
+    for each in messages:
+        # Recalling one message of a FIFO group brings back all of them.
+        held = consumer.in_flight.get(each.partition, each.offset) or recall(tx, topic, consumer, each)
         add_in_flight(tx, topic, consumer, (held.partition, held.offset), replace(held.row, until_ms=until_ms))
     remember(tx, topic, consumer, (attempt.attempt, ""), Taken(attempt.ranges), attempt.counts, until_ms)
     tx.events.append(InFlightChanged(topic.name, consumer.name))

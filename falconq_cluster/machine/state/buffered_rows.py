@@ -1,0 +1,53 @@
+"""Stored rows as one log entry sees them: the store, with the entry's own changes on top."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections.abc import Iterator
+
+from falconq_cluster.storage.store import Change, Reader
+
+
+class BufferedRows:
+    """Reads rows by key or in key order, and collects their changes."""
+
+    __slots__ = ("_added", "_changed", "_new", "_reader")
+
+    def __init__(self, reader: Reader) -> None:
+        self._reader = reader
+        self._changed: dict[bytes, bytes | None] = {}
+        self._added: list[bytes] = []
+        """The keys that have a value in `_changed`, in order."""
+        self._new: set[bytes] = set()
+        """The keys that the store does not have, so that deleting them writes nothing."""
+
+    def get(self, key: bytes) -> bytes | None:
+        return self._changed[key] if key in self._changed else self._reader.get(key)
+
+    def add(self, key: bytes, value: bytes) -> None:
+        """Writes a row that does not exist."""
+        if key not in self._changed:
+            self._new.add(key)
+        self.put(key, value)
+
+    def put(self, key: bytes, value: bytes) -> None:
+        if self._changed.get(key) is None:
+            insort(self._added, key)
+        self._changed[key] = value
+
+    def delete(self, key: bytes) -> None:
+        if self._changed.get(key) is not None:
+            del self._added[bisect_left(self._added, key)]
+        self._changed[key] = None
+        if key in self._new:
+            del self._changed[key]
+
+    def first_key(self, start: bytes, stop: bytes) -> bytes | None:
+        """Returns the first key with start <= key < stop. The store steps over deleted keys, so keep `start` close."""
+        position = bisect_left(self._added, start)
+        added = self._added[position] if position < len(self._added) and self._added[position] < stop else None
+        stored = (key for key in self._reader.scan_keys(start, added or stop) if key not in self._changed)
+        return next(stored, added)
+
+    def changes(self) -> Iterator[Change]:
+        return iter(self._changed.items())
