@@ -121,6 +121,7 @@ def _letter(message: DeliveredMessage, levels: tuple[str, ...]) -> DeadLetter:
         headers=marks.write_headers(marks.without_marks(headers)),
         died_ms=message.timestamp_ms,
         reason=headers.get(marks.REASON),
+        error=headers.get(marks.ERROR),
         consumer=headers.get(marks.CONSUMER),
         delivery_count=_number(headers.get(marks.DELIVERIES)),
         topic=headers.get(marks.TOPIC),

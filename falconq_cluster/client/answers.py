@@ -291,11 +291,8 @@ class DeadLetter(_WithBody, frozen=True):
     headers: dict[str, str] | None = None
     stored_in: str | None = None
     """The dead-letter topic or SQS dead-letter queue that holds it."""
-
-    @property
-    def error(self) -> str | None:
-        """The error that a worker last reported for the message, if one did."""
-        return self.header("falconq-dead-error")
+    error: str | None = None
+    """The error that a worker last reported for the message, if one did."""
 
 
 class Redriven(Answer, frozen=True):

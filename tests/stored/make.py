@@ -225,6 +225,10 @@ def commands(disk_id: str) -> list[list[AnyOperation]]:
         [append("adopted", "90"), queue("adopted"), DeleteQueue(0, "adopted"), append("adopted", "91")],
         [queue("adopted"), lease("adopted", "sqs", 2)],
         [queue("held.fifo", delay_ms=900_000), append_each("held.fifo", FIFO_KEY_PREFIX + "a")],
+        [SetFairTopic(0, "failing", 0, False, TopicSettings(), fairness="key", in_flight_per_key_max=3)],
+        [append("failing", "92", "93", "94", key="a"), lease("failing", "c", 2)],
+        [Settle(0, "failing", "c", [SettleItem(SettleKind.NACK, 0, 0, NONCE, 0, reason="timed out")])],
+        [Settle(0, "failing", "c", [SettleItem(SettleKind.RELEASE, 0, 1, NONCE, 60_000)])],
     ]
 
 

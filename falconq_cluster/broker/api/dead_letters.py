@@ -59,6 +59,8 @@ class DeadLetter(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     partition: int | None
     offset: int | None
     original_id: str | None
+    error: str | None = None
+    """The last error that a worker gave with a nack."""
     is_in_queue: bool = False
     """Whether it lies in the SQS dead-letter queue."""
 

@@ -67,7 +67,7 @@ class NackBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
         str | None,
         describe(
             f"What went wrong. Its first {ERROR_BYTES_MAX} bytes are kept, and the consumer's `lastErrors` and the "
-            "dead letter's header `falconq-dead-error` show them."
+            "dead letter's `error` show them."
         ),
     ] = None
 

@@ -86,6 +86,7 @@ class DeadLetterAnswer(msgspec.Struct, frozen=True):
         str | None,
         describe("The reject's reason, or `maxDeliveries` after too many failures; null if it was published here."),
     ]
+    error: Annotated[str | None, describe("The last error that a worker gave with a nack; null if none did.")]
     consumer: Annotated[str | None, describe("Consumer that could not process it.")]
     delivery_count: Annotated[int | None, describe("Number of deliveries to that consumer.")] = msgspec.field(
         name="deliveryCount"
@@ -300,6 +301,7 @@ def _shown(letter: DeadLetter, page: DeadLetterPage) -> DeadLetterAnswer:
         partition_key=letter.partition_key,
         headers=_NULL if letter.headers is None else msgspec.Raw(letter.headers),
         reason=letter.reason,
+        error=letter.error,
         consumer=letter.consumer,
         delivery_count=letter.delivery_count,
         died_at=rfc3339(letter.died_ms),
