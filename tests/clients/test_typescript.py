@@ -390,6 +390,24 @@ assert.deepEqual(logged.filter((line) => !line.startsWith("The handler")), []);
 """
 
 
+def test_a_dead_letter_has_the_last_error_and_a_postponement_counts_as_no_failure(script, client, topic):
+    client.put_topic(topic, {"maxDeliveries": 2})
+    client.publish(topic, "job")
+    text = """
+    const throttled = new RetryLater(0, { cause: new RangeError("no such shelf") });
+    const errors = [new Postpone(1), new Error("no database"), new Postpone(1), new Postpone(0), throttled];
+    const worker = client.worker(topic, "c", ({ deliveryCount }) => {
+      console.log(deliveryCount);
+      if (errors.length === 1) worker.stop();
+      throw errors.shift();
+    }, { logger });
+    await worker.run();
+    """
+    assert script(text).split() == ["1", "1", "2", "2", "2"]
+    assert dead_letter(client, topic).error == "RangeError: no such shelf"
+    assert "Error: no database" in [each.error for each in client.consumer(topic, "c").last_errors]
+
+
 def test_a_worker_settles_failures_and_postponements_at_a_node_of_0_2_0(script, tmp_path):
     node = Node("n1", tmp_path, *free_ports(1), 0, settings={})
     node.start(**earlier_release(RELEASE_0_2_0, tmp_path).environment)
@@ -504,9 +522,11 @@ def test_a_worker_handles_a_key_in_order_and_a_failure_counts_for_one_message(sc
     const batch = numbers.flatMap((message) => [..."ab"].map((partitionKey) => ({ message, partitionKey })));
     await client.publishBatch(topic, batch);
     const done = { a: [], b: [] };
+    const postponed = new Set("ab");
     const worker = client.worker(topic, "c", async ({ message, partitionKey, deliveryCount }) => {
       await sleep(5 - (message % 5));
       if (message === 1 && deliveryCount === 1) throw new Error("not yet");
+      if (message === 7 && postponed.delete(partitionKey)) throw new Postpone(30);
       done[partitionKey].push([message, deliveryCount]);
       if (done.a.length + done.b.length === 24) worker.stop();
     }, { logger, waitMs: 100 });
