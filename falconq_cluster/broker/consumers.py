@@ -81,6 +81,7 @@ def _oldest_returned_ms(views: Views, topic: str, consumer: str, elapsed_ms: int
     places = [
         (each.offset, each.partition) for each in examined if not each.row.nonce or each.row.until_ms <= elapsed_ms
     ]
+    places += views.consumers.stored_retries(topic, consumer, 0, 1)
     lowest = {partition: offset for offset, partition in sorted(places, reverse=True)}
     found = (
         message.timestamp_ms

@@ -88,7 +88,8 @@ def stored_after(views: Views, queue: TopicState, after: tuple[int, int], count:
     undelivered = min(views.next_offset(name, SQS_CONSUMER, partition) or 0 for partition in partitions)
     start = (undelivered, -1)
     while count > 0 and after < start:
-        held = ((each.offset, each.partition) for each in queue.consumers[SQS_CONSUMER].in_flight)
+        held = [(each.offset, each.partition) for each in queue.consumers[SQS_CONSUMER].in_flight]
+        held += views.consumers.stored_retries(name, SQS_CONSUMER, after[0], count + 1)
         places = nsmallest(count, (place for place in held if after < place < start))
         after = places[-1] if len(places) == count else start
         for offset, partition in places:

@@ -101,6 +101,7 @@ class _Consumer:
     """A seek gives the consumer another number, and moves its cursors without any delivery."""
     passed: int = 0
     held: int = 0
+    failed_count: int = 0
     used_ms: int = 0
     failures_in_a_row: int = 0
     failed_ms: int = 0
@@ -313,7 +314,7 @@ class Sampler:
         delivered = settled = failed = 0
         if self._is_counting and self._is_comparable(consumer, topic, state):
             delivered, settled = passed - consumer.passed, passed - held - (consumer.passed - consumer.held)
-            failed = dead_lettered
+            failed = max(state.failed_count - consumer.failed_count, dead_lettered)
             if self._expired and (expired := min(self._expired[topic.name], max(settled, 0))):
                 self._expired -= Counter({topic.name: expired})
                 delivered, settled = delivered - expired, settled - expired
@@ -325,6 +326,7 @@ class Sampler:
             consumer.failures_in_a_row, consumer.failed_ms = consumer.failures_in_a_row + failed, self._times[-1]
         self._see_pulls(consumer, state, has_delivered=delivered > 0)
         consumer.number, consumer.passed, consumer.held = state.number, passed, held
+        consumer.failed_count = state.failed_count
         shown.backlog, shown.in_flight = backlog, in_flight
         shown.rates = consumer.meter.add(flow, self._times[-1], self._times[0])
         if settled > 0 or not backlog:

@@ -22,6 +22,8 @@ export interface components {
             extend?: components["schemas"]["ExtendBody"][];
             /** @description Leases of messages that were not tried: redelivered at once, without counting as a failed delivery. */
             release?: string[];
+            /** @description Messages to redeliver after a delay, without counting as a failed delivery. */
+            postpone?: components["schemas"]["PostponeBody"][];
         };
         /**
          * BatchResultsAnswer
@@ -131,6 +133,18 @@ export interface components {
             delayMs?: number | null;
             /** @description Level for the redelivery, by name or number; default: unchanged. */
             priority?: string | number | null;
+            /** @description What went wrong. Its first 500 bytes are kept, and the consumer's `lastErrors` and the dead letter's `error` show them. */
+            error?: string | null;
+        };
+        /**
+         * PostponeBody
+         * @description A message to redeliver later, without counting a failure.
+         */
+        PostponeBody: {
+            /** @description A lease id from a pull. It may stand for one message or for several. */
+            id: string;
+            /** @description Delay before redelivery, in ms. */
+            delayMs: number;
         };
         /**
          * Problem

@@ -45,10 +45,7 @@ export interface Delivery<T = unknown> extends Omit<Schemas["DeliveryAnswer"], "
 }
 
 export type Published = Schemas["PublishAnswer"];
-export type Settlement = Omit<Schemas["AckBody"], "nack"> & {
-  nack?: (Schemas["NackBody"] & { error?: string | null })[];
-  postpone?: { id: string; delayMs: number }[];
-};
+export type Settlement = Schemas["AckBody"];
 export type Settled = Schemas["SettledAnswer"];
 export type Problem = Schemas["Problem"];
 

@@ -8,11 +8,14 @@ Rules:
 
 from __future__ import annotations
 
+from itertools import islice
+
 import msgspec
 
 from falconq_cluster.machine.commands.consumers import ConsumerConfig
 from falconq_cluster.machine.delivery.consumers import USED_GRAIN_MS, in_flight_max_of, lease_ms_of
 from falconq_cluster.machine.delivery.failures import last_errors
+from falconq_cluster.machine.format.keys import OFFSET_MAX, read_retry_key, retry_key
 from falconq_cluster.machine.format.rows import LastError
 from falconq_cluster.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.machine.state.levels import offset_at
@@ -75,6 +78,20 @@ class ConsumerViews:
         if consumer is None:
             return LeasesView([], is_complete=True)
         return leases_view(consumer.in_flight, elapsed_ms=elapsed_ms, ahead_ms=self._ahead_ms)
+
+    def stored_retries(self, topic: str, name: str, least: int, count: int) -> list[tuple[int, int]]:
+        """Returns (offset, partition) of each level's first `count` stored retries, from the offset `least` on."""
+        consumer, found = self._find(topic, name), list[tuple[int, int]]()
+        if consumer is None or not consumer.retries:
+            return found
+        for partition, cursors in consumer.cursors.items():
+            for level, cursor in enumerate(cursors):
+                if cursor.retry_count:
+                    place = self._state.topics[topic].number, consumer.number, partition, level
+                    span = retry_key(*place, max(least, cursor.retry_from)), retry_key(*place, OFFSET_MAX)
+                    first = islice(self._reader.scan_keys(*span), count)
+                    found += [(read_retry_key(key)[-1], partition) for key in first]
+        return found
 
     def keys(self, topic: str, name: str, limit: int) -> KeysView:
         """The consumer's keys with the largest backlog; none for an unknown consumer."""

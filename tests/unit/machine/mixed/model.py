@@ -45,6 +45,7 @@ from falconq_cluster.machine.commands.directory import DirectoryOperation
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveMessage
 from falconq_cluster.machine.commands.sqs import DELETE, DeleteQueue, PurgeQueue, SettleReceipts
 from falconq_cluster.machine.commands.topics import ApplyRetention, DeleteTopic, Purge, PurgeWithDelayed
+from falconq_cluster.machine.delivery.retries import unsettled
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import batch_records, iter_records, read_batch_header
 from falconq_cluster.machine.operations.sqs.fifo_delays import FIFO_KEY_PREFIX
@@ -52,9 +53,11 @@ from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.stored_settings import REJECT, dead_letter_topic
 from falconq_cluster.machine.versions import (
     CHECKED_MOVES_VERSION,
+    FAILURE_DETAILS_VERSION,
     FIFO_DELAYS_VERSION,
     KEY_QUEUES_VERSION,
     QUEUE_ENDS_VERSION,
+    UNGROUPED_ORDER_VERSION,
 )
 from tests.unit.machine.mixed.turns import Turns
 
@@ -314,7 +317,12 @@ class Model:
             elif item.kind is SettleKind.EXTEND:
                 held.until_ms = now_ms + item.ms
             else:
-                waits_ms = {SettleKind.RELEASE: 0, SettleKind.NACK: max(item.ms, 0), SettleKind.REJECT: NEVER_MS}
+                postponed_ms = item.ms if self._version >= FAILURE_DETAILS_VERSION else 0
+                waits_ms = {
+                    SettleKind.RELEASE: postponed_ms,
+                    SettleKind.NACK: max(item.ms, 0),
+                    SettleKind.REJECT: NEVER_MS,
+                }
                 held.nonce, held.until_ms = b"", now_ms + waits_ms[item.kind]
 
     def _settle_receipts(self, operation, failed):
@@ -433,10 +441,13 @@ class Model:
         is_needed = any(message in each.waiting or message in each.in_flight for each in consumers)
         return retention.acked and bool(consumers) and not is_needed
 
+    def _unsettled(self, topic, consumer, message):
+        return unsettled(self._tx.key_store.rows, topic.state, consumer.state, *message.position)
+
     def _follow_departures(self, topic, consumer, operation):
         """Requires a reason for each message that the machine no longer has in flight."""
         for message, held in list(consumer.in_flight.items()):
-            found = consumer.state.in_flight.get(*message.position)
+            found = self._unsettled(topic, consumer, message)
             if found is not None:
                 if isinstance(operation, OpenStream) and held.event_number and held.nonce and not found.row.nonce:
                     held.nonce, held.until_ms = b"", 0
@@ -460,6 +471,12 @@ class Model:
     def _follow_deliveries(self, operation, result):
         if not isinstance(operation, Pull | LeasePull | LeaseEach):
             return
+        topic = self.topics.get(operation.topic)
+        consumer = topic and topic.consumers.get(operation.consumer)
+        for message in consumer.in_flight if consumer else ():
+            found = self._unsettled(topic, consumer, message)
+            if found is None or found.row.reason:
+                consumer.turns.note_turn(message)  # Its key has spent a turn on dropping it.
         for each in result.results if isinstance(operation, LeaseEach) else [result]:
             if ranges := _ranges_of(each):
                 topic = self.topics[operation.topic]
@@ -491,15 +508,18 @@ class Model:
             holders, held = consumer.holders(message), consumer.in_flight.get(message)
             if held is None:
                 self._check_first_delivery(consumer, message, is_consume=isinstance(pull, Pull))
-                if is_fair and not isinstance(pull, Pull):
+                if message.key is None and topic.is_queue and self._version >= UNGROUPED_ORDER_VERSION:
+                    consumer.turns.note_turn(message)  # It may go out of turn.
+                elif is_fair and not isinstance(pull, Pull):
                     consumer.turns.take(message, [each for each in consumer.waiting if not each.has_ttl])
                 assert not limit or len(holders) < limit, f"{message} exceeds its key's limit, after {holders}"
                 held = consumer.in_flight[message] = Delivery(b"", 0, consumer.is_ordered(message) or limit > 0)
             else:
                 assert held.until_ms <= self._tx.elapsed_ms, f"{message} was redelivered in spite of {held}"
                 holders = holders[: holders.index(message)] if held.holds_key else []
+                consumer.turns.note_turn(message)
             if consumer.is_ordered(message):
-                earlier = [each for each in holders if not consumer.state.in_flight.get(*each.position).row.reason]
+                earlier = [each for each in holders if not self._unsettled(topic, consumer, each).row.reason]
                 assert all(each in messages[:index] for each in earlier), f"{message} has overtaken {earlier}"
                 assert len(earlier) < consumer.state.messages_per_key
             if is_leased:

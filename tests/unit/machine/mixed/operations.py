@@ -210,9 +210,9 @@ def settle_item(w, lease):
     if w.seldom("extensions"):
         return deliver.SettleItem(SettleKind.EXTEND, *lease, w.duration_ms())
     if w.seldom("releases"):
-        return deliver.SettleItem(SettleKind.RELEASE, *lease)
+        return deliver.SettleItem(SettleKind.RELEASE, *lease, w.pick(0, 0, 50))
     if w.often("nacks") and w.pick(True, False):
-        return deliver.SettleItem(SettleKind.NACK, *lease, w.pick(-1, 0, 50), w.pick(-1, w.level()))
+        return deliver.SettleItem(SettleKind.NACK, *lease, w.pick(-1, 0, 50), w.pick(-1, w.level()), w.pick("", "e"))
     return deliver.SettleItem(SettleKind.ACK, *lease)
 
 

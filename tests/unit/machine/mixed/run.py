@@ -62,6 +62,7 @@ SMALL_LIMITS = {
     "index_reads_max": 20,
     "index_rows_max": 2,
     "key_steps_max": 3,
+    "retry_moves_max": 2,
     "attempts_per_consumer_max": 3,
     "attempt_ms": 1000,
     "pull_count_max": 6,

@@ -39,6 +39,10 @@ class Turns:
             self._index_number = index.number if is_fair else 0
         return is_fair
 
+    def note_turn(self, message):
+        """Notes that the message's key has had a turn, in whichever level the message counts by now."""
+        self._passed_by = {line: keys for line, keys in self._passed_by.items() if line[1] != message.key}
+
     def take(self, message, waiting):
         """Notes the turn of the message's key. `waiting` has the other messages that the pull could have taken."""
         lines = dict.fromkeys((each.level, each.key) for each in waiting if each.level == message.level)
