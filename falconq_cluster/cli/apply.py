@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from falconq_cluster.cli.connection import Connection, with_connection
+from falconq_cluster.cli.input_files import existing_or_stdin
 from falconq_cluster.cli.options import STANDARD_STREAM, AsJson, Yes
 from falconq_cluster.cli.output import EXIT_NOTHING, EXIT_USAGE, as_text, confirm, counted, echo, print_json, stop, warn
 from falconq_cluster.cli.responses import as_dictionary
@@ -59,7 +60,14 @@ class Change:
 def apply(
     file: Annotated[
         Path,
-        typer.Option("--file", "-f", exists=True, dir_okay=False, allow_dash=True, help="YAML file, or - for stdin."),
+        typer.Option(
+            "--file",
+            "-f",
+            callback=existing_or_stdin,
+            dir_okay=False,
+            allow_dash=True,
+            help="YAML file, or - for stdin.",
+        ),
     ],
     *,
     yes: Yes = False,

@@ -19,6 +19,7 @@ import typer
 
 from falconq_cluster.cli.connection import Connection, with_connection
 from falconq_cluster.cli.help import App
+from falconq_cluster.cli.input_files import existing_or_stdin
 from falconq_cluster.cli.node_support import on_stored_data
 from falconq_cluster.cli.options import STANDARD_STREAM, AsJson, ShardName
 from falconq_cluster.cli.output import EXIT_UNAVAILABLE, EXIT_USAGE, echo, print_json, show, stop
@@ -175,7 +176,7 @@ def check(
         typer.Argument(
             metavar="FILE",
             help="A file from 'falconq cluster backup', or - for stdin.",
-            exists=True,
+            callback=existing_or_stdin,
             dir_okay=False,
             allow_dash=True,
         ),

@@ -22,6 +22,7 @@ import msgspec
 import typer
 
 from falconq_cluster.cli.connection import Connection, Topic, exit_code_of, with_connection
+from falconq_cluster.cli.input_files import existing_or_stdin
 from falconq_cluster.cli.message_input import Entry, NotJsonError, read_argument, read_entries
 from falconq_cluster.cli.options import STANDARD_STREAM, AsJson, duration_option, to_ms
 from falconq_cluster.cli.output import EXIT_UNKNOWN, EXIT_USAGE, as_text, counted, show, stop, warn
@@ -170,7 +171,7 @@ def publish(
         typer.Option(
             "--file",
             "-f",
-            exists=True,
+            callback=existing_or_stdin,
             dir_okay=False,
             allow_dash=True,
             help="Publish each JSON value in this file, or - for stdin. Can be repeated.",

@@ -145,14 +145,16 @@ class KeyTurns:
         fresh_max = queues.room(entry, queue) if queue.count else 0
         if retries is not None and not (fresh_max and entry.retried_levels & bit):
             count = self._take_retry(entry, retries, level, count_max)
-            entry.retried_levels |= bit
+            entry.retried_levels |= bit if count else 0
+            keeps_turn = not count and queues.may_deliver(entry, queue)  # Its retry was gone.
         else:
+            keeps_turn = False
             is_alone = is_alone and retries is None
             turn_count = self.per_key_max if queues.is_ordered(entry.key) else count_max if is_alone else 1
             count = self._take_from(entry, queue, min(count_max, turn_count, fresh_max))
             if count:
                 entry.retried_levels &= ~bit
-        if count or not room.is_full:
+        if count or not (room.is_full or keeps_turn):
             queues.end_turn(entry, queue)
         if not count:
             work.steps_left -= PAGE_STEPS

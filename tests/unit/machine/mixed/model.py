@@ -471,12 +471,6 @@ class Model:
     def _follow_deliveries(self, operation, result):
         if not isinstance(operation, Pull | LeasePull | LeaseEach):
             return
-        topic = self.topics.get(operation.topic)
-        consumer = topic and topic.consumers.get(operation.consumer)
-        for message in consumer.in_flight if consumer else ():
-            found = self._unsettled(topic, consumer, message)
-            if found is None or found.row.reason:
-                consumer.turns.note_turn(message)  # Its key has spent a turn on dropping it.
         for each in result.results if isinstance(operation, LeaseEach) else [result]:
             if ranges := _ranges_of(each):
                 topic = self.topics[operation.topic]

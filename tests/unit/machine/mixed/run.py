@@ -282,8 +282,11 @@ class Run:
         view = self.node.views.consumers.consumer(topic.state.name, name)
         doubtful_count = sum(each.is_cancelled or each.has_ttl for each in topic.messages.values())
         assert sum(view.lag) <= doubtful_count
-        assert view.leased_count == view.returned_count == 0
-        assert consumer.lost_count <= sum(view.lost) <= consumer.lost_count + doubtful_count
+        # Messages that version 7 has blocked stay in memory after a purge, until retention or a pull drops them.
+        left = [topic.messages[each.partition, each.offset] for each in consumer.state.in_flight if each.row.is_blocked]
+        assert view.leased_count == 0
+        assert view.returned_count == sum(each.is_trimmed for each in left)
+        assert consumer.lost_count <= sum(view.lost) + view.returned_count <= consumer.lost_count + doubtful_count
 
     def _owed(self):
         """Returns the messages that consumers have yet to settle, by (topic, consumer)."""

@@ -31,6 +31,8 @@ class Turns:
             and topic.fairness.policy == BY_KEY
             and not topic.fairness.in_flight_per_key_max
             and consumer.config.ordering is Ordering.NONE
+            # A receive spends a key's turn on each message that it moves to the dead-letter queue.
+            and not (topic.is_queue(consumer.name) and topic.sqs.config.dead_letter_topic)
             # With fewer steps, a key may spend its turn on skipping messages that are gone.
             and tx.limits.key_steps_max == MachineLimits().key_steps_max
         )
