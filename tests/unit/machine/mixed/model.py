@@ -475,6 +475,8 @@ class Model:
             if ranges := _ranges_of(each):
                 topic = self.topics[operation.topic]
                 pull = operation.as_pull(1) if isinstance(operation, LeaseEach) else operation
+                if pull is not operation:
+                    topic.consumers[operation.consumer].turns.forget_if_indexing_is_slow(self._tx.limits)
                 self.deliveries.append((topic, ranges))
                 self._deliver(topic, topic.consumers[operation.consumer], pull, ranges, each)
 

@@ -18,6 +18,12 @@ class Turns:
     def forget(self):
         self._passed_by.clear()
 
+    def forget_if_indexing_is_slow(self, limits):
+        """A `LeaseEach` may choose several times, and with small limits only its last choice has a complete index."""
+        usual = MachineLimits()
+        if (limits.index_reads_max, limits.index_rows_max) != (usual.index_reads_max, usual.index_rows_max):
+            self.forget()
+
     def begin_pull(self, tx, topic, consumer):
         """Returns whether the pull that was just applied had to be fair. Both arguments are the machine's states."""
         index = consumer.key_index
