@@ -18,8 +18,15 @@ USED = ("PublishBody", "BatchResultsAnswer", "PullBody", "DeliveriesAnswer", "Ac
 REFERENCE = re.compile(r'"#/components/schemas/(\w+)"')
 
 
+def _with_null_last(schema: dict) -> dict:
+    """Versions of msgspec list the members of a union in different orders."""
+    if isinstance(schema.get("anyOf"), list):
+        schema["anyOf"].sort(key=lambda member: member.get("type") == "null")
+    return schema
+
+
 async def _document() -> dict:
-    return json.loads(document_text())
+    return json.loads(document_text(), object_hook=_with_null_last)
 
 
 def generated(generator: str) -> str:
