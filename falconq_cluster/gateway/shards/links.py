@@ -76,6 +76,8 @@ class Link(asyncio.Protocol):
         self._reader: asyncio.StreamReader | None = asyncio.StreamReader(STREAM_BUFFER_BYTES)
         """It gets the bytes of the handshake and of a stream."""
         self._parts: list[bytes] = []
+        self._whole: bytearray | None = None
+        """A response that has room arrives in here. Small parts would leave gaps that large bodies can't reuse."""
         self._missing = 0
         self._held_bytes = 0
         """What the response in progress counts for in the budget."""
@@ -163,7 +165,14 @@ class Link(asyncio.Protocol):
             self._reader.feed_data(data)
             return
         self._read_bytes_max = max(self._read_bytes_max, len(data))
-        if self._parts:
+        if self._whole is not None:
+            start = len(self._whole) - self._missing
+            self._whole[start : start + len(data)] = data
+            self._missing -= len(data)
+            if self._missing > 0:
+                return
+            data, self._whole = bytes(self._whole), None
+        elif self._parts:
             self._parts.append(data)
             self._missing -= len(data)
             if self._missing > 0:
@@ -211,6 +220,10 @@ class Link(asyncio.Protocol):
             return
         if budget.unread_bytes < budget.bytes_max:
             self._hold(read_bytes + self._missing)
+            if self._parts:
+                start, self._parts = b"".join(self._parts), []
+                self._whole = bytearray(len(start) + self._missing)
+                self._whole[: len(start)] = start
             self._transport.resume_reading()
         elif self.may_drop or budget.is_overdrawn:
             self.has_lacked_room, self._parts = True, []
@@ -260,7 +273,7 @@ class Link(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         del exc
-        self.is_open, self._parts = False, []
+        self.is_open, self._parts, self._whole = False, [], None
         self._unwritten.clear()
         del self._transport  # Its TLS buffers must not wait for the garbage collector.
         self._hold(0)

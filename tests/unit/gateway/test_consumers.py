@@ -29,6 +29,8 @@ SHOWN = {
     "inFlight": 2,
     "returned": 1,
     "lost": {"low": 2, "high": 0},
+    "failed": 0,
+    "lastErrors": [],
 }
 
 

@@ -12,6 +12,7 @@ from aiohttp import ClientSession
 
 from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.limits import BrokerLimits
+from falconq_cluster.broker.proposals.gathering import PAUSE_MS
 from falconq_cluster.broker.quotas.token_holdings import SUM_MS
 from falconq_cluster.config.addresses import Address
 from falconq_cluster.machine.commands.capacity import Capacity
@@ -47,6 +48,8 @@ class Tenants:
     async def move(self) -> None:
         while True:
             self.cluster.turn()
+            if any(node.proposals._gathering.is_waiting for node in self.cluster.nodes.values()):
+                self.advance(PAUSE_MS)
             await asyncio.sleep(0)
 
     async def post(self, path: str, body: object, *, token: str = "shop", node: int = 0, **headers: str) -> Reply:
