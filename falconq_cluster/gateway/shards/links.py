@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import hmac
 import secrets
+import socket
 from collections import deque
 from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass, field
@@ -31,6 +32,8 @@ from falconq_cluster.gateway.shards.wire import (
 from falconq_cluster.tls import BUFFER_BYTES, READ_COPIES, RECORD_BYTES, TlsReadBuffer
 
 STREAM_BUFFER_BYTES = 65_536
+TLS_RECEIVE_BYTES = 65_536
+"""The kernel's receive buffer of a TLS link. It bounds the first read, which comes before the budget can refuse it."""
 ROOM_POLL_SECONDS = 0.02
 GROWN_BYTES_MAX = 16 * 1024 * 1024
 """The TLS buffers of links that have read large responses may take this much. Further such links are not reused."""
@@ -159,6 +162,8 @@ class Link(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(high=1, low=0)
+        if self._dialler.tls is not None:
+            transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, TLS_RECEIVE_BYTES)
 
     def data_received(self, data: bytes) -> None:
         if self._reader is not None:
