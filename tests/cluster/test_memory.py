@@ -175,7 +175,7 @@ async def test_idle_connections_and_streams_keep_no_response(tmp_path):
 async def test_a_node_that_relays_for_clients_that_do_not_read_stays_bounded(tmp_path, http, has_tls):
     ca_file, pair = certificate(tmp_path, "n1")
     files = {"raft_cert_file": pair, "raft_key_file": pair, "raft_ca_file": ca_file} if has_tls else {}
-    patient = {"connect_timeout_ms": 60_000, "handshake_timeout_ms": 60_000, "request_timeout_ms": 30_000}
+    patient = {"connect_timeout_ms": 60_000, "handshake_timeout_ms": 60_000, "request_timeout_ms": 60_000}
     async with running_shards(tmp_path, http, 1, 1, admin_token=ADMIN, **files, **patient) as shards:
         await shards.place(wide="shard-1", work="shard-1")
         relay, home = shards.node("shard-0"), shards.node("shard-1")

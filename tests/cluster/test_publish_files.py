@@ -65,7 +65,7 @@ def stored_count(client, topic):
 @pytest.mark.parametrize(
     ("field", "value"),
     [
-        ("partitionKey", 42),
+        ("partitionKey", [42]),
         ("partitionKey", ""),
         ("delayMs", "5m"),
         ("ttlMs", 0),
@@ -115,7 +115,7 @@ def test_a_message_is_checked_against_the_limits_of_the_nodes(publish, client, t
 
 def test_a_faulty_value_in_a_pipe_is_named_with_its_line_and_the_others_are_published(url, client, topic):
     command = [sys.executable, "-m", "falconq_cluster", "publish", topic, "--batch", "--url", url]
-    lines = "\n".join([entry(1), entry(partitionKey=42), entry(3)])
+    lines = "\n".join([entry(1), entry(partitionKey=[42]), entry(3)])
     done = subprocess.run(command, input=lines, text=True, capture_output=True, check=False, timeout=60)
     assert (done.returncode, stored_count(client, topic)) == (65, 2)
     assert "stdin:2: field 'partitionKey'" in done.stderr

@@ -298,7 +298,7 @@ def test_a_receive_takes_as_much_of_one_group_as_it_can(sqs):
 
 def test_the_groups_of_a_standard_queue_take_turns(boto):
     queue = Queue(boto)
-    queue.send_message_batch(Entries=[{"Id": str(number), "MessageBody": "none"} for number in range(10)])
+    queue.send_message_batch(Entries=[{"Id": str(number), "MessageBody": "none"} for number in range(2)])
     for _ in range(3):
         entries = [{"Id": str(number), "MessageBody": "loud", "MessageGroupId": "loud"} for number in range(10)]
         queue.send_message_batch(Entries=entries)

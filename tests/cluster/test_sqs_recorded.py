@@ -153,10 +153,10 @@ def test_a_group_that_becomes_visible_again_follows_one_that_was_waiting(boto):
     assert queue.bodies() == ["c1", "c2", "a1", "a2", "b1", "b2"]
 
 
-def test_a_backlog_of_other_groups_delays_a_redelivery_by_one_turn_only(boto):
+def test_a_redelivery_waits_for_the_turn_of_its_group(boto):
     queue = fifo_with(boto, "a1", "b1", "c1", "d1")
     queue.hide(queue.receive(1)[0], 0)
-    assert [queue.bodies(1) for _ in range(4)] == [["b1"], ["a1"], ["c1"], ["d1"]]
+    assert [queue.bodies(1) for _ in range(4)] == [["b1"], ["c1"], ["d1"], ["a1"]]
 
 
 def test_an_attempt_cannot_be_retried_after_one_of_its_messages_was_deleted(boto):

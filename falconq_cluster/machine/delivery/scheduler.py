@@ -278,6 +278,8 @@ class _Choice:
             level.returned_count -= 1
             if self.turns is not None:  # The next message of its key may be ready now.
                 level.returned_count = self.consumer.in_flight.ready_count(level.number)
+        if self.consumer.retries and self.turns is None and self.first_ready(level.number) is None:
+            level.returned_count = 0  # The other stored retries are not due, and must not begin a weighted round.
         return count
 
     def _was_dropped(self, held: InFlightMessage) -> bool:
