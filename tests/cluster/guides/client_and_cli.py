@@ -89,7 +89,7 @@ async def follow_cli(cluster: Cluster, tmp_path: Path) -> None:
         "leaseMs +30000",
         "billing +0 +0 +0",
         "n3 +(follower|leader)",
-        'builder +1 +no such branch +{"build":2}',
+        'builder +1 +no such branch +[0-9.]+ +{"build":2}',
         "reason +no such branch",
         "redriving 1 message to topic images",
         r"~ topic images\n    partitions: 2 -> 4\n~ consumer images/builder\n    leaseMs: 60000 -> 120000\n",
