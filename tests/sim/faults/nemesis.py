@@ -183,6 +183,8 @@ class Nemesis:
         def end() -> None:
             if host.node is node:
                 self._cluster.crash(host)
+                if self._is_over and not host.is_held_down:
+                    self._cluster.start(host)  # Healing has started every node, so this one must not stay away.
 
         def schedule_end() -> None:
             self._world.at(0, end)
