@@ -86,6 +86,6 @@ def test_a_newcomer_gets_from_nothing_to_a_message_that_survives_the_leader_and_
     installed = {package["name"] for package in json.loads(output_of(".venv/bin/pip", "list", "--format", "json"))}
     assert {"falconq-cluster", "pysyncobj"} <= installed
     assert not installed & {"pytest", "mypy", "ruff", "hypothesis", "schemathesis", "playwright"}
-    assert output_of("make", "--dry-run", "run").splitlines() == [".venv/bin/falconq dev up --demo "]
+    assert output_of("make", "--dry-run", "run").split() == [".venv/bin/falconq", "dev", "up", "--demo"]
     measured = json.loads(output_of(".venv/bin/falconq", "bench", "publish", "--dev", "--duration", "1", "--json"))
     assert (measured["operations"][0]["requests"] > 0, measured["errors"]) == (True, {})
