@@ -6,7 +6,7 @@ from typing import ClassVar
 
 import msgspec
 
-from falconq_cluster.machine.commands.base import KeysWritten, Operation, Refused
+from falconq_cluster.machine.commands.base import KeysWritten, Operation, Refused, TopicRequest
 from falconq_cluster.machine.versions import APPEND_EACH_VERSION
 
 DEDUPE_KEYS_MAX = 4
@@ -34,13 +34,10 @@ class DedupeId(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Of what a repeat must be equal in (`operations.dedupe.digest_of`); empty: of the level and the records."""
 
 
-class Append(Operation, frozen=True, tag=1):
+class Append(TopicRequest, frozen=True, tag=1):
     """Append records to one (topic, partition, level)."""
 
     adds_messages: ClassVar[bool] = True
-    not_after_ms: int
-    """Log time after which the operation is refused as `expired` (P10); NO_DEADLINE never expires."""
-    topic: str
     partition: int
     level: int
     """Position in the topic's levels, 0 is the least urgent."""
@@ -52,6 +49,10 @@ class Append(Operation, frozen=True, tag=1):
     routed_by: int = 0
     """Number of partitions among which the origin chose; if the topic has another number, the append is refused as
     `partitions_changed`. 0: the client chose."""
+
+    @property
+    def creates_topic(self) -> bool:
+        return self.may_create
 
     def size_bytes(self) -> int:
         return len(self.records) + len(self.topic) + 48
@@ -179,12 +180,10 @@ class Part(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Log time at which they expire, instead of `ttl_ms`; 0 never."""
 
 
-class AppendMany(Operation, frozen=True, tag=30):
+class AppendMany(TopicRequest, frozen=True, tag=30):
     """Append all parts to one topic, or none."""
 
     adds_messages: ClassVar[bool] = True
-    not_after_ms: int
-    topic: str
     parts: list[Part]
     may_create: bool
     expected: tuple[tuple[int, int], ...] = ()
@@ -193,6 +192,10 @@ class AppendMany(Operation, frozen=True, tag=30):
     """Has a digest: a retry of the same messages may be cut into other parts."""
     routed_by: int = 0
     """As in `Append`; 0 if the client chose the partition of every message."""
+
+    @property
+    def creates_topic(self) -> bool:
+        return self.may_create
 
     def size_bytes(self) -> int:
         size = sum(len(part.records) + _PART_BYTES for part in self.parts)

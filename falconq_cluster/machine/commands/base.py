@@ -26,6 +26,29 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, gc=False, tag_fiel
     """The first cluster version that has the operation; until then it is refused (machine/versions.py)."""
     adds_messages: ClassVar[bool] = False
     """Refused while the disks are nearly full."""
+    travels_alone: ClassVar[bool] = False
+    """It may write a row for each partition, so it shares its command with no other operation."""
+    is_of_worker: ClassVar[bool] = False
+    """Workers send many of it, each for few messages, so it may wait a moment for others."""
+
+
+class TopicRequest(Operation, frozen=True):
+    """The base of the operations that a client asks for on one topic. Only the topic's shard applies them."""
+
+    deletes_topic: ClassVar[bool] = False
+    not_after_ms: int
+    """The log time after which the operation is refused as `expired` (P10), or NO_DEADLINE."""
+    topic: str
+
+    @property
+    def linked_topic(self) -> str:
+        """A second topic that must live in the same shard, or "". It may be any text that a client has sent."""
+        return ""
+
+    @property
+    def creates_topic(self) -> bool:
+        """Whether it creates its topic if that is missing."""
+        return False
 
 
 class Unsupported(Operation, frozen=True, tag=51):

@@ -7,7 +7,7 @@ from typing import ClassVar
 
 import msgspec
 
-from falconq_cluster.machine.commands.base import KeysWritten, Operation
+from falconq_cluster.machine.commands.base import KeysWritten, Operation, TopicRequest
 from falconq_cluster.machine.commands.deliver import LEASE_BYTES, OpenStream, StreamOpened
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.versions import KEY_QUEUES_VERSION
@@ -79,11 +79,9 @@ CREATED_CONFIG = ConsumerConfig(expire_after_ms=0)
 """The defaults of a consumer that a SetConsumer creates: what somebody set up by hand does not vanish by itself."""
 
 
-class SetConsumer(Operation, frozen=True, tag=22):
+class SetConsumer(TopicRequest, frozen=True, tag=22):
     """Create a consumer, or change the given settings of one."""
 
-    not_after_ms: int
-    topic: str
     consumer: str
     given: ConsumerSettings
     offsets: tuple[int, ...] = ()
@@ -109,11 +107,9 @@ class SetBatchingConsumer(SetConsumer, frozen=True, kw_only=True, tag=46):
         return cls(**msgspec.structs.asdict(change), messages_per_key=messages_per_key)
 
 
-class DeleteConsumer(Operation, frozen=True, tag=23):
+class DeleteConsumer(TopicRequest, frozen=True, tag=23):
     """Delete a consumer; its leases and cursors are erased later (P12)."""
 
-    not_after_ms: int
-    topic: str
     consumer: str
 
     def size_bytes(self) -> int:
@@ -123,11 +119,9 @@ class DeleteConsumer(Operation, frozen=True, tag=23):
         return _consumer_keys(partitions)
 
 
-class Seek(Operation, frozen=True, tag=24):
+class Seek(TopicRequest, frozen=True, tag=24):
     """Move a consumer's cursors. All its leases end."""
 
-    not_after_ms: int
-    topic: str
     consumer: str
     to: Start
     offsets: tuple[int, ...] = ()
@@ -140,11 +134,9 @@ class Seek(Operation, frozen=True, tag=24):
         return _consumer_keys(partitions)
 
 
-class PauseConsumer(Operation, frozen=True, tag=25):
+class PauseConsumer(TopicRequest, frozen=True, tag=25):
     """Stop deliveries to a consumer, or resume them. Leases can be settled meanwhile."""
 
-    not_after_ms: int
-    topic: str
     consumer: str
     is_paused: bool
 
@@ -155,12 +147,10 @@ class PauseConsumer(Operation, frozen=True, tag=25):
         return _consumer_keys(partitions)
 
 
-class Redrive(Operation, frozen=True, tag=26):
+class Redrive(TopicRequest, frozen=True, tag=26):
     """Move dead letters of a topic back, in as many commands as it takes (P12)."""
 
     adds_messages: ClassVar[bool] = True
-    not_after_ms: int
-    topic: str
     count_max: int
     """0 for all that exist when the operation is applied; NOTHING to end the redrive that is in progress."""
     rate: int = 0

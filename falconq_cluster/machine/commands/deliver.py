@@ -8,7 +8,7 @@ from typing import Annotated, ClassVar
 import msgspec
 
 from falconq_cluster.machine.commands.append import AppendMany
-from falconq_cluster.machine.commands.base import KeysWritten, Operation, Refused
+from falconq_cluster.machine.commands.base import KeysWritten, Refused, TopicRequest
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.versions import EXISTING_CONSUMER_VERSION, LEASE_EACH_VERSION, LEASE_RUNS_VERSION
 
@@ -39,11 +39,9 @@ class StreamKind(IntEnum):
     """One of several."""
 
 
-class Pull(Operation, frozen=True, tag=2):
+class Pull(TopicRequest, frozen=True, tag=2):
     """Take the next messages for a consumer and move its cursors past them (autoCommit)."""
 
-    not_after_ms: int
-    topic: str
     consumer: str
     partition: int
     """-1 for all partitions."""
@@ -64,11 +62,10 @@ class Pull(Operation, frozen=True, tag=2):
         return KeysWritten(own, partitions + ATTEMPTS_FORGOTTEN_MAX, (self.topic, self.consumer))
 
 
-class LeasePull(Operation, frozen=True, tag=20):
+class LeasePull(TopicRequest, frozen=True, tag=20):
     """Lease the next messages to a worker of a consumer."""
 
-    not_after_ms: int
-    topic: str
+    is_of_worker: ClassVar[bool] = True
     consumer: str
     count_max: int
     bytes_max: int
@@ -115,12 +112,10 @@ class LeasePullExisting(LeasePull, frozen=True, tag=37):
     since: ClassVar[int] = EXISTING_CONSUMER_VERSION
 
 
-class LeaseEach(Operation, frozen=True, tag=38):
+class LeaseEach(TopicRequest, frozen=True, tag=38):
     """Lease one message for each nonce. It does the work of that many pulls of one consumer, and chooses only once."""
 
     since: ClassVar[int] = LEASE_EACH_VERSION
-    not_after_ms: int
-    topic: str
     consumer: str
     lease_ms: int
     level_min: int
@@ -169,11 +164,10 @@ class SettleItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """REJECT: why, for people; NACK: the worker's error. Both are stored with the message."""
 
 
-class Settle(Operation, frozen=True, tag=21):
+class Settle(TopicRequest, frozen=True, tag=21):
     """End or extend leases of one consumer; each item succeeds or fails alone."""
 
-    not_after_ms: int
-    topic: str
+    is_of_worker: ClassVar[bool] = True
     consumer: str
     items: list[SettleItem]
 
@@ -204,12 +198,10 @@ class LeaseRange(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return range(self.offset, self.offset + self.count)
 
 
-class AckRanges(Operation, frozen=True, tag=33):
+class AckRanges(TopicRequest, frozen=True, tag=33):
     """Acknowledge leases of one consumer; the short form of `one_by_one`, with the same result."""
 
     since: ClassVar[int] = LEASE_RUNS_VERSION
-    not_after_ms: int
-    topic: str
     consumer: str
     ranges: list[LeaseRange]
 
@@ -235,17 +227,19 @@ class AckRanges(Operation, frozen=True, tag=33):
         return KeysWritten(self.count + len(self.ranges) + 1)
 
 
-class AckAndAppend(Operation, frozen=True, tag=32):
+class AckAndAppend(TopicRequest, frozen=True, tag=32):
     """Acknowledge messages and append what came of them, or change nothing. The result is that of the append."""
 
     adds_messages: ClassVar[bool] = True
-    not_after_ms: int
-    topic: str
     consumer: str
     leases: list[tuple[int, int, bytes]]
     """(partition, offset, nonce) of each acknowledged message."""
     append: AppendMany
     """Has a key, by which a repeat is told from a lost lease."""
+
+    @property
+    def linked_topic(self) -> str:
+        return self.append.topic
 
     def size_bytes(self) -> int:
         return len(self.topic) + len(self.consumer) + 64 + len(self.leases) * LEASE_BYTES + self.append.size_bytes()
@@ -319,11 +313,9 @@ class LeaseSettled(msgspec.Struct, frozen=True, tag=True):
     """(position in the items, code, detail) of those that changed nothing."""
 
 
-class OpenStream(Operation, frozen=True, tag=29):
+class OpenStream(TopicRequest, frozen=True, tag=29):
     """Open an event stream, or resume one after the last delivery that its client has seen (P20)."""
 
-    not_after_ms: int
-    topic: str
     consumer: str
     nonce: bytes
     """16 random bytes of the origin."""

@@ -6,7 +6,7 @@ from typing import ClassVar
 
 import msgspec
 
-from falconq_cluster.machine.commands.base import KeysWritten, Operation
+from falconq_cluster.machine.commands.base import KeysWritten, TopicRequest
 from falconq_cluster.machine.versions import SINGLE_REDRIVE_VERSION
 
 EDIT_KEYS_MAX = 15
@@ -14,11 +14,9 @@ EDIT_KEYS_MAX = 15
 positions of their ids and the partition (11), is counted as a tombstone (1), and enters another level (3)."""
 
 
-class ChangeMessage(Operation, frozen=True, tag=42):
+class ChangeMessage(TopicRequest, frozen=True, tag=42):
     """Change the level or the due time of a message that was never delivered."""
 
-    not_after_ms: int
-    topic: str
     log_index: int
     number: int
     """The message's id is "<log_index>.<number>"."""
@@ -40,11 +38,9 @@ class ChangeMessage(Operation, frozen=True, tag=42):
         return KeysWritten(EDIT_KEYS_MAX)
 
 
-class CancelMessage(Operation, frozen=True, tag=43):
+class CancelMessage(TopicRequest, frozen=True, tag=43):
     """Remove a message that was never delivered."""
 
-    not_after_ms: int
-    topic: str
     log_index: int
     number: int
     partition: int = -1
@@ -59,13 +55,11 @@ class CancelMessage(Operation, frozen=True, tag=43):
         return KeysWritten(EDIT_KEYS_MAX)
 
 
-class RedriveMessage(Operation, frozen=True, tag=45):
+class RedriveMessage(TopicRequest, frozen=True, tag=45):
     """Move one dead letter of a topic back."""
 
     since: ClassVar[int] = SINGLE_REDRIVE_VERSION
     adds_messages: ClassVar[bool] = True
-    not_after_ms: int
-    topic: str
     log_index: int
     number: int
     partition: int

@@ -11,7 +11,7 @@ from typing import ClassVar
 
 import msgspec
 
-from falconq_cluster.machine.commands.base import KeysWritten, Operation
+from falconq_cluster.machine.commands.base import KeysWritten, TopicRequest
 from falconq_cluster.machine.commands.deliver import LEASE_BYTES
 from falconq_cluster.machine.versions import SQS_VERSION
 
@@ -37,12 +37,10 @@ class QueueConfig(msgspec.Struct, frozen=True, array_like=True):
     tags: dict[str, str]
 
 
-class QueueCommand(Operation, frozen=True):
+class QueueCommand(TopicRequest, frozen=True):
     """The base of the operations on one queue."""
 
     since: ClassVar[int] = SQS_VERSION
-    not_after_ms: int
-    topic: str
 
     def size_bytes(self) -> int:
         return len(self.topic) + 256
@@ -55,8 +53,17 @@ class QueueCommand(Operation, frozen=True):
 class SetQueue(QueueCommand, frozen=True, tag=110):
     """Create or change a queue, if it still has this version. An existing topic becomes a queue."""
 
+    travels_alone: ClassVar[bool] = True
     if_version: int
     config: QueueConfig
+
+    @property
+    def creates_topic(self) -> bool:
+        return self.if_version == NO_QUEUE
+
+    @property
+    def linked_topic(self) -> str:
+        return self.config.dead_letter_topic
 
     def size_bytes(self) -> int:
         pairs = (*self.config.attributes.items(), *self.config.tags.items())
@@ -66,9 +73,14 @@ class SetQueue(QueueCommand, frozen=True, tag=110):
 class DeleteQueue(QueueCommand, frozen=True, tag=111):
     """Delete a queue. Its topic stays if it was there before the queue."""
 
+    travels_alone: ClassVar[bool] = True
+    deletes_topic: ClassVar[bool] = True
+
 
 class PurgeQueue(QueueCommand, frozen=True, tag=112):
     """Remove all messages, also hidden and delayed ones, and forget their deduplication ids."""
+
+    travels_alone: ClassVar[bool] = True
 
 
 class UseGroups(QueueCommand, frozen=True, tag=116):
@@ -90,6 +102,7 @@ class Receipt(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class SettleReceipts(QueueCommand, frozen=True, tag=113):
     """Delete messages or change their visibility. Each receipt succeeds or fails alone."""
 
+    is_of_worker: ClassVar[bool] = True
     receipts: list[Receipt]
 
     def size_bytes(self) -> int:
@@ -109,6 +122,10 @@ class StartMove(QueueCommand, frozen=True, tag=114):
     """The topic of the destination queue, or "" to return each message to its source."""
     rate: int
     """The most messages to move per second, or 0 for no limit."""
+
+    @property
+    def linked_topic(self) -> str:
+        return self.destination
 
 
 class CancelMove(QueueCommand, frozen=True, tag=115):

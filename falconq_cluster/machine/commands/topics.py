@@ -6,7 +6,7 @@ from typing import ClassVar
 
 import msgspec
 
-from falconq_cluster.machine.commands.base import KeysWritten, Operation
+from falconq_cluster.machine.commands.base import KeysWritten, Operation, TopicRequest
 from falconq_cluster.machine.stored_settings import NO_FAIRNESS, NO_QUOTAS, Fairness, Quotas, TopicConfig, TopicSettings
 from falconq_cluster.machine.versions import ERASURE_GAPS_VERSION, KEY_QUEUES_VERSION, PURGE_DELAYED_VERSION
 
@@ -14,17 +14,24 @@ ANY_VERSION, EXISTING_VERSION, MISSING_VERSION = 0, -1, -2
 """Instead of a version: any or none, any, none."""
 
 
-class SetTopic(Operation, frozen=True, tag=10):
+class SetTopic(TopicRequest, frozen=True, tag=10):
     """Create a topic, or change the settings of one."""
 
-    not_after_ms: int
-    topic: str
+    travels_alone: ClassVar[bool] = True
     if_version: int
     """The version that the topic must have, or one of the three constants above; else `precondition_failed`."""
     is_change: bool
     """The topic must exist."""
     given: TopicSettings
     """Other settings keep their values, or take their defaults in a new topic."""
+
+    @property
+    def creates_topic(self) -> bool:
+        return not self.is_change
+
+    @property
+    def linked_topic(self) -> str:
+        return self.given.dead_letter_topic or ""
 
     def size_bytes(self) -> int:
         return len(self.topic) + 160 + _settings_bytes(self.given)
@@ -54,11 +61,11 @@ class SetFairTopic(SetTopic, frozen=True, kw_only=True, tag=14):
     in_flight_per_key_max: int | None = None
 
 
-class DeleteTopic(Operation, frozen=True, tag=11):
+class DeleteTopic(TopicRequest, frozen=True, tag=11):
     """Delete a topic; its messages are erased later (P12)."""
 
-    not_after_ms: int
-    topic: str
+    travels_alone: ClassVar[bool] = True
+    deletes_topic: ClassVar[bool] = True
     if_version: int
 
     def size_bytes(self) -> int:
@@ -140,11 +147,10 @@ class ApplyRetentionWithGaps(ApplyRetention, frozen=True, kw_only=True, tag=49):
     levels: list[LevelGaps]
 
 
-class Purge(Operation, frozen=True, tag=41):
+class Purge(TopicRequest, frozen=True, tag=41):
     """Trim all messages of a topic; they are erased later (P12)."""
 
-    not_after_ms: int
-    topic: str
+    travels_alone: ClassVar[bool] = True
 
     def size_bytes(self) -> int:
         return len(self.topic) + 160

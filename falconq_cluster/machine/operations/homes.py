@@ -12,13 +12,9 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from falconq_cluster.machine.commands.append import Append, AppendMany
-from falconq_cluster.machine.commands.base import Refused
+from falconq_cluster.machine.commands.base import Refused, TopicRequest
 from falconq_cluster.machine.commands.codec import AnyOperation
-from falconq_cluster.machine.commands.deliver import AckAndAppend
 from falconq_cluster.machine.commands.directory import FIRST, NOWHERE, Entry, Home, Shard, ShardState
-from falconq_cluster.machine.commands.sqs import NO_QUEUE, DeleteQueue, SetQueue, StartMove
-from falconq_cluster.machine.commands.topics import DeleteTopic, SetTopic
 from falconq_cluster.machine.events import DirectoryChanged
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import DirectoryRow
@@ -34,14 +30,14 @@ HOMES_MAX = 100_000
 
 def fence(tx: Transaction, operation: AnyOperation) -> Refused | None:
     """Returns why this shard must not apply a client's operation. Shard 0 first places what the operation creates."""
-    topic: str = getattr(operation, "topic", "")
-    if not topic or not hasattr(operation, "not_after_ms"):
+    if not isinstance(operation, TopicRequest) or not operation.topic:
         return None
-    state, linked = tx.state, _linked_topic(operation)
+    state, topic = tx.state, operation.topic
+    linked = operation.linked_topic if is_name(operation.linked_topic) else ""
     if state.shard_number == FIRST and not tx.is_expired(operation.not_after_ms):
-        if topic not in state.topics and _may_create(operation):
+        if topic not in state.topics and operation.creates_topic:
             place(tx, topic, beside=linked)
-        elif topic in state.topics and isinstance(operation, DeleteTopic | DeleteQueue):
+        elif topic in state.topics and operation.deletes_topic:
             place(tx, topic)  # If it is created again, it must still be beside the topics that it worked with.
     return misplaced(state, topic) or (not_beside(state, topic, linked) if linked else None)
 
@@ -50,28 +46,6 @@ def not_beside(state: State, topic: str, other: str) -> Refused | None:
     """Returns why a request for a topic of this shard can't also use the other topic."""
     refusal = misplaced(state, other)
     return apart(topic, other) if refusal is not None and refusal.code == WRONG_SHARD else refusal
-
-
-def _may_create(operation: AnyOperation) -> bool:
-    if isinstance(operation, Append | AppendMany):
-        return operation.may_create
-    if isinstance(operation, SetQueue):
-        return operation.if_version == NO_QUEUE
-    return isinstance(operation, SetTopic) and not operation.is_change
-
-
-def _linked_topic(operation: AnyOperation) -> str:
-    """Returns the second topic that the operation needs in the same shard, or ""."""
-    name = ""
-    if isinstance(operation, AckAndAppend):
-        name = operation.append.topic
-    elif isinstance(operation, SetTopic):
-        name = operation.given.dead_letter_topic or ""
-    elif isinstance(operation, SetQueue):
-        name = operation.config.dead_letter_topic
-    elif isinstance(operation, StartMove):
-        name = operation.destination
-    return name if is_name(name) else ""
 
 
 def misplaced(state: State, topic: str) -> Refused | None:
