@@ -1,1 +1,1 @@
-"""Experiments that break a cluster on purpose, and a judge that says whether the promises held."""
+"""Experiments that break a cluster on purpose, and a judge that checks its guarantees."""

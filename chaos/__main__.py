@@ -15,7 +15,7 @@ from rich.console import Console
 from chaos import summary as summaries
 from chaos import watch as watching
 from chaos.discovery import AccessError, Credentials, parse_nodes
-from chaos.judge.coverage import Wants
+from chaos.judge.coverage import Requirements
 from chaos.judge.history import read_history
 from chaos.judge.judge import judge as judge_events
 from chaos.labeller import label_forever
@@ -32,9 +32,7 @@ CredentialsOption = Annotated[
         "With ca.crt, an address without a scheme uses https.",
     ),
 ]
-FaultsMinOption = Annotated[
-    int, typer.Option(min=0, help="The verdict is void with fewer faults. Use 0 for faults that only slow nodes down.")
-]
+FAULTS_MIN_HELP = "The verdict is void with fewer faults."
 PatienceOption = Annotated[float, typer.Option(help="Seconds that the cluster has to recover after the faults.")]
 SeedOption = Annotated[int | None, typer.Option(help="Seed of all random choices. By default it is random.")]
 
@@ -65,7 +63,12 @@ def watch(
     service: Annotated[str | None, typer.Option(help="A load balancer, or any node. It gets requests too.")] = None,
     credentials: CredentialsOption = None,
     seconds: Annotated[float, typer.Option(help="Duration of the load.")] = 300.0,
-    faults_min: FaultsMinOption = 1,
+    faults_min: Annotated[
+        int | None, typer.Option(min=0, help=f"{FAULTS_MIN_HELP} By default, a run without any only gets a warning.")
+    ] = None,
+    outage_seconds_min: Annotated[
+        float, typer.Option(min=0, help="A node that is not ready for less time, and does not restart, has no fault.")
+    ] = 0.0,
     patience: PatienceOption = 300.0,
     seed: SeedOption = None,
     out: Annotated[Path, typer.Option(help="Directory in which each run gets its own.")] = Path("build/chaos"),
@@ -83,7 +86,9 @@ def watch(
         service = access.url(service) if service else None
     except ValueError as error:
         raise typer.BadParameter(str(error)) from error
-    options = watching.Options(urls, service, access, seconds, faults_min, patience, _seed(seed), load_file)
+    options = watching.Options(
+        urls, service, access, seconds, faults_min, outage_seconds_min, patience, _seed(seed), load_file
+    )
     try:
         kind = watching.watch(options, out, console)
     except (AccessError, TimeoutError) as error:
@@ -93,9 +98,9 @@ def watch(
 
 
 @app.command()
-def judge(history: Path, faults_min: FaultsMinOption = 1) -> None:
+def judge(history: Path, faults_min: Annotated[int, typer.Option(min=0, help=FAULTS_MIN_HELP)] = 1) -> None:
     """Judge a recorded history again."""
-    verdict = judge_events(read_history(history), Wants(faults_min=faults_min))
+    verdict = judge_events(read_history(history), Requirements(faults_min=faults_min))
     for line in verdict.describe():
         console.print(line)
     raise typer.Exit(0 if verdict.kind == "valid" else 1)

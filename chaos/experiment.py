@@ -1,8 +1,7 @@
-"""Reads the same YAML that Chaos Mesh takes, as faults with a begin and a length.
+"""Reads a Chaos Mesh file into a timeline of faults.
 
-What lives here: the plan of one file: faults in the order in which they begin, each with what it selects.
-Rules: times are the file's own; a Schedule is a fault at each of its times, a Workflow is laid out along one line, with
-a mark where it waits until the cluster is ready. What cannot be performed is refused, never left out.
+A Schedule becomes a fault that repeats. A Workflow is flattened, with a `Ready` step wherever it waits for the cluster.
+A file with anything that the local runner can't inject is refused as a whole.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ import yaml
 from chaos.labeller import ROLE
 
 ONE_SHOT_SECONDS = 15.0
-"""A kill has no length: what follows it is watched for so long."""
+"""A kill has no duration, so its effects are observed for this long."""
 SCHEDULED_COUNT = 2
 KINDS = {
     "podChaos": "PodChaos",
@@ -27,8 +26,8 @@ KINDS = {
     "timeChaos": "TimeChaos",
     "stressChaos": "StressChaos",
 }
-OWN = "DiskChaos"
-"""A kind that Chaos Mesh does not have: `chaos/disk/*.yaml`, see docs/chaos.md."""
+DISK_KIND = "DiskChaos"
+"""The kind of the files in `chaos/disk`, which Chaos Mesh does not have."""
 DISK_ACTIONS = ("power-loss", "wipe", "full", "flip")
 UNITS = {"ns": 1e-9, "us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}
 DURATION = re.compile(r"([0-9.]+)(ns|us|ms|s|m|h)")
@@ -37,7 +36,7 @@ KILLS = ("pod-kill", "container-kill")
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One fault of a plan; `seconds` is 0 for what is done at once."""
+    """One fault of an experiment. `at` is its start in seconds, and `seconds` is 0 for a kill."""
 
     kind: str
     spec: dict[str, Any]
@@ -46,7 +45,7 @@ class Fault:
 
     @property
     def mode(self) -> str:
-        """Its class, as reports name it."""
+        """The fault's class, by which reports group faults."""
         action = str(self.spec.get("action") or "+".join(self.spec.get("stressors", {})) or "offset")
         return f"{self.kind} {action}"
 
@@ -60,7 +59,7 @@ class Ready:
 
 @dataclass(frozen=True, slots=True)
 class Experiment:
-    """The plan of one file."""
+    """The timeline of one file."""
 
     name: str
     path: Path
@@ -69,8 +68,8 @@ class Experiment:
 
     @property
     def disk_actions(self) -> set[str]:
-        """What it does to disks, of our own kind."""
-        return {step.spec["action"] for step in self.steps if isinstance(step, Fault) and step.kind == OWN}
+        """The actions of its DiskChaos faults."""
+        return {step.spec["action"] for step in self.steps if isinstance(step, Fault) and step.kind == DISK_KIND}
 
     @property
     def kinds(self) -> set[str]:
@@ -78,7 +77,7 @@ class Experiment:
 
     @property
     def changes_leader(self) -> bool:
-        """The leader must have changed when it was performed."""
+        """Whether the experiment must cause a change of leader."""
         return any(
             isinstance(step, Fault)
             and role_of(step.spec) == "leader"
@@ -88,43 +87,44 @@ class Experiment:
 
 
 def duration(text: str) -> float:
-    """Seconds of a Go duration. Raises: ValueError."""
+    """Converts a Go duration, such as 1m30s, to seconds. Raises: ValueError."""
     sign, rest = (-1.0, text[1:]) if text.startswith("-") else (1.0, text.removeprefix("+"))
     parts = DURATION.findall(rest)
     if not parts or "".join(number + unit for number, unit in parts) != rest:
-        raise ValueError(f"{text!r} is no duration, such as 1m30s")
+        raise ValueError(f"{text!r} is not a duration; write one such as 1m30s")
     return sign * sum(float(number) * UNITS[unit] for number, unit in parts)
 
 
 def role_of(spec: dict[str, Any]) -> str | None:
-    """`leader`, `follower`, or None for any node."""
+    """Returns the role that a fault selects: `leader`, `follower`, or None for any node."""
     labels = spec.get("selector", {}).get("labelSelectors", {})
     role = labels.get(ROLE)
     return str(role) if role is not None else None
 
 
 def load(path: Path) -> Experiment:
-    """The plan of a file. Raises: ValueError, with the file's name, for what nothing here performs."""
+    """Reads an experiment. Raises: ValueError, with the file's name, for a fault that can't be injected locally."""
     document = yaml.safe_load(path.read_text())
     kind, spec = document["kind"], document["spec"]
     try:
         if kind == "Workflow":
             templates = {template["name"]: template for template in spec["templates"]}
-            steps, seconds = _laid_out(templates, spec["entry"], 0.0)
+            steps, seconds = _flatten(templates, spec["entry"], 0.0)
         elif kind == "Schedule":
             steps, seconds = _scheduled(spec)
-        elif kind == OWN:
+        elif kind == DISK_KIND:
             if spec["action"] not in DISK_ACTIONS:
-                raise ValueError(f"nothing here performs the action {spec['action']!r} of a {OWN}")
+                raise ValueError(f"{spec['action']!r} is not an action of {DISK_KIND}")
             fault = _fault(kind, spec, 0.0, None)
             steps, seconds = [Ready(0.0), fault], max(fault.seconds, ONE_SHOT_SECONDS)
         elif kind in KINDS.values():
             fault = _fault(kind, spec, 0.0, None)
             steps, seconds = [fault], fault.seconds or ONE_SHOT_SECONDS
-            if spec.get("action") == "mistake":  # its node is wiped in the end: two at once are another promise
+            # This fault ends by wiping its node, which is safe only while the others are healthy.
+            if spec.get("action") == "mistake":
                 steps = [Ready(0.0), fault]
         else:
-            raise ValueError(f"nothing here performs a {kind}")
+            raise ValueError(f"the local runner does not support {kind}")
     except (KeyError, ValueError) as error:
         raise ValueError(f"{path}: {error}") from error
     return Experiment(path.stem, path, tuple(steps), seconds)
@@ -134,7 +134,7 @@ def _fault(kind: str, spec: dict[str, Any], at: float, deadline: str | None) -> 
     length = spec.get("duration") or deadline
     is_at_once = spec.get("action") in KILLS
     if not is_at_once and length is None:
-        raise ValueError(f"a {kind} without duration never ends")
+        raise ValueError(f"a {kind} needs a duration")
     return Fault(kind, spec, at, 0.0 if is_at_once or length is None else duration(length))
 
 
@@ -148,8 +148,8 @@ def _scheduled(spec: dict[str, Any]) -> tuple[list[Fault | Ready], float]:
     return steps, period * SCHEDULED_COUNT
 
 
-def _laid_out(templates: dict[str, Any], name: str, at: float) -> tuple[list[Fault | Ready], float]:
-    """Steps of a template that begins then, and how long it takes."""
+def _flatten(templates: dict[str, Any], name: str, at: float) -> tuple[list[Fault | Ready], float]:
+    """Returns the steps of a workflow's template that starts at `at`, and its duration."""
     template = templates[name]
     kind = template["templateType"]
     if kind == "StatusCheck":
@@ -158,7 +158,7 @@ def _laid_out(templates: dict[str, Any], name: str, at: float) -> tuple[list[Fau
         steps: list[Fault | Ready] = []
         taken = 0.0
         for child in template["children"]:
-            found, seconds = _laid_out(templates, child, at + taken if kind == "Serial" else at)
+            found, seconds = _flatten(templates, child, at + taken if kind == "Serial" else at)
             steps += found
             taken = taken + seconds if kind == "Serial" else max(taken, seconds)
         return sorted(steps, key=lambda step: step.at), taken
@@ -166,15 +166,15 @@ def _laid_out(templates: dict[str, Any], name: str, at: float) -> tuple[list[Fau
         return [], duration(template["deadline"])
     field = kind[0].lower() + kind[1:] if kind != "IOChaos" else "ioChaos"
     if field not in KINDS:
-        raise ValueError(f"nothing here performs a {kind}")
+        raise ValueError(f"the local runner does not support {kind}")
     fault = _fault(KINDS[field], template[field], at, template["deadline"])
     return [fault], duration(template["deadline"])
 
 
 def paced(experiment: Experiment, seconds: float | None) -> Iterator[tuple[float, Fault | Ready]]:
-    """Steps with their times when the whole is to take so long: squeezed into it, or repeated while it fits.
+    """Yields each step with its start, compressing or repeating the experiment to fill `seconds`.
 
-    Without a length, once and in the file's own times.
+    With None, the experiment runs once, with the file's own timing.
     """
     if seconds is None:
         yield from ((step.at, step) for step in experiment.steps)

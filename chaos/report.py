@@ -1,8 +1,7 @@
-"""One page about a run, and one that lists all runs.
+"""Writes a run's report as one self-contained HTML page, and an index of all runs.
 
-What lives here: a timeline of acknowledgements, faults and changes of leader, how long nothing was acknowledged within
-each fault, the verdict, and the command that repeats the run.
-Rules: one HTML file with its picture inside; nothing is fetched from anywhere.
+The report has a timeline, the longest pause of acknowledgements during each fault, the verdict, and the command that
+repeats the run.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from chaos.judge.operations import NANOSECONDS, Fault, History
 WIDTH, HEIGHT, LEFT, BAND = 1100, 220, 60, 26
 BUCKETS = 220
 RECOVERY_NS = 5 * NANOSECONDS
-"""What a fault did goes on after its end: so long it is looked for."""
+"""A fault's effects outlast it, so pauses up to this long after its end are attributed to it."""
 STYLE = (
     "body{font:15px/1.5 system-ui,sans-serif;margin:2rem auto;max-width:1180px;color:#1d2430}table{border-collapse:"
     "collapse}td,th{padding:.2rem .8rem;border-bottom:1px solid #dde;text-align:left}pre{background:#f4f5f8;padding:"
@@ -28,9 +27,9 @@ STYLE = (
 
 
 def unavailability(history: History, fault: Fault, ends: Sequence[int]) -> float:
-    """Seconds: the longest time without an acknowledgement from the fault's begin until a while after its end.
+    """Returns the longest pause between acknowledgements, in seconds, during the fault and the recovery from it.
 
-    `ends` are the moments of all acknowledgements, sorted.
+    `ends` has the sorted times of all acknowledgements.
     """
     last = min(fault.end + RECOVERY_NS, history.end)
     moments = ends[bisect_right(ends, fault.start) : bisect_left(ends, last)]
@@ -38,12 +37,12 @@ def unavailability(history: History, fault: Fault, ends: Sequence[int]) -> float
 
 
 def percentile(values: list[float], percent: int) -> float:
-    """The value that so many percent do not exceed; `values` are sorted and not empty."""
+    """Returns the nearest-rank percentile. `values` must be sorted and not empty."""
     return values[-(-len(values) * percent // 100) - 1]
 
 
 def by_class(history: History) -> Iterator[tuple[str, int, float, float]]:
-    """Each class of faults: how many, and p50 and p99 of their unavailability."""
+    """Yields each class of fault, with its count and the p50 and p99 of its unavailability."""
     found: dict[str, list[float]] = {}
     ends = sorted(publish.end for publish in history.publishes.values() if publish.end is not None)
     for fault in history.faults:
@@ -54,7 +53,7 @@ def by_class(history: History) -> Iterator[tuple[str, int, float, float]]:
 
 
 def timeline(history: History) -> str:
-    """The picture, as SVG."""
+    """Draws throughput, latency, faults and changes of leader as SVG."""
     length = max(1, history.end - history.start)
     taken: list[list[float]] = [[] for _ in range(BUCKETS)]
     for publish in history.publishes.values():
@@ -103,7 +102,7 @@ def timeline(history: History) -> str:
 
 
 def write_report(target: Path, history: History, verdict: Verdict, *, repeat: str, pictures: str = "") -> None:
-    """`report.html` in the run's directory, and `index.html` beside all runs; `pictures` is HTML about the nodes."""
+    """Writes `report.html` into the run's directory, and `index.html` beside it. `pictures` is further HTML."""
     rows = "".join(
         f"<tr><td>{escape(mode)}</td><td>{count}</td><td>{median:.2f} s</td><td>{high:.2f} s</td></tr>"
         for mode, count, median, high in by_class(history)
@@ -120,12 +119,12 @@ def write_report(target: Path, history: History, verdict: Verdict, *, repeat: st
         f'<!doctype html><html lang="en"><meta charset="utf-8"><title>{escape(target.name)}: {verdict.kind}</title>'
         f'<link rel="icon" href="data:,"><style>{STYLE}</style><h1>{escape(target.name)}: '
         f'<span class="{verdict.kind}">{verdict.kind}</span></h1><p>Blue: acknowledgements. '
-        f"Grey and brown: p50 and p99 of how long they took. "
-        f"Red: faults. Green: who leads. Silence: no acknowledgement.</p>{timeline(history)}<h2>Longest silence</h2>"
+        f"Grey and brown: p50 and p99 of their latency. "
+        f"Red: faults. Green: the leader.</p>{timeline(history)}<h2>Longest pause of acknowledgements</h2>"
         f"<table><tr><th>class</th><th>faults</th><th>p50</th><th>p99</th></tr>{rows}</table>"
-        f"<details><summary>Each fault</summary><table><tr><th>fault</th><th>class</th><th>begin</th><th>length</th>"
-        f"<th>longest silence</th></tr>{faults}</table></details>{pictures}<h2>Verdict</h2>"
-        f"<pre>{escape(lines)}</pre><h2>Again</h2><pre>{escape(repeat)}</pre></html>\n"
+        f"<details><summary>Each fault</summary><table><tr><th>fault</th><th>class</th><th>start</th><th>duration</th>"
+        f"<th>longest pause</th></tr>{faults}</table></details>{pictures}<h2>Verdict</h2>"
+        f"<pre>{escape(lines)}</pre><h2>To repeat the run</h2><pre>{escape(repeat)}</pre></html>\n"
     )
     (target / "verdict").write_text(verdict.kind)
     found = sorted(path.parent for path in target.parent.glob("*/report.html"))

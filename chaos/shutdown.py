@@ -1,8 +1,6 @@
-"""How every run ends: the clients stop, the cluster becomes whole, and what it stores is written down.
+"""Ends a run: it stops the clients, waits for the cluster to recover, and records what each node stores.
 
-What lives here: the order of that, and waiting with patience.
-Rules: a cluster that does not become whole in a given time is an anomaly, and what its ready nodes store is written
-down all the same.
+A cluster that does not recover in time is an anomaly. What its ready nodes store is still recorded and judged.
 """
 
 from __future__ import annotations
@@ -17,13 +15,13 @@ from rich.console import Console
 from chaos.clients.leasing import Queue
 from chaos.clients.workloads import Clients
 
-BROKEN_SECONDS = 30.0
-"""So long clients are waited for when the cluster is not whole."""
+UNRECOVERED_SECONDS = 30.0
+"""The timeout of each remaining step after the cluster has failed to recover."""
 WATCH_SECONDS = 0.1
 
 
 class Ending:
-    """The end of a run over these nodes."""
+    """Ends a run on these nodes. `patience` is the timeout of each wait, in seconds."""
 
     def __init__(self, nodes: Sequence[str], patience: float, console: Console) -> None:
         self.nodes = nodes
@@ -31,7 +29,7 @@ class Ending:
         self.console = console
 
     async def until(self, what: str, probe: Callable[[], Awaitable[bool]], *, at_least: float = 0.0) -> None:
-        """Wait until it is so. Raises: TimeoutError."""
+        """Waits until the probe returns True, with a timeout of `at_least` or more. Raises: TimeoutError."""
         patience = max(self.patience, at_least)
         end = time.monotonic() + patience
         while not await probe():
@@ -40,20 +38,20 @@ class Ending:
             await asyncio.sleep(WATCH_SECONDS)
 
     async def end(self, clients: Clients, queue: Queue) -> None:
-        """Raises: TimeoutError when the cluster does not become whole."""
-        await clients.finish(max(self.patience, BROKEN_SECONDS))
-        await self.until("the cluster is whole again", clients.are_ready)
+        """Drains the consumers, and records the stored messages. Raises: TimeoutError if the cluster stays down."""
+        await clients.finish(max(self.patience, UNRECOVERED_SECONDS))
+        await self.until("the cluster has recovered", clients.are_ready)
         await clients.drain()
-        await queue.work_off()
-        await self.until("the nodes have applied the same", clients.have_converged)
-        await clients.store(self.nodes)
+        await queue.drain()
+        await self.until("the nodes have applied the same index", clients.have_converged)
+        await clients.record_stored(self.nodes)
 
-    async def end_broken(self, error: TimeoutError, clients: Clients) -> None:
-        """The cluster is not whole: write down why, and what the nodes that are ready store."""
+    async def end_unrecovered(self, error: TimeoutError, clients: Clients) -> None:
+        """Records that the cluster did not recover, and what its ready nodes store."""
         self.console.print(str(error))
         clients.note("info", "not whole", detail=str(error))
         with suppress(TimeoutError):
-            await clients.finish(BROKEN_SECONDS)
+            await clients.finish(UNRECOVERED_SECONDS)
         ready = [node for node in self.nodes if await clients.is_ready(node)]
         with suppress(TimeoutError):
-            await asyncio.wait_for(clients.store(ready), BROKEN_SECONDS)
+            await asyncio.wait_for(clients.record_stored(ready), UNRECOVERED_SECONDS)

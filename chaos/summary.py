@@ -1,8 +1,4 @@
-"""What several runs showed together, as Markdown.
-
-What lives here: one table with a line a run, and one with a line a class of faults.
-Rules: all figures come from the histories and the verdicts that the runs left.
-"""
+"""Summarises the histories and verdicts of several runs as two Markdown tables: by run, and by class of fault."""
 
 from __future__ import annotations
 
@@ -16,11 +12,11 @@ from chaos.judge.operations import NANOSECONDS, History, fold
 from chaos.report import percentile, unavailability
 
 Figures = dict[str, list[tuple[float, int]]]
-"""Class of faults -> for each fault the longest time without an acknowledgement, and how many came within it."""
+"""Maps a class to each fault's longest pause in seconds, and the number of acknowledgements during that fault."""
 
 
 def summary(targets: Sequence[Path]) -> Iterator[str]:
-    """The lines, as Markdown. Each target is a run's directory."""
+    """Yields the lines of the summary. Each target is a run's directory."""
     classes: Figures = {}
     total, within = 0, 0
     yield "| run | verdict | acknowledged | changes of leader | faults | minutes |"
@@ -56,7 +52,7 @@ def _histories(runs: Sequence[Path]) -> Iterator[Path]:
 
 
 def _within(history: History, ends: list[int]) -> int:
-    """How many of these moments lie within a fault; each counts once."""
+    """Counts the sorted times that fall within at least one fault."""
     count, place = 0, 0
     for fault in sorted(history.faults, key=lambda fault: fault.start):
         first = max(place, bisect_left(ends, fault.start))

@@ -3,13 +3,14 @@
 Each run has its own topics, so runs can follow each other on one cluster. Each shard has its own topics, clients and
 history, and its clients send to the nodes of all shards.
 
-The judge is not told of faults. It infers one when a node restarts, or is not ready for a few seconds. It can't see a
-fault that only slows a node down.
+The judge is not told of faults. It infers one when a node is not ready, so it can't see a fault that only slows a node
+down. For that reason, it demands a fault only with `--faults-min`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
@@ -24,7 +25,7 @@ from rich.console import Console
 from chaos.clients.leasing import Queue
 from chaos.clients.workloads import PAUSE_SECONDS, Clients
 from chaos.discovery import Credentials, Layout, UnavailableError, call, discover, group_by_shard
-from chaos.judge.coverage import Wants
+from chaos.judge.coverage import Requirements
 from chaos.judge.history import HistoryWriter, read_history
 from chaos.judge.judge import Verdict, judge_history
 from chaos.judge.operations import fold
@@ -36,11 +37,10 @@ T = TypeVar("T")
 START_SECONDS = 120.0
 ACKNOWLEDGED_MIN_PER_SECOND = 10
 WARM_UP_PUBLISHES = 20
-OUTAGE_SECONDS_MIN = 5.0
-"""A busy machine fails a probe now and then. Without a restart, a shorter outage is no evidence of a fault."""
 FAULT_CLASS = "not ready"
 SERVICE = "service"
 WORST_FIRST = ("invalid", "void", "valid")
+NO_FAULT = "warning: no fault was seen. Pass --faults-min 1 to make such a run void, or --faults-min 0 to accept it."
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +51,8 @@ class Options:
     service: str | None
     credentials: Credentials
     seconds: float
-    faults_min: int
+    faults_min: int | None
+    outage_seconds_min: float
     patience: float
     seed: int
     load_file: Path | None
@@ -70,7 +71,7 @@ class Load:
         try:
             await self.ending.end(self.clients, self.queue)
         except TimeoutError as error:
-            await self.ending.end_broken(error, self.clients)
+            await self.ending.end_unrecovered(error, self.clients)
 
 
 class Watch:
@@ -94,11 +95,11 @@ class Watch:
                 self._loads.append(self._make_load(layout, shard, writer))
                 stack.push_async_callback(self._loads[-1].clients.close)
             seconds = await self._run_loads()
-        wants = Wants(
+        required = Requirements(
             acknowledged_min=max(1, int(seconds * ACKNOWLEDGED_MIN_PER_SECOND / len(directories))),
-            faults_min=self._options.faults_min,
+            faults_min=self._options.faults_min or 0,
         )
-        return {shard: _judge(directory, wants) for shard, directory in directories.items()}
+        return {shard: _judge(directory, required) for shard, directory in directories.items()}
 
     async def _prepare(self) -> Layout:
         """Finds the members, and places one family of topics in each shard."""
@@ -211,7 +212,7 @@ class Watch:
                     await asyncio.sleep(WATCH_SECONDS)
                 has_restarted, started_at = status["startedAt"] != started_at, status["startedAt"]
             finally:
-                is_fault = has_restarted or time.monotonic() - start >= OUTAGE_SECONDS_MIN
+                is_fault = has_restarted or time.monotonic() - start >= self._options.outage_seconds_min
                 self._record("fault ends" if is_fault else "fault withdrawn", detail=name)
 
     def _record(self, event: str, **fields: Any) -> None:
@@ -238,10 +239,10 @@ async def _watch_leader(load: Load) -> None:
         await asyncio.sleep(WATCH_SECONDS)
 
 
-def _judge(directory: Path, wants: Wants) -> Verdict:
+def _judge(directory: Path, required: Requirements) -> Verdict:
     history = fold(read_history(directory / "history.jsonl"))
-    verdict = judge_history(history, wants)
-    repeat = f"python -m chaos judge {directory}/history.jsonl --faults-min {wants.faults_min}"
+    verdict = judge_history(history, required)
+    repeat = f"python -m chaos judge {directory}/history.jsonl --faults-min {required.faults_min}"
     write_report(directory, history, verdict, repeat=repeat)
     return verdict
 
@@ -267,4 +268,6 @@ def watch(options: Options, out: Path, console: Console) -> str:
     (target / "verdict.txt").write_text("\n".join(lines) + "\n")
     for line in lines:
         console.print(line, markup=False, highlight=False, soft_wrap=True)
+    if options.faults_min is None and not any(verdict.faults for verdict in verdicts.values()):
+        print(NO_FAULT, file=sys.stderr)  # noqa: T201
     return kind

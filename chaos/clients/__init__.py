@@ -1,1 +1,1 @@
-"""Clients that put load on the cluster and record every answer."""
+"""Clients that put load on the cluster, and record every request and response."""

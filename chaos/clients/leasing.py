@@ -1,8 +1,7 @@
-"""Clients of a queue: publishers of jobs, and workers that lease them and settle them, or do not.
+"""The queue workload: publishers of jobs, and workers that lease them.
 
-What lives here: pulls with a lease, and acks, nacks and rejects by chance; some leases are left to expire.
-Rules: a lease that an ack was told is over is lost, not settled. What no answer told of is nobody's: it comes again
-when its lease ends. In the end the queue is worked off, until nothing came for longer than a lease lasts.
+A worker acks, nacks or rejects each delivery at random, or lets its lease expire. If a pull's response is lost, its
+messages come back when their leases expire.
 """
 
 from __future__ import annotations
@@ -12,34 +11,34 @@ import random
 import time
 from typing import Any
 
-from chaos.clients.workloads import LEVELS, PAUSE_SECONDS, TROUBLE_SECONDS, Clients
+from chaos.clients.workloads import LEVELS, PAUSE_SECONDS, RETRY_SECONDS, Clients
 
 WORKERS = "workers"
 LEASE_MS = 2000
 PULLED_MAX = 10
 NACK_DELAY_MS_MAX = 200
 ACK_SHARE, NACK_SHARE, REJECT_SHARE = 0.7, 0.15, 0.05
-"""What becomes of a delivery; the rest expires."""
+"""The probability of each outcome of a delivery. The remaining leases expire."""
 QUIET_SECONDS = 2.5 * LEASE_MS / 1000
 
 
 class Queue:
-    """The topic of jobs, with its workers."""
+    """The publishers and workers of the topic of jobs."""
 
     def __init__(self, clients: Clients, seed: int) -> None:
         self._clients = clients
         self._rng = random.Random(seed)  # noqa: S311
         self._leases: dict[str, int] = {}
-        """A lease's id -> its number in the history."""
+        """Maps each lease id to its number in the history."""
 
     def start(self, *, publishers: int, workers: int) -> None:
-        """Begin to ask."""
+        """Starts the publishers and the workers."""
         self._clients.note("info", "topic", topic=self._clients.jobs, mode="strict", detail=self._clients.jobs_dead)
-        self._clients.go_on(self._produce, publishers)
-        self._clients.go_on(self._work, workers)
+        self._clients.start_clients(self._produce, publishers)
+        self._clients.start_clients(self._work, workers)
 
-    async def work_off(self) -> None:
-        """Settle all that is left."""
+    async def drain(self) -> None:
+        """Acks all remaining jobs, until none has arrived for longer than a lease lasts."""
         client = self._clients.new_client()
         last = time.monotonic()
         while time.monotonic() - last < QUIET_SECONDS:
@@ -66,24 +65,24 @@ class Queue:
                     break
         if any(actions.values()):
             return await self._settle(client, actions)
-        await asyncio.sleep(PAUSE_SECONDS if leases else TROUBLE_SECONDS)
+        await asyncio.sleep(PAUSE_SECONDS if leases else RETRY_SECONDS)
         return leases is not None
 
     async def _pull(self, client: int) -> list[str] | None:
-        """Ids of leases, or None when there was no answer."""
+        """Returns the ids of the new leases, or None if the pull failed."""
         node = self._clients.any_node()
         self._clients.note(
             "invoke", "pull", p=client, topic=self._clients.jobs, consumer=WORKERS, node=node, lease_ms=LEASE_MS
         )
         body = {"max": PULLED_MAX, "leaseMs": LEASE_MS, "waitMs": 100}
         path = f"/v1/topics/{self._clients.jobs}/consumers/{WORKERS}/pull"
-        kind, answer, _ = await self._clients.ask("POST", node, path, json=body)
+        kind, reply, _ = await self._clients.request("POST", node, path, json=body)
         if kind != "ok":
-            self._clients.note(kind, "pull", p=client, detail=str(answer.get("detail", ""))[:100])
-            await asyncio.sleep(TROUBLE_SECONDS)
+            self._clients.note(kind, "pull", p=client, detail=str(reply.get("detail", ""))[:100])
+            await asyncio.sleep(RETRY_SECONDS)
             return None
         rows, leases = [], []
-        for delivery in answer.get("deliveries", ()):
+        for delivery in reply.get("deliveries", ()):
             lease = delivery["lease"]["id"]
             leases.append(lease)
             place = [
@@ -106,10 +105,10 @@ class Queue:
             "reject": [{"id": lease, "reason": "drawn"} for lease in actions["rejects"]],
         }
         path = f"/v1/topics/{self._clients.jobs}/consumers/{WORKERS}/ack"
-        kind, answer, _ = await self._clients.ask("POST", node, path, json=body)
-        if answer.get("code") == "lease_lost":
-            # Of all that the request named, nothing was settled: the same outcome as a list of every lease.
-            kind, answer = "ok", answer["details"]
-        lost = [self._leases[failed["id"]] for failed in answer["failed"]] if kind == "ok" else None
+        kind, reply, _ = await self._clients.request("POST", node, path, json=body)
+        if reply.get("code") == "lease_lost":
+            # This error means that every lease of the request had ended, and its details list them all.
+            kind, reply = "ok", reply["details"]
+        lost = [self._leases[failed["id"]] for failed in reply["failed"]] if kind == "ok" else None
         self._clients.note(kind, "ack", p=client, lost=lost)
         return kind == "ok"

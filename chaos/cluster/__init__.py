@@ -1,1 +1,1 @@
-"""The local cluster under test: namespaces, pods, stores and resources."""
+"""The local cluster under test: its namespaces, processes, stores and resource use."""

@@ -1,10 +1,8 @@
-"""The network namespaces and control groups of one run, and their certain end.
+"""Creates a run's network namespaces, cgroups and mounts, and makes sure that they are removed.
 
-What lives here: making and removing what a run has outside of its own process, and the guardian that removes it when
-the run cannot.
-Rules: a run's directory names all that it makes, before it is made. The guardian is another process in a session of its
-own; it waits for the end of a pipe that only the run holds, so it also acts after `kill -9` of the run, and whoever
-starts next removes what a lost guardian left. Processes are ended by pid, found in namespaces that the run made.
+Their names derive from the run's directory, which is created first. A guardian process, in a session of its own, waits
+for the end of a pipe that only the run holds, so it cleans up even after `kill -9`. If the guardian dies too, the next
+run cleans up. Only processes in the run's own namespaces are killed.
 """
 
 from __future__ import annotations
@@ -30,15 +28,15 @@ NAMESPACES = Path("/run/netns")
 
 
 def command(*words: str, is_checked: bool = True) -> str:
-    """Run it. Raises: CalledProcessError with what it said."""
+    """Runs a command and returns its output. Raises: RuntimeError if it fails and `is_checked` is set."""
     done = subprocess.run(words, capture_output=True, text=True, check=False, timeout=30)
     if is_checked and done.returncode != 0:
         raise RuntimeError(f"{' '.join(words)}: {done.stderr.strip()}")
     return done.stdout
 
 
-class Place:
-    """Namespaces of these nodes, of the clients, and of the switch between them."""
+class Sandbox:
+    """The network namespaces of the nodes, of the clients, and of the switch between them."""
 
     def __init__(self, nodes: list[str]) -> None:
         clean_all()
@@ -57,11 +55,11 @@ class Place:
         return path if path.is_dir() else None
 
     def inside(self, name: str, *words: str) -> str:
-        """Run a command in a node's namespace."""
+        """Runs a command in a node's namespace."""
         return command("ip", "netns", "exec", self.namespace(name), *words)
 
     def mount_small_disk(self, directory: Path) -> None:
-        """A file system of its own at this directory, so small that it can be filled."""
+        """Mounts a file system that is small enough to be filled."""
         image = directory.with_suffix(".img")
         with image.open("wb") as file:
             file.truncate(SMALL_DISK_BYTES)
@@ -69,7 +67,7 @@ class Place:
         command("mount", "-o", "loop", str(image), str(directory))
 
     def enter(self) -> None:
-        """From now on this thread, and each that it starts, is among the clients."""
+        """Moves this thread, and the threads that it starts later, into the clients' namespace."""
         libc = ctypes.CDLL(None, use_errno=True)
         descriptor = os.open(NAMESPACES / self.namespace(CLIENT), os.O_RDONLY)
         try:
@@ -79,7 +77,7 @@ class Place:
             os.close(descriptor)
 
     def close(self) -> None:
-        """Remove all of it; the guardian does, and this waits for it."""
+        """Has the guardian remove everything, and waits for it."""
         os.close(self._pipe)
         self._guard.wait(60)
 
@@ -102,7 +100,7 @@ class Place:
             self.inside(name, "sh", "-c", loose)
             try:
                 (CGROUP / f"fqc-{self.run}-{name}").mkdir()
-            except OSError:  # no control groups here: load is only beside the node, not in its group
+            except OSError:  # Without cgroups, stress processes run beside the node instead of in its group.
                 continue
 
 
@@ -120,7 +118,7 @@ def _start_guardian(directory: Path) -> tuple[subprocess.Popen[bytes], int]:
 
 
 def clean(directory: Path) -> None:
-    """Remove what the run of this directory made; harmless when it is gone already."""
+    """Removes what the run with this directory created. It is safe to repeat."""
     run = directory.name.removeprefix(PREFIX)
     listed = command("ip", "netns", "list", is_checked=False).split()
     names = [name for name in listed if name.startswith(f"fqc-{run}-")]
@@ -145,7 +143,7 @@ def clean(directory: Path) -> None:
 
 
 def clean_all() -> None:
-    """Remove what runs left whose process and guardian are gone."""
+    """Removes the remains of runs whose process has ended."""
     for directory in Path(tempfile.gettempdir()).glob(f"{PREFIX}*"):
         owner = directory / OWNER
         pid = owner.read_text() if owner.exists() else ""
@@ -154,7 +152,7 @@ def clean_all() -> None:
 
 
 def main() -> None:
-    """The guardian: wait until the run is over or dead, then remove its traces."""
+    """Runs the guardian, which waits until the run has ended and then cleans up."""
     sys.stdin.buffer.read()
     clean(Path(sys.argv[1]))
 

@@ -1,8 +1,7 @@
-"""Nodes as a kubelet runs them: started again when they end.
+"""Runs each node as a kubelet would, and controls the faults of its disk and clock.
 
-What lives here: one supervised process per node, what is preloaded into it, and its disk's and clock's controls.
-Rules: a process dies with the run. What ends is started again after a second, then after longer, up to ten, unless it
-is held down. Settings go in by the environment, none is inherited.
+A node that exits is restarted with a back-off of one to ten seconds, unless it is held down. It inherits no `FALCONQ_`
+variable, and it dies with the run.
 """
 
 from __future__ import annotations
@@ -16,31 +15,33 @@ import sys
 import time
 from pathlib import Path
 
-from chaos.cluster.namespaces import Place
+from chaos.cluster.namespaces import Sandbox
 
 HTTP, RAFT = 8080, 7000
 SECRET = "not-a-secret-outside-of-a-run"  # noqa: S105
 RESTART_SECONDS, RESTART_SECONDS_MAX = 1.0, 10.0
 STABLE_SECONDS = 10.0
 STOP_SECONDS = 10.0
-CLOCK_PLACE = 48
-"""Of the clock's offset in the control file, behind the six numbers of the disk."""
+CLOCK_POSITION = 48
+"""The position of the clock's offset in the control file, after the disk's six numbers."""
 ROOT = Path(__file__).parents[2]
 
 
 class Pod:
-    """One node."""
+    """One supervised node."""
 
-    def __init__(self, name: str, place: Place, peers: str, preload: list[Path], environment: dict[str, str]) -> None:
+    def __init__(
+        self, name: str, sandbox: Sandbox, peers: str, preload: list[Path], environment: dict[str, str]
+    ) -> None:
         self.name = name
-        self.place = place
-        self.url = f"http://{place.addresses[name]}:{HTTP}"
-        self.disk = place.directory / name
+        self.sandbox = sandbox
+        self.url = f"http://{sandbox.addresses[name]}:{HTTP}"
+        self.disk = sandbox.directory / name
         self.data = self.disk / "data"
-        self.durable = place.directory / f"{name}.durable"
-        self.platter_log = place.directory / f"{name}.platter"
-        self.control = place.directory / f"{name}.control"
-        self.log = place.directory / f"{name}.log"
+        self.durable = sandbox.directory / f"{name}.durable"
+        self.io_log = sandbox.directory / f"{name}.io_log"
+        self.control = sandbox.directory / f"{name}.control"
+        self.log = sandbox.directory / f"{name}.log"
         self.is_held = False
         self.ended_count = 0
         self._peers = peers
@@ -56,17 +57,17 @@ class Pod:
     def set_disk(
         self, methods: int = 0, percent: int = 0, delay_us: int = 0, errno: int = 0, mistakes: int = 0, length: int = 0
     ) -> None:
-        """What is wrong with the disk from now on; by default nothing."""
+        """Sets the disk's faults, as `chaos/shims/disk.c` describes them. Without arguments, it ends them."""
         self._control("<6q", 0, methods, percent, delay_us, errno, mistakes, length)
 
     def set_clock(self, seconds: float) -> None:
-        """How far the wall clock is ahead."""
-        self._control("<q", CLOCK_PLACE, int(seconds * 1e9))
+        """Sets how far the node's wall clock is ahead."""
+        self._control("<q", CLOCK_POSITION, int(seconds * 1e9))
 
-    def _control(self, form: str, place: int, *numbers: int) -> None:
+    def _control(self, form: str, position: int, *numbers: int) -> None:
         descriptor = os.open(self.control, os.O_RDWR | os.O_CREAT, 0o600)
         try:
-            os.pwrite(descriptor, struct.pack(form, *numbers), place)
+            os.pwrite(descriptor, struct.pack(form, *numbers), position)
         finally:
             os.close(descriptor)
 
@@ -80,12 +81,12 @@ class Pod:
         preload = ":".join(str(path) for path in self._preload)
         shim = [
             "env", f"LD_PRELOAD={preload}", f"DISK_SHIM_CONTROL={self.control}", f"DISK_SHIM_ROOT={self.data}",
-            f"PLATTER_ROOT={self.disk}", f"PLATTER_LOG={self.platter_log}",
+            f"IO_LOG_ROOT={self.disk}", f"IO_LOG_FILE={self.io_log}",
         ]  # fmt: skip
-        address = self.place.addresses[self.name]
+        address = self.sandbox.addresses[self.name]
         serve = ["serve", "--node-id", self.name, "--data-dir", str(self.data), "--peers", self._peers, "--insecure"]
         serve += ["--http-address", f"{address}:{HTTP}", "--raft-address", f"{address}:{RAFT}"]
-        inside = ["ip", "netns", "exec", self.place.namespace(self.name), "setpriv", "--pdeathsig", "KILL"]
+        inside = ["ip", "netns", "exec", self.sandbox.namespace(self.name), "setpriv", "--pdeathsig", "KILL"]
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
                 [*inside, *shim, sys.executable, "-m", "falconq_cluster", *serve],
@@ -94,7 +95,7 @@ class Pod:
                 stdout=log,
                 stderr=log,
             )
-        group = self.place.cgroup(self.name)
+        group = self.sandbox.cgroup(self.name)
         if group is not None:
             (group / "cgroup.procs").write_text(str(self.process.pid))
         self._started = time.monotonic()
@@ -114,18 +115,18 @@ class Pod:
                 self.kill()
 
     def wipe(self) -> None:
-        """Lose the disk."""
+        """Deletes the node's data."""
         shutil.rmtree(self.data, ignore_errors=True)
         shutil.rmtree(self.durable, ignore_errors=True)
-        self.platter_log.unlink(missing_ok=True)
+        self.io_log.unlink(missing_ok=True)
 
     def boot(self) -> None:
-        """No longer held down, and started at once, as on a machine that was switched on."""
+        """Releases a node that is held down, and has it started without back-off."""
         self.is_held = False
         self._is_booted = True
 
     async def supervise(self) -> None:
-        """Start it, and again whenever it ended."""
+        """Starts the node, and restarts it whenever it exits."""
         pause = RESTART_SECONDS
         self.start()
         while True:
@@ -145,13 +146,13 @@ class Pod:
 
 
 def _path() -> str:
-    """Where nodes find their code: here, and before it where CHAOS_NODE_PATH says, to judge a changed build."""
+    """Returns the nodes' PYTHONPATH. Tests put a deliberately broken build in front with CHAOS_NODE_PATH."""
     changed = os.environ.get("CHAOS_NODE_PATH")
     return f"{changed}:{ROOT}" if changed else str(ROOT)
 
 
 def build_shim(directory: Path, name: str) -> Path:
-    """A shim of `chaos/shims`, compiled for this machine."""
+    """Compiles a library of `chaos/shims` into the directory, and returns its path."""
     built = directory / f"{name}.so"
     source = Path(__file__).parents[1] / "shims" / f"{name}.c"
     subprocess.run(["gcc", "-O1", "-Wall", "-shared", "-fPIC", "-o", built, source, "-ldl"], check=True)  # noqa: S607

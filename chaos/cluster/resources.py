@@ -1,8 +1,6 @@
-"""What the nodes of a run use: memory, files, open descriptors.
+"""Samples and draws the nodes' use of memory, disk space and file descriptors.
 
-What lives here: samples of all nodes over a run, their file, and their picture.
-Rules: a sample costs the nodes nothing: it is read from outside, from `/proc` and from the directory. A node that is
-down has no sample. A picture has one line a node.
+Samples come from `/proc` and the data directories, so they cost the nodes nothing. A node that is down has no sample.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ MIB = 1 << 20
 
 
 class Sampled(Protocol):
-    """A node of a run."""
+    """A node that can be sampled."""
 
     @property
     def name(self) -> str: ...
@@ -40,25 +38,25 @@ class Sampled(Protocol):
 
 
 class Sample(NamedTuple):
-    """One node at one moment."""
+    """The resource use of one node at one time."""
 
     seconds: float
-    """Since the first sample."""
+    """The time since the first sample."""
     node: str
     resident_bytes: int
     file_bytes: int
-    """Of all files in its data directory, as `ls` counts them."""
+    """The apparent size of all files in the data directory."""
     file_count: int
     descriptor_count: int
     journal_bytes: int = 0
     store_bytes: int = 0
-    """Of the store that is in use."""
+    """The size of the store that is in use."""
     snapshot_bytes: int = 0
-    """Of stores that come from another node, or that such a one took the place of."""
+    """The size of the other stores: snapshots that are arriving, and stores that a snapshot has replaced."""
 
 
 class Point(NamedTuple):
-    """A value at one moment."""
+    """One point of the line with this name."""
 
     seconds: float
     name: str
@@ -66,7 +64,7 @@ class Point(NamedTuple):
 
 
 async def watch(nodes: Sequence[Sampled], into: list[Sample]) -> None:
-    """Sample until it is cancelled."""
+    """Appends samples to `into` until it is cancelled."""
     begin = time.monotonic()
     while True:
         for node in nodes:
@@ -81,7 +79,7 @@ def _sample(node: Sampled, seconds: float) -> Sample | None:
     if process is None or not node.is_running:
         return None
     try:
-        # `ip netns exec` and what follows it replace themselves, so the started process is the node.
+        # `ip netns exec` and the other wrappers exec their command, so the started process is the node.
         pages = int(Path(f"/proc/{process.pid}/statm").read_text().split()[1])
         descriptors = sum(1 for _ in Path(f"/proc/{process.pid}/fd").iterdir())
     except (OSError, IndexError):
@@ -111,7 +109,7 @@ def _store_in_use(data: Path) -> Path:
 
 
 def _sizes(directory: Path) -> dict[Path, int]:
-    """Sizes of the files that are still there when they are looked at."""
+    """Returns the sizes of all files below the directory, except those that are deleted meanwhile."""
     found: dict[Path, int] = {}
     for path, _, names in os.walk(directory):
         for name in names:
@@ -123,7 +121,7 @@ def _sizes(directory: Path) -> dict[Path, int]:
 
 
 def write_samples(path: Path, samples: Sequence[Sample]) -> None:
-    """A CSV file with a line a sample."""
+    """Writes the samples as CSV."""
     with path.open("w", newline="") as file:
         table = csv.writer(file)
         table.writerow(Sample._fields)
@@ -131,13 +129,13 @@ def write_samples(path: Path, samples: Sequence[Sample]) -> None:
 
 
 def highest(samples: Sequence[Sample], value: Callable[[Sample], int], *, after: float, until: float) -> int:
-    """The most that a node had within a part of the run, given in parts of it."""
+    """Returns any node's highest value between `after` and `until`, which are fractions of the run."""
     length = max((sample.seconds for sample in samples), default=0.0)
     return max((value(s) for s in samples if after * length <= s.seconds <= until * length), default=0)
 
 
 def pictures(samples: Sequence[Sample]) -> str:
-    """Memory and files over time, as two SVGs with their headings."""
+    """Draws memory and disk use over time, as HTML with two SVGs."""
     if not samples:
         return ""
     return "".join(
@@ -150,12 +148,12 @@ def pictures(samples: Sequence[Sample]) -> str:
 
 
 def picture(samples: Sequence[Sample], value: Callable[[Sample], float]) -> str:
-    """A value of each node over time, as one SVG."""
+    """Draws one value of each node over time, as SVG."""
     return chart([Point(sample.seconds, sample.node, value(sample)) for sample in samples])
 
 
 def chart(points: Sequence[Point]) -> str:
-    """A line for each name over time, as one SVG."""
+    """Draws one line for each name, as SVG."""
     length = max([1.0, *(point.seconds for point in points)])
     top = max([1.0, *(point.value for point in points)])
     size = f'viewBox="0 0 {WIDTH} {HEIGHT + 20}"'

@@ -1,8 +1,7 @@
-"""Digests of the nodes' stores, all at one moment.
+"""Computes digests of the nodes' stores. Nodes that have applied the same index must have the same keys and values.
 
-What lives here: freezing all nodes for some milliseconds, taking what their stores are then, and a digest of each.
-Rules: LevelDB never changes a table that it wrote, so tables are linked, the rest is copied. A digest covers each key
-and value, with what is only in LevelDB's own log. Nodes that have applied one index have equal stores byte for byte.
+All nodes are frozen for a few milliseconds while their stores are copied. LevelDB never changes a table that it has
+written, so tables are hard-linked. Opening the copy replays LevelDB's own log, so the digest covers that too.
 """
 
 from __future__ import annotations
@@ -29,13 +28,13 @@ else:
 TABLE = ".ldb"
 COPY = "copy-of-store"
 POINTER = "CURRENT"
-"""Names the store that is open."""
+"""This file names the store that is in use."""
 META = b"\x01"
-"""Key of the row that begins, behind a byte for its version, with the applied index."""
+"""The key of the row whose first field, after a version byte, is the applied index."""
 
 
 def digests(pods: Sequence[Pod]) -> dict[str, str] | None:
-    """Node -> digest; None when they had not applied the same index. All nodes run."""
+    """Returns each node's digest, or None if their applied indexes differ. All nodes must be running."""
     processes = [pod.process for pod in pods if pod.process is not None]
     for process in processes:
         process.send_signal(signal.SIGSTOP)
@@ -60,7 +59,7 @@ def digests(pods: Sequence[Pod]) -> dict[str, str] | None:
 
 
 def _wait_stopped(process: subprocess.Popen[bytes]) -> None:
-    """Until none of its threads runs any more, or it has ended: a signal is sent before it takes effect."""
+    """Waits until the process has stopped or exited, because a signal takes effect only after it is sent."""
     if process.poll() is None:
         os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
@@ -70,7 +69,7 @@ def _copied(pod: Pod) -> Path:
     target.mkdir()
     stores = pod.data / "store"
     pointer = stores / POINTER
-    # Others are snapshots that are not whole, or came too late.
+    # The other directories are incomplete or outdated snapshots.
     store = stores / (pointer.read_text() if pointer.exists() else "0")
     for path in store.iterdir():
         if path.suffix == TABLE:

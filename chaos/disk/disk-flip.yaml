@@ -1,4 +1,4 @@
-# One bit on one node's disk is flipped while the node is down; what is left of it after the duration is wiped.
+# Flips one bit on a node's disk while the node is down. The disk is wiped when the fault ends.
 apiVersion: chaos.falconq.io/v1
 kind: DiskChaos
 metadata:

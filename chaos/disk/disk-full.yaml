@@ -1,4 +1,4 @@
-# No byte is left on the leader's file system, a real one.
+# Fills the leader's file system completely.
 apiVersion: chaos.falconq.io/v1
 kind: DiskChaos
 metadata:

@@ -1,4 +1,4 @@
-# All nodes lose their power at once, and what was not synced is gone.
+# All nodes lose power at once, and with it the data that they have not synced.
 apiVersion: chaos.falconq.io/v1
 kind: DiskChaos
 metadata:

@@ -1,1 +1,1 @@
-"""Faults and how each is injected."""
+"""Injects faults into a local cluster."""

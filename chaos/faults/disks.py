@@ -1,9 +1,7 @@
 """The disk faults of `chaos/disk/*.yaml`, which Chaos Mesh lacks: power loss, a wiped or full disk, a flipped bit.
 
-Rules:
-- A power loss drops only what was not synced.
-- A node whose disk lost more than that is wiped before it rejoins, as an operator would do.
-- The cluster is healthy before such a fault, because it does not promise to survive two of them at once.
+A power loss drops only what was not synced. A node whose disk lost more than that is wiped before it rejoins, as an
+operator would do. The cluster is healthy before such a fault, because it does not promise to survive two at once.
 """
 
 from __future__ import annotations
@@ -40,7 +38,7 @@ class Disks:
         # Half of the power losses drop all unsynced data, and the others keep a random part of it.
         draw = random.Random(self._rng.getrandbits(32)) if self._rng.random() < 1 / 2 else None  # noqa: S311
         for pod in pods:
-            self.dropped_bytes += lose_power(pod.disk, pod.durable, pod.platter_log, draw)
+            self.dropped_bytes += lose_power(pod.disk, pod.durable, pod.io_log, draw)
         return lambda: _start(pods)
 
     def _wipe(self, pods: list[Pod]) -> End:

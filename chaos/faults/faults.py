@@ -1,8 +1,7 @@
-"""Performs the Chaos Mesh faults of a plan on local processes. `chaos/faults/disks.py` has the disk faults.
+"""Injects the Chaos Mesh faults of an experiment into local processes. `chaos/faults/disks.py` has the disk faults.
 
-Rules:
-- The targets of a fault are drawn when it begins, with the run's seed.
-- Beginning a fault returns the function that ends it. That function works in any state of the nodes.
+A fault's targets are chosen when it begins, with the run's seed. Beginning a fault returns the function that ends it,
+which works in any state of the nodes.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from chaos.cluster.namespaces import CLIENT, Place
+from chaos.cluster.namespaces import CLIENT, Sandbox
 from chaos.cluster.pods import Pod
 from chaos.experiment import Fault, duration, role_of
 from chaos.faults.disks import Disks
@@ -37,11 +36,11 @@ def nothing() -> None:
     """Ends a fault that needs no cleanup."""
 
 
-class Performer:
+class Injector:
     """Begins and ends faults."""
 
-    def __init__(self, place: Place, pods: dict[str, Pod], seed: int) -> None:
-        self._place = place
+    def __init__(self, sandbox: Sandbox, pods: dict[str, Pod], seed: int) -> None:
+        self._sandbox = sandbox
         self._pods = pods
         self._rng = random.Random(seed)  # noqa: S311
         self._switch: subprocess.Popen[str] | None = None
@@ -107,36 +106,38 @@ class Performer:
     def _network(self, spec: dict[str, Any], names: list[str]) -> End:
         pairs = self._pairs(spec, names)
         if spec["action"] == "partition":
-            cuts = [(sender, ["OUTPUT", "-d", self._place.addresses[other], "-j", "DROP"]) for sender, other in pairs]
+            cuts = [(sender, ["OUTPUT", "-d", self._sandbox.addresses[other], "-j", "DROP"]) for sender, other in pairs]
             for name, rule in cuts:
-                self._place.inside(name, "iptables", "-w", "-A", *rule)
+                self._sandbox.inside(name, "iptables", "-w", "-A", *rule)
 
             def heal() -> None:
                 for name, rule in cuts:
-                    self._place.inside(name, "iptables", "-w", "-D", *rule)
+                    self._sandbox.inside(name, "iptables", "-w", "-D", *rule)
 
             return heal
         impaired = _rule(spec)
         self._start_switch()
-        links = [(sender, f"{self._place.addresses[sender]}>{self._place.addresses[other]}") for sender, other in pairs]
+        links = [
+            (sender, f"{self._sandbox.addresses[sender]}>{self._sandbox.addresses[other]}") for sender, other in pairs
+        ]
         self._rules |= {link: impaired for _, link in links}
-        self._tell()
+        self._send_rules()
         for name, link in links:
             source, _, target = link.partition(">")
-            self._place.inside(name, "ip", "route", "replace", f"{target}/32", "dev", DEVICE, "src", source)
+            self._sandbox.inside(name, "ip", "route", "replace", f"{target}/32", "dev", DEVICE, "src", source)
 
         def end() -> None:
             for name, link in links:
-                self._place.inside(name, "ip", "route", "del", f"{link.partition('>')[2]}/32", "dev", DEVICE)
+                self._sandbox.inside(name, "ip", "route", "del", f"{link.partition('>')[2]}/32", "dev", DEVICE)
                 self._rules.pop(link, None)
-            self._tell()
+            self._send_rules()
 
         return end
 
     def _start_switch(self) -> None:
         if self._switch is not None:
             return
-        words = [f"{self._place.namespace(name)}={address}" for name, address in self._place.addresses.items()]
+        words = [f"{self._sandbox.namespace(name)}={address}" for name, address in self._sandbox.addresses.items()]
         self._switch = subprocess.Popen(
             [sys.executable, "-m", "chaos.faults.network", *words],
             stdin=subprocess.PIPE,
@@ -146,11 +147,11 @@ class Performer:
         )
         assert self._switch.stdout is not None
         assert self._switch.stdout.readline() == "ready\n"
-        for name in self._place.addresses:
-            self._place.inside(name, "ip", "link", "set", DEVICE, "up")
-            self._place.inside(name, "sh", "-c", f"echo 0 > /proc/sys/net/ipv4/conf/{DEVICE}/rp_filter")
+        for name in self._sandbox.addresses:
+            self._sandbox.inside(name, "ip", "link", "set", DEVICE, "up")
+            self._sandbox.inside(name, "sh", "-c", f"echo 0 > /proc/sys/net/ipv4/conf/{DEVICE}/rp_filter")
 
-    def _tell(self) -> None:
+    def _send_rules(self) -> None:
         assert self._switch is not None
         assert self._switch.stdin is not None
         self._switch.stdin.write(json.dumps(self._rules) + "\n")
@@ -192,7 +193,7 @@ class Performer:
         started: list[subprocess.Popen[bytes]] = []
         stressors = spec["stressors"]
         for name in names:
-            inside = ["ip", "netns", "exec", self._place.namespace(name), "setpriv", "--pdeathsig", "KILL"]
+            inside = ["ip", "netns", "exec", self._sandbox.namespace(name), "setpriv", "--pdeathsig", "KILL"]
             words = [[sys.executable, "-c", BUSY]] * stressors.get("cpu", {}).get("workers", 0)
             memory = stressors.get("memory")
             if memory is not None:
@@ -200,7 +201,7 @@ class Performer:
                 words += [[sys.executable, "-c", HOLD, str(size)]] * memory["workers"]
             for word in words:
                 started.append(subprocess.Popen([*inside, *word]))
-                group = self._place.cgroup(name)
+                group = self._sandbox.cgroup(name)
                 if group is not None:
                     (group / "cgroup.procs").write_text(str(started[-1].pid))
 

@@ -1,10 +1,8 @@
-"""Computes what a power loss leaves of a directory, from the log of its file operations (`chaos/shims/platter.c`).
+"""Computes what a power loss leaves of a directory, from the log of its file operations (`chaos/shims/io_log.c`).
 
-Rules:
-- Bytes are durable only after their file is synced, and names only after their directory is synced. This is harsher
-  than most file systems.
-- Of the rest, either nothing survives, or random 512-byte sectors and a prefix of the directory operations do, as on a
-  journaling file system.
+Bytes are durable only after their file is synced, and names only after their directory is synced. This is harsher than
+most file systems. Of the rest, either nothing survives, or random 512-byte sectors and a prefix of the directory
+operations do, as on a journaling file system.
 """
 
 from __future__ import annotations
@@ -157,7 +155,7 @@ class Disk:
         directory = self._tree
         for parent in parents:
             found = directory.names.get(parent)
-            assert isinstance(found, _Directory), f"{path}: {parent} is no directory that was made under the shim"
+            assert isinstance(found, _Directory), f"{path}: {parent} is not a directory that the shim has recorded"
             directory = found
         return directory, name
 

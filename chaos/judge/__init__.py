@@ -1,1 +1,1 @@
-"""The judge: whether the recorded history keeps every promise."""
+"""The judge checks a recorded history against the cluster's guarantees. Start reading at `judge.py`."""

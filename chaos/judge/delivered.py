@@ -1,9 +1,9 @@
-"""What consumers were given, against what was published and what they gave back.
+"""Checks what consumers received against what was published and acknowledged.
 
-What lives here: redelivery after a committed ack, a lease held twice, priority inversion, messages that were never
-delivered, and dead letters.
-Rules: only what is certain from outside is an anomaly: an effect lies somewhere between an invoke and its answer, and a
-lease is only sure for nine tenths of its time, because the cluster's clock is drawn to the wall clock by up to 5 %.
+It finds redeliveries after an ack, overlapping leases, priority inversions, undelivered messages and wrong dead
+letters. It reports only what a client can be sure of: an operation takes effect at some time between its request and
+its response. A lease is certain for only nine tenths of its duration, because the cluster's clock runs up to 5 % fast
+while it catches up with the wall clock.
 """
 
 from __future__ import annotations
@@ -13,153 +13,158 @@ from collections import defaultdict
 from collections.abc import Iterator
 from itertools import pairwise
 
-from chaos.judge.operations import NEVER, Anomaly, History, Taking
+from chaos.judge.operations import NEVER, Anomaly, Fetch, History
 
-LEASE_SURE_TENTHS = 9
+LEASE_CERTAIN_TENTHS = 9
 MILLISECOND = 1_000_000
 
 Row = list[int]
+"""A delivered message: [partition, offset, value, level, delivery count, lease]. Only a pull has the last."""
 Group = tuple[str, str]
-"""(topic, consumer)"""
-Given = tuple[Taking, Row]
+"""A topic and a consumer."""
+Delivery = tuple[Fetch, Row]
+ByOffset = dict[tuple[int, int], list[Delivery]]
+"""Maps a partition and an offset to the deliveries of that message."""
 
 
 def judge_delivered(history: History) -> Iterator[Anomaly]:
-    """All anomalies of deliveries."""
-    groups: dict[Group, list[Taking]] = defaultdict(list)
-    for taking in history.takings:
-        groups[taking.topic, taking.consumer].append(taking)
-    for group, takings in sorted(groups.items()):
-        takings.sort(key=lambda taking: taking.start)
-        _begin_with_the_attempt(takings)
-        given = _given(takings)
-        yield from _contents(history, group[0], given)
-        yield from _attempts(history, takings)
-        yield from _redelivered(history, group, given)
-        yield from _leased_twice(history, group, given)
+    """Yields all anomalies of deliveries."""
+    groups: dict[Group, list[Fetch]] = defaultdict(list)
+    for fetch in history.fetches:
+        groups[fetch.topic, fetch.consumer].append(fetch)
+    for group, fetches in sorted(groups.items()):
+        fetches.sort(key=lambda fetch: fetch.start)
+        _backdate_retries(fetches)
+        by_offset = _group_deliveries(fetches)
+        yield from _contents(history, group[0], by_offset)
+        yield from _attempts(history, fetches)
+        yield from _redelivered(history, group, by_offset)
+        yield from _leased_twice(history, group, by_offset)
         if history.policies.get(group[0], "strict") == "strict":
-            yield from _inverted(history, takings, given)
+            yield from _inverted(history, fetches, by_offset)
     yield from _undelivered(history, groups)
     yield from _dead_letters(history)
 
 
-def _begin_with_the_attempt(takings: list[Taking]) -> None:
-    """A repeated attempt gets what its first try was given: it may have taken effect from then on."""
+def _backdate_retries(fetches: list[Fetch]) -> None:
+    """Gives each retry the start of its attempt's first try, which may have taken the messages."""
     first: dict[int, int] = {}
-    for taking in takings:
-        if taking.attempt >= 0:
-            taking.start = first.setdefault(taking.attempt, taking.start)
+    for fetch in fetches:
+        if fetch.attempt >= 0:
+            fetch.start = first.setdefault(fetch.attempt, fetch.start)
 
 
-def _given(takings: list[Taking]) -> dict[tuple[int, int], list[Given]]:
-    """(partition, offset) -> its deliveries; of takings with one attempt, the first with messages counts."""
-    given: dict[tuple[int, int], list[Given]] = defaultdict(list)
+def _group_deliveries(fetches: list[Fetch]) -> ByOffset:
+    """Groups the deliveries by partition and offset. Retries with the same attempt id count as one delivery."""
+    by_offset: ByOffset = defaultdict(list)
     seen: set[int] = set()
-    for taking in takings:
-        if not taking.rows or taking.attempt in seen:
+    for fetch in fetches:
+        if not fetch.rows or fetch.attempt in seen:
             continue
-        if taking.attempt >= 0:
-            seen.add(taking.attempt)
-        for row in taking.rows:
-            given[row[0], row[1]].append((taking, row))
-    return given
+        if fetch.attempt >= 0:
+            seen.add(fetch.attempt)
+        for row in fetch.rows:
+            by_offset[row[0], row[1]].append((fetch, row))
+    return by_offset
 
 
-def _contents(history: History, topic: str, given: dict[tuple[int, int], list[Given]]) -> Iterator[Anomaly]:
+def _contents(history: History, topic: str, by_offset: ByOffset) -> Iterator[Anomaly]:
     stored = {
         partition: dict(zip(longest.offsets, longest.values, strict=True))
         for (name, partition), nodes in history.stored.items()
         if name == topic
         for longest in [max(nodes.values(), key=lambda one: len(one.offsets))]
     }
-    for (partition, offset), deliveries in given.items():
-        for taking, row in deliveries:
+    for (partition, offset), deliveries in by_offset.items():
+        for fetch, row in deliveries:
             value = row[2]
-            line = history.tell_taking(taking, row)
+            line = history.describe_fetch(fetch, row)
             publish = history.publishes.get(value)
             kept = stored.get(partition, {}).get(offset, value)
             if publish is None:
-                yield Anomaly("phantom", f"{taking.topic}: nobody published {value}, which was delivered", (line,))
+                yield Anomaly("phantom", f"{fetch.topic}: nobody published {value}, which was delivered", (line,))
             elif publish.failed:
-                summary = f"{value} was refused and was delivered"
-                yield Anomaly("failure_took_effect", summary, (history.tell(publish), line))
+                summary = f"{value} was refused but delivered"
+                yield Anomaly("failure_took_effect", summary, (history.describe_publish(publish), line))
             elif kept != value or deliveries[0][1][2] != value:
-                summary = f"{taking.topic}/{partition}: offset {offset} was delivered as {value} and is {kept}"
-                yield Anomaly("offset_with_two_values", summary, (history.tell(publish), line))
+                summary = f"{fetch.topic}/{partition}: offset {offset} was delivered as {value} but stores {kept}"
+                yield Anomaly("offset_with_two_values", summary, (history.describe_publish(publish), line))
 
 
-def _attempts(history: History, takings: list[Taking]) -> Iterator[Anomaly]:
-    first: dict[int, Taking] = {}
-    for taking in takings:
-        if taking.attempt < 0 or taking.rows is None:
+def _attempts(history: History, fetches: list[Fetch]) -> Iterator[Anomaly]:
+    first: dict[int, Fetch] = {}
+    for fetch in fetches:
+        if fetch.attempt < 0 or fetch.rows is None:
             continue
-        if not taking.rows and taking.attempt not in first:
+        if not fetch.rows and fetch.attempt not in first:
             continue  # An attempt without messages is not remembered.
-        earlier = first.setdefault(taking.attempt, taking)
-        if earlier.rows != taking.rows:
-            lines = (history.tell_taking(earlier), history.tell_taking(taking))
-            yield Anomaly("attempt_with_two_answers", f"attempt {taking.attempt} got two different batches", lines)
+        earlier = first.setdefault(fetch.attempt, fetch)
+        if earlier.rows != fetch.rows:
+            lines = (history.describe_fetch(earlier), history.describe_fetch(fetch))
+            yield Anomaly("attempt_with_two_answers", f"attempt {fetch.attempt} got two different batches", lines)
 
 
-def _redelivered(history: History, group: Group, given: dict[tuple[int, int], list[Given]]) -> Iterator[Anomaly]:
-    """Nothing is delivered again after an answered ack; what moved a cursor is delivered once."""
+def _redelivered(history: History, group: Group, by_offset: ByOffset) -> Iterator[Anomaly]:
+    """Checks that no message is delivered after its ack succeeded, and that `consume` delivers each one once."""
     released: dict[int, tuple[int, str]] = {}
-    for release in history.releases:
-        if (release.topic, release.consumer) != group or release.end is None:
+    for request in history.ack_requests:
+        if (request.topic, request.consumer) != group or request.end is None:
             continue
-        for lease in (*release.acks, *release.rejects):
-            if lease not in release.lost:
-                line = f"{history.moment(release.start)} client {release.p} acks lease {lease}; "
-                released[lease] = (release.end, line + history.moment(release.end))
-    for deliveries in given.values():
+        for lease in (*request.acks, *request.rejects):
+            if lease not in request.lost:
+                line = f"{history.moment(request.start)} client {request.p} acks lease {lease}; "
+                released[lease] = (request.end, line + history.moment(request.end))
+    for deliveries in by_offset.values():
         ended, line, first = NEVER, "", deliveries[0]
-        for taking, row in deliveries:
-            if taking.lease_ms < 0:
-                if (taking, row) is not first and taking is not first[0]:
-                    lines = (history.tell_taking(*first), history.tell_taking(taking, row))
+        for fetch, row in deliveries:
+            if fetch.lease_ms < 0:
+                if (fetch, row) is not first and fetch is not first[0]:
+                    lines = (history.describe_fetch(*first), history.describe_fetch(fetch, row))
                     yield Anomaly("redelivered_after_ack", f"{row[2]} was delivered again to {group[1]}", lines)
                 continue
-            if taking.start > ended:
-                acked = (history.tell_taking(*first), line, history.tell_taking(taking, row))
+            if fetch.start > ended:
+                acked = (history.describe_fetch(*first), line, history.describe_fetch(fetch, row))
                 yield Anomaly("redelivered_after_ack", f"{row[2]} was acked and delivered again to {group[1]}", acked)
             ending = released.get(row[5])
             if ending is not None and ending[0] < ended:
                 ended, line = ending
-                first = (taking, row)
+                first = (fetch, row)
 
 
-def _leased_twice(history: History, group: Group, given: dict[tuple[int, int], list[Given]]) -> Iterator[Anomaly]:
-    """A later delivery is not answered before the earlier lease can be over."""
+def _leased_twice(history: History, group: Group, by_offset: ByOffset) -> Iterator[Anomaly]:
+    """Checks that no message is leased again before its earlier lease can have ended."""
     freed: dict[int, int] = {}
-    for release in history.releases:
-        if (release.topic, release.consumer) == group and not release.failed:
-            for lease in (*release.acks, *release.nacks, *release.rejects):
-                freed[lease] = min(freed.get(lease, NEVER), release.start)
-    for deliveries in given.values():
+    for request in history.ack_requests:
+        if (request.topic, request.consumer) == group and not request.failed:
+            for lease in (*request.acks, *request.nacks, *request.rejects):
+                freed[lease] = min(freed.get(lease, NEVER), request.start)
+    for deliveries in by_offset.values():
         leased = sorted((one for one in deliveries if one[0].lease_ms >= 0), key=lambda one: one[1][4])
         for (earlier, row), (later, other) in pairwise(leased):
-            sure = earlier.start + earlier.lease_ms * MILLISECOND * LEASE_SURE_TENTHS // 10
-            sure = min(sure, freed.get(row[5], NEVER))
-            if later.end is not None and later.end < sure:
-                lines = (history.tell_taking(earlier, row), history.tell_taking(later, other))
-                summary = f"{row[2]} was leased to client {earlier.p} until {history.moment(sure)} and to {later.p}"
+            certain_until = earlier.start + earlier.lease_ms * MILLISECOND * LEASE_CERTAIN_TENTHS // 10
+            certain_until = min(certain_until, freed.get(row[5], NEVER))
+            if later.end is not None and later.end < certain_until:
+                lines = (history.describe_fetch(earlier, row), history.describe_fetch(later, other))
+                summary = (
+                    f"{row[2]} was leased to client {earlier.p} until {history.moment(certain_until)} and to {later.p}"
+                )
                 yield Anomaly("leased_twice", summary, lines)
 
 
-def _inverted(history: History, takings: list[Taking], given: dict[tuple[int, int], list[Given]]) -> Iterator[Anomaly]:
-    """Strict: nothing is delivered while something more urgent waits that was there for sure."""
-    waiting: list[tuple[int, int, int, Given]] = []
-    for deliveries in given.values():
-        taking, row = deliveries[0]
+def _inverted(history: History, fetches: list[Fetch], by_offset: ByOffset) -> Iterator[Anomaly]:
+    """Checks strict priorities: no message is delivered while a more urgent one is certainly waiting."""
+    waiting: list[tuple[int, int, int, Delivery]] = []
+    for deliveries in by_offset.values():
+        fetch, row = deliveries[0]
         publish = history.publishes.get(row[2])
         if publish is not None and publish.end is not None and row[4] <= 1:
-            waiting.append((publish.end, row[3], taking.start, (taking, row)))
+            waiting.append((publish.end, row[3], fetch.start, (fetch, row)))
     waiting.sort(key=lambda one: one[0])
-    urgent: dict[int, tuple[list[int], list[int], list[Given]]] = {}
+    urgent: dict[int, tuple[list[int], list[int], list[Delivery]]] = {}
     for level in {one[1] for one in waiting}:
         ends: list[int] = []
         latest: list[int] = []
-        whose: list[Given] = []
+        whose: list[Delivery] = []
         for end, its_level, start, one in waiting:
             if its_level == level:
                 ends.append(end)
@@ -167,64 +172,66 @@ def _inverted(history: History, takings: list[Taking], given: dict[tuple[int, in
                 latest.append(start if is_later else latest[-1])
                 whose.append(one if is_later else whose[-1])
         urgent[level] = (ends, latest, whose)
-    answered = {id(one[0]) for deliveries in given.values() for one in deliveries}
-    for taking in takings:
-        if not taking.rows or taking.end is None or id(taking) not in answered:
+    answered = {id(one[0]) for deliveries in by_offset.values() for one in deliveries}
+    for fetch in fetches:
+        if not fetch.rows or fetch.end is None or id(fetch) not in answered:
             continue
-        least = min(taking.rows, key=lambda row: row[3])
+        least = min(fetch.rows, key=lambda row: row[3])
         for level, (ends, latest, whose) in urgent.items():
-            place = bisect_left(ends, taking.start) - 1
-            if level > least[3] and place >= 0 and latest[place] > taking.end:
-                other, row = whose[place]
+            index = bisect_left(ends, fetch.start) - 1
+            if level > least[3] and index >= 0 and latest[index] > fetch.end:
+                other, row = whose[index]
                 lines = (
-                    history.tell(history.publishes[row[2]]),
-                    history.tell_taking(taking, least),
-                    history.tell_taking(other, row),
+                    history.describe_publish(history.publishes[row[2]]),
+                    history.describe_fetch(fetch, least),
+                    history.describe_fetch(other, row),
                 )
                 summary = f"level {least[3]} was delivered while {row[2]} of level {level} waited"
                 yield Anomaly("priority_inverted", summary, lines)
 
 
-def _undelivered(history: History, groups: dict[Group, list[Taking]]) -> Iterator[Anomaly]:
-    """A consumer that was read to the end was given each acknowledged message."""
+def _undelivered(history: History, groups: dict[Group, list[Fetch]]) -> Iterator[Anomaly]:
+    """Checks that a drained consumer has received every acknowledged message."""
     for topic, consumer in sorted(history.drained):
-        takings = groups.get((topic, consumer), [])
-        if _has_open_end(takings):
+        fetches = groups.get((topic, consumer), [])
+        if _has_lost_response(fetches):
             continue
-        values = {row[2] for taking in takings for row in taking.rows or ()}
+        values = {row[2] for fetch in fetches for row in fetch.rows or ()}
         for value, publish in history.publishes.items():
             if publish.topic == topic and publish.end is not None and value not in values:
-                yield Anomaly("undelivered", f"{value} was never delivered to {consumer}", (history.tell(publish),))
+                yield Anomaly(
+                    "undelivered", f"{value} was never delivered to {consumer}", (history.describe_publish(publish),)
+                )
 
 
-def _has_open_end(takings: list[Taking]) -> bool:
-    """A taking that moves the cursor has no answer: what it took is nobody's."""
-    answered = {taking.attempt for taking in takings if taking.rows is not None}
+def _has_lost_response(fetches: list[Fetch]) -> bool:
+    """Returns whether a `consume` never got its response, so that the messages that it took are unknown."""
+    answered = {fetch.attempt for fetch in fetches if fetch.rows is not None}
     return any(
-        taking.rows is None and taking.lease_ms < 0 and (taking.attempt < 0 or taking.attempt not in answered)
-        for taking in takings
+        fetch.rows is None and fetch.lease_ms < 0 and (fetch.attempt < 0 or fetch.attempt not in answered)
+        for fetch in fetches
     )
 
 
 def _dead_letters(history: History) -> Iterator[Anomaly]:
-    """A rejected message is in the dead-letter topic once; an acked one is not there."""
+    """Checks that a rejected message is in the dead-letter topic once, and that an acked one is not there."""
     if not history.dead_letters:
         return
-    of_lease = {row[5]: (taking, row) for taking in history.takings for row in taking.rows or () if len(row) > 5}  # noqa: PLR2004
+    of_lease = {row[5]: (fetch, row) for fetch in history.fetches for row in fetch.rows or () if len(row) > 5}  # noqa: PLR2004
     counts: dict[tuple[str, int], int] = defaultdict(int)
     for (topic, _), nodes in history.stored.items():
         for value in max(nodes.values(), key=lambda stored: len(stored.values)).values:
             counts[topic, value] += 1
-    for release in history.releases:
-        target = history.dead_letters.get(release.topic)
-        if target is None or release.end is None:
+    for request in history.ack_requests:
+        target = history.dead_letters.get(request.topic)
+        if target is None or request.end is None:
             continue
-        for leases, wanted in ((release.rejects, 1), (release.acks, 0)):
+        for leases, wanted in ((request.rejects, 1), (request.acks, 0)):
             for lease in leases:
-                given = of_lease.get(lease)
-                if given is None or lease in release.lost:
+                delivery = of_lease.get(lease)
+                if delivery is None or lease in request.lost:
                     continue
-                count = counts[target, given[1][2]]
+                count = counts[target, delivery[1][2]]
                 if count != wanted:
-                    summary = f"{given[1][2]} is {count} times in {target}, not {wanted} times"
-                    yield Anomaly("dead_letter_not_once", summary, (history.tell_taking(*given),))
+                    summary = f"{delivery[1][2]} occurs {count} times in {target} instead of {wanted}"
+                    yield Anomaly("dead_letter_not_once", summary, (history.describe_fetch(*delivery),))

@@ -1,9 +1,8 @@
-"""What the clients of a run did and what they were told, as JSON lines.
+"""The format of `history.jsonl`, which has the clients' requests and responses in the order of their times.
 
-What lives here: one event, a writer, and a reader that also takes a history whose last line was torn.
-Rules: all times are nanoseconds of one monotonic clock. A client has one operation at a time: its `invoke` is ended by
-the next `ok` (the answer), `fail` (surely without effect) or `unknown` of the same client; an operation that was never
-ended is unknown. Lines stand in the order of their times.
+Times are nanoseconds of one monotonic clock. A client has one operation in progress at a time. The operation begins
+with an `invoke` event, and ends with that client's next `ok`, `fail` (it definitely had no effect) or `unknown`. One
+that never ends has an unknown outcome. `info` events record faults, leaders and the stored messages.
 """
 
 from __future__ import annotations
@@ -18,29 +17,29 @@ Kind = Literal["invoke", "ok", "fail", "unknown", "info"]
 
 
 class Event(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """One line. Which fields are set depends on `f`, the operation; the table is in docs/chaos.md."""
+    """One line of a history, with its time `t`, its kind `e` and its operation `f`, which decides the other fields."""
 
     t: int
     e: Kind
     f: str
     p: int = -1
-    """The client; -1 for what no client did."""
+    """The client's number, or -1 for an `info` event."""
     node: str = ""
     topic: str = ""
     consumer: str = ""
     v: int = -1
-    """The number that is the message of a publish: no two messages of a run have the same."""
+    """The body of a published message, which is a number that is unique in the run."""
     keyed: bool = False
-    """The publish has an Idempotency-Key: it may be repeated, by the same client, under the same `v`."""
+    """Whether the publish has an Idempotency-Key, so that its client may retry it with the same `v`."""
     level: int = -1
     partition: int = -1
     offset: int = -1
     index: int = -1
-    """The log index that the answer shows."""
+    """The log index in the response."""
     minimum: int = -1
-    """`FalconQ-Min-Index` of a read."""
+    """A read's `FalconQ-Min-Index`."""
     mode: str = ""
-    """Of a read: `linearizable`, `session` or `local`; of a fault: its class."""
+    """A read's consistency (`linearizable`, `session` or `local`), a fault's class, or a topic's priority policy."""
     attempt: int = -1
     lease_ms: int = -1
     rows: list[list[int]] | None = None
@@ -50,12 +49,12 @@ class Event(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     nacks: list[int] | None = None
     rejects: list[int] | None = None
     lost: list[int] | None = None
-    """Leases that an ack was told are over."""
+    """The leases that an ack's response reported as already ended."""
     detail: str = ""
 
 
 class HistoryWriter:
-    """Appends events to a file; `close` makes the file whole."""
+    """Appends events to a file, which is complete only after `close`."""
 
     def __init__(self, path: Path) -> None:
         self._file: IO[bytes] = path.open("wb")
@@ -78,7 +77,7 @@ class HistoryWriter:
 
 
 def read_history(path: Path) -> Iterator[Event]:
-    """The events of a file, one at a time; a torn last line is left out. Raises: msgspec.DecodeError."""
+    """Yields the events of a file, without an incomplete last line. Raises: msgspec.DecodeError."""
     with path.open("rb") as file:
         yield from decode_lines(file)
 

@@ -1,8 +1,7 @@
-"""Says of a history whether the promises held.
+"""Judges a history. The same events always give the same verdict.
 
-What lives here: `judge`, the verdict, and the verdict in words.
-Rules: pure: the same events give the same verdict. An anomaly makes a run invalid, however little it tried; a run
-without one is void unless it had load, faults that met the load, and the changes of leader that were asked for.
+`stored.py`, `delivered.py` and `reading.py` look for anomalies, and any anomaly makes the run invalid. A run without
+one is valid if it had enough load and faults (`coverage.py`), and void otherwise.
 """
 
 from __future__ import annotations
@@ -14,24 +13,24 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import Literal
 
-from chaos.judge.coverage import Wants, leader_changes, reasons_for_void
+from chaos.judge.coverage import Requirements, leader_changes, reasons_for_void
 from chaos.judge.delivered import judge_delivered
 from chaos.judge.history import Event
 from chaos.judge.operations import Anomaly, History, fold
 from chaos.judge.reading import judge_read
 from chaos.judge.stored import judge_stored
 
-KEPT_OF_EACH = 3
-"""A lost disk loses a million messages in the same way: this many of each anomaly are shown, all are counted."""
+SHOWN_PER_CODE = 3
+"""All anomalies are counted, but only this many of each code are shown, because one fault can cause millions."""
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The judgement on one run."""
+    """The result of judging one run."""
 
     kind: Literal["valid", "invalid", "void"]
     counts: dict[str, int]
-    """Anomaly -> how often."""
+    """The number of anomalies with each code."""
     anomalies: tuple[Anomaly, ...]
     reasons: tuple[str, ...]
     """Why the run is void."""
@@ -45,14 +44,14 @@ class Verdict:
     dropped_bytes: int
 
     def describe(self) -> Iterator[str]:
-        """The verdict in lines."""
+        """Yields the verdict as lines of text."""
         yield (
             f"{self.kind}: {self.operations} operations, {self.acknowledged} publishes acknowledged, {self.refused} "
             f"refused, {self.unknown} of unknown outcome, {self.delivered} deliveries, {self.leader_changes} changes "
             f"of leader, {self.faults} faults"
         )
         if self.dropped_bytes:
-            yield f"  losses of power met {self.dropped_bytes} bytes that were written and not synced"
+            yield f"  the power losses found {self.dropped_bytes} unsynced bytes"
         yield from (f"  void because {reason}" for reason in self.reasons)
         yield from (f"  {code}: {count}" for code, count in sorted(self.counts.items()))
         for anomaly in self.anomalies:
@@ -60,26 +59,26 @@ class Verdict:
             yield from (f"      {line}" for line in anomaly.history)
 
 
-def judge(events: Iterable[Event], wants: Wants | None = None) -> Verdict:
-    """The verdict. Raises: ValueError when the history is not one."""
+def judge(events: Iterable[Event], required: Requirements | None = None) -> Verdict:
+    """Returns the verdict on these events. Raises: ValueError if they are not a well-formed history."""
     was_enabled = gc.isenabled()
-    gc.disable()  # millions of objects live until the end, none in a cycle: looking for cycles only costs time
+    gc.disable()  # The history has millions of objects and no cycles, so collections would only cost time.
     try:
-        return judge_history(fold(events), wants or Wants())
+        return judge_history(fold(events), required or Requirements())
     finally:
         if was_enabled:
             gc.enable()
 
 
-def judge_history(history: History, wants: Wants) -> Verdict:
-    """The verdict on what was folded already."""
+def judge_history(history: History, required: Requirements) -> Verdict:
+    """Returns the verdict on a history that `fold` has built."""
     counts: Counter[str] = Counter()
     kept: list[Anomaly] = []
     for anomaly in chain(judge_stored(history), judge_delivered(history), judge_read(history)):
         counts[anomaly.code] += 1
-        if counts[anomaly.code] <= KEPT_OF_EACH:
+        if counts[anomaly.code] <= SHOWN_PER_CODE:
             kept.append(anomaly)
-    reasons = tuple(reasons_for_void(history, wants))
+    reasons = tuple(reasons_for_void(history, required))
     acknowledged = sum(publish.end is not None for publish in history.publishes.values())
     refused = sum(publish.failed for publish in history.publishes.values())
     return Verdict(
@@ -91,7 +90,7 @@ def judge_history(history: History, wants: Wants) -> Verdict:
         acknowledged=acknowledged,
         refused=refused,
         unknown=len(history.publishes) - acknowledged - refused,
-        delivered=sum(len(taking.rows or ()) for taking in history.takings),
+        delivered=sum(len(fetch.rows or ()) for fetch in history.fetches),
         leader_changes=leader_changes(history),
         faults=len(history.faults),
         dropped_bytes=history.dropped_bytes,

@@ -1,9 +1,7 @@
-"""A history folded into operations.
+"""Joins each request of a history with its response, in one pass, into the operations that the checks work on.
 
-What lives here: publishes, takings, releases and reads with both of their times, what each node stores at the end, and
-an anomaly with the history that explains it.
-Rules: `end` is None unless the operation was answered. Publishes of one value are one publish: it took effect at some
-moment between its first invoke and its first ok, if it did. Folding takes one pass and keeps no event.
+An operation's `end` is None unless it succeeded. All tries to publish one value are one publish. If that took effect,
+it did so between its first request and its first acknowledgement.
 """
 
 from __future__ import annotations
@@ -34,14 +32,14 @@ class Publish(msgspec.Struct, gc=False):
     partition: int = -1
     offset: int = -1
     failed: bool = False
-    """Every try that was ended failed for sure."""
+    """Whether every try definitely failed."""
     tries: int = 1
     other_offset: int = -1
-    """Another offset that a repeat was answered with; -1 without one."""
+    """The offset in a retry's response if that differed from the first, and otherwise -1."""
 
 
-class Taking(msgspec.Struct):
-    """A consume or a pull; `rows` is None unless it was answered."""
+class Fetch(msgspec.Struct):
+    """A consume or a pull. `rows` is None unless it succeeded."""
 
     p: int
     start: int
@@ -54,8 +52,8 @@ class Taking(msgspec.Struct):
     rows: list[list[int]] | None = None
 
 
-class Release(msgspec.Struct):
-    """An ack request: which leases it ends, and which it was told are over."""
+class AckRequest(msgspec.Struct):
+    """An ack request. `lost` has those of its leases that the cluster reported as already ended."""
 
     p: int
     start: int
@@ -70,7 +68,7 @@ class Release(msgspec.Struct):
 
 
 class Read(msgspec.Struct):
-    """A read that was answered."""
+    """A successful read."""
 
     p: int
     start: int
@@ -83,7 +81,7 @@ class Read(msgspec.Struct):
     rows: list[list[int]]
 
 
-class Removal(msgspec.Struct):
+class Deletion(msgspec.Struct):
     """A topic's deletion."""
 
     topic: str
@@ -92,7 +90,7 @@ class Removal(msgspec.Struct):
 
 
 class Stored(msgspec.Struct):
-    """A partition on one node after the run, in the order in which the node shows it."""
+    """The messages of one partition on one node after the run, in the order in which the node returned them."""
 
     offsets: array[int]
     values: array[int]
@@ -101,7 +99,7 @@ class Stored(msgspec.Struct):
 
 @dataclass(slots=True)
 class Fault:
-    """A fault, from its begin to its end; `end` is the end of the run when nothing ended it."""
+    """An injected or observed fault. One that never ended lasts until the end of the run."""
 
     name: str
     mode: str
@@ -111,47 +109,47 @@ class Fault:
 
 @dataclass(frozen=True, slots=True)
 class Anomaly:
-    """A promise that did not hold."""
+    """A violated guarantee."""
 
     code: str
     summary: str
     history: tuple[str, ...] = ()
-    """The fewest operations that show it, in the order of their times."""
+    """The operations that prove it, in the order of their times."""
 
 
 @dataclass(slots=True)
 class History:
-    """All that a judge looks at."""
+    """Everything that the judge checks."""
 
     publishes: dict[int, Publish] = field(default_factory=dict)
-    takings: list[Taking] = field(default_factory=list)
-    releases: list[Release] = field(default_factory=list)
+    fetches: list[Fetch] = field(default_factory=list)
+    ack_requests: list[AckRequest] = field(default_factory=list)
     reads: list[Read] = field(default_factory=list)
-    removals: list[Removal] = field(default_factory=list)
+    deletions: list[Deletion] = field(default_factory=list)
     stored: dict[tuple[str, int], dict[str, Stored]] = field(default_factory=dict)
     digests: dict[str, dict[str, str]] = field(default_factory=dict)
-    """Moment -> node -> digest of its whole store, all at one applied index."""
+    """Maps each comparison to the nodes' digests, which were taken at the same applied index."""
     drained: set[tuple[str, str]] = field(default_factory=set)
-    """(topic, consumer) pairs that were read to the end after the run."""
+    """The topics and consumers that were drained after the run."""
     policies: dict[str, str] = field(default_factory=dict)
     dead_letters: dict[str, str] = field(default_factory=dict)
-    """Topic -> the topic of its dead letters."""
+    """Maps a topic to its dead-letter topic."""
     not_whole: list[str] = field(default_factory=list)
-    """Why the cluster was not whole in the end."""
+    """The timeouts that show that the cluster did not recover."""
     faults: list[Fault] = field(default_factory=list)
     leaders: list[tuple[int, str]] = field(default_factory=list)
-    """Each change: when it was seen, and who leads."""
+    """The time at which each leader was first seen, and its name."""
     dropped_bytes: int = 0
-    """What losses of power took, of the bytes that were written and not synced."""
+    """The total of unsynced bytes at the power losses."""
     operation_count: int = 0
     start: int = 0
     end: int = 0
 
     def moment(self, t: int | None) -> str:
-        return "never answered" if t is None else f"{(t - self.start) / NANOSECONDS:.6f} s"
+        return "no response" if t is None else f"{(t - self.start) / NANOSECONDS:.6f} s"
 
-    def tell(self, publish: Publish) -> str:
-        """One line about a publish."""
+    def describe_publish(self, publish: Publish) -> str:
+        """Describes a publish in one line."""
         if publish.failed:
             outcome = "refused"
         elif publish.end is None:
@@ -164,24 +162,24 @@ class History:
             f"{publish.topic} on {publish.node}{tries}; {outcome}"
         )
 
-    def tell_taking(self, taking: Taking, row: list[int] | None = None) -> str:
-        """One line about a delivery."""
+    def describe_fetch(self, fetch: Fetch, row: list[int] | None = None) -> str:
+        """Describes a fetch, and optionally one of its deliveries, in one line."""
         what = "" if row is None else f", gets {row[2]} (partition {row[0]} offset {row[1]} level {row[3]})"
-        attempt = f" attempt {taking.attempt}" if taking.attempt >= 0 else ""
+        attempt = f" attempt {fetch.attempt}" if fetch.attempt >= 0 else ""
         return (
-            f"{self.moment(taking.start)} client {taking.p} takes from {taking.topic} as {taking.consumer}{attempt} on "
-            f"{taking.node}; {self.moment(taking.end)}{what}"
+            f"{self.moment(fetch.start)} client {fetch.p} fetches from {fetch.topic} as {fetch.consumer}{attempt} on "
+            f"{fetch.node}; {self.moment(fetch.end)}{what}"
         )
 
 
 class _Folding:
-    """Joins each end to its invoke."""
+    """Matches each response with its request."""
 
     def __init__(self) -> None:
         self.history = History()
         self._open: dict[int, Event] = {}
         self._faults: dict[str, Fault] = {}
-        self._takers = {"consume": self._taking, "pull": self._taking, "ack": self._release}
+        self._consumer_operations = {"consume": self._fetch, "pull": self._fetch, "ack": self._ack_request}
 
     def add(self, event: Event) -> None:
         if event.e == "info":
@@ -216,9 +214,9 @@ class _Folding:
         elif invoke.f == "delete":
             if end is None or end.e != "fail":
                 done = end.t if end is not None and end.e == "ok" else None
-                self.history.removals.append(Removal(invoke.topic, invoke.t, done))
-        elif invoke.f in self._takers:
-            self._takers[invoke.f](invoke, end)
+                self.history.deletions.append(Deletion(invoke.topic, invoke.t, done))
+        elif invoke.f in self._consumer_operations:
+            self._consumer_operations[invoke.f](invoke, end)
 
     def _publish(self, invoke: Event, end: Event | None) -> None:
         known = self.history.publishes.get(invoke.v)
@@ -238,24 +236,24 @@ class _Folding:
             elif (end.partition, end.offset) != (publish.partition, publish.offset):
                 publish.other_offset = end.offset
 
-    def _taking(self, invoke: Event, end: Event | None) -> None:
-        taking = Taking(
+    def _fetch(self, invoke: Event, end: Event | None) -> None:
+        fetch = Fetch(
             invoke.p, invoke.t, None, invoke.topic, invoke.consumer, invoke.node, invoke.attempt, invoke.lease_ms
         )
         if end is not None and end.e == "fail":
             return
         if end is not None and end.e == "ok":
-            taking.end, taking.rows = end.t, end.rows or []
-        self.history.takings.append(taking)
+            fetch.end, fetch.rows = end.t, end.rows or []
+        self.history.fetches.append(fetch)
 
-    def _release(self, invoke: Event, end: Event | None) -> None:
-        release = Release(invoke.p, invoke.t, None, invoke.topic, invoke.consumer, [], [], [], [])
-        release.acks, release.nacks, release.rejects = invoke.acks or [], invoke.nacks or [], invoke.rejects or []
+    def _ack_request(self, invoke: Event, end: Event | None) -> None:
+        request = AckRequest(invoke.p, invoke.t, None, invoke.topic, invoke.consumer, [], [], [], [])
+        request.acks, request.nacks, request.rejects = invoke.acks or [], invoke.nacks or [], invoke.rejects or []
         if end is not None:
-            release.failed = end.e == "fail"
-            release.end = end.t if end.e == "ok" else None
-            release.lost = end.lost or []
-        self.history.releases.append(release)
+            request.failed = end.e == "fail"
+            request.end = end.t if end.e == "ok" else None
+            request.lost = end.lost or []
+        self.history.ack_requests.append(request)
 
     def _info(self, event: Event) -> None:
         history = self.history
@@ -291,7 +289,7 @@ class _Folding:
 
 
 def fold(events: Iterable[Event]) -> History:
-    """The history. Raises: ValueError when an end has no begin."""
+    """Builds the history from its events. Raises: ValueError for a response without a request."""
     folding = _Folding()
     first, last = -1, 0
     add = folding.add

@@ -1,8 +1,7 @@
-"""What reads showed, against what was answered before they began.
+"""Checks that reads are not stale, and that a deleted topic's messages stay deleted.
 
-What lives here: stale linearizable reads, sessions that go back, and messages of a deleted topic that came back.
-Rules: a linearizable read shows all that was acknowledged, and all that an earlier linearizable read showed, before it
-began. A session read shows at least its `FalconQ-Min-Index`, and never less than the session's last read.
+A linearizable read must show everything that was acknowledged, or shown by another linearizable read, before it began.
+A session's read must reach its `FalconQ-Min-Index`, and never show less than the session's previous read.
 """
 
 from __future__ import annotations
@@ -12,22 +11,19 @@ from collections.abc import Iterator
 
 from chaos.judge.operations import Anomaly, History, Read
 
-Seen = tuple[int, int, str]
-"""When it was answered, the end of the partition then at least, and who says so."""
-
 
 def judge_read(history: History) -> Iterator[Anomaly]:
-    """All anomalies of reads."""
+    """Yields all anomalies of reads."""
     yield from _stale(history)
     yield from _sessions(history)
-    yield from _came_back(history)
+    yield from _reappeared(history)
 
 
 def _ends(read: Read) -> list[list[int]]:
     return [row for row in read.rows if len(row) == 2]  # noqa: PLR2004
 
 
-def _tell(history: History, read: Read, row: list[int] | None = None) -> str:
+def _describe(history: History, read: Read, row: list[int] | None = None) -> str:
     what = "" if row is None else f", partition {row[0]} ends at {row[1]}"
     return (
         f"{history.moment(read.start)} client {read.p} reads {read.topic} ({read.mode}, minimum {read.minimum}) on "
@@ -39,14 +35,14 @@ def _stale(history: History) -> Iterator[Anomaly]:
     reads = sorted((read for read in history.reads if read.mode == "linearizable"), key=lambda read: read.start)
     if not reads:
         return
-    deleted = {removal.topic for removal in history.removals}
+    deleted = {deletion.topic for deletion in history.deletions}
     shown: list[tuple[int, str, int, int, str]] = [
-        (publish.end, publish.topic, publish.partition, publish.offset + 1, history.tell(publish))
+        (publish.end, publish.topic, publish.partition, publish.offset + 1, history.describe_publish(publish))
         for publish in history.publishes.values()
         if publish.end is not None and publish.topic not in deleted
     ]
     shown += [
-        (read.end, read.topic, row[0], row[1], _tell(history, read, row)) for read in reads for row in _ends(read)
+        (read.end, read.topic, row[0], row[1], _describe(history, read, row)) for read in reads for row in _ends(read)
     ]
     shown.sort()
     known: dict[tuple[str, int], tuple[int, str]] = {}
@@ -60,8 +56,8 @@ def _stale(history: History) -> Iterator[Anomaly]:
         for row in _ends(read):
             end, line = known.get((read.topic, row[0]), (0, ""))
             if row[1] < end:
-                summary = f"{read.topic}/{row[0]}: a linearizable read shows {row[1]}, {end} was known before it"
-                yield Anomaly("stale_linearizable_read", summary, (line, _tell(history, read, row)))
+                summary = f"{read.topic}/{row[0]}: a linearizable read ends at {row[1]}, but {end} was known earlier"
+                yield Anomaly("stale_linearizable_read", summary, (line, _describe(history, read, row)))
 
 
 def _sessions(history: History) -> Iterator[Anomaly]:
@@ -70,29 +66,29 @@ def _sessions(history: History) -> Iterator[Anomaly]:
         if read.mode != "session":
             continue
         if read.index < read.minimum:
-            summary = f"a read asked for index {read.minimum} and was answered at {read.index}"
-            yield Anomaly("session_went_back", summary, (_tell(history, read),))
+            summary = f"a read asked for index {read.minimum} and got index {read.index}"
+            yield Anomaly("session_went_back", summary, (_describe(history, read),))
         for row in _ends(read):
             session = (read.p, read.topic, row[0])
             earlier = last.get(session)
             if earlier is not None and read.minimum >= earlier[0].index and row[1] < earlier[1][1]:
-                lines = (_tell(history, *earlier), _tell(history, read, row))
+                lines = (_describe(history, *earlier), _describe(history, read, row))
                 yield Anomaly("session_went_back", f"client {read.p} saw {earlier[1][1]}, then {row[1]}", lines)
             last[session] = (read, row)
 
 
-def _came_back(history: History) -> Iterator[Anomaly]:
-    """A read after a deletion that was answered shows nothing that was published before it."""
-    removals = defaultdict(list)
-    for removal in history.removals:
-        if removal.end is not None:
-            removals[removal.topic].append(removal)
+def _reappeared(history: History) -> Iterator[Anomaly]:
+    """Checks that a read after a topic's successful deletion shows no message from before it."""
+    deletions = defaultdict(list)
+    for deletion in history.deletions:
+        if deletion.end is not None:
+            deletions[deletion.topic].append(deletion)
     for read in history.reads:
         for row in read.rows:
-            publish = history.publishes.get(row[2]) if len(row) > 2 and read.topic in removals else None  # noqa: PLR2004
+            publish = history.publishes.get(row[2]) if len(row) > 2 and read.topic in deletions else None  # noqa: PLR2004
             if publish is None or publish.end is None:
                 continue
-            for removal in removals[read.topic]:
-                if publish.end < removal.start and removal.end is not None and removal.end < read.start:
-                    lines = (history.tell(publish), _tell(history, read))
-                    yield Anomaly("deleted_came_back", f"{publish.v} of a deleted topic is there again", lines)
+            for deletion in deletions[read.topic]:
+                if publish.end < deletion.start and deletion.end is not None and deletion.end < read.start:
+                    lines = (history.describe_publish(publish), _describe(history, read))
+                    yield Anomaly("deleted_came_back", f"{publish.v} of a deleted topic has reappeared", lines)

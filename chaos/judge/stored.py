@@ -1,9 +1,8 @@
-"""What the nodes store after a run, against what publishers were told.
+"""Checks what the nodes store after a run against the responses that publishers got.
 
-What lives here: lost, lost on one node, phantom, duplicate, two values at one offset, gaps, order, and a definite
-failure that took effect.
-Rules: everything is one pass over arrays in offset order; what is equal on all nodes is looked at once. A topic that
-was deleted in the run owes nothing but that nothing of it comes back.
+It finds messages that are lost, invented, duplicated, reordered or stored despite a refusal, gaps in the offsets, and
+differences between nodes. Each node is compared with the one that has the most messages, and only that one is checked
+further. Topics that were deleted during the run are left to `reading.py`.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from chaos.judge.operations import NEVER, Anomaly, History, Publish, Stored
 
 
 def judge_stored(history: History) -> Iterator[Anomaly]:
-    """All anomalies of what is stored."""
+    """Yields all anomalies of the stored messages."""
     yield from _digests(history)
     found: dict[int, tuple[str, int, int]] = {}
     longest: dict[tuple[str, int], Stored] = {}
@@ -51,7 +50,7 @@ def _differences(
             other = there.get(offset)
             if other is None:
                 publish = history.publishes.get(value)
-                lines = (history.tell(publish),) if publish is not None else ()
+                lines = (history.describe_publish(publish),) if publish is not None else ()
                 yield Anomaly(
                     "lost_on_one_node",
                     f"{topic}/{partition}: {whose} has {value} at offset {offset}, {node} has nothing there",
@@ -61,7 +60,7 @@ def _differences(
                 yield Anomaly(
                     "offset_with_two_values",
                     f"{topic}/{partition}: offset {offset} is {value} on {whose} and {other} on {node}",
-                    _tell(history, value, other),
+                    _describe(history, value, other),
                 )
 
 
@@ -80,7 +79,7 @@ def _gaps(topic: str, partition: int, stored: Stored) -> Iterator[Anomaly]:
 def _contents(
     history: History, topic: str, partition: int, stored: Stored, found: dict[int, tuple[str, int, int]]
 ) -> Iterator[Anomaly]:
-    """Each stored value was published, to this topic, once, and was not refused."""
+    """Checks that each stored message was published to this topic, was not refused, and is stored once."""
     publishes = history.publishes
     where = (topic, partition)
     levels = stored.levels
@@ -88,32 +87,32 @@ def _contents(
         publish = publishes.get(value)
         if publish is None or publish.topic != topic:
             if publish is None or history.dead_letters.get(publish.topic) != topic:
-                lines = () if publish is None else (history.tell(publish),)
+                lines = () if publish is None else (history.describe_publish(publish),)
                 yield Anomaly("phantom", f"{topic}/{partition}: nobody published {value}, at offset {offset}", lines)
             continue
         if publish.failed:
             yield Anomaly(
                 "failure_took_effect",
-                f"{topic}/{partition}: {value} was refused and is stored at offset {offset}",
-                (history.tell(publish),),
+                f"{topic}/{partition}: {value} was refused but is stored at offset {offset}",
+                (history.describe_publish(publish),),
             )
         earlier = found.setdefault(value, (*where, offset))
         if earlier != (topic, partition, offset):
             yield Anomaly(
                 "duplicate" if publish.keyed else "appended_twice",
                 f"{topic}/{partition}: {value} is stored at offset {offset} and at {earlier}",
-                (history.tell(publish),),
+                (history.describe_publish(publish),),
             )
         elif publish.level not in (levels[place], -1):
             yield Anomaly(
                 "wrong_level",
                 f"{topic}/{partition}: {value} was published to level {publish.level} and is on {levels[place]}",
-                (history.tell(publish),),
+                (history.describe_publish(publish),),
             )
 
 
 def _order(history: History, topic: str, partition: int, stored: Stored) -> Iterator[Anomaly]:
-    """No message stands before one that was answered before it was sent."""
+    """Checks that no message precedes one that was acknowledged before it was sent."""
     earliest: Publish | None = None
     earliest_end = NEVER
     of_producer: dict[int, Publish] = {}
@@ -139,18 +138,18 @@ def _order(history: History, topic: str, partition: int, stored: Stored) -> Iter
 def _misplaced(history: History, code: str, topic: str, partition: int, publish: Publish, witness: Publish) -> Anomaly:
     return Anomaly(
         code,
-        f"{topic}/{partition}: {publish.v} stands before {witness.v}, which was answered before {publish.v} was sent",
-        (history.tell(witness), history.tell(publish)),
+        f"{topic}/{partition}: {publish.v} precedes {witness.v}, which was acknowledged before {publish.v} was sent",
+        (history.describe_publish(witness), history.describe_publish(publish)),
     )
 
 
 def _acknowledged(
     history: History, found: dict[int, tuple[str, int, int]], longest: dict[tuple[str, int], Stored]
 ) -> Iterator[Anomaly]:
-    """Each answered publish is where its answer says; nothing came back from a deleted topic."""
+    """Checks that each acknowledged message is stored at the partition and offset of its response."""
     removed: dict[str, int] = {}
-    for removal in history.removals:
-        removed[removal.topic] = min(removed.get(removal.topic, NEVER), removal.start)
+    for deletion in history.deletions:
+        removed[deletion.topic] = min(removed.get(deletion.topic, NEVER), deletion.start)
     answered: dict[tuple[str, int], set[int]] = {}
     for value, publish in history.publishes.items():
         if publish.end is None:
@@ -158,8 +157,8 @@ def _acknowledged(
         if publish.other_offset >= 0:
             yield Anomaly(
                 "duplicate",
-                f"{value} was answered with offset {publish.offset} and with {publish.other_offset}",
-                (history.tell(publish),),
+                f"{value} was acknowledged with offset {publish.offset} and with {publish.other_offset}",
+                (history.describe_publish(publish),),
             )
         if removed and publish.topic in removed:
             continue
@@ -174,7 +173,9 @@ def _acknowledged(
                     yield _two_values(history, publish, None)
                 offsets.add(publish.offset)
                 continue
-            yield Anomaly("lost_tail", f"{value} is stored nowhere, nor its partition", (history.tell(publish),))
+            yield Anomaly(
+                "lost_tail", f"{value} is lost with its whole partition", (history.describe_publish(publish),)
+            )
             continue
         stored = longest[where]
         holder = _value_at(stored, publish.offset)
@@ -187,9 +188,9 @@ def _acknowledged(
 def _two_values(history: History, publish: Publish, holder: int | None) -> Anomaly:
     return Anomaly(
         "offset_with_two_values",
-        f"{publish.topic}/{publish.partition}: {publish.v} was answered with offset {publish.offset}, which "
-        + ("was answered twice" if holder is None else f"holds {holder}"),
-        _tell(history, publish.v, *(() if holder is None else (holder,))),
+        f"{publish.topic}/{publish.partition}: {publish.v} was acknowledged with offset {publish.offset}, which "
+        + ("was acknowledged twice" if holder is None else f"holds {holder}"),
+        _describe(history, publish.v, *(() if holder is None else (holder,))),
     )
 
 
@@ -201,7 +202,7 @@ def _lost(history: History, publish: Publish, stored: Stored) -> Anomaly:
     summary = (
         f"{publish.topic}/{publish.partition}: {publish.v} was acknowledged at offset {publish.offset} and is gone"
     )
-    return Anomaly(code, summary, (history.tell(publish),))
+    return Anomaly(code, summary, (history.describe_publish(publish),))
 
 
 def _value_at(stored: Stored, offset: int) -> int | None:
@@ -213,6 +214,6 @@ def _value_at(stored: Stored, offset: int) -> int | None:
     return None
 
 
-def _tell(history: History, *values: int) -> tuple[str, ...]:
+def _describe(history: History, *values: int) -> tuple[str, ...]:
     publishes = [history.publishes[value] for value in values if value in history.publishes]
-    return tuple(history.tell(publish) for publish in sorted(publishes, key=lambda publish: publish.start))
+    return tuple(history.describe_publish(publish) for publish in sorted(publishes, key=lambda publish: publish.start))

@@ -1,4 +1,4 @@
-# A follower's disk fails one sync in ten (EIO): the process ends rather than trust it.
+# One sync in ten fails on a follower (EIO). The node exits rather than trust its disk.
 apiVersion: chaos-mesh.org/v1alpha1
 kind: IOChaos
 metadata:

@@ -1,4 +1,4 @@
-# The leader's disk hangs: it gives its leadership away.
+# The leader's disk hangs, so it steps down.
 apiVersion: chaos-mesh.org/v1alpha1
 kind: IOChaos
 metadata:

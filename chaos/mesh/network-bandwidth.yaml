@@ -1,4 +1,4 @@
-# One megabit a second, for each node.
+# Limits each node to one megabit per second.
 apiVersion: chaos-mesh.org/v1alpha1
 kind: NetworkChaos
 metadata:

@@ -1,4 +1,4 @@
-# One packet in twenty has a wrong bit.
+# One packet in twenty has a flipped bit.
 apiVersion: chaos-mesh.org/v1alpha1
 kind: NetworkChaos
 metadata:

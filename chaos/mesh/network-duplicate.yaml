@@ -1,4 +1,4 @@
-# One packet in five comes twice.
+# One packet in five is duplicated.
 apiVersion: chaos-mesh.org/v1alpha1
 kind: NetworkChaos
 metadata:

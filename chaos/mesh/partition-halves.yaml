@@ -1,4 +1,4 @@
-# One follower on its side, the leader and the other on theirs.
+# Cuts one follower off from the leader and the other follower.
 apiVersion: chaos-mesh.org/v1alpha1
 kind: NetworkChaos
 metadata:

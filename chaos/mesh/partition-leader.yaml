@@ -1,4 +1,4 @@
-# The leader alone on its side: it acknowledges nothing, the others go on.
+# Cuts the leader off. It can acknowledge nothing, and the others elect a new one.
 apiVersion: chaos-mesh.org/v1alpha1
 kind: NetworkChaos
 metadata:

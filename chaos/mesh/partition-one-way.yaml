@@ -1,4 +1,4 @@
-# The leader's words reach nobody; it hears all.
+# Drops the leader's packets to the other nodes. It still receives theirs.
 apiVersion: chaos-mesh.org/v1alpha1
 kind: NetworkChaos
 metadata:

@@ -1,4 +1,4 @@
-# A node that stays away for a while.
+# Keeps one node down for a while.
 apiVersion: chaos-mesh.org/v1alpha1
 kind: PodChaos
 metadata:

@@ -1,4 +1,4 @@
-# One fault after the other; each begins when the cluster is ready again.
+# Runs faults one after the other. Each begins when the cluster is ready again.
 apiVersion: chaos-mesh.org/v1alpha1
 kind: Workflow
 metadata:

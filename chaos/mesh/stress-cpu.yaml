@@ -1,4 +1,4 @@
-# Two busy loops beside the leader, in its cgroup.
+# Runs two busy loops in the leader's cgroup.
 apiVersion: chaos-mesh.org/v1alpha1
 kind: StressChaos
 metadata:

@@ -1,4 +1,4 @@
-# Memory is taken beside every node.
+# Allocates memory beside every node.
 apiVersion: chaos-mesh.org/v1alpha1
 kind: StressChaos
 metadata:

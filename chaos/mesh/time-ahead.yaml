@@ -1,4 +1,4 @@
-# A follower's wall clock goes ahead by an hour.
+# A follower's wall clock jumps ahead by an hour.
 apiVersion: chaos-mesh.org/v1alpha1
 kind: TimeChaos
 metadata:

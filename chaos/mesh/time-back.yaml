@@ -1,4 +1,4 @@
-# The leader's wall clock goes back by ten minutes.
+# The leader's wall clock jumps back by ten minutes.
 apiVersion: chaos-mesh.org/v1alpha1
 kind: TimeChaos
 metadata:

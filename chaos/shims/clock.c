@@ -1,5 +1,5 @@
-/* A wall clock that is wrong: the seventh number of the control file (chaos/shims/disk.c has its first six) is how many
- * nanoseconds it is ahead, while the process runs. All other clocks stay right, as on a machine whose wall clock is set.
+/* Shifts the wall clock of a running process by the seventh number of the control file, in nanoseconds. disk.c describes
+ * the first six. The other clocks are not affected, as on a machine whose time is set.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>

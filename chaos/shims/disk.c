@@ -1,6 +1,7 @@
-/* Stands between a node and its disk. A control file of eight 64-bit numbers says what is wrong, while it runs:
+/* Injects disk faults into a running process. A control file of 64-bit numbers sets them:
  *   0 methods (1 read, 2 write, 4 sync)   1 percent   2 delay in us   3 errno   4 mistakes left   5 mistake's length
- * DISK_SHIM_CONTROL names it; only files below DISK_SHIM_ROOT are touched.
+ * A mistake overwrites part of a write with zeros. DISK_SHIM_CONTROL names the file, and only files below DISK_SHIM_ROOT
+ * are affected.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -49,7 +50,7 @@ static int is_hit(int fd, int method) {
 }
 
 /* Waits in short steps, so that the end of the fault ends the wait. */
-static int trouble(int fd, int method) {
+static int inject(int fd, int method) {
     if (!is_hit(fd, method)) return 0;
     for (int64_t left = control[2]; left > 0 && control[0]; left -= 5000) usleep(left < 5000 ? left : 5000);
     if (control[3] && control[0]) {
@@ -59,7 +60,7 @@ static int trouble(int fd, int method) {
     return 0;
 }
 
-static const void *mistaken(int fd, const void *data, size_t size, void **made) {
+static const void *corrupted(int fd, const void *data, size_t size, void **made) {
     if (!control || control[4] <= 0 || size < 16 || !is_hit(fd, WRITE) || !(*made = malloc(size))) return data;
     __sync_fetch_and_sub(&control[4], 1);
     memcpy(*made, data, size);
@@ -75,8 +76,8 @@ static const void *mistaken(int fd, const void *data, size_t size, void **made) 
 ssize_t write(int fd, const void *data, size_t size) {
     REAL(ssize_t, "write", int, const void *, size_t);
     void *made = NULL;
-    if (trouble(fd, WRITE)) return -1;
-    ssize_t done = real(fd, mistaken(fd, data, size, &made), size);
+    if (inject(fd, WRITE)) return -1;
+    ssize_t done = real(fd, corrupted(fd, data, size, &made), size);
     free(made);
     return done;
 }
@@ -84,8 +85,8 @@ ssize_t write(int fd, const void *data, size_t size) {
 ssize_t pwrite64(int fd, const void *data, size_t size, off64_t at) {
     REAL(ssize_t, "pwrite64", int, const void *, size_t, off64_t);
     void *made = NULL;
-    if (trouble(fd, WRITE)) return -1;
-    ssize_t done = real(fd, mistaken(fd, data, size, &made), size, at);
+    if (inject(fd, WRITE)) return -1;
+    ssize_t done = real(fd, corrupted(fd, data, size, &made), size, at);
     free(made);
     return done;
 }
@@ -94,15 +95,15 @@ ssize_t pwrite(int fd, const void *data, size_t size, off_t at) { return pwrite6
 
 ssize_t pread64(int fd, void *data, size_t size, off64_t at) {
     REAL(ssize_t, "pread64", int, void *, size_t, off64_t);
-    return trouble(fd, READ) ? -1 : real(fd, data, size, at);
+    return inject(fd, READ) ? -1 : real(fd, data, size, at);
 }
 
 int fsync(int fd) {
     REAL(int, "fsync", int);
-    return trouble(fd, SYNC) ? -1 : real(fd);
+    return inject(fd, SYNC) ? -1 : real(fd);
 }
 
 int fdatasync(int fd) {
     REAL(int, "fdatasync", int);
-    return trouble(fd, SYNC) ? -1 : real(fd);
+    return inject(fd, SYNC) ? -1 : real(fd);
 }

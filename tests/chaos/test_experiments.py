@@ -1,8 +1,4 @@
-"""Each experiment, for a short time, on a real cluster; and what is left of a run that was killed.
-
-What lives here: the short pass of what `make chaos` does at length.
-Rules: a run must be valid, not only without an anomaly. Namespaces need root: without it nothing here runs.
-"""
+"""Runs each experiment of `make chaos` briefly on a real cluster, which needs root. A void run fails too."""
 
 from __future__ import annotations
 
@@ -41,7 +37,7 @@ def chaos(*words: object, **environment: str) -> subprocess.Popen[str]:
 
 
 def perform(*words: object, **environment: str) -> tuple[str, int]:
-    """What a run printed, and its exit code."""
+    """Returns a run's output and exit code."""
     started = chaos("run", *words, **environment)
     try:
         shown, _ = started.communicate(timeout=RUN_SECONDS)
@@ -52,7 +48,7 @@ def perform(*words: object, **environment: str) -> tuple[str, int]:
 
 @pytest.mark.parametrize("group", ["disk", "other"])
 def test_every_experiment_of_a_short_pass_is_valid(group: str, tmp_path: Path) -> None:
-    # What writes down all that a node writes makes it slow: it is there when it is needed.
+    # Logging a node's file operations slows it down, so the disk experiments have a run of their own.
     files = sorted(DISK.glob("*.yaml")) if group == "disk" else FILES
     shown, code = perform(*files, "--seconds", SECONDS, "--target", tmp_path)
     print(shown)
@@ -62,7 +58,7 @@ def test_every_experiment_of_a_short_pass_is_valid(group: str, tmp_path: Path) -
 def test_losing_the_power_of_all_nodes_with_what_was_not_synced_loses_nothing_acknowledged(tmp_path: Path) -> None:
     shown, code = perform(DISK / "power-loss.yaml", "--times", 3, "--target", tmp_path)
     assert code == 0, shown
-    assert "losses of power met" in shown
+    assert "the power losses found" in shown
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""`python -m chaos watch` judges real nodes, with shards, TLS and tokens, and demands evidence of a fault."""
+"""`python -m chaos watch` judges real nodes, with shards, TLS and tokens, and can demand evidence of a fault."""
 
 from __future__ import annotations
 
@@ -60,18 +60,23 @@ async def watching(directory, *words):
             await process.communicate()
 
 
-async def test_a_run_without_a_fault_is_void_unless_none_is_demanded(tmp_path, make_cluster):
+async def test_a_run_without_a_fault_gets_a_warning_and_is_void_if_a_fault_is_demanded(tmp_path, make_cluster):
     cluster = make_cluster(count=1)
     cluster.start()
     await cluster.wait_ready()
-    async with watching(tmp_path, "--nodes", f"n1={cluster['n1'].url}", "--seconds", "2") as judge:
-        await judge.wait_for_load()
-        await judge.process.wait()
-        code, output = await judge.verdict()
-    assert code == 1
-    assert "void: " in output
-    assert "0 faults" in output
-    (history,) = judge.runs.glob("*/history.jsonl")
+
+    async def run(directory, *words):
+        quiet = ("--nodes", f"n1={cluster['n1'].url}", "--seconds", "2", "--outage-seconds-min", "60")
+        async with watching(directory, *quiet, *words) as judge:
+            await asyncio.wait_for(judge.process.wait(), 2 * DEADLINE_SECONDS)
+            return await judge.verdict()
+
+    (code, output), (demanding_code, demanding_output) = await asyncio.gather(
+        run(tmp_path / "default"), run(tmp_path / "demanding", "--faults-min", "1")
+    )
+    assert (code, "warning: no fault was seen" in output) == (0, True), output
+    assert (demanding_code, "void because there were 0 faults" in demanding_output) == (1, True), demanding_output
+    (history,) = tmp_path.glob("demanding/runs/*/history.jsonl")
     result = CliRunner().invoke(app, ["judge", str(history), "--faults-min", "0"])
     assert result.exit_code == 0, result.output
 
@@ -94,7 +99,8 @@ async def test_every_shard_of_a_secured_cluster_is_found_loaded_and_judged(tmp_p
 
             shard = {"name": "shard-1", "familyDots": 1}
             await until("shard-1 is added", lambda: succeeds("POST", f"https://{address}/v1/shards", json=shard))
-            async with watching(tmp_path, "--service", address, "--credentials", secrets) as judge:
+            demands = ("--faults-min", "1", "--outage-seconds-min", "5")
+            async with watching(tmp_path, "--service", address, "--credentials", secrets, *demands) as judge:
                 await judge.wait_for_load()
                 node = cluster.node("shard-1")
                 node.kill()

@@ -17,7 +17,7 @@ from rich.console import Console
 
 from chaos.clients.leasing import Queue
 from chaos.clients.workloads import Clients
-from chaos.judge.coverage import Wants
+from chaos.judge.coverage import Requirements
 from chaos.judge.history import HistoryWriter, read_history
 from chaos.judge.judge import judge
 from chaos.shutdown import Ending
@@ -79,7 +79,7 @@ async def judged(cluster: Sharded, homes: dict[str, str], *, has_sessions: bool 
             for clients in families.values():
                 await clients.close()
     for family in homes:
-        verdict = judge(read_history(cluster.directory / f"{family}.jsonl"), Wants(acknowledged_min=30))
+        verdict = judge(read_history(cluster.directory / f"{family}.jsonl"), Requirements(acknowledged_min=30))
         print(family, *verdict.describe(), sep="\n")
         assert verdict.kind == "valid", "\n".join(verdict.describe())
 

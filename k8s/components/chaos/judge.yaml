@@ -36,6 +36,8 @@ spec:
             - --credentials=/run/secrets/falconq
             - --seconds=$(SECONDS)
             - --faults-min=$(FAULTS_MIN)
+            # A busy machine fails a probe now and then, which is no evidence of a fault.
+            - --outage-seconds-min=5
             - --out=/runs
             - --load-file=/tmp/load
           env:

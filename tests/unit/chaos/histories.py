@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from chaos.judge.coverage import Wants
+from chaos.judge.coverage import Requirements
 from chaos.judge.history import Event
 from chaos.judge.judge import Verdict, judge
 
@@ -63,9 +63,9 @@ class Made:
             self.add("info", "stored", node=name, topic=topic, partition=0, rows=rows)
         return self
 
-    def verdict(self, **wants: int) -> Verdict:
+    def verdict(self, **required: int) -> Verdict:
         none = {"acknowledged_min": 0, "faults_min": 0, "overlap_min": 0}
-        return judge(self.events, Wants(**(none | wants)))
+        return judge(self.events, Requirements(**(none | required)))
 
     def codes(self) -> set[str]:
         return set(self.verdict().counts)

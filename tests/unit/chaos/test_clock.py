@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from chaos.cluster.pods import CLOCK_PLACE, build_shim
+from chaos.cluster.pods import CLOCK_POSITION, build_shim
 
 SHOW = """
 import datetime, sys, time
@@ -34,7 +34,7 @@ def test_only_the_wall_clock_is_off_and_at_once(tmp_path: Path) -> None:
         assert process.stdout is not None
         for seconds in (0, 3600, -3600, 0):
             with control.open("r+b") as file:
-                file.seek(CLOCK_PLACE)
+                file.seek(CLOCK_POSITION)
                 file.write(struct.pack("<q", seconds * 10**9))
             begin = time.monotonic()
             process.stdin.write("\n")

@@ -9,18 +9,18 @@ import pytest
 
 from chaos.cluster.pods import Pod
 from chaos.experiment import load
-from chaos.faults.faults import Performer, bytes_per_second
+from chaos.faults.faults import Injector, bytes_per_second
 
 MESH = Path(__file__).parents[3] / "chaos" / "mesh"
 
 
 @pytest.mark.parametrize(("name", "expected"), [("pod-kill", signal.SIGTERM), ("container-kill", signal.SIGKILL)])
 def test_a_kill_sends_the_signal_that_kubernetes_sends(name, expected, tmp_path):
-    place = SimpleNamespace(addresses={"n1": "127.0.0.1"}, directory=tmp_path)
-    pod = Pod("n1", place, "", [], {})
+    sandbox = SimpleNamespace(addresses={"n1": "127.0.0.1"}, directory=tmp_path)
+    pod = Pod("n1", sandbox, "", [], {})
     with subprocess.Popen(["sleep", "60"]) as pod.process:
         (fault,) = load(MESH / f"{name}.yaml").steps
-        Performer(place, {"n1": pod}, 1).begin(fault)
+        Injector(sandbox, {"n1": pod}, 1).begin(fault)
     assert pod.process.returncode == -expected
 
 

@@ -142,7 +142,7 @@ def test_a_run_that_tried_too_little_is_void_and_says_why() -> None:
     assert beside.verdict(overlap_min=1).kind == "void"
     within = Made().add("info", "fault begins", detail="a", mode="pod-kill").publish(1, 0).store(1)
     assert within.verdict(overlap_min=1).kind == "valid"
-    assert Made().publish(1, 0).verdict().reasons == ("nobody looked at what is stored after the run",)
+    assert Made().publish(1, 0).verdict().reasons == ("the stored messages were not read after the run",)
 
 
 def test_an_anomaly_is_invalid_even_in_a_void_run() -> None:

@@ -1,4 +1,4 @@
-"""The experiments are what Chaos Mesh takes, and what the local performer takes."""
+"""The experiments are what Chaos Mesh takes, and what the local runner takes."""
 
 from __future__ import annotations
 
@@ -76,16 +76,16 @@ def test_each_experiment_can_be_performed_in_the_time_that_is_given(path: Path) 
 def test_what_nothing_performs_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "dns.yaml"
     path.write_text("kind: DNSChaos\nspec: {}\n")
-    with pytest.raises(ValueError, match="nothing here performs a DNSChaos"):
+    with pytest.raises(ValueError, match="does not support DNSChaos"):
         load(path)
     path.write_text("kind: DiskChaos\nspec: {action: melt, mode: all}\n")
-    with pytest.raises(ValueError, match="nothing here performs the action 'melt'"):
+    with pytest.raises(ValueError, match="'melt' is not an action"):
         load(path)
 
 
 @pytest.mark.parametrize("text", ["", "5", "5 s", "s", "1x"])
 def test_what_is_no_duration_is_refused(text: str) -> None:
-    with pytest.raises(ValueError, match="is no duration"):
+    with pytest.raises(ValueError, match="is not a duration"):
         duration(text)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from chaos.judge.coverage import Wants
+from chaos.judge.coverage import Requirements
 from chaos.judge.history import HistoryWriter
 from chaos.judge.judge import judge_history
 from chaos.judge.operations import fold
@@ -32,7 +32,7 @@ def test_a_report_shows_faults_verdict_and_how_to_repeat_and_the_index_lists_it(
     assert any(line.startswith("| PodChaos pod-kill | 1 | 1 | ") for line in lines)
     target = tmp_path / "one"
     target.mkdir()
-    write_report(target, history, judge_history(history, Wants()), repeat="python -m chaos run a.yaml --seed 7")
+    write_report(target, history, judge_history(history, Requirements()), repeat="python -m chaos run a.yaml --seed 7")
     page = (target / "report.html").read_text()
     for part in ("kill &lt;1&gt;", "lost_tail", "invalid", "--seed 7", ">n2<"):
         assert part in page

@@ -45,7 +45,7 @@ class Machine:
 
     def run(self, *lines: str) -> None:
         code = f"import os\nroot = {str(self.root)!r}\n" + "\n".join(map(textwrap.dedent, (SYNC_NAMES, *lines)))
-        extra = {"LD_PRELOAD": str(self._shim), "PLATTER_ROOT": str(self.root), "PLATTER_LOG": str(self.log)}
+        extra = {"LD_PRELOAD": str(self._shim), "IO_LOG_ROOT": str(self.root), "IO_LOG_FILE": str(self.log)}
         subprocess.run([sys.executable, "-c", code], check=True, env=os.environ | extra)
 
     def lose_power(self, rng: random.Random | None = None) -> None:
@@ -61,7 +61,7 @@ def machine(tmp_path: Path) -> Machine:
     if shutil.which("gcc") is None:
         assert "FALCONQ_REQUIRE_ALL" not in os.environ, "gcc is required: apt-get install gcc libc6-dev"
         pytest.skip("gcc is not installed")
-    return Machine(tmp_path, build_shim(tmp_path, "platter"))
+    return Machine(tmp_path, build_shim(tmp_path, "io_log"))
 
 
 def test_what_was_written_after_the_last_sync_is_gone(machine: Machine) -> None:

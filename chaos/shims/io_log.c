@@ -1,10 +1,10 @@
-/* Writes down what a process asks of its disk, so that a loss of power can be made of it afterwards.
+/* Logs a process's file operations, from which chaos/faults/power_loss.py computes what a power loss would leave.
  *
- * PLATTER_ROOT=DIRECTORY   what lies below it is written down.
- * PLATTER_LOG=FILE         to here, appended: a header (struct record), then its bytes. chaos/faults/power_loss.py reads it.
+ * IO_LOG_ROOT=DIRECTORY    operations below this directory are logged.
+ * IO_LOG_FILE=FILE         each is appended to this file, as a struct record and its operands.
  *
- * A write is in the log after it was done and before the caller knows; a sync likewise. So what the log says is synced
- * was synced, and what the caller was told is synced is in the log. What nobody here can follow ends the process.
+ * An operation is logged after it is done and before it returns. So every logged sync has happened, and every sync that
+ * the caller knows of is logged. An operation that the log can't express ends the process.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -28,7 +28,7 @@ enum { FILES = 65536, CREATES = 1, EMPTIES = 2 };
 struct record {
     uint32_t op, serial;
     int64_t at;
-    uint32_t first, second; /* lengths of what follows */
+    uint32_t first, second; /* The lengths of the two operands. */
 };
 
 static atomic_uint serials[FILES];
@@ -55,7 +55,7 @@ static void put(uint32_t op, uint32_t serial, int64_t at, const void *one, size_
 }
 
 __attribute__((constructor)) static void start(void) {
-    const char *where = getenv("PLATTER_ROOT"), *name = getenv("PLATTER_LOG");
+    const char *where = getenv("IO_LOG_ROOT"), *name = getenv("IO_LOG_FILE");
     if (!where || !name || strlen(where) >= sizeof root) return;
     int fd = (int)syscall(SYS_openat, AT_FDCWD, name, O_WRONLY | O_APPEND | O_CREAT, 0600);
     if (fd < 0) _exit(98);
@@ -66,7 +66,7 @@ __attribute__((constructor)) static void start(void) {
     put(START, 0, 0, NULL, 0, NULL, 0);
 }
 
-/* The whole path, or NULL when it is neither the root nor below it. */
+/* Returns the absolute path, or NULL if it is outside of the root. */
 static const char *ours(int directory, const char *path, char *made) {
     if (log_fd < 0 || !path) return NULL;
     if (path[0] != '/') {
