@@ -43,6 +43,9 @@ def overlay(directory, base, components):
         "resources": [f"{up}/overlays/{base}"],
         "components": [f"{up}/components/{name}" for name in components],
     }
+    if {"tls", "tls-secret"} & set(components):
+        literal = re.search(r"FALCONQ_CONNECTIONS_MAX=\d+", (ROOT / "docs/kubernetes.md").read_text())[0]
+        written["configMapGenerator"] = [{"name": "falconq", "behavior": "merge", "literals": [literal]}]
     (directory / "kustomization.yaml").write_text(yaml.safe_dump(written))
     return render(str(directory))
 
@@ -210,6 +213,19 @@ def test_values_reach_every_pod():
     claim = spec["volumeClaimTemplates"][0]["spec"]
     assert (claim["storageClassName"], claim["resources"]["requests"]["storage"]) == ("fast", "1Ti")
     assert spec["template"]["spec"]["topologySpreadConstraints"][0]["minDomains"] == 3
+
+
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        ({}, "2000"),
+        ({"settings": {"connections_max": 5000}}, "5000"),
+        ({"resources": {"limits": {"memory": "2Gi"}}}, None),
+    ],
+)
+def test_tls_limits_the_connections_to_what_the_default_memory_holds(values, expected):
+    settings = only(template(values | {"tls": {"enabled": True}}), "ConfigMap", "falconq")["data"]
+    assert settings.get("FALCONQ_CONNECTIONS_MAX") == expected
 
 
 def test_a_changed_setting_restarts_the_pods_and_a_changed_topic_does_not():

@@ -112,6 +112,10 @@ volumes:
 {{- if .Values.ingress.enabled }}{{ $hosts = concat $hosts (compact (list .Values.ingress.host .Values.ingress.sqsHost)) }}{{ end -}}
 {{- $_ := set $data "FALCONQ_HTTP_HOSTS" (join "," $hosts) -}}
 {{- end -}}
+{{- /* A TLS connection takes four times the memory, so the default number would not fit the default limit. */ -}}
+{{- if and .Values.tls.enabled (eq (.Values.resources | default dict | dig "limits" "memory" "" | toString) "1Gi") -}}
+{{- $_ := set $data "FALCONQ_CONNECTIONS_MAX" "2000" -}}
+{{- end -}}
 {{- range $name, $value := .Values.settings -}}
 {{- /* toString would write a large number with an exponent. */ -}}
 {{- $_ := set $data (print "FALCONQ_" (upper $name)) (ternary $value (toJson $value) (kindIs "string" $value)) -}}
