@@ -21,6 +21,7 @@ HOPELESS = {
 """Maps the states that a container leaves only when the user acts to advice."""
 PLACEMENT = {
     "anti-affinity": "Each member needs its own machine. Add machines, or the component one-machine to your overlay.",
+    "Insufficient cpu": "Add machines, or lower the pods' CPU request, as the component one-machine does.",
     "PersistentVolumeClaims": "Its volume is not bound yet; 'kubectl describe pvc' says why.",
 }
 

@@ -18,6 +18,8 @@ from tests.history import RELEASE_0_2_0, ROOT, export
 
 SCRIPTS = Path(__file__).with_name("cluster")
 CLUSTER = SCRIPTS / "cluster.sh"
+GROUP_COUNT = 3
+"""The tests mostly wait for pods, so those of installing, of `prod` and of `shards` run side by side."""
 OWN_IMAGES = {
     "image": "localhost/falconq-cluster:test",
     "judge_image": "localhost/falconq-judge:test",
@@ -44,7 +46,9 @@ def build(*, is_short: bool) -> None:
 
 def run_tests(prefix: list[str | Path], arguments: list[str], images: dict[str, str], **environment: str) -> int:
     environment |= {f"KUBE_TEST_{name.upper()}": image for name, image in images.items() if image}
-    command = [*prefix, sys.executable, "-m", "pytest", "-v", "--durations=0", "tests/kube", *arguments]
+    # tests/conftest.py would leave this folder out, and order its tests for another kind of run.
+    pytest = [sys.executable, "-m", "pytest", "-v", "--tb=short", "--durations=0", "--confcutdir=tests/kube"]
+    command = [*prefix, *pytest, "tests/kube", *arguments]
     return subprocess.run(command, cwd=ROOT, env=os.environ | environment, check=False).returncode
 
 
@@ -80,6 +84,8 @@ def main() -> int:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("Terminated."))
     if options.short:
         arguments += ["-m", "short", "-k", "prod"]
+    else:
+        arguments = ["-n", str(GROUP_COUNT), *arguments]
 
     if options.context:
         needed = ["image"] if options.short else list(OWN_IMAGES)

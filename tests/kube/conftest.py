@@ -8,7 +8,6 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.kube import faults
 from tests.kube.installation import Installation
 from tests.kube.kubectl import image, kubectl, until
 
@@ -26,14 +25,9 @@ def reserved(*namespaces: str) -> Iterator[None]:
         kubectl("delete", "namespace", *namespaces, "--ignore-not-found", "--wait=false")
 
 
-@pytest.fixture(scope="session")
-def killer():
-    with reserved(faults.NAMESPACE):
-        kubectl("create", "namespace", faults.NAMESPACE)
-        yield
-
-
-@pytest.fixture(scope="module", params=["prod", "shards"])
+@pytest.fixture(
+    scope="module", params=[pytest.param(base, marks=pytest.mark.xdist_group(base)) for base in ("prod", "shards")]
+)
 def installation(request, tmp_path_factory):
     """One of the two is in another namespace than that of the guides."""
     has_shards = request.param == "shards"
@@ -62,3 +56,9 @@ def pytest_runtest_makereport(item):
         logs = cluster.k("logs", "-l", "app.kubernetes.io/name", "--prefix", "--tail=5", check=False)
         report.sections.append(("the cluster", state + logs))
     return report
+
+
+def pytest_runtest_logreport(report):
+    """Shows a failure's cause at once, because the other tests may run for many more minutes."""
+    if report.failed:
+        print(f"\n{report.longreprtext}", flush=True)

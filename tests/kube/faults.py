@@ -11,7 +11,6 @@ from contextlib import contextmanager
 from tests.history import ROOT
 from tests.kube.kubectl import items, kubectl, start_idle_pod
 
-NAMESPACE = "kube-test-faults"
 DEFINITION = ROOT / "tests/deploy/schemas/chaos-mesh/chaos-mesh.org_podchaos.yaml"
 KILL = 'kill -KILL $(grep -ls "$1" /proc/[0-9]*/cgroup | cut -d/ -f3)'
 """Only a process outside of a container can send SIGKILL to its process 1."""
@@ -23,21 +22,22 @@ def kill_pod(pod: dict, grace_seconds: int = 0) -> None:
     kubectl("delete", "--raw", f"{path}?gracePeriodSeconds={grace_seconds}")
 
 
-def prepare_killer(pod: dict) -> str:
-    """Returns a pod that sees the processes of this pod's machine, and has the nodes' user."""
+def prepare_killer(pod: dict, namespace: str) -> str:
+    """Returns a pod that sees the processes of this pod's machine. Its namespace must allow that."""
     machine = pod["spec"]["nodeName"]
     name = f"killer-{machine}"[:63].replace(".", "-").rstrip("-")
-    if not kubectl("-n", NAMESPACE, "get", f"pod/{name}", "--ignore-not-found"):
-        start_idle_pod(NAMESPACE, name, hostPID=True, nodeName=machine)
+    if not kubectl("-n", namespace, "get", f"pod/{name}", "--ignore-not-found"):
+        start_idle_pod(namespace, name, hostPID=True, nodeName=machine)
     return name
 
 
-def kill_container(pod: dict) -> None:
+def kill_container(pod: dict, killer_namespace: str) -> None:
     (container,) = pod["status"]["containerStatuses"]
     container_id = container["containerID"].rpartition("/")[2]
     assert len(container_id) == 64, container
+    killer = prepare_killer(pod, killer_namespace)
     # One of the container's other processes may have exited meanwhile, so the callers check the effect instead.
-    kubectl("-n", NAMESPACE, "exec", prepare_killer(pod), "--", "sh", "-c", KILL, "sh", container_id, check=False)
+    kubectl("-n", killer_namespace, "exec", killer, "--", "sh", "-c", KILL, "sh", container_id, check=False)
 
 
 def install_definition() -> None:
@@ -46,7 +46,7 @@ def install_definition() -> None:
 
 
 @contextmanager
-def chaos_controller(namespace: str) -> Iterator[list[str]]:
+def chaos_controller(namespace: str, killer_namespace: str) -> Iterator[list[str]]:
     """Carries out each new PodChaos once, and yields the list of the actions that it has carried out."""
     actions, seen, stopped = [], set(), threading.Event()
 
@@ -59,7 +59,7 @@ def chaos_controller(namespace: str) -> Iterator[list[str]]:
                 kill_pod(random.choice(pods), spec.get("gracePeriod", 0))
             else:
                 assert spec["action"] == "container-kill"
-                kill_container(random.choice(pods))
+                kill_container(random.choice(pods), killer_namespace)
             seen.add(experiment["metadata"]["uid"])
             actions.append(spec["action"])
 

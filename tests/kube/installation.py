@@ -52,7 +52,7 @@ class Installation:
     def adapted(self, text: str) -> str:
         name, _, tag = image().rpartition(":")
         text = text.replace(EXAMPLE_IMAGE, name).replace(__version__, tag).replace("~/", f"{self.directory}/")
-        text = re.sub(r"(-n|namespace:) falconq\b", rf"\1 {self.namespace}", text)
+        text = re.sub(r"(-n |namespace: |NAMESPACE=)falconq\b", rf"\g<1>{self.namespace}", text)
         return re.sub(r"(-n|namespace) shop\b", rf"\1 {self.clients}", text)
 
     @contextmanager
@@ -87,14 +87,15 @@ class Installation:
     def k(self, *words: str, **options) -> str:
         return kubectl("-n", self.namespace, *words, **options)
 
-    def falconq(self, *words: str) -> str:
-        return self.k("exec", "falconq-0", "--", "falconq", *words)
+    def falconq(self, *words: str, pod: str = "falconq-0") -> str:
+        return self.k("exec", pod, "--", "falconq", *words)
 
     def status(self) -> dict:
         return json.loads(self.falconq("cluster", "status", "--json"))
 
-    def messages(self, topic: str) -> list[str]:
-        return list(map(json.loads, self.falconq("consume", topic, f"reader-{time.monotonic_ns()}").splitlines()))
+    def messages(self, topic: str, pod: str = "falconq-0") -> list[str]:
+        lines = self.falconq("consume", topic, f"reader-{time.monotonic_ns()}", pod=pod).splitlines()
+        return list(map(json.loads, lines))
 
     def secret(self, name: str, key: str, namespace: str = "") -> str:
         found = json.loads(kubectl("-n", namespace or self.namespace, "get", "secret", name, "-o", "json"))
@@ -135,7 +136,8 @@ class Installation:
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
         with subprocess.Popen(command, text=True, **pipes) as load:
             try:
-                assert load.stdout.readline() == "started\n"
+                first = load.stdout.readline()
+                assert first == "started\n", first + load.communicate(timeout=DEADLINE_SECONDS)[0]
                 yield
                 output, _ = load.communicate(timeout=DEADLINE_SECONDS)
             finally:

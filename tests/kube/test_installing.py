@@ -1,10 +1,11 @@
-"""The ways to install, the way back from a wrong first install, and the upgrade from the previous release."""
+"""Installing with kustomize, the way back from a wrong first install, and the upgrade from the previous release."""
 
 from __future__ import annotations
 
 import json
 import shutil
 
+import pytest
 import yaml
 
 from falconq_cluster.machine.versions import LATEST_VERSION
@@ -12,6 +13,8 @@ from tests.history import RELEASE_0_2_0, export
 from tests.kube.guides import block
 from tests.kube.installation import copy_checkout
 from tests.kube.kubectl import image, items, until
+
+pytestmark = pytest.mark.xdist_group("installing")
 
 GUIDE = "kubernetes.md"
 MISTYPED = "localhost/falconq-clustr:mistyped"
@@ -49,19 +52,13 @@ def test_by_hand_a_wrong_first_install_is_repaired(reader):
         reader.overlay.read_text().replace("# - ../../components/one-", "- ../../components/one-")
     )
     reader.run(block(GUIDE, "apply -k", "delete pod -l"))
-    assert reader.run(block(GUIDE, "publish greetings")).endswith('"hello"\n')
+    assert '"hello"' in reader.run(block(GUIDE, "publish greetings")).splitlines()
 
 
 def test_the_dev_overlay_takes_the_guides_settings(reader):
     write_overlay(reader, block(GUIDE, "kind: Kustomization").replace("../prod", "../dev"))
     assert "Published and read" in reader.run("make deploy")
     assert list(reader.pods()) == ["falconq-0"]
-
-
-def test_with_helm_one_command_gives_a_first_message(reader):
-    values = f"--set image.tag={image().rpartition(':')[2]},placement.oneMachine=true,resources.requests.cpu=50m"
-    reader.run(f"{block('helm.md', 'helm upgrade --install', '--set image.repository').strip()} {values} --timeout 15m")
-    assert "world" in reader.run(block("helm.md", "falconq peek hello"))
 
 
 def test_an_upgrade_from_the_previous_release_under_load_loses_nothing(reader):
@@ -92,7 +89,7 @@ def test_an_upgrade_from_the_previous_release_under_load_loses_nothing(reader):
         with reader.edited_overlay() as overlay:
             overlay["patches"] += yaml.safe_load(block("upgrade.md", "partition"))["patches"]
         reader.run(block("upgrade.md", "make deploy"))
-        assert status()["awaitedUpgrades"] == ["falconq-0"]
+        until("only the held pod has the old release", lambda: status()["awaitedUpgrades"] == ["falconq-0"])
         assert "Finish the upgrade first" in reader.run(block(GUIDE, "rotate-secret.sh"), fails=True)
         with reader.edited_overlay() as overlay:
             overlay["patches"].pop()

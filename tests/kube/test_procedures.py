@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import shutil
+from functools import partial
 
 import pytest
 import yaml
@@ -70,9 +71,10 @@ def secured(cluster):
 
 
 @pytest.mark.short
-def test_killing_the_leaders_container_and_pod_under_load_loses_nothing(cluster, killer):
+def test_killing_the_leaders_container_and_pod_under_load_loses_nothing(cluster):
     count = len(cluster.pods())
-    for kill in (faults.kill_container, faults.kill_pod):
+    kills = {"container": partial(faults.kill_container, killer_namespace=cluster.clients), "pod": faults.kill_pod}
+    for kind, kill in kills.items():
         leader = until("there is a leader", lambda: cluster.status()["leader"])
         pod = cluster.pods()[leader]
         before = pod["status"]["containerStatuses"][0]["containerID"]
@@ -81,14 +83,24 @@ def test_killing_the_leaders_container_and_pod_under_load_loses_nothing(cluster,
             ready = cluster.containers()
             return len(ready) == count and ready[leader] != before
 
-        with cluster.under_load(kill.__name__):
+        with cluster.under_load(kind):
             kill(pod)
             until(f"{leader} runs again", is_replaced)
         after = cluster.pods()[leader]
-        if kill is faults.kill_container:
+        if kind == "container":
             assert after["status"]["containerStatuses"][0]["lastState"]["terminated"]["exitCode"] == 137
         else:
             assert after["metadata"]["uid"] != pod["metadata"]["uid"]
+
+
+@pytest.mark.short
+def test_the_images_commands_read_standard_input(cluster):
+    script = """
+        echo '{"topics": {"f0.piped": {}}}' | falconq apply --file - --yes
+        echo '"piped"' | falconq publish f0.piped --file -
+        falconq cluster backup - --shard shard-0 | falconq backup check -"""
+    assert "the backup is intact" in cluster.k("exec", "falconq-0", "--", "sh", "-ec", script)
+    assert cluster.messages("f0.piped") == ["piped"]
 
 
 def test_deploy_turns_tokens_on_and_changes_nothing_when_it_is_repeated(cluster):
@@ -124,18 +136,18 @@ def judged(cluster):
     cluster.k("delete", "job/falconq-judge", "deployment/falconq-labeller", "--ignore-not-found")
 
 
-def test_the_judge_finds_both_kinds_of_kill_valid(judged, killer):
-    faults.prepare_killer(judged.pods()["falconq-0"])
-    with faults.chaos_controller(judged.namespace) as actions:
+def test_the_judge_finds_both_kinds_of_kill_valid(judged):
+    faults.prepare_killer(judged.pods()["falconq-0"], judged.clients)
+    with faults.chaos_controller(judged.namespace, judged.clients) as actions:
         output = judged.run(block("chaos.md", "in-turn.sh"), HOLD="20", SHARD=f"shard-{int(judged.has_shards)}")
     assert actions == ["container-kill", "pod-kill"]
-    assert re.search(r"\bvalid\b", output)
+    assert re.search(r"^valid: ", output, re.MULTILINE)
     judged.run(block("chaos.md", "report.sh"))
     assert list(judged.directory.glob("build/chaos/**/report.html"))
 
 
 def test_the_same_commands_fail_when_no_fault_is_injected(judged):
-    assert "void" in judged.run(block("chaos.md", "in-turn.sh"), HOLD="5", fails=True)
+    assert "void because there were 0 faults" in judged.run(block("chaos.md", "in-turn.sh"), HOLD="5", fails=True)
 
 
 def test_a_cluster_with_tls_keeps_its_data_and_is_reached_through_a_forwarded_port(secured):

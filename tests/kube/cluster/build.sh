@@ -29,7 +29,7 @@ archive=$KUBE_DIR/images/$1-$tag.tar
 id=$(builder images --no-trunc --format '{{.ID}}' "$image")
 if [[ ! -e $archive || $id != "$(cat "$archive.id" 2> /dev/null)" ]]; then
   save_image "$image" "$archive"
+  [ ! -e "$KUBE_DIR/state/ready" ] || "$here/cluster.sh" load "$archive"
   echo "$id" > "$archive.id"
 fi
-[ ! -e "$KUBE_DIR/state/ready" ] || "$here/cluster.sh" load "$archive"
 echo "Built $image in $SECONDS s."
