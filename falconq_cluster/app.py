@@ -62,6 +62,7 @@ from falconq_cluster.node.open_files import OpenFiles, raise_limit
 from falconq_cluster.node.pauses import PauseWatch
 from falconq_cluster.node.readiness import ReadinessLog
 from falconq_cluster.node.status import NodeReport
+from falconq_cluster.node.topic_metrics import TopicMetrics
 from falconq_cluster.node.workers import Workers
 from falconq_cluster.raft.core import RaftTimes
 from falconq_cluster.raft.disk_worker import ThreadDiskWorker
@@ -158,12 +159,12 @@ class _Process:
         self._node = Node(self._node_settings(), self._node_parts())
         self._node.proposals.upkeep.noticed = self._history.applied
         self._service = Broker(self._node.proposals, loop)
-        limits = {"topics_max": settings.metrics_topics_max, "consumers_max": settings.metrics_consumers_max}
-        NodeMetrics(self._node, self._service, self._metrics, **limits)
         vitals = Vitals(self._node, self._metrics, self._clock, advertised_admin(settings), settings.host_name)
         node, workers = self._node, Workers(self._service.take_pulling, self._clock)
         self._sampler = Sampler(lambda: node.machine, node.raft, workers, self._clock, settings.history_series_max)
         node.proposals.listen(self._sampler.applied, SAMPLED_EVENTS)
+        limits = {"topics_max": settings.metrics_topics_max, "consumers_max": settings.metrics_consumers_max}
+        NodeMetrics(node, self._service, self._metrics, TopicMetrics(node, self._sampler, self._metrics, **limits))
         self._bulletins = Bulletins(
             self._history,
             self._node.driver.core.mailbox,

@@ -301,6 +301,29 @@ tests:
         exp_samples:
           - {labels: '{alertname="FalconQLagGrows"}', value: 1}
 
+  - name: One consumer fails briefly, and then another goes on failing through a change of leader
+    interval: 15s
+    input_series:
+      - series: up{job="falconq", instance="a"}
+        values: 1x100
+      - series: falconq_consumer_is_failing{job="falconq", instance="a", topic="t", consumer="brief", shard="shard-0"}
+        values: 0x3 1x11 0x36 stale
+      - series: falconq_consumer_is_failing{job="falconq", instance="a", topic="t", consumer="c", shard="shard-0"}
+        values: 0x39 1x12 stale
+      - series: falconq_consumer_is_failing{job="falconq", instance="b", topic="t", consumer="c", shard="shard-0"}
+        values: _x54 1x25 0x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+      - expr: *firing
+        eval_time: 14m
+      - expr: *firing
+        eval_time: 15m15s
+        exp_samples:
+          - {labels: '{alertname="FalconQConsumerFailing"}', value: 1}
+      - expr: *firing
+        eval_time: 22m
+
   - name: A worker begins to reject messages
     interval: 15s
     input_series:

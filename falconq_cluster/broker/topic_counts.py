@@ -20,7 +20,7 @@ TOPICS_MAX = 500
 
 
 def add_to(counts: dict[str, int], priority: str, count: int) -> None:
-    """Returns adds messages to the count of their priority, or to `OTHER_PRIORITIES` when there are too many names."""
+    """Adds messages to the count of their priority, or to `OTHER_PRIORITIES` when there are too many names."""
     if priority not in counts and len(counts) >= PRIORITIES_MAX:
         priority = OTHER_PRIORITIES
     counts[priority] = counts.get(priority, 0) + count

@@ -11,7 +11,7 @@ that a sample takes, which bounds the share of CPU time however many topics ther
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Collection, Generator, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from falconq_cluster.broker.api.activity import (
@@ -128,6 +128,8 @@ class Sampler:
         self._machine, self._raft, self._workers, self._clock = machine, raft, workers, clock
         self._series_max = series_max
         self._latest = Activity(clock.wall_ms())
+        self.failing: Collection[SeriesName] = ()
+        """The consumers that were failing in the last complete sample. Reading this does not speed up sampling."""
         self._topics: dict[str, _Topic] = {}
         self._dead_lettered: Counter[SeriesName] = Counter()
         self._expired: Counter[str] = Counter()
@@ -203,6 +205,7 @@ class Sampler:
         index, gone, self._topics = self._machine().applied_index, self._topics, {}
         topics: list[TopicActivity] = []
         consumers: list[ConsumerActivity] = []
+        failing: set[SeriesName] = set()
         for name in list(self._machine().state.topics.sorted_names):
             if (state := self._machine().state.topics.get(name)) is not None:
                 topic = gone.pop(name, None) or _Topic(TopicActivity((name, "")), _Meter(self._times[-2]))
@@ -210,10 +213,12 @@ class Sampler:
                 yield from self._read_topic(topic, state)
                 topics.append(topic.shown)
                 consumers += topic.shown.consumers
+                if topic.shown.attention_count:
+                    failing.update(each.name for each in topic.shown.consumers if each.status == "failing")
         for topic in gone.values():
             self._total += self._record(topic.shown, Flow(backlog=-topic.shown.backlog))
             yield SERIES_WORK
-        self._read_index = index
+        self._read_index, self.failing = index, failing
         self._latest = Activity(self._wall_ms, topics, consumers, self._intervals(now_ms))
         self._forget_deleted()
 
@@ -324,7 +329,10 @@ class Sampler:
             consumer.failures_in_a_row = 0
         if failed and not flow.acked:
             consumer.failures_in_a_row, consumer.failed_ms = consumer.failures_in_a_row + failed, self._times[-1]
-        self._see_pulls(consumer, state, has_delivered=delivered > 0)
+        if state.name == SQS_CONSUMER and is_dead_letter_queue(self._machine().state, topic):
+            shown.pulled_ms = self._pulls.get(shown.name, shown.pulled_ms)  # A redrive is no worker.
+        else:
+            self._see_pulls(consumer, state, has_delivered=delivered > 0)
         consumer.number, consumer.passed, consumer.held = state.number, passed, held
         consumer.failed_count = state.failed_count
         shown.backlog, shown.in_flight = backlog, in_flight

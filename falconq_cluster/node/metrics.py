@@ -19,11 +19,11 @@ from falconq_cluster.telemetry import Metrics
 class NodeMetrics:
     """Copies one node's counters into its metrics before each scrape."""
 
-    def __init__(self, node: Node, service: Broker, metrics: Metrics, *, topics_max: int, consumers_max: int) -> None:
+    def __init__(self, node: Node, service: Broker, metrics: Metrics, topics: TopicMetrics) -> None:
         self._node = node
         self._service = service
         self._metrics = metrics
-        self._topics = TopicMetrics(node, metrics, topics_max=topics_max, consumers_max=consumers_max)
+        self._topics = topics
         self._seen: dict[str, int] = {}
         metrics.before_scrape(self.update)
 

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from falconq_cluster.broker.topic_counts import OTHER_PRIORITIES, OTHER_TOPICS, PRIORITIES_MAX, TopicCount, add_to
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.views.consumers import ConsumerView
+from falconq_cluster.node.activity import Sampler
 from falconq_cluster.node.node import Node
 from falconq_cluster.telemetry import Metrics
 from falconq_cluster.telemetry.collectors import Rows
@@ -28,12 +29,14 @@ STEP_TOPICS = 50
 class TopicMetrics:
     """Shows the topics and consumers of one node."""
 
-    def __init__(self, node: Node, metrics: Metrics, *, topics_max: int, consumers_max: int) -> None:
+    def __init__(self, node: Node, sampler: Sampler, metrics: Metrics, *, topics_max: int, consumers_max: int) -> None:
         self._node = node
+        self._sampler = sampler
         self._metrics = metrics
         self._counts = node.proposals.metrics.topics
         self._counts.topics_max = self._topics_max = topics_max
         self._counts.consumers_max = self._consumers_max = consumers_max
+        self._other_failures = _OtherFailures()
 
     def update(self) -> Iterator[None]:
         """Updates all rows, step by step."""
@@ -42,7 +45,7 @@ class TopicMetrics:
             *(metrics.topic_published, metrics.topic_delivered, metrics.topic_redelivered, metrics.topic_acked),
             *(metrics.topic_dead_letters, metrics.topic_stored, metrics.topic_delayed, metrics.topic_oldest_age),
             *(metrics.consumer_lag, metrics.consumer_oldest_age, metrics.consumer_in_flight),
-            metrics.consumer_redelivered,
+            *(metrics.consumer_redelivered, metrics.consumer_failed, metrics.consumer_is_failing),
         ):
             rows.clear()
             yield
@@ -104,7 +107,7 @@ class TopicMetrics:
         metrics, others = self._metrics, _Others()
         in_flight: dict[str, int] = {}
         shown_count = unshown_count = step_levels = 0
-        left = LEVELS_MAX
+        left, failing = LEVELS_MAX, set(self._sampler.failing if names else ())
         for number, name in enumerate(names):
             if number % STEP_TOPICS == 0:
                 yield
@@ -119,7 +122,8 @@ class TopicMetrics:
                 found = self._node.proposals.views().consumers.consumers_after(name, after, step)
                 for consumer in found:
                     if shown_count < self._consumers_max:
-                        self._show_consumer(topic, consumer)
+                        self._show_consumer(topic, consumer, is_failing=(name, consumer.name) in failing)
+                        failing.discard((name, consumer.name))
                     else:
                         self._add_up(topic, consumer, others, in_flight)
                     shown_count += 1
@@ -136,6 +140,10 @@ class TopicMetrics:
         metrics.unshown_consumers.set(max(unshown_count, 0))
         if others:
             others.show((OTHER_TOPICS, OTHER_TOPICS), metrics.consumer_lag, metrics.consumer_oldest_age)
+        failed_count = self._other_failures.end_scrape()
+        if others or unshown_count > 0:
+            metrics.consumer_failed.add(OTHER_TOPICS, OTHER_TOPICS, value=failed_count)
+            metrics.consumer_is_failing.add(OTHER_TOPICS, OTHER_TOPICS, value=len(failing))
         for priority, count in in_flight.items():
             metrics.consumer_in_flight.add(OTHER_TOPICS, OTHER_TOPICS, priority, value=count)
 
@@ -153,8 +161,10 @@ class TopicMetrics:
         for priority, count in self._counts.other_redelivered.items():
             rows.add(OTHER_TOPICS, OTHER_TOPICS, priority, value=count)
 
-    def _show_consumer(self, topic: TopicState, consumer: ConsumerView) -> None:
+    def _show_consumer(self, topic: TopicState, consumer: ConsumerView, *, is_failing: bool) -> None:
         metrics, labels = self._metrics, (topic.name, consumer.name)
+        metrics.consumer_failed.add(*labels, value=consumer.failed_count)
+        metrics.consumer_is_failing.add(*labels, value=int(is_failing))
         for priority, count in _in_flight(topic, consumer):
             metrics.consumer_in_flight.add(*labels, priority, value=count)
         for priority, lag, age_ms in self._waiting(topic, consumer):
@@ -162,6 +172,7 @@ class TopicMetrics:
             metrics.consumer_oldest_age.add(*labels, priority, value=age_ms / 1000)
 
     def _add_up(self, topic: TopicState, consumer: ConsumerView, waiting: _Others, in_flight: dict[str, int]) -> None:
+        self._other_failures.add((topic.name, consumer.name), consumer.failed_count)
         for priority, count in _in_flight(topic, consumer):
             add_to(in_flight, priority, count)
         for priority, lag, age_ms in self._waiting(topic, consumer):
@@ -193,6 +204,27 @@ class _Others:
         for priority, (count, age_ms) in self._found.items():
             counts.add(*labels, priority, value=count)
             ages.add(*labels, priority, value=age_ms / 1000)
+
+
+class _OtherFailures:
+    """Adds up the failures of consumers that have no series of their own.
+
+    Their plain sum would shrink when one is deleted or moved, which Prometheus takes for a restart of the counter. So
+    only what each has gained since the previous scrape is added.
+    """
+
+    def __init__(self) -> None:
+        self._total = 0
+        self._before: dict[tuple[str, str], int] = {}
+        self._now: dict[tuple[str, str], int] = {}
+
+    def add(self, name: tuple[str, str], failed_count: int) -> None:
+        self._total += max(failed_count - self._before.get(name, failed_count), 0)
+        self._now[name] = failed_count
+
+    def end_scrape(self) -> int:
+        self._before, self._now = self._now, {}
+        return self._total
 
 
 def _in_flight(topic: TopicState, consumer: ConsumerView) -> Iterator[tuple[str, int]]:

@@ -264,6 +264,18 @@ class Metrics:
             "Messages that this node delivered to the consumer, which had received them before.",
             labels,
         )
+        self.consumer_failed = self._rows(
+            CounterMetricFamily,
+            "falconq_consumer_failed_deliveries_total",
+            "On the leader: the consumer's deliveries that ended in a nack, a rejection or an expired lease.",
+            ("topic", "consumer"),
+        )
+        self.consumer_is_failing = self._rows(
+            GaugeMetricFamily,
+            "falconq_consumer_is_failing",
+            "On the leader: 1 while most of the consumer's recent deliveries fail; `(other)` counts such consumers.",
+            ("topic", "consumer"),
+        )
         self.expired_consumers = self._counter(
             "falconq_expired_consumers_total", "On the leader: consumers deleted because they were unused."
         )

@@ -155,6 +155,37 @@ async def test_dead_letters_are_counted_for_the_topic_that_they_left(
         assert await value_of(http, node, "falconq_topic_dead_letters_total", topic=topic) == count
 
 
+async def test_failures_are_counted_for_each_consumer_and_their_sum_never_shrinks(make_cluster, http):
+    cluster = make_cluster(count=1, metrics_consumers_max=1)
+    cluster.start()
+    await cluster.wait_ready()
+    node = cluster["n1"]
+    url = f"{node.url}/v1/topics/t"
+
+    async def values(name):
+        return [await value_of(http, node, f"falconq_consumer_{name}", consumer=each) for each in ("a", "(other)")]
+
+    async def nack_until_all_fail():
+        nonlocal count
+        for name in "abc":
+            pulled = await http.call("POST", f"{url}/consumers/{name}/pull", json={"max": 5})
+            nacks = [{"id": each["lease"]["id"], "delayMs": 0} for each in pulled.body["deliveries"]]
+            await http.call("POST", f"{url}/consumers/{name}/ack", json={"nack": nacks})
+        count += 5
+        return await values("is_failing") == [1, 2]
+
+    count = 0
+    await http.call("PUT", url, json={"maxDeliveries": 0})
+    await http.call("POST", f"{url}/messages:batch", json=[{"message": 1}] * 5)
+    for name in "abcd":
+        await http.call("PUT", f"{url}/consumers/{name}", json={})
+    assert await values("is_failing") == await values("failed_deliveries_total") == [0, 0]
+    await until("the three consumers are failing", nack_until_all_fail)
+    assert await values("failed_deliveries_total") == [count, 2 * count]
+    await http.call("DELETE", f"{url}/consumers/b")
+    assert await values("failed_deliveries_total") == [count, 2 * count]
+
+
 async def test_the_age_of_a_topic_is_that_of_the_oldest_message_that_a_level_keeps(
     make_cluster: Callable[..., Cluster], http: Http
 ) -> None:

@@ -14,7 +14,7 @@ STATE = [
     Panel(
         "Takes requests",
         {"{{instance}}": this("falconq_node_is_ready")},
-        "1. With 0 the answer of its /readyz says why.",
+        "1. With 0 the response of its /readyz says why.",
         alerts=("FalconQNodeNotReady", "FalconQNodeDown"),
         colours=((0, "red"), (1, "green")),
     ),
@@ -79,9 +79,16 @@ CLIENTS = [
         alerts=("FalconQRequestsFail",),
     ),
     Panel(
-        "Answers that clients have not read",
+        "Memory of requests",
+        {"{{instance}}": this("falconq_http_request_buffer_bytes")},
+        "Requests that are arriving or in progress. Near `request_buffer_bytes_max`, further ones get 429.",
+        "bytes",
+        alerts=("FalconQOverloaded",),
+    ),
+    Panel(
+        "Responses that clients have not read",
         {"{{instance}}": this("falconq_http_unread_bytes")},
-        "Near 0. Slow clients and slow networks keep answers in the node's memory.",
+        "Near 0. Slow clients and slow networks keep responses in the node's memory.",
         "bytes",
         alerts=("FalconQOverloaded",),
     ),

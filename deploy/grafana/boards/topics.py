@@ -1,9 +1,10 @@
 """Topics and their consumers, by priority: what comes in, what waits, and what goes wrong."""
 
 from deploy.grafana.board import Board, Choice
-from deploy.grafana.panels import Panel, highest, largest, of_all_shards, rate, total
+from deploy.grafana.panels import Panel, highest, largest, of, of_all_shards, rate, total
 
 CHOSEN = ',topic=~"$topic"'
+FAILED = f"rate({of('falconq_consumer_failed_deliveries_total', CHOSEN)}[$__rate_interval])"
 TRAFFIC = [
     Panel(
         "Published, by topic",
@@ -106,6 +107,19 @@ CONSUMERS = [
     ),
 ]
 SETTLED = [
+    Panel(
+        "Failed deliveries",
+        {"{{topic}} {{consumer}}": largest(f"max by (topic, consumer) ({FAILED})")},
+        "Nacks, rejections and expired leases. `falconq consumer show` has a consumer's last errors.",
+        "ops",
+        alerts=("FalconQConsumerFailing",),
+    ),
+    Panel(
+        "Failing consumers",
+        {"{{topic}} {{consumer}}": largest(highest("falconq_consumer_is_failing", "topic, consumer", CHOSEN))},
+        "A consumer is at 1 while at least half of its deliveries fail, or its last five did.",
+        alerts=("FalconQConsumerFailing",),
+    ),
     Panel(
         "Acknowledged",
         {"{{topic}}": largest(rate("falconq_topic_acked_messages_total", "topic", CHOSEN))},

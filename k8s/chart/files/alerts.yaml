@@ -112,6 +112,15 @@ groups:
           summary: "{{ $labels.consumer }} falls behind on {{ $labels.topic }}, priority {{ $labels.priority }}: {{ $value }} messages wait."
           description: More is published than this consumer takes, for ten minutes, and the oldest message has waited for five.
           runbook: Check whether its workers run, and whether they fail. If they are too slow, start more with the same consumer name. If nobody wants the messages any more, delete the consumer.
+      - alert: FalconQConsumerFailing
+        expr: max by (namespace, job, topic, consumer) (max_over_time(falconq_consumer_is_failing[1m])) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.consumer }} fails to process the messages of {{ $labels.topic }}."
+          description: At least half of its deliveries, or its last five, end in a nack, a rejection or an expired lease. Their messages will become dead letters.
+          runbook: Read its last errors with falconq consumer show; falconq top lists all failing consumers. If there is no error, its workers crash or outlast their leases. While you fix the cause, falconq consumer pause keeps the messages from using up their deliveries.
       - alert: FalconQDeadLetters
         expr: sum by (namespace, job, topic) (increase(falconq_topic_dead_letters_total[10m])) > 0
         labels:
@@ -119,7 +128,7 @@ groups:
         annotations:
           summary: Messages of {{ $labels.topic }} have become dead letters.
           description: In the last ten minutes, workers rejected messages, or failed at them as often as the topic or SQS queue allows.
-          runbook: Read the reasons with falconq dlq list, and look for a failing consumer in the dashboard. After fixing the cause, run falconq dlq redrive.
+          runbook: Read the reasons with falconq dlq list. After fixing the cause, run falconq dlq redrive.
       - alert: FalconQLagNotShown
         expr: max by (namespace, job, shard) (falconq_consumer_unshown_consumers) > 0
         for: 5m
