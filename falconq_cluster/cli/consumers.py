@@ -9,7 +9,7 @@ import typer
 from falconq_cluster.cli.connection import Connection, Consumer, Topic, with_connection
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.options import AsJson, Yes
-from falconq_cluster.cli.output import confirm, counted, print_json, show, warn
+from falconq_cluster.cli.output import confirm, counted, echo, print_json, show, warn
 from falconq_cluster.cli.responses import as_dictionary, with_verb
 from falconq_cluster.cli.tables import fields, table
 from falconq_cluster.cli.topics import PAGE, Settings
@@ -21,41 +21,64 @@ app = App(help="List, create, move, pause and delete consumers.")
 @app.command("list")
 @with_connection
 def list_consumers(topic: Topic, *, as_json: AsJson = False, connection: Connection) -> None:
-    """List a topic's consumers with their lag.
+    """List a topic's consumers with their lag and status.
 
     Examples:
         falconq consumer list orders
     """
+    from falconq_cluster.cli.activity import activity_of, rate_text
+
     with connection.client() as client:
         found = page = client.consumers(topic, count=PAGE, fresh=True)
         while len(page) == PAGE:
             page = client.consumers(topic, after=page[-1].consumer, count=PAGE, fresh=True)
             found += page
-    if as_json:
-        print_json(found)
-        return
+        if as_json:
+            print_json(found)
+            return
+        shown = {row.consumer: (row.status_text, rate_text(row.failure_rate)) for row in activity_of(client, topic)}
     rows = [
-        (each.consumer, each.lag_count, each.in_flight, each.returned, "yes" if each.paused else None) for each in found
+        (
+            each.consumer,
+            each.lag_count,
+            each.in_flight,
+            each.returned,
+            "yes" if each.paused else None,
+            *shown.get(each.consumer, (None, None)),
+        )
+        for each in found
     ]
-    table(("consumer", "lag", "in flight", "to redeliver", "paused"), rows, shorten=("consumer",))
+    table(("consumer", "lag", "in flight", "to redeliver", "paused", "status", "failed/s"), rows, shorten=("consumer",))
 
 
 @app.command("show")
 @with_connection
 def show_consumer(topic: Topic, consumer: Consumer, *, as_json: AsJson = False, connection: Connection) -> None:
-    """Show a consumer's settings and lag.
+    """Show a consumer's status, settings, lag and last errors.
 
     Examples:
         falconq consumer show orders billing
     """
+    from falconq_cluster.cli.activity import activity_of, rate_text
     from falconq_cluster.client.calls import consumers
 
     with connection.client() as client:
         found = client.ask(as_dictionary(consumers.consumer(topic, consumer)))
+        now = next(iter(activity_of(client, topic, consumer)), None)
     if as_json:
-        print_json(found)
-    else:
-        fields(found)
+        status = now and {"status": now.status, "needsAttention": now.needs_attention, "failureRate": now.failure_rate}
+        print_json(found | (status or {}))
+        return
+    errors, first = found.pop("lastErrors", []), {"topic": topic, "consumer": consumer}
+    if now is not None:
+        first["status"] = now.status_text + (", needs attention" if now.needs_attention else "")
+    if "failed" in found:
+        recent = f", {rate_text(now.failure_rate)}/s over the last 30 s" if now and now.failure_rate else ""
+        first["failed"] = f"{found.pop('failed')} in all{recent}"
+    fields(first | found)
+    if errors:
+        echo("")
+        table(("last reported", "count", "error"), [(each["at"], each["count"], each["error"]) for each in errors])
 
 
 @app.command("keys")

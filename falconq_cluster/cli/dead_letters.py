@@ -14,7 +14,7 @@ from falconq_cluster.cli.help import App
 from falconq_cluster.cli.options import AsJson
 from falconq_cluster.cli.output import EXIT_REFUSED, EXIT_USAGE, as_text, counted, print_json, show, stop, warn
 from falconq_cluster.cli.responses import as_stored
-from falconq_cluster.cli.tables import fields, table
+from falconq_cluster.cli.tables import fields, table, table_with_notes, terminal_width
 
 if TYPE_CHECKING:
     from falconq_cluster.client import Client, DeadLetter
@@ -45,6 +45,14 @@ def list_dead_letters(
         for each in found:
             print_json(each)
         return
+    if (width := terminal_width()) is not None:
+        short = [
+            (each.id, each.origin and each.origin.id, each.died_at, each.consumer, as_text(each.message))
+            for each in found
+        ]
+        titles = ("id", "original id", "failed at", "consumer", "message")
+        table_with_notes(titles, short, map(_cause, found), width=width, shorten=("consumer", "message"))
+        return
     rows = [
         (
             each.id,
@@ -59,7 +67,16 @@ def list_dead_letters(
         for each in found
     ]
     columns = ("id", "failed at", "consumer", "deliveries", "reason", "original id", "error", "message")
-    table(columns, rows, shorten=("consumer", "reason", "error", "message"))
+    table(columns, rows)
+
+
+def _cause(letter: DeadLetter) -> str:
+    """Says why the message became a dead letter. A rejection comes after any error that an earlier nack gave."""
+    if letter.reason is None:
+        return "published here directly"
+    if letter.reason != "maxDeliveries":
+        return letter.reason if letter.reason == "rejected" else f"rejected: {letter.reason}"
+    return f"failed {counted(letter.delivery_count or 1, 'time')}" + (f": {letter.error}" if letter.error else "")
 
 
 @app.command("show")

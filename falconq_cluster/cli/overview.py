@@ -1,7 +1,6 @@
 """Collects the nodes, topics and consumers that `falconq top` shows.
 
-Rates are computed from two successive samples, so the first sample has none. Each node is queried separately, so a
-silent node is shown as such and does not hide the others.
+Each node and each shard is queried separately, so a silent one is shown as such and does not hide the others.
 """
 
 from __future__ import annotations
@@ -10,15 +9,16 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from falconq_cluster.client import AsyncClient, Consumer, ProblemError, Topic
+from falconq_cluster.cli.activity import ConsumerActivity, TopicActivity, consumer_page, topic_page
+from falconq_cluster.client import AsyncClient, ProblemError
 from falconq_cluster.client.answers import Cluster, Disk
 from falconq_cluster.client.connections.credentials import Credentials
 from falconq_cluster.client.connections.nodes import Nodes
 
 NODE_S = 1.0
 """A frame waits this long for each node."""
-TOPICS_MAX = 50
-"""Consumers are fetched for this many topics, starting with the busiest and largest."""
+ERRORS_MAX = 20
+"""The last error is fetched for this many consumers that have failures."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,25 +33,18 @@ class NodeRow:
 
 
 @dataclass(frozen=True, slots=True)
-class TopicRow:
-    """A topic, and how fast it grows."""
-
-    topic: Topic
-    rate: float | None
-    """Messages per second, minus those that retention removed. It is None in the first sample."""
-
-
-@dataclass(frozen=True, slots=True)
 class Overview:
     """One sample of the cluster."""
 
-    at_s: float
     cluster: Cluster
     nodes: Sequence[NodeRow]
-    topics: Sequence[TopicRow]
+    topics: Sequence[TopicActivity]
     """The fastest topics come first."""
-    consumers: Sequence[Consumer]
-    """Consumers are sorted by lag, and then by the age of their oldest message."""
+    consumers: Sequence[ConsumerActivity]
+    """Those that need attention come first, and then those with the largest backlog."""
+    errors: Mapping[tuple[str, str], str]
+    """The last error of consumers that fail now, by topic and consumer."""
+    silent_shards: Sequence[str] = ()
 
 
 class Watch:
@@ -62,7 +55,6 @@ class Watch:
         known = Nodes(urls, now=float, chance=float)
         self._all = self._client([node.url for node in known.all], credentials, timeout_s)
         self._each = [self._client([node.url], credentials, NODE_S) for node in known.all]
-        self._before: Overview | None = None
 
     @staticmethod
     def _client(urls: Sequence[str], credentials: Credentials, timeout_s: float) -> AsyncClient:
@@ -70,32 +62,42 @@ class Watch:
 
     async def look(self) -> Overview:
         """Takes a sample. Raises ProblemError if no node responds."""
-        cluster, topics, *views = await asyncio.gather(
-            self._all.cluster(), self._all.topics(), *(_view(client) for client in self._each)
+        (cluster, shards), views = await asyncio.gather(
+            asyncio.gather(self._all.cluster(), self._all.shards()), asyncio.gather(*map(_view, self._each))
         )
-        at_s = asyncio.get_running_loop().time()
-        views_by_node = {view.node: view for view in views if view is not None}
-        rows = topic_rows(topics, at_s, self._before)
-        names = [row.topic.name for row in rows[:TOPICS_MAX]]
-        found = await asyncio.gather(*(self._consumers(topic) for topic in names))
+        names = [shard.name for shard in shards.shards if shard.status is not None]
+        topic_pages, consumer_pages = await asyncio.gather(
+            asyncio.gather(*(self._all.ask(topic_page(shard=name, sort="publishRate")) for name in names)),
+            asyncio.gather(*(self._all.ask(consumer_page(shard=name)) for name in names)),
+        )
+        topics = sorted(
+            (row for page in topic_pages for row in page.topics),
+            key=lambda row: (-row.totals.publish_rate, -row.totals.stored, row.topic),
+        )
         consumers = sorted(
-            (each for some in found for each in some), key=lambda each: (-each.lag_count, -(each.oldest_ms or 0))
+            (row for page in consumer_pages for row in page.consumers),
+            key=lambda row: (not row.needs_attention, row.status != "failing", -row.backlog),
         )
+        failed = [(row.topic, row.consumer) for row in consumers if row.failure_rate or row.status == "failing"]
+        errors = await asyncio.gather(*(self._last_error(*name) for name in failed[:ERRORS_MAX]))
+        views_by_node = {view.node: view for view in views if view and view.cluster_id in (None, cluster.cluster_id)}
         best = views_by_node.get(cluster.leader or "", cluster)
-        self._before = Overview(at_s, best, node_rows(best, views_by_node), rows, consumers)
-        return self._before
+        silent = [shard.name for shard in shards.shards if shard.status is None]
+        nodes = node_rows(best, views_by_node)
+        return Overview(best, nodes, topics, consumers, dict(zip(failed, errors, strict=False)), silent)
 
     async def close(self) -> None:
         for client in (self._all, *self._each):
             await client.close()
 
-    async def _consumers(self, topic: str) -> list[Consumer]:
+    async def _last_error(self, topic: str, consumer: str) -> str:
         try:
-            return await self._all.consumers(topic)
+            errors = (await self._all.consumer(topic, consumer, fresh=False)).last_errors
         except ProblemError as error:
             if error.code.is_retryable:
                 raise
-            return []  # The topic is gone.
+            return ""  # The consumer is gone.
+        return errors[0].error if errors else ""
 
 
 async def _view(client: AsyncClient) -> Cluster | None:
@@ -122,15 +124,3 @@ def node_rows(best: Cluster, views_by_node: Mapping[str, Cluster]) -> list[NodeR
             )
         )
     return rows
-
-
-def topic_rows(topics: Sequence[Topic], at_s: float, before: Overview | None) -> list[TopicRow]:
-    """Returns the topics with their rates, sorted by rate and then by size."""
-    counts = {} if before is None else {row.topic.name: row.topic.stored_count for row in before.topics}
-    rows = []
-    for topic in topics:
-        rate = None
-        if before is not None and at_s > before.at_s:
-            rate = max(topic.stored_count - counts.get(topic.name, 0), 0) / (at_s - before.at_s)
-        rows.append(TopicRow(topic, rate))
-    return sorted(rows, key=lambda row: (-(row.rate or 0), -row.topic.stored_count, row.topic.name))

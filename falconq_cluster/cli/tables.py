@@ -60,6 +60,21 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[object]], *, shorten: 
         echo(*lines)
 
 
+def table_with_notes(
+    columns: Sequence[str],
+    rows: Iterable[Sequence[object]],
+    notes: Iterable[str],
+    *,
+    width: int,
+    shorten: Collection[str],
+) -> None:
+    """Prints a table for a terminal, with an indented note below each row, which may use the whole width."""
+    header, *lines = layout(columns, rows, width=width, shorten=shorten)
+    typer.secho(header, bold=True)
+    for line, note in zip(lines, notes, strict=True):
+        echo(line, _fit(2 * GAP + printable(note), max(width, WIDTH_MIN)).rstrip())
+
+
 def fields(values: Mapping[str, object]) -> None:
     """Prints one name and its complete value per line."""
     width = max(map(len, values), default=0)

@@ -1,6 +1,6 @@
 """`falconq top` shows a live view of a cluster.
 
-It keeps running while nodes fail: the error appears above the last sample. `--once` prints a single frame, with rates.
+It keeps running while nodes fail: the error appears above the last sample. `--once` prints a single frame.
 """
 
 from __future__ import annotations
@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 ONCE_ROWS = 20
 FRAME_ROWS = 8
 """A frame has this many lines besides the rows of its tables."""
+FRAME_S_MIN = 5.0
+"""A frame waits at least this long for the cluster, which takes a while to find that a shard is silent."""
 GIB = 1 << 30
 QUIT_KEYS = (b"q", b"Q", b"\x1b", b"")
 """An empty read means that the terminal was closed."""
@@ -41,11 +43,11 @@ def top(
 ) -> None:
     """Watch nodes, topics and consumers live.
 
-    Press q or Ctrl-C to quit.
+    Consumers that need attention come first. Rates are means over 30 seconds. Press q or Ctrl-C to quit.
 
     Examples:
         falconq top
-        falconq top --once --every 500ms
+        falconq top --once
     """
     if not once and not (sys.stdin.isatty() and sys.stdout.isatty()):
         raise stop("top needs a terminal; pass --once to print a single frame", EXIT_USAGE)
@@ -58,12 +60,10 @@ async def _top(connection: Connection, every_s: float, *, is_once: bool) -> None
     from falconq_cluster.client.connections.credentials import Credentials
 
     target = connection.located
-    timeout_s = connection.timeout_s if is_once else every_s
+    timeout_s = connection.timeout_s if is_once else max(every_s, FRAME_S_MIN)
     watch = Watch(target.url, Credentials(target.token, target.ca_file), timeout_s=timeout_s)
     try:
         if is_once:
-            await watch.look()
-            await asyncio.sleep(every_s)
             echo(*(line for line, _ in frame(await watch.look(), row_count=ONCE_ROWS, width=terminal_width())))
         else:
             await _show(connection, watch, every_s)
@@ -81,7 +81,7 @@ async def _show(connection: Connection, watch: Watch, every_s: float) -> None:
     seen: Overview | None = None
     with _quit_key() as has_quit, Live(console=console, screen=True, auto_refresh=False) as live:
         while not has_quit.is_set():
-            lines = []
+            lines: list[Text] = []
             looking = asyncio.create_task(watch.look())
             quitting = asyncio.create_task(has_quit.wait())
             await asyncio.wait((looking, quitting), return_when=asyncio.FIRST_COMPLETED)
@@ -92,11 +92,12 @@ async def _show(connection: Connection, watch: Watch, every_s: float) -> None:
             try:
                 seen = looking.result()
             except FalconQError as error:
-                lines.append((await asyncio.to_thread(connection.explain, error), "red"))
+                lines.append(Text(printable(await asyncio.to_thread(connection.explain, error)), "red"))
             if seen is not None:
-                rows = (console.height - FRAME_ROWS - len(seen.nodes)) // 2
-                lines += frame(seen, row_count=max(rows, 1), width=console.width)
-            live.update(Group(*(Text(printable(line), style) for line, style in lines)), refresh=True)
+                rows = (console.height - FRAME_ROWS - len(seen.nodes) - len(seen.silent_shards)) // 2
+                for line, style in frame(seen, row_count=max(rows, 1), width=console.width):
+                    lines.append(Text(printable(line), style, no_wrap=True, overflow="ellipsis"))
+            live.update(Group(*lines), refresh=True)
             try:
                 async with asyncio.timeout(every_s):
                     await has_quit.wait()
@@ -133,6 +134,8 @@ def _quit_key() -> Iterator[asyncio.Event]:
 
 def frame(seen: Overview, *, row_count: int, width: int | None) -> list[tuple[str, str]]:
     """Returns the lines of one frame, each with its style."""
+    from falconq_cluster.cli.activity import rate_text
+
     cluster = seen.cluster
     nodes = [
         (
@@ -146,35 +149,39 @@ def frame(seen: Overview, *, row_count: int, width: int | None) -> list[tuple[st
     ]
     topics = [
         (
-            row.topic.name,
-            None if row.rate is None else f"{row.rate:,.0f}",
-            f"{row.topic.stored_count:,}",
-            f"{row.topic.stored_bytes / (1 << 20):,.1f}",
-            f"{row.topic.dead_letter_count:,}",
+            row.topic,
+            rate_text(row.totals.publish_rate),
+            f"{row.totals.stored:,}",
+            f"{row.totals.stored_bytes / (1 << 20):,.1f}",
+            f"{row.totals.dead_letters:,}",
         )
         for row in seen.topics[:row_count]
     ]
     consumers = [
         (
-            f"{each.topic}/{each.consumer}",
-            f"{each.lag_count:,}",
-            f"{each.in_flight:,}",
-            age(each.oldest_ms),
-            "paused" if each.paused else None,
+            f"{row.topic}/{row.consumer}",
+            row.status_text,
+            f"{row.backlog:,}",
+            f"{row.in_flight:,}",
+            age(row.oldest_age_ms),
+            rate_text(row.failure_rate),
+            seen.errors.get((row.topic, row.consumer)),
         )
-        for each in seen.consumers[:row_count]
+        for row in seen.consumers[:row_count]
     ]
+    consumer_columns = ("consumer", "status", "backlog", "in flight", "oldest", "failed/s", "last error")
     leader = cluster.leader or "unknown"
     name = cluster.cluster_id or "not formed yet"
     lines = [(f"cluster {name}, leader {leader}, term {cluster.term}, index {cluster.commit_index}", "")]
-    for columns, rows in (
-        (("node", "state", "term", "lag ms", "disk free"), nodes),
-        (("topic", "messages/s", "messages", "MiB", "dead letters"), topics),
-        (("consumer", "lag", "in flight", "oldest", ""), consumers),
+    lines += [(f"{shard} does not respond, so its topics are missing", "red") for shard in seen.silent_shards]
+    for columns, rows, alarms in (
+        (("node", "state", "term", "lag ms", "disk free"), nodes, [row.state == "unreachable" for row in seen.nodes]),
+        (("topic", "messages/s", "messages", "MiB", "dead letters"), topics, [False] * len(topics)),
+        (consumer_columns, consumers, [row.needs_attention for row in seen.consumers]),
     ):
-        header, *body = layout(columns, rows, width=width, shorten=columns[:1])
+        header, *body = layout(columns, rows, width=width, shorten=(columns[0], "last error"))
         lines += [("", ""), (header, "bold")]
-        lines += [(line, "red" if row[1] == "unreachable" else "") for line, row in zip(body, rows, strict=True)]
+        lines += [(line, "red" if is_alarm else "") for line, is_alarm in zip(body, alarms, strict=False)]
     return lines
 
 

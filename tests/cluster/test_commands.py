@@ -2,19 +2,20 @@
 
 import json
 import os
+import re
 import shlex
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
 
+from falconq_cluster.cli import dead_letters
 from falconq_cluster.cli.main import app
 from falconq_cluster.client import Client
 from tests.cluster.single import single_node
-from tests.cluster.waiting import DEADLINE_SECONDS
+from tests.cluster.waiting import wait_for
 
 INPUTS = Path(__file__).parents[1] / "inputs"
 TOKEN = "example-token-not-a-secret"
@@ -234,10 +235,9 @@ def test_a_message_is_explained_and_an_expired_lease_is_not_in_flight(falconq, c
     message_id = json.loads(falconq(f"publish explained '{NUMBERS}' --json").stdout)["id"]
     client.put_consumer("explained", "idle")
     client.pull("explained", "crashed", lease_ms=100)
-    deadline = time.monotonic() + DEADLINE_SECONDS
-    while (shown := json.loads(falconq("consumer show explained crashed --json").stdout))["inFlight"]:
-        assert time.monotonic() < deadline
-    assert shown["returned"] == 1
+    wait_for("the lease expires", lambda: not client.consumer("explained", "crashed").in_flight)
+    shown = json.loads(falconq("consumer show explained crashed --json").stdout)
+    assert (shown["inFlight"], shown["returned"]) == (0, 1)
     lines = falconq(f"explain explained {message_id}").stdout.splitlines()
     assert ["message", NUMBERS] in [line.split() for line in lines]
     assert lines[-1].split() == ["idle", "ready", "0", "0"]
@@ -320,11 +320,44 @@ def test_no_command_prints_control_characters_from_other_clients(falconq, client
     hostile = "\x1b]0;title\x07\x9b2J\n"
     client.publish("hostile", hostile, headers={"note": "\x9b2J"}, partition_key=hostile)
     client.pull("hostile", "c")[0].reject(hostile)
-    for line in ("dlq list hostile", "dlq show hostile", "dlq show hostile --json", "peek hostile"):
+    for line in (
+        "dlq list hostile",
+        "dlq show hostile",
+        "dlq show hostile --json",
+        "consumer show hostile c",
+        "peek hostile",
+    ):
         printed = falconq(line).stdout
         assert "title" in printed
         assert all(each.isprintable() for each in printed.split("\n"))
     assert json.loads(printed) == hostile
+
+
+def test_a_consumer_that_nacks_everything_is_shown_with_its_status_rate_and_errors(falconq, client, monkeypatch):
+    def rows(line):
+        return [" ".join(each.split()) for each in falconq(line).stdout.splitlines()]
+
+    error = "TimeoutError: the bank did not respond within 30 seconds"
+    client.put_topic("payments", {"maxDeliveries": 2})
+    client.put_consumer("payments", "charge")
+    wait_for("the node samples the consumer", lambda: "status no workers" in rows("consumer show payments charge"))
+    client.publish_batch("payments", list(range(10)))
+    for count in (10, 1):
+        for job in client.pull("payments", "charge", count=count):
+            job.nack(delay_ms=0, error=error)
+    client.pull("payments", "charge")[0].reject("card\ndeclined")
+    wait_for("it fails", lambda: "status failing, needs attention" in rows("consumer show payments charge"))
+
+    shown = rows("consumer show payments charge")
+    assert re.fullmatch(r"failed 12 in all, [\d.]+/s over the last 30 s", shown[3])
+    assert [row.split(" ", 1)[1] for row in shown[-2:]] == [r"1 card\ndeclined", f"11 {error}"]
+    assert json.loads(falconq("consumer show payments charge --json").stdout)["failureRate"] > 0
+    assert rows("consumer list payments")[1].startswith("charge 0 0 8 failing ")
+    frame = rows("top --once")
+    worst = frame[frame.index("consumer status backlog in flight oldest failed/s last error") + 1]
+    assert re.fullmatch(r"payments/charge failing \d+ 0 \d+ m?s [\d.]+ card\\ndeclined", worst)
+    monkeypatch.setattr(dead_letters, "terminal_width", lambda: 80)
+    assert rows("dlq list payments")[2::2] == [f"failed 2 times: {error}", r"rejected: card\ndeclined"]
 
 
 def test_a_table_in_a_pipe_has_complete_values(falconq):

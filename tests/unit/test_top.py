@@ -1,14 +1,14 @@
-"""What `falconq top` shows of answers that are complete, partial or missing."""
+"""What `falconq top` shows of responses that are complete, partial or missing."""
 
 from __future__ import annotations
 
 import pytest
 from typer.testing import CliRunner
 
+from falconq_cluster.cli.activity import ConsumerActivity, TopicActivity, TopicTotals, rate_text
 from falconq_cluster.cli.main import app
-from falconq_cluster.cli.overview import Overview, node_rows, topic_rows
+from falconq_cluster.cli.overview import Overview, node_rows
 from falconq_cluster.cli.top import age, frame
-from falconq_cluster.client import Consumer, Topic
 from falconq_cluster.client.answers import Cluster, Disk, Member
 
 
@@ -21,26 +21,6 @@ def view(node: str, *, down: str | None = None) -> Cluster:
     )
 
 
-def topic(name: str, count: int) -> Topic:
-    return Topic(name=name, settings={}, version="1", created_at="-", stored_count=count)
-
-
-def consumer(name: str, lag: int) -> Consumer:
-    return Consumer(
-        topic="[jobs]",
-        consumer=name,
-        start="earliest",
-        lease_ms=None,
-        max_in_flight=None,
-        ordering="none",
-        expire_after_ms=1,
-        paused=False,
-        created_at="-",
-        lag={"low": lag, "high": 1},
-        oldest_age_ms={"low": 90_000, "high": None},
-    )
-
-
 def test_a_node_that_no_longer_answers_is_shown_as_such_and_one_that_was_not_asked_as_others_see_it() -> None:
     best = view("n1", down="n2")
     rows = {row.name: row for row in node_rows(best, {"n1": best})}
@@ -49,28 +29,25 @@ def test_a_node_that_no_longer_answers_is_shown_as_such_and_one_that_was_not_ask
     assert (rows["n3"].state, rows["n3"].term) == ("follower", None)
 
 
-def test_rates_are_those_between_two_answers_and_the_fastest_topic_is_first() -> None:
-    first = topic_rows([topic("slow", 500), topic("fast", 100)], 10.0, None)
-    assert [(row.topic.name, row.rate) for row in first] == [("slow", None), ("fast", None)]
-    before = Overview(10.0, view("n1"), [], first, [])
-    now = [topic("slow", 400), topic("fast", 300), topic("new", 6)]
-    second = topic_rows(now, 12.0, before)
-    assert [(row.topic.name, row.rate) for row in second] == [("fast", 100), ("new", 3), ("slow", 0)]
-
-
-def test_a_frame_has_all_parts_and_shortens_names_before_numbers() -> None:
-    rows = topic_rows([topic("fast" * 47, 1_000), topic("slow", 10)], 10.0, None)
-    best = view("n1")
-    seen = Overview(10.0, best, node_rows(best, {"n1": best}), rows, [consumer("builder", 41)])
+def test_a_frame_has_all_parts_and_shortens_names_and_errors_before_numbers() -> None:
+    topics = [TopicActivity(name, TopicTotals(1000, 2000, 0, 3)) for name in ("fast" * 47, "slow")]
+    consumers = [ConsumerActivity("[jobs]", "builder", "failing", True, 42, 0, 90_000, 2.5)]
+    best, errors = view("n1"), {("[jobs]", "builder"): "OSError:\n" + "no disk " * 20}
+    seen = Overview(best, node_rows(best, {"n1": best}), topics, consumers, errors, ["shard-1"])
     assert any("fast" * 47 in line for line, _ in frame(seen, row_count=1, width=None))
-    lines = [line for line, _ in frame(seen, row_count=1, width=80)]
-    assert max(map(len, lines)) == 80
+    lines, styles = zip(*frame(seen, row_count=1, width=80), strict=True)
+    assert (max(map(len, lines)), styles[-1]) == (80, "red")
     text = " ".join(" ".join(lines).split())
-    assert text.startswith("cluster not formed yet, leader n1, term 7, index 9")
+    assert text.startswith("cluster not formed yet, leader n1, term 7, index 9 shard-1 does not respond")
     assert "n1 leader 7 3 1.0 of 4.0 GiB" in text
-    assert "…tfast 1,000 0.0 0" in text
+    assert "…tfast 1,000 2,000 0.0 3" in text
     assert "slow" not in text
-    assert text.endswith("[jobs]/builder 42 0 1 min")
+    assert "[jobs]/builder failing 42 0 1 min 2.5 OSError:\\n" in text
+
+
+@pytest.mark.parametrize(("rate", "shown"), [(None, ""), (0, "0"), (0.03, "<0.1"), (9.5, "9.5"), (1234.4, "1,234")])
+def test_a_rate_above_zero_is_never_shown_as_zero(rate: float | None, shown: str) -> None:
+    assert rate_text(rate) == shown
 
 
 @pytest.mark.parametrize(("ms", "shown"), [(None, ""), (0, "0 ms"), (1_999, "1 s"), (7_200_000, "2 h")])

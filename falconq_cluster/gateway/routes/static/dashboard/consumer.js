@@ -14,7 +14,7 @@ const LEASES_SHOWN = 25;
 const KEYS_SHOWN = 10;
 const WAITS_FOR = { turn: "Its turn", key_limit: "Its limit in flight", key_order: "An earlier message" };
 const ADVICE = {
-  failing: "Most of its recent deliveries have failed. The topic's dead letters and the workers' logs have the reasons.",
+  failing: "Most of its recent deliveries have failed. Their messages will become dead letters, unless you pause the consumer.",
   no_workers: "No worker has pulled from this consumer in the last minute, on any node. Start one, or delete the consumer.",
   stalled: "Workers are connected, but they have acknowledged nothing for a minute.",
   falling_behind: "Messages arrive at least as fast as the workers acknowledge them.",
@@ -55,16 +55,16 @@ export const consumerPage = {
         tiles(
           tile("Backlog", number(row.backlog), `${number(state.returned)} waiting for a retry`),
           tile("In flight", number(row.inFlight), `of at most ${number(maxInFlight)}`),
-          tile("Failures", `${rate(row.failureRate)}/s`, "over the last 30 s", { tone: row.status === "failing" ? "bad" : "" }),
+          tile("Failures", `${rate(row.failureRate)}/s`, state.failed ? `over 30 s; ${number(state.failed)} in all` : "over the last 30 s", { tone: row.status === "failing" ? "bad" : "" }),
           tile("Last pull", lastPull(row), "on any node"),
           tile("Caught up", catchUp(row), "estimated from the last 30 s"),
         ),
+      state.lastErrors?.length ? errorsCard(state.lastErrors) : null,
       activityCharts(activity),
       columns(
         card("Undelivered by priority", muted("Most urgent first"), priorityTable(info.levels, "Messages", (level) => state.lag[level] ?? 0, "backlog", oldest, lost)),
         card("Settings", null, facts(settings)),
       ),
-      state.lastErrors?.length ? errorsCard(state.lastErrors) : null,
       keys.byKey ? keysCard(keys, state.ordering) : null,
       leasesCard(leases),
     ];
@@ -73,7 +73,7 @@ export const consumerPage = {
 
 function errorsCard(errors) {
   const shown = [
-    { title: "Error", class: "text", cell: (row) => row.error },
+    { title: "Error", class: "text", cell: (row) => make("bdi", {}, row.error) },
     { title: "Count", class: "n", cell: (row) => number(row.count) },
     { title: "Last reported", class: "n", cell: (row) => dateTime(row.at) },
   ];

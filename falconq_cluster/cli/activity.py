@@ -1,0 +1,88 @@
+"""Reads the rates of topics and the status of consumers, which the dashboard shows too."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from falconq_cluster.client import Client, ProblemError
+from falconq_cluster.client.answers import Answer
+from falconq_cluster.client.calls.building import path, reads
+from falconq_cluster.client.connections.exchange import Call
+
+ROWS_MAX = 100
+"""The most rows that a node returns at a time."""
+
+
+class ConsumerActivity(Answer, frozen=True):
+    """A consumer's status. Rates are messages per second, over the last 30 seconds."""
+
+    topic: str
+    consumer: str
+    status: str
+    needs_attention: bool
+    backlog: int
+    in_flight: int
+    oldest_age_ms: int | None
+    failure_rate: float | None = None
+    """Release 0.2.0 does not report it."""
+
+    @property
+    def status_text(self) -> str:
+        return self.status.replace("_", " ")
+
+
+class TopicTotals(Answer, frozen=True):
+    publish_rate: float
+    stored: int
+    stored_bytes: int
+    dead_letters: int
+
+
+class TopicActivity(Answer, frozen=True):
+    topic: str
+    totals: TopicTotals
+
+
+class ConsumerPage(Answer, frozen=True):
+    consumers: list[ConsumerActivity]
+    total: int
+
+
+class TopicPage(Answer, frozen=True):
+    topics: list[TopicActivity]
+
+
+def consumer_page(**query: object) -> Call[ConsumerPage]:
+    """Lists the consumers of one shard, by default the worst first."""
+    return Call("GET", path("v1", "cluster", "consumers", max=ROWS_MAX, **query), reads(ConsumerPage))
+
+
+def topic_page(**query: object) -> Call[TopicPage]:
+    """Lists the topics of one shard, by default the worst first."""
+    return Call("GET", path("v1", "cluster", "topics", max=ROWS_MAX, **query), reads(TopicPage))
+
+
+def activity_of(client: Client, topic: str, consumer: str | None = None) -> Sequence[ConsumerActivity]:
+    """Returns the status of the topic's consumers, or of one. A consumer has none in its first second."""
+    found: list[ConsumerActivity] = []
+    try:
+        shard = client.home(topic).shard
+        while True:
+            query = {"shard": shard, "topic": topic, "consumer": consumer, "sort": "name", "offset": len(found)}
+            page = client.ask(consumer_page(**query))
+            found += page.consumers
+            if not page.consumers or len(found) >= page.total:
+                return found
+    except ProblemError as error:
+        if error.code.code != "not_found":  # Release 0.1.0 has neither route.
+            raise
+        return found
+
+
+def rate_text(rate: float | None) -> str:
+    """Returns a rate with as many digits as tell something. A rate above zero is never shown as 0."""
+    if rate is None:
+        return ""
+    if 0 < rate < 0.1:  # noqa: PLR2004
+        return "<0.1"
+    return f"{rate:.1f}" if 0 < rate < 10 else f"{rate:,.0f}"  # noqa: PLR2004
