@@ -1,7 +1,7 @@
 """The broker's API for the gateway: requests in, awaited answers or `FalconQError` out.
 
 Rules:
-- Cancelling a call cancels its own operation and nothing else.
+- Cancelling a call cancels nothing but its own operation. A settlement goes on.
 - A request that does not fit its topic is refused before anything is proposed.
 """
 
@@ -49,7 +49,7 @@ from falconq_cluster.broker.delivery.results import (
     topic_info,
     topic_set,
 )
-from falconq_cluster.broker.delivery.settling import Settling
+from falconq_cluster.broker.delivery.settling import Settler
 from falconq_cluster.broker.delivery.streams import Stream
 from falconq_cluster.broker.delivery.topic_pulls import TopicsPull
 from falconq_cluster.broker.messages import Messages
@@ -100,6 +100,8 @@ class Broker:
         self.check_room = publisher.check_room
         self._pulls = Dispatcher(proposals)
         self.responses = self._pulls.responses
+        self._settler = Settler(proposals)
+        self._loop = loop
         self._messages = Messages(proposals, self._waits, asyncio.Lock())
         self._is_ending = False
 
@@ -183,18 +185,8 @@ class Broker:
 
     def settle(self, request: SettleRequest) -> asyncio.Future[Settled]:
         """Settles or extends leases, each independently. The request is proposed before this returns."""
-        future: asyncio.Future[Settled] = asyncio.get_running_loop().create_future()
-
-        def done(result: Settled | FalconQError) -> None:
-            if future.done():
-                return
-            if isinstance(result, FalconQError):
-                future.set_exception(result)
-            else:
-                future.set_result(result)
-
-        settling = Settling(self._proposals, request, done)
-        future.add_done_callback(lambda _: settling.cancel())  # This has an effect only if the future was cancelled.
+        future: asyncio.Future[Settled] = self._loop.create_future()
+        self._settler.settle(request, partial(_resolve, future))
         return future
 
     async def forward(
@@ -431,6 +423,15 @@ class Broker:
             here = self._proposals.raft.applied_index
             message = f"this node has applied entry {here}, not {index} yet; repeat, or ask another node"
             raise FalconQError("index_not_reached", message)
+
+
+def _resolve(future: asyncio.Future[T], result: T | FalconQError) -> None:
+    if future.done():
+        return
+    if isinstance(result, FalconQError):
+        future.set_exception(result)
+    else:
+        future.set_result(result)
 
 
 def _unwrapped(result: T | FalconQError) -> T:

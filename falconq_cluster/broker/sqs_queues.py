@@ -2,24 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from functools import cached_property, partial
 
 from msgspec.structs import replace
 
+from falconq_cluster.broker.delivery.settling import Settler
 from falconq_cluster.broker.proposals.futures import AwaitedProposals
-from falconq_cluster.broker.proposals.waiters import Outcome, Waiter, accepted
+from falconq_cluster.broker.proposals.waiters import Outcome, accepted
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done, Refused
 from falconq_cluster.machine.commands.deliver import LeaseSettled
 from falconq_cluster.machine.commands.sqs import (
-    DELETE,
     CancelMove,
     DeleteQueue,
     PurgeQueue,
     QueueConfig,
     Receipt,
     SetQueue,
-    SettleReceipts,
     SqsOperation,
     StartMove,
     UseGroups,
@@ -33,6 +32,10 @@ from falconq_cluster.machine.views.sqs_queues import QueueCounts, QueueViews
 
 class QueueService(AwaitedProposals):
     """Each method that changes a queue returns the log index of the change, or raises a FalconQError."""
+
+    @cached_property
+    def _settler(self) -> Settler:
+        return Settler(self._proposals)
 
     @property
     def views(self) -> QueueViews:
@@ -105,18 +108,8 @@ class QueueService(AwaitedProposals):
         self, topic: str, receipts: list[Receipt], deadline_ms: int
     ) -> tuple[list[tuple[int, str, str]], int]:
         """Returns the index, reason and explanation of each receipt that failed, and the log index."""
-
-        def submit(done: Callable[[Outcome], None]) -> Waiter:
-            operation = SettleReceipts(NO_DEADLINE, topic, receipts)
-            waiter = self._proposals.submit(operation, deadline_ms=deadline_ms, done=done)
-            waiter.may_merge = True
-            return waiter
-
-        outcome = await self.result_of(submit)
-        result = accepted(outcome, LeaseSettled)
-        if receipts[0].visibility_ms == DELETE:
-            self._proposals.metrics.count_acked(topic, result.ok_count)
-        return result.failed, outcome.index
+        outcome: Outcome = await self.result_of(partial(self._settler.settle_receipts, topic, receipts, deadline_ms))
+        return accepted(outcome, LeaseSettled).failed, outcome.index
 
     async def _apply(self, operation: SqsOperation, deadline_ms: int) -> int:
         outcome = await self.outcome(operation, deadline_ms)

@@ -2,6 +2,7 @@
 
 - A pull is proposed only if this node's store has something to deliver, if the consumer is new or about to expire as
   idle, or if the request also acknowledges or retries an attempt.
+- A pull that can share an operation that is already proposed always does, because that costs next to nothing.
 - A poll that finds nothing first confirms that this node is up to date, then waits, and then gets an empty response.
 - New messages wake only as many polls as they can serve, so that a thousand polls don't become a thousand operations.
 - A pull is held back while outstanding pulls may already read enough to fill one loop iteration, or to fill the
@@ -13,24 +14,28 @@
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from functools import partial
 from itertools import islice
+from typing import cast
+
+import structlog
 
 import falconq_cluster.machine.events as e
-from falconq_cluster.broker.api.messages import PullRequest
+from falconq_cluster.broker.api.messages import Deliveries, PullRequest
 from falconq_cluster.broker.api.response_budget import ResponseBudget
+from falconq_cluster.broker.delivery.planned_pulls import PullPlanner
 from falconq_cluster.broker.delivery.polls import ConsumePoll, ConsumerName, Done, LeasePoll, Poll, Watch, ranges_of
-from falconq_cluster.broker.proposals.merged_deliveries import can_share
+from falconq_cluster.broker.delivery.results import dealt_out, joined
 from falconq_cluster.broker.proposals.pipeline import Proposals
-from falconq_cluster.broker.proposals.waiters import Deadlines, Outcome
+from falconq_cluster.broker.proposals.waiters import Deadlines, Outcome, error_of
 from falconq_cluster.broker.quotas.rate_limits import refusal
 from falconq_cluster.broker.reads.freshness import unconfirmed
 from falconq_cluster.clock import Timer
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.codec import Result
-from falconq_cluster.machine.commands.deliver import LeaseEach, LeasePull, Range
+from falconq_cluster.machine.commands.deliver import Leased, LeasedEach
 from falconq_cluster.machine.operations.homes import misplaced
 from falconq_cluster.machine.operations.quota_refusals import IN_FLIGHT
 from falconq_cluster.machine.views.topics import Views
@@ -67,6 +72,7 @@ class Dispatcher:
     def __init__(self, proposals: Proposals) -> None:
         self._proposals = proposals
         self.responses = ResponseBudget(proposals.limits.unread_bytes_max)
+        self._planner = PullPlanner(proposals, self._pulled)
         self.waiting_count = 0
         self._waiting_counts: Counter[str] = Counter()
         """The number of waiting polls of each topic."""
@@ -93,7 +99,12 @@ class Dispatcher:
         poll = (ConsumePoll if request.is_consume else LeasePoll)(self._proposals, request, done, self.cancelled)
         if request.wait is not None:
             request.wait.end = partial(self.hurry, poll)
-        self.begin(poll)
+        companion = self._planner.companion_of(poll)
+        if companion is None:
+            self.begin(poll)
+        else:
+            poll.level_min = companion.level_min  # An equal request has just been validated.
+            self._propose(poll)
         return poll
 
     def take_pulling(self) -> set[ConsumerName]:
@@ -122,11 +133,13 @@ class Dispatcher:
         if poll in self._held_back:
             self._release(poll)
             poll.weight = 0
-            self._pull_is_over(poll)
-        elif poll.waiter is not None:
-            poll.waiter.cancel()
-            if poll.waiter.is_over:
-                self._pull_is_over(poll)
+            withdrawn: Sequence[Poll] = (poll,)
+        else:
+            withdrawn = self._planner.withdraw(poll)
+        for each in withdrawn:
+            self._forget(each)
+        if withdrawn:
+            self._pull_is_over(poll.consumer)
 
     def begin(self, poll: Poll, *, is_sure: bool = True) -> None:
         """Proposes the poll if there is something to deliver; otherwise refreshes this node's state, then waits."""
@@ -310,9 +323,8 @@ class Dispatcher:
         self._read_count += poll.weight
         try:
             self.responses.check()
-            version = proposals.views().version
-            operation = poll.operation(version)
-            poll.waiter = proposals.submit(operation, deadline_ms=request.deadline_ms, done=partial(self._pulled, poll))
+            poll.admit()
+            self._planner.plan(poll)
         except FalconQError as error:
             self._forget(poll)
             self._refuse(poll, error)
@@ -320,7 +332,6 @@ class Dispatcher:
                 # Waking here could recurse deeply, because each woken poll may be refused as well.
                 self.wake_soon({poll.consumer: None})
             return
-        poll.waiter.may_merge = version >= LeaseEach.since and isinstance(operation, LeasePull) and can_share(operation)
         largest = proposals.limits.body_bytes_max
         poll.reserved_bytes = max(largest, min(poll.bytes_max, request.count * largest))
         self.responses.reserved_bytes += poll.reserved_bytes
@@ -329,8 +340,9 @@ class Dispatcher:
     def _held_too_long(self, poll: Poll) -> None:
         del self._held_back[poll]
         poll.weight = 0
+        self._forget(poll)
         poll.finish(FalconQError("overloaded", "the deadline passed while earlier pulls ran; no message was taken"))
-        self._pull_is_over(poll)
+        self._pull_is_over(poll.consumer)
 
     def _submit_held_back(self) -> None:
         while self._held_back and not self._must_hold_back(poll := next(iter(self._held_back))):
@@ -352,43 +364,62 @@ class Dispatcher:
         if not polls:
             del self._outstanding[poll.consumer]
 
-    def _pulled(self, poll: Poll, outcome: Outcome) -> None:
+    def _pulled(self, polls: Sequence[Poll], outcome: Outcome) -> None:
+        """Ends the polls that have shared an operation, or lets those that got nothing wait."""
         result = outcome.result
-        if isinstance(result, FalconQError):
-            poll.finish(result)
-        elif isinstance(result, Refused):
-            self._refuse(poll, FalconQError(result.code, result.detail, details=dict(result.details)))
-        elif poll.done is not None and (ranges := ranges_of(result)):
-            self._deliver(poll, result, ranges, outcome.index)
-        elif poll.done is not None:
-            self._proposals.metrics.pull_empty_count += 1
-            poll.is_fresh = True
-            if self._proposals.views().consumer_exists(*poll.consumer):
-                self._wait(poll, is_first=True)
-            else:
-                self._finish_empty(poll)  # The consumer was deleted, and a later pull would create it again.
-        self._pull_is_over(poll)
+        results = result.results if isinstance(result, LeasedEach) else [result] * len(polls)
+        delivered = self._read(dict(zip(polls, results, strict=True)), outcome.index)
+        for poll, own in zip(polls, results, strict=True):
+            # This comes first, since a pull over several topics continues at once and needs the rest of its quota.
+            self._forget(poll)
+            try:
+                if poll in delivered:
+                    poll.finish(delivered[poll])
+                elif isinstance(own, FalconQError):
+                    poll.finish(own)
+                elif isinstance(own, Refused):
+                    self._refuse(poll, error_of(own))
+                elif poll.done is not None:
+                    self._found_nothing(poll)
+            except Exception:  # noqa: BLE001  # One caller's bug must not cost the others their results.
+                structlog.get_logger().exception("waiter_failed", index=outcome.index)
+        self._pull_is_over(polls[0].consumer)
 
-    def _deliver(self, poll: Poll, result: Result, ranges: list[Range], index: int) -> None:
-        proposals = self._proposals
-        deliveries = poll.deliveries(proposals.views(), result, index)
-        if not isinstance(deliveries, FalconQError):
-            proposals.metrics.count_delivered(poll.consumer, ranges, result, proposals.topic_config(poll.consumer[0]))
-        poll.finish(deliveries)
-        # The handler writes the response in the next loop iteration, and from then on it counts as unread.
-        proposals.clock.call_later(0, partial(self._written, poll.reserved_bytes))
-        poll.reserved_bytes = 0
+    def _found_nothing(self, poll: Poll) -> None:
+        self._proposals.metrics.pull_empty_count += 1
+        poll.is_fresh = True
+        if self._proposals.views().consumer_exists(*poll.consumer):
+            self._wait(poll, is_first=True)
+        else:
+            self._finish_empty(poll)  # The consumer was deleted, and a later pull would create it again.
+
+    def _read(self, results: Mapping[Poll, Result | FalconQError], index: int) -> dict[Poll, Deliveries | FalconQError]:
+        """Reads the messages of all polls that have got some and are not cancelled."""
+        served = {poll: each for poll, each in results.items() if poll.done is not None and ranges_of(each)}
+        if not served:
+            return {}
+        proposals, first = self._proposals, next(iter(served))
+        result = cast("Result", served[first]) if len(served) == 1 else joined(cast("list[Leased]", [*served.values()]))
+        whole = first.deliveries(proposals.views(), result, index)
+        # The handlers write the responses in the next loop iteration, and from then on these count as unread.
+        proposals.clock.call_later(0, partial(self._written, sum([poll.reserved_bytes for poll in served])))
+        for poll in served:
+            poll.reserved_bytes = 0
+        if isinstance(whole, FalconQError):
+            return dict.fromkeys(served, whole)
+        config = proposals.topic_config(first.request.topic)
+        proposals.metrics.count_delivered(first.consumer, ranges_of(result), result, config)
+        parts = [whole] if len(served) == 1 else dealt_out(whole, [poll.nonce for poll in served])
+        return dict(zip(served, parts, strict=True))
 
     def _written(self, reserved_bytes: int) -> None:
         self.responses.reserved_bytes -= reserved_bytes
         self._submit_held_back()
 
-    def _pull_is_over(self, poll: Poll) -> None:
-        poll.waiter = None
-        self._forget(poll)
+    def _pull_is_over(self, consumer: ConsumerName) -> None:
         self._submit_held_back()
-        if poll.consumer in self._waiting:
-            self._wake(poll.consumer, may_have_room=False)
+        if consumer in self._waiting:
+            self._wake(consumer, may_have_room=False)
 
     # Waking.
 

@@ -11,9 +11,9 @@ import re
 from collections.abc import Iterable, Sequence
 from hashlib import blake2b
 from itertools import pairwise
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from falconq_cluster.broker.api.messages import (
     ActionKind,
@@ -31,7 +31,6 @@ from falconq_cluster.machine.commands.deliver import (
     LeaseRange,
     LeaseSettled,
     Range,
-    Settle,
     SettleItem,
     SettleKind,
 )
@@ -41,6 +40,7 @@ from falconq_cluster.machine.versions import FAILURE_DETAILS_VERSION, LATEST_VER
 
 _OFFSET = "(0|[1-9][0-9]{0,18})"
 _LEASE_ID = re.compile(rf"(0|[1-9][0-9]{{0,9}})\.{_OFFSET}(?:-{_OFFSET})?\.([0-9a-f]{{{2 * NONCE_BYTES}}})", re.ASCII)
+_KINDS = {kind: SettleKind(kind) for kind in ActionKind}
 COUNT_MAX = MachineLimits().lease_count_max
 Lease = tuple[int, int, bytes]
 """(partition, offset, nonce)."""
@@ -117,28 +117,28 @@ class Settlement:
         self._action_indexes: list[int] = []
         """For each item of the operation, the index of its action in the request."""
         self.items: list[SettleItem] = []
-        named = {action.lease_id for action in request.actions}
+        named: set[str] = set()
         named_count = 0
         for position, action in enumerate(request.actions):
             try:
                 priority = -1 if action.priority is None else level_of(action.priority, levels)
-                leases = read_lease_id(action.lease_id)
+                partition, first, count, nonce = astuple(_read_range(action.lease_id))
             except FalconQError as error:
                 self._failed.append((position, FailedAction(action.lease_id, error.code.code, error.message)))
                 continue
-            named_count += len(leases)
-            if len(leases) > 1:
-                leases = [lease for lease in leases if lease_id(*lease) not in named]
-            kind = SettleKind(action.kind)
-            if kind is SettleKind.RELEASE and action.ms and version < FAILURE_DETAILS_VERSION:
+            named_count += count
+            offsets: Sequence[int] = (first,)
+            if count > 1:
+                named = named or {each.lease_id for each in request.actions}
+                offsets = [at for at in range(first, first + count) if lease_id(partition, at, nonce) not in named]
+            kind = _KINDS[action.kind]
+            if action.ms and kind is SettleKind.RELEASE and version < FAILURE_DETAILS_VERSION:
                 kind = SettleKind.NACK  # Until all members can postpone, only a nack makes the message wait.
-            self.items += [SettleItem(kind, *lease, action.ms, priority, action.reason) for lease in leases]
-            self._action_indexes += [position] * len(leases)
+            for offset in offsets:
+                self.items.append(SettleItem(kind, partition, offset, nonce, action.ms, priority, action.reason))
+                self._action_indexes.append(position)
             # A valid request names a lease at most twice: singly, and in a range.
             _check_count(max(len(self.items), named_count - COUNT_MAX))
-
-    def operation(self) -> Settle:
-        return Settle(NO_DEADLINE, self._request.topic, self._request.consumer, self.items)
 
     def settled(self, result: LeaseSettled | None, index: int) -> Settled:
         """Returns the outcome for the client. `result` is None if there was nothing to propose."""
@@ -147,8 +147,7 @@ class Settlement:
             item = self.items[number]
             action = FailedAction(lease_id(item.partition, item.offset, item.nonce), code, detail)
             self._failed.append((self._action_indexes[number], action))
-        self._failed.sort(key=lambda failed: failed[0])
-        failed = [action for _, action in self._failed]
+        failed = [action for _, action in sorted(self._failed, key=itemgetter(0))] if self._failed else []
         return Settled(ok_count=len(self.items) - len(refused), failed=failed, index=index)
 
 

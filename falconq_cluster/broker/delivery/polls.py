@@ -13,11 +13,12 @@ from typing import ClassVar
 import structlog
 
 from falconq_cluster.broker.api.messages import Deliveries, PullRequest
+from falconq_cluster.broker.api.token_quota import TokenQuota
 from falconq_cluster.broker.delivery.results import config_with_partition, consumed, known_config, leased
 from falconq_cluster.broker.delivery.retried_pulls import nonce_of
 from falconq_cluster.broker.proposals.partitioner import level_of
-from falconq_cluster.broker.proposals.pipeline import Proposals
-from falconq_cluster.broker.proposals.waiters import Pending, Waiter
+from falconq_cluster.broker.proposals.pipeline import SHARED_DEADLINE_MS, Proposals
+from falconq_cluster.broker.proposals.waiters import Pending
 from falconq_cluster.errors import CorruptionError, FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.codec import ClientOperation, Result
@@ -51,12 +52,13 @@ class Poll(Pending[Deliveries | FalconQError]):
         "bytes_max",
         "consumer",
         "is_fresh",
+        "level_min",
         "may_create",
         "no_room",
+        "nonce",
         "request",
         "reserved_bytes",
         "until_ms",
-        "waiter",
         "weight",
     )
     cost: ClassVar[int] = 1
@@ -81,8 +83,10 @@ class Poll(Pending[Deliveries | FalconQError]):
         """The refusal that the poll got, while it waits for room among the messages in flight."""
         self.is_fresh = False
         """Whether the node has confirmed, since the request arrived, that its state is up to date."""
-        self.waiter: Waiter | None = None
-        """The proposed operation."""
+        self.level_min = 0
+        """The number of the request's least urgent level, once it is validated."""
+        self.nonce = b""
+        """The nonce of its leases. A consume has none."""
         self.weight = 0
         """The messages that a large pull is expected to read, times `cost`. It is 0 for a small pull."""
         self.reserved_bytes = 0
@@ -133,26 +137,37 @@ class Poll(Pending[Deliveries | FalconQError]):
         """Returns the error that ends the poll if the event stream with this nonce has replaced its own."""
         return None
 
-    def operation(self, version: int) -> ClientOperation:
-        """Returns the operation to propose at this cluster version. Raises: quota_exceeded, unauthenticated."""
+    def sharing_key(self) -> Hashable | None:
+        """Polls with the same key can share an operation. It is None for a poll that needs its own."""
+        return None
+
+    def admit(self) -> None:
+        """Checks the token just before the poll is proposed. Raises: quota_exceeded, unauthenticated."""
         if self.request.is_revoked is not None and self.request.is_revoked():
             raise FalconQError(
                 "unauthenticated", "the token was revoked while the request waited; no message was taken"
             )
+        if self.request.token_quota is not None:
+            self._reserve_quota(self.request.token_quota)
+
+    def operation(self, version: int) -> ClientOperation:
+        """Returns the operation to propose for the admitted poll at this cluster version."""
         return self._operation(may_create=self.may_create or version < EXISTING_CONSUMER_VERSION)
 
     @abstractmethod
     def _operation(self, *, may_create: bool) -> ClientOperation: ...
 
+    def _reserve_quota(self, _token_quota: TokenQuota) -> None:
+        """Holds room for the messages that the poll may put in flight. Raises: quota_exceeded."""
+
     def release_quota(self) -> None:
-        """Returns what `operation` reserved of the token's quota, if anything."""
+        """Returns what `admit` reserved of the token's quota, if anything."""
 
     def deliveries(self, views: Views, result: Result | None, index: int) -> Deliveries | FalconQError:
         """Reads the delivered messages; `result` is None if there are none.
 
         This runs while the entry is applied (P13), so it returns errors instead of raising them.
         """
-        self.release_quota()  # A pull over several topics continues at once, and must not count these messages twice.
         try:
             if self.request.is_consume:
                 return consumed(views, self.request, result if isinstance(result, Pulled) else None, index)
@@ -164,7 +179,7 @@ class Poll(Pending[Deliveries | FalconQError]):
             return FalconQError("internal", f"the messages can't be read on this node: {error}")
 
 
-def ranges_of(result: Result) -> list[Range]:
+def ranges_of(result: Result | FalconQError) -> list[Range]:
     """Returns the messages that an operation delivered."""
     if isinstance(result, Leased):
         return [found.messages for found in result.ranges]
@@ -214,20 +229,19 @@ class ConsumePoll(Poll):
 class LeasePoll(Poll):
     """A pull that leases its messages, or settles them on delivery if it auto-commits."""
 
-    __slots__ = ("_level_min", "_nonce", "_quota_count", "_stream")
+    __slots__ = ("_quota_count", "_stream")
     cost = 3
 
     def __init__(
         self, proposals: Proposals, request: PullRequest, done: Done, on_cancel: Callable[[Poll], None]
     ) -> None:
         super().__init__(proposals, request, done, on_cancel)
-        self._level_min = 0
         self._quota_count = 0
         if request.stream is None:
-            self._nonce = nonce_of(request.pull_id) if request.pull_id else proposals.random_bytes(NONCE_BYTES)
+            self.nonce = nonce_of(request.pull_id) if request.pull_id else proposals.random_bytes(NONCE_BYTES)
             self._stream = StreamKind.NONE
         else:
-            self._nonce = request.stream.nonce
+            self.nonce = request.stream.nonce
             self._stream = StreamKind.SHARED if request.stream.is_shared else StreamKind.ALONE
 
     @property
@@ -239,34 +253,43 @@ class LeasePoll(Poll):
         return self._stream is StreamKind.NONE
 
     def validate(self, views: Views) -> None:
-        self._level_min = level_of(self.request.level_min, known_config(views, self.request.topic).levels)
-        if self._stream is StreamKind.ALONE and views.consumers.stream_of(*self.consumer) != self._nonce:
+        self.level_min = level_of(self.request.level_min, known_config(views, self.request.topic).levels)
+        if self._stream is StreamKind.ALONE and views.consumers.stream_of(*self.consumer) != self.nonce:
             raise self._replaced()
 
     def error_if_replaced(self, nonce: bytes) -> FalconQError | None:
-        return self._replaced() if self._stream is StreamKind.ALONE and nonce != self._nonce else None
+        return self._replaced() if self._stream is StreamKind.ALONE and nonce != self.nonce else None
 
     def _replaced(self) -> FalconQError:
         return FalconQError("lease_lost", f"another event stream has taken over consumer {self.request.consumer!r}")
 
     def available_count(self, views: Views, elapsed_ms: int) -> int:
-        return views.leasable_count(*self.consumer, self._level_min, elapsed_ms)
+        return views.leasable_count(*self.consumer, self.level_min, elapsed_ms)
+
+    def sharing_key(self) -> Hashable | None:
+        request = self.request
+        if request.count > 1 or request.auto_commit or request.attempt or request.stream is not None:
+            return None
+        deadline = request.deadline_ms // SHARED_DEADLINE_MS
+        return self.consumer, request.lease_ms, request.level_min, self.may_create, deadline
+
+    def _reserve_quota(self, token_quota: TokenQuota) -> None:
+        if token_quota.in_flight is not None and not self.request.auto_commit:
+            count = self.request.count
+            self._quota_count = token_quota.in_flight.reserve(*self.consumer, count=count, level_min=self.level_min)
 
     def _operation(self, *, may_create: bool) -> ClientOperation:
-        request, count = self.request, self.request.count
-        if request.token_quota is not None and request.token_quota.in_flight is not None and not request.auto_commit:
-            count = request.token_quota.in_flight.reserve(*self.consumer, count=count, level_min=self._level_min)
-            self._quota_count = count
+        request = self.request
         # A stream's pull never creates its consumer: the machine refuses it, which ends the stream.
         return (LeasePull if may_create or self._stream else LeasePullExisting)(
             not_after_ms=NO_DEADLINE,
             topic=request.topic,
             consumer=request.consumer,
-            count_max=count,
+            count_max=self._quota_count or request.count,
             bytes_max=self.bytes_max,
             lease_ms=request.lease_ms or 0,
-            level_min=self._level_min,
-            nonce=self._nonce,
+            level_min=self.level_min,
+            nonce=self.nonce,
             in_flight_max=0,
             auto_commit=request.auto_commit,
             stream=self._stream,

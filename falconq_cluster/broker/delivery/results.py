@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from falconq_cluster.broker.api.messages import (
     EMPTY,
@@ -18,13 +18,15 @@ from falconq_cluster.broker.api.messages import (
     PartitionInfo,
     PullRequest,
     TopicInfo,
+    lease_id,
 )
 from falconq_cluster.broker.api.reading import ORDER_DELIVERY, PeekRequest, ReplayRequest
 from falconq_cluster.broker.delivery.lease_ids import joint_lease_ids
 from falconq_cluster.errors import FalconQError, bad_field
-from falconq_cluster.machine.commands.deliver import Leased, Pulled
+from falconq_cluster.machine.commands.deliver import Leased, LeasedRange, Pulled
 from falconq_cluster.machine.commands.topics import TopicSet
 from falconq_cluster.machine.delivery.scheduler import ALL_PARTITIONS
+from falconq_cluster.machine.format.records import skip_records
 from falconq_cluster.machine.stored_settings import TopicConfig
 from falconq_cluster.machine.views.reading import Order
 from falconq_cluster.machine.views.topics import TopicView, Views
@@ -85,6 +87,37 @@ def leased(views: Views, request: PullRequest, result: Leased | None, index: int
         ordering=_ordering(views, name, request.consumer),
         first_number=result.first_number,
     )
+
+
+def joined(results: Sequence[Leased]) -> Leased:
+    """Returns the results of pulls that shared an operation as that of one pull, with as few ranges as possible."""
+    ranges: list[LeasedRange] = []
+    following = None
+    for result in results:
+        [found] = result.ranges
+        partition, level, batch_offset, offset, _ = astuple(found.messages)
+        common = partition, level, batch_offset, found.delivery_count, found.acquired_count, found.first_ms
+        if following == (common, offset):
+            last = ranges[-1].messages
+            ranges[-1] = replace(found, messages=replace(last, count=last.count + 1))
+        else:
+            ranges.append(found)
+        following = common, offset + 1
+    return replace(results[0], ranges=ranges, expired_count=sum([each.expired_count for each in results]))
+
+
+def dealt_out(whole: Deliveries, nonces: Sequence[bytes]) -> list[Deliveries]:
+    """Gives each nonce the next message of a `joined` result. Its records were validated when they were read."""
+    parts: list[Deliveries] = []
+    for delivered in whole.slices:
+        stored, end = delivered.stored, 0
+        for number in range(stored.count):
+            start, end = end, skip_records(stored.records, end, 1)
+            offset, nonce, record = stored.offset + number, nonces[len(parts)], stored.records[start:end]
+            own = replace(stored, offset=offset, count=1, first_id=stored.first_id + number, records=record)
+            slices, lease_ids = [replace(delivered, stored=own, nonce=nonce)], [lease_id(own.partition, offset, nonce)]
+            parts.append(replace(whole, slices=slices, lease_ids=lease_ids))
+    return parts
 
 
 def _ordering(views: Views, topic: str, name: str) -> str | None:

@@ -1,73 +1,145 @@
-"""Proposes a request that acknowledges, nacks, rejects, extends or releases leases."""
+"""Proposes the requests that acknowledge, nack, reject, extend or release leases.
+
+A request is proposed at once, so a pull that starts afterwards sees its effect. Until its operation is part of a
+command, further requests of the same consumer add their leases to it, and each still gets its own result. A request
+is not withdrawn when its client disconnects, because the work that it reports has been done.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
+from functools import partial
+from typing import Any
 
 from falconq_cluster.broker.api.messages import Settled, SettleRequest
-from falconq_cluster.broker.delivery.lease_ids import Settlement, as_ranges
+from falconq_cluster.broker.delivery.lease_ids import COUNT_MAX, Settlement, as_ranges
 from falconq_cluster.broker.delivery.results import known_config
-from falconq_cluster.broker.proposals.pipeline import Proposals
-from falconq_cluster.broker.proposals.waiters import Outcome, Pending, Waiter, accepted
+from falconq_cluster.broker.proposals.pipeline import SHARED_DEADLINE_MS, Proposals
+from falconq_cluster.broker.proposals.waiters import Outcome, Waiter, accepted
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.commands.deliver import AckRanges, LeaseSettled
+from falconq_cluster.machine.commands.base import NO_DEADLINE
+from falconq_cluster.machine.commands.deliver import AckRanges, LeaseSettled, Settle
+from falconq_cluster.machine.commands.sqs import DELETE, Receipt, SettleReceipts
+
+Done = Callable[[Settled | FalconQError], None]
 
 
-class Settling(Pending[Settled | FalconQError]):
-    """One such request. It is proposed at once, so a pull that starts afterwards sees its effect."""
+class _SharedSettlement:
+    """A proposed operation and the requests that it serves."""
 
-    __slots__ = ("_levels", "_proposals", "_request", "_settlement", "_waiter")
+    __slots__ = ("items", "members", "waiter")
+    waiter: Waiter
 
-    def __init__(
-        self, proposals: Proposals, request: SettleRequest, done: Callable[[Settled | FalconQError], None]
-    ) -> None:
-        super().__init__(done)
+    def __init__(self, items: list[Any]) -> None:
+        self.items = items
+        """The operation's own list of leases or receipts."""
+        self.members: list[tuple[int, Callable[[Outcome], None]]] = []
+        """For each request, the number of its items and its callback."""
+
+
+class Settler:
+    """Settles leases and SQS receipts for the clients of one node."""
+
+    def __init__(self, proposals: Proposals) -> None:
         self._proposals = proposals
-        self._request = request
-        self._levels: tuple[str, ...] = ()
-        self._settlement: Settlement | None = None
-        """It stays None for acknowledgements that travel as ranges."""
-        self._waiter: Waiter | None = None
-        if proposals.topic_config(request.topic) is None:
-            proposals.freshness.when_fresh(lambda _is_sure: self._begin())  # The topic may be new.
-        else:
-            self._begin()
+        self._latest: dict[Hashable, _SharedSettlement] = {}
+        """The last operation that was proposed for each consumer and deadline, until it ends."""
 
-    def _given_up(self) -> None:
-        if self._waiter is not None:
-            self._waiter.cancel()
-
-    def _begin(self) -> None:
-        if self.done is None:
-            return
-        proposals, request, views = self._proposals, self._request, self._proposals.views()
+    def settle(self, request: SettleRequest, done: Done, *, is_fresh: bool = False) -> None:
+        """Settles each lease independently. `done` is called once, perhaps within this call."""
+        proposals, views = self._proposals, self._proposals.views()
         try:
-            self._levels = known_config(views, request.topic).levels
-            if views.version >= AckRanges.since and (ranges := as_ranges(request)) is not None:
-                self._waiter = proposals.submit(ranges, deadline_ms=request.deadline_ms, done=self._applied)
-                return
-            settlement = self._settlement = Settlement(request, self._levels, views.version)
-            if not settlement.items:
-                self.finish(settlement.settled(None, proposals.raft.applied_index))
-                return
-            self._waiter = proposals.submit(settlement.operation(), deadline_ms=request.deadline_ms, done=self._applied)
-            self._waiter.may_merge = True
+            levels = known_config(views, request.topic).levels
         except FalconQError as error:
-            self.finish(error)
-
-    def _applied(self, outcome: Outcome) -> None:
-        try:
-            result = accepted(outcome, LeaseSettled)
-        except FalconQError as error:
-            self.finish(error)
+            if is_fresh:
+                done(error)
+            else:  # The topic may be new.
+                proposals.freshness.when_fresh(lambda _is_sure: self.settle(request, done, is_fresh=True))
             return
-        metrics, topic, settlement = self._proposals.metrics, self._request.topic, self._settlement
-        if settlement is not None:
-            metrics.count_settled(topic, settlement.items, {index for index, _, _ in result.failed})
+        try:
+            version = views.version
+            if version >= AckRanges.since and (ranges := as_ranges(request)) is not None:
+                acknowledged = partial(self._acknowledged, request, levels, done)
+                proposals.submit(ranges, deadline_ms=request.deadline_ms, done=acknowledged)
+            elif (settlement := Settlement(request, levels, version)).items:
+                operation = Settle(NO_DEADLINE, request.topic, request.consumer, settlement.items.copy())
+                settled = partial(_settled, settlement, done)
+                self._share(operation, request.consumer, operation.items, request.deadline_ms, settled)
+            else:
+                done(settlement.settled(None, proposals.raft.applied_index))
+        except FalconQError as error:
+            done(error)
+
+    def settle_receipts(
+        self, topic: str, receipts: list[Receipt], deadline_ms: int, done: Callable[[Outcome], None]
+    ) -> None:
+        """Settles each receipt independently. Raises: FalconQError if nothing was proposed."""
+        operation = SettleReceipts(NO_DEADLINE, topic, receipts.copy())
+        self._share(operation, None, operation.receipts, deadline_ms, done)
+
+    def _share(
+        self,
+        operation: Settle | SettleReceipts,
+        consumer: str | None,
+        items: list[Any],
+        deadline_ms: int,
+        done: Callable[[Outcome], None],
+    ) -> None:
+        """Adds the operation's items to the last operation of its kind, if possible, or else proposes it."""
+        proposals, key = self._proposals, (operation.topic, consumer, deadline_ms // SHARED_DEADLINE_MS)
+        shared = self._latest.get(key)
+        if (
+            shared is not None
+            and len(shared.items) + len(items) <= COUNT_MAX
+            and proposals.outbox.may_join(shared.waiter, deadline_ms)
+        ):
+            shared.items += items
+            proposals.join(shared.waiter, operation.size_bytes())
         else:
-            metrics.count_acked(topic, result.ok_count)
+            shared = _SharedSettlement(items)
+            applied = partial(self._applied, key, shared)
+            shared.waiter = proposals.submit(operation, deadline_ms=deadline_ms, done=applied)
+            self._latest[key] = shared
+        shared.members.append((len(items), done))
+
+    def _applied(self, key: Hashable, shared: _SharedSettlement, outcome: Outcome) -> None:
+        if self._latest.get(key) is shared:
+            del self._latest[key]
+        result, start = outcome.result, 0
+        if not isinstance(result, LeaseSettled):
+            for _, done in shared.members:
+                done(outcome)
+            return
+        self._count(shared, {index for index, _, _ in result.failed})
+        for count, done in shared.members:
+            end = start + count
+            failed = result.failed and [(at - start, code, why) for at, code, why in result.failed if start <= at < end]
+            done(Outcome(LeaseSettled(count - len(failed), failed), outcome.index))
+            start = end
+
+    def _count(self, shared: _SharedSettlement, failed: set[int]) -> None:
+        metrics, operation = self._proposals.metrics, shared.waiter.operation
+        if isinstance(operation, Settle):
+            metrics.count_settled(operation.topic, operation.items, failed)
+        else:
+            timeouts = [each.visibility_ms for index, each in enumerate(shared.items) if index not in failed]
+            metrics.count_acked(operation.topic, timeouts.count(DELETE))
+
+    def _acknowledged(self, request: SettleRequest, levels: tuple[str, ...], done: Done, outcome: Outcome) -> None:
+        """Reports acknowledgements that travelled as ranges. Their leases are listed only if some have failed."""
+        result = outcome.result
+        if isinstance(result, LeaseSettled):
+            self._proposals.metrics.count_acked(request.topic, result.ok_count)
             if not result.failed:
-                self.finish(Settled(ok_count=result.ok_count, failed=[], index=outcome.index))
+                done(Settled(ok_count=result.ok_count, failed=[], index=outcome.index))
                 return
-            settlement = Settlement(self._request, self._levels)
-        self.finish(settlement.settled(result, outcome.index))
+        _settled(Settlement(request, levels), done, outcome)
+
+
+def _settled(settlement: Settlement, done: Done, outcome: Outcome) -> None:
+    try:
+        result = accepted(outcome, LeaseSettled)
+    except FalconQError as error:
+        done(error)
+    else:
+        done(settlement.settled(result, outcome.index))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from typing import TypeVar
 
 from falconq_cluster.broker.proposals.pipeline import Proposals
@@ -31,7 +32,7 @@ class AwaitedProposals:
     async def result_of(self, begin: Callable[[Callable[[T], None]], Cancellable | None]) -> T:
         """Awaits the answer that `begin` passes to its callback; cancelling this cancels what `begin` returned."""
         future: asyncio.Future[T] = self._loop.create_future()
-        begun = begin(lambda result: None if future.done() else future.set_result(result))
+        begun = begin(partial(_set_result, future))
         try:
             return await future
         except asyncio.CancelledError:
@@ -41,6 +42,10 @@ class AwaitedProposals:
 
     async def fresh(self) -> bool:
         """True once this node has applied all that is committed now; False if it could not find out in time."""
-        future: asyncio.Future[bool] = self._loop.create_future()
-        self._proposals.freshness.when_fresh(lambda is_sure: None if future.done() else future.set_result(is_sure))
-        return await future
+        is_sure: bool = await self.result_of(self._proposals.freshness.when_fresh)
+        return is_sure
+
+
+def _set_result(future: asyncio.Future[T], result: T) -> None:
+    if not future.done():
+        future.set_result(result)

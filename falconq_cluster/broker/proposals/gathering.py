@@ -12,10 +12,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from falconq_cluster.clock import Clock, Timer
-from falconq_cluster.machine.commands.deliver import LeasePull, LeasePullExisting, Settle
+from falconq_cluster.machine.commands.deliver import LeaseEach, LeasePull, LeasePullExisting, Settle
 from falconq_cluster.machine.commands.sqs import SettleReceipts
 
-OF_WORKERS = frozenset((LeasePull, LeasePullExisting, Settle, SettleReceipts))
+OF_WORKERS = frozenset((LeaseEach, LeasePull, LeasePullExisting, Settle, SettleReceipts))
 """The operations that may wait. `AckRanges` is not among them: a worker with large batches fills its entries itself."""
 PAUSE_MS = 2
 """The wait ends when no request has arrived for this long."""
@@ -28,7 +28,7 @@ class Gathering:
     """Decides whether one node's next command waits for more pulls and acknowledgements."""
 
     def __init__(self, clock: Clock, resume: Callable[[], None]) -> None:
-        """`resume` is called when a wait has ended by time."""
+        """`resume` is called when a wait has ended."""
         self._clock, self._resume = clock, resume
         self._missing_count = 0
         self._has_grown = False
@@ -53,6 +53,7 @@ class Gathering:
             self._has_grown = True
             if not is_of_worker or self._missing_count <= 0:
                 self.stop()
+                self._resume()
 
     def stop(self) -> None:
         if self._timer is not None:

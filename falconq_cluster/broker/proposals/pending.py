@@ -18,7 +18,6 @@ from dataclasses import dataclass
 from falconq_cluster.broker.limits import BrokerLimits, BrokerMetrics
 from falconq_cluster.broker.proposals.batching import BatchedOperation, KeyCount, batch_operations, part_of
 from falconq_cluster.broker.proposals.gathering import OF_WORKERS
-from falconq_cluster.broker.proposals.merged_deliveries import merge_deliveries, split_result
 from falconq_cluster.broker.proposals.partitioner import is_stale, partitions_in, rerouted
 from falconq_cluster.broker.proposals.recent_entries import RecentEntries
 from falconq_cluster.broker.proposals.waiters import Deadlines, Outcome, Waiter
@@ -114,8 +113,8 @@ class Outbox:
         """Counts the workers' operations in the lowest outstanding command, if it has this sequence."""
         if not self._outstanding or self._outstanding[0].sequence != sequence:
             return 0
-        batches = [each.waiters for each in self._outstanding[0].operations if each.waiters]
-        return sum(len(waiters) for waiters in batches if type(waiters[0].operation) in OF_WORKERS)
+        firsts = [each.waiters[0] for each in self._outstanding[0].operations if each.waiters]
+        return sum(waiter.request_count for waiter in firsts if type(waiter.operation) in OF_WORKERS)
 
     def check_room(self, count: int, size: int) -> None:
         """Raises: overloaded when there is no room for `count` more operations of `size` bytes in total."""
@@ -184,6 +183,22 @@ class Outbox:
         self._waiting_bytes += size
         self._deadlines.add(waiter, deadline_ms)
         return waiter
+
+    def is_waiting(self, waiter: Waiter) -> bool:
+        """Returns whether the operation waits for a command, so that its submitter may still change it."""
+        return waiter in self._waiting
+
+    def may_join(self, waiter: Waiter, deadline_ms: int) -> bool:
+        """Returns whether a request may share the operation, which must not take effect after its deadline (P10)."""
+        return waiter in self._waiting and waiter.deadline_ms <= deadline_ms
+
+    def grow(self, waiter: Waiter, size_bytes: int, *, goes_last: bool) -> None:
+        """Counts one more request in a waiting operation."""
+        waiter.request_count += 1
+        waiter.size_bytes += size_bytes
+        self._waiting_bytes += size_bytes
+        if goes_last:
+            self._waiting.move_to_end(waiter)
 
     # Waiters that end early.
 
@@ -290,7 +305,6 @@ class Outbox:
             now_ms=now_ms,
             may_delay_many=self._may_delay_many,
         )
-        operations = merge_deliveries(operations)
         command = Command(self._raft.node_id, self._epoch, self._next_sequence, [o.operation for o in operations])
         encoded = encode_command(command)
         self._outstanding.append(_Outstanding(self._next_sequence, encoded, operations, made_ns))
@@ -368,13 +382,12 @@ class Outbox:
 
     def _answer(self, batched: BatchedOperation, result: Result, index: int) -> None:
         self._metrics.count_appended(result, self._config_of)
-        parts = split_result(batched, result) if len(batched.waiters) > 1 and batched.waiters[0].may_merge else None
         for position, waiter in enumerate(batched.waiters):
             if waiter.is_over:
                 continue
             self._deadlines.remove(waiter, waiter.deadline_ms)
             own = part_of(result, position) if isinstance(result, Appended) and len(batched.waiters) > 1 else result
-            waiter.finish(Outcome(own if parts is None else parts[position], index))
+            waiter.finish(Outcome(own, index))
 
     # Epochs.
 

@@ -45,6 +45,8 @@ from falconq_cluster.raft.frames import (
 from falconq_cluster.raft.ports import RaftView
 from falconq_cluster.storage.store import Reader
 
+SHARED_DEADLINE_MS = 250
+"""Requests that share an operation get the earliest of their deadlines, so these may differ only by this much."""
 _RESEND_FACTOR_MAX = 8
 
 EventListener = Callable[[Sequence[Event]], None]
@@ -201,6 +203,14 @@ class Proposals:
         if not self._gathering.is_waiting:
             self._turn_soon()
         return waiter
+
+    def join(self, waiter: Waiter, size_bytes: int, *, goes_last: bool = False) -> None:
+        """Records that a worker's request was added to an operation, as `Outbox.may_join` has allowed.
+
+        With `goes_last`, the operation moves behind all others that wait.
+        """
+        self.outbox.grow(waiter, size_bytes, goes_last=goes_last)
+        self._gathering.submitted(is_of_worker=True)
 
     # Creating and sending commands.
 

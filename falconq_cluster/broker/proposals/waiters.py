@@ -76,9 +76,9 @@ class Waiter:
         "is_cancelled",
         "is_sequenced",
         "keeps_route",
-        "may_merge",
         "operation",
         "partitions",
+        "request_count",
         "size_bytes",
         "submitted_ms",
     )
@@ -105,8 +105,8 @@ class Waiter:
         self.is_cancelled = False
         self.keeps_route = False
         """Its submitter chooses other partitions by itself when the topic has got some (P16)."""
-        self.may_merge = False
-        """Whether a pull or settlement may share an operation with others (merged_deliveries.py)."""
+        self.request_count = 1
+        """The number of requests that share the operation."""
         self.is_sequenced = False
         """Whether the operation is part of a command, and so may be applied."""
 

@@ -8,6 +8,7 @@ from falconq_cluster.broker.api.messages import (
 )
 from falconq_cluster.broker.delivery.dispatcher import Dispatcher
 from falconq_cluster.broker.delivery.lease_ids import read_lease_id
+from falconq_cluster.broker.delivery.settling import Settler
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.deliver import LeasePull, LeaseSettled, Settle, SettleItem, SettleKind
 from tests.unit.broker.loopback import Loopback, append, commands_of
@@ -76,6 +77,7 @@ class Rig:
     def __init__(self) -> None:
         self.cluster = Loopback("n1", "n2", leader="n1")
         self.pulls = {name: Dispatcher(node.proposals) for name, node in self.cluster.nodes.items()}
+        self.settler = Settler(self.cluster["n2"].proposals)
         self.cluster.settle()
 
     def publish(self, *messages: str, level: int = 0) -> None:

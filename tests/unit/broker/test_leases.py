@@ -259,7 +259,7 @@ def test_acknowledgements_travel_as_ranges_only_if_these_name_the_same_leases(na
     request = SettleRequest(topic="t", consumer="c", actions=actions, deadline_ms=0)
     short = as_ranges(request)
     assert (0 if short is None else len(short.ranges)) == range_count
-    assert short is None or short.one_by_one() == Settlement(request, ("low",)).operation()
+    assert short is None or short.one_by_one().items == Settlement(request, ("low",)).items
     actions.append(LeaseAction(kind=ActionKind.NACK, lease_id=lease_id(9, 0, NONCE)))
     assert as_ranges(request) is None
 

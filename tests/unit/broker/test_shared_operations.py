@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-
 import pytest
 
 from falconq_cluster.broker.api.messages import ActionKind, LeaseAction, SettleRequest
-from falconq_cluster.broker.delivery.settling import Settling
-from falconq_cluster.broker.proposals.batching import BatchedOperation
+from falconq_cluster.broker.delivery.planned_pulls import POLLS_MAX
 from falconq_cluster.broker.proposals.gathering import PAUSE_MS, PAUSES_MAX, SERVED_MIN
-from falconq_cluster.broker.proposals.merged_deliveries import merge_deliveries, split_result
 from falconq_cluster.machine.commands.consumers import ConsumerSettings, Ordering, SetConsumer
-from falconq_cluster.machine.commands.deliver import LeaseEach, LeaseSettled
-from falconq_cluster.machine.commands.sqs import DELETE, Receipt, SettleReceipts
+from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, LeaseEach, LeasePull
+from falconq_cluster.machine.commands.sqs import DELETE, FOREIGN_RECEIPT, QueueConfig, Receipt, SetQueue
 from falconq_cluster.machine.commands.topics import Purge, SetLimitedTopic
 from falconq_cluster.machine.stored_settings import Quotas, TopicSettings
 from tests.unit.broker.lease_rig import Rig, Worker
@@ -38,8 +34,14 @@ def acknowledge(rig, *lease_ids):
     results = []
     actions = [LeaseAction(kind=ActionKind.ACK, lease_id=lease_id) for lease_id in lease_ids]
     request = SettleRequest(topic="t", consumer="c", actions=actions, deadline_ms=rig.cluster.clock.now_ms + 10_000)
-    Settling(rig.cluster["n2"].proposals, request, results.append)
+    rig.settler.settle(request, results.append)
     return results
+
+
+def acknowledge_now(rig, worker):
+    results = acknowledge(rig, *worker.answer.lease_ids)
+    rig.cluster.settle()
+    return results[0].ok_count
 
 
 def last_command(rig):
@@ -107,6 +109,69 @@ def test_pulls_with_other_options_stay_apart():
     assert last_command(rig) == ["LeasePull"] * 5
 
 
+def test_each_worker_gets_what_a_pull_of_its_own_would_have_read():
+    def read(version):
+        rig = rig_with(3, version)
+        rig.publish('"a"', '"longer"')
+        rig.publish('"urgent"', level=1)
+        rig.pull(count=2, lease_ms=100)
+        rig.cluster.advance(2_000)
+        found = [message for worker in pull_together(rig, 6) for message in worker.answer.messages]
+        return [
+            (each.id.split(".")[1], each.message, each.priority, each.offset, each.delivery_count) for each in found
+        ]
+
+    assert read(LeaseEach.since) == read(LeaseEach.since - 1)
+    assert len(read(LeaseEach.since)) == 6
+
+
+@pytest.mark.parametrize("gone", [{0}, {1}, {0, 2}, {0, 1, 2}])
+def test_a_worker_that_disconnects_before_the_command_takes_no_message(gone):
+    rig = rig_with(4)
+    workers = [Worker(rig.pulls["n2"]) for _ in range(3)]
+    for index in gone:
+        workers[index].poll.cancel()
+    rig.cluster.settle()
+    stayed = [worker for index, worker in enumerate(workers) if index not in gone]
+    assert [worker.got for worker in (*stayed, rig.pull())] == [[str(number)] for number in range(len(stayed) + 1)]
+    assert [acknowledge_now(rig, worker) for worker in stayed] == [1] * len(stayed)
+    rig.cluster.advance(1)
+    assert (rig.pulls["n2"].responses.reserved_bytes, rig.cluster["n2"].proposals.outbox.waiting_bytes) == (0, 0)
+
+
+def test_a_worker_that_disconnects_after_the_command_costs_the_others_nothing():
+    rig = rig_with(3)
+    first, gone, last = (Worker(rig.pulls["n1"]) for _ in range(3))
+    rig.cluster.lead.step()
+    gone.poll.cancel()
+    rig.cluster.settle()
+    assert (first.got, gone.answers, last.got) == (["0"], [], ["2"])
+    assert acknowledge_now(rig, last) == 1
+
+
+def test_a_long_poll_that_has_shared_an_operation_in_vain_goes_on_waiting():
+    rig = rig_with(1)
+    workers = pull_together(rig, 2, wait_ms=5_000)
+    assert (workers[0].got, workers[1].answers) == (["0"], [])
+    rig.publish("1")
+    assert workers[1].got == ["1"]
+
+
+def test_a_pull_does_not_share_an_operation_that_outlives_its_deadline():
+    rig = rig_with(2)
+    Worker(rig.pulls["n2"], wait_ms=1)
+    Worker(rig.pulls["n2"])
+    rig.cluster.settle()
+    assert last_command(rig) == ["LeasePull"] * 2
+
+
+def test_a_crowd_of_workers_is_split_into_bounded_operations():
+    rig = rig_with(POLLS_MAX + 2)
+    workers = pull_together(rig, POLLS_MAX + 2)
+    assert [len(each.nonces) for each in commands_of(rig.cluster, "n2")[-1].operations] == [POLLS_MAX, 2]
+    assert [worker.got for worker in workers] == [[str(number)] for number in range(POLLS_MAX + 2)]
+
+
 def test_the_next_entry_waits_for_the_workers_that_the_last_one_has_served():
     rig = rig_with(16)
     pull_together(rig, 8)
@@ -147,11 +212,19 @@ def test_another_operation_ends_the_wait_for_workers():
 
 
 def test_sqs_deletions_share_an_operation_and_each_gets_its_own_failures():
-    def deletion(*offsets):
-        operation = SettleReceipts(0, "q", [Receipt(1, 0, offset, bytes(16), DELETE) for offset in offsets])
-        return BatchedOperation(operation, [SimpleNamespace(may_merge=True, operation=operation)])
-
-    (merged,) = merge_deliveries([deletion(7), deletion(8, 9), deletion(10)])
-    assert [receipt.offset for receipt in merged.operation.receipts] == [7, 8, 9, 10]
-    parts = split_result(merged, LeaseSettled(3, [(2, "expired", "why")]))
-    assert parts == [LeaseSettled(1, []), LeaseSettled(1, [(1, "expired", "why")]), LeaseSettled(1, [])]
+    rig = Rig()
+    rig.cluster.raise_to_latest()
+    rig.cluster["n1"].submit(SetQueue(0, "t", 0, QueueConfig(30_000, 0, 60_000, "", 0, {}, {})))
+    rig.publish("0", "1", "2")
+    rig.cluster["n1"].submit(LeasePull(0, "t", SQS_CONSUMER, 3, 1000, 0, 0, bytes(16), 0))
+    rig.cluster.settle()
+    proposals, outcomes = rig.cluster["n2"].proposals, []
+    own = proposals.views().state.topics["t"].number
+    for numbers in ([(own, 0)], [(own, 1), (own + 1, 1)], [(own, 2)]):
+        receipts = [Receipt(topic, 0, offset, bytes(16), DELETE) for topic, offset in numbers]
+        rig.settler.settle_receipts("t", receipts, rig.cluster.clock.now_ms + 10_000, outcomes.append)
+    rig.cluster.settle()
+    assert last_command(rig) == ["SettleReceipts"]
+    results = [(each.result.ok_count, [failed[:2] for failed in each.result.failed]) for each in outcomes]
+    assert results == [(1, []), (1, [(1, FOREIGN_RECEIPT)]), (1, [])]
+    assert proposals.metrics.acked_count == 3

@@ -1,0 +1,114 @@
+"""Turns polls into operations, so that a consumer's pulls of one message share one.
+
+Workers that take one message at a time would otherwise cost every node an operation for each message. The first such
+poll proposes a pull. Until that pull is part of a command, each further one only adds its nonce, which makes it a
+`LeaseEach`. The messages are read together, and dealt out in the order in which the polls have joined.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Sequence
+from functools import partial
+
+from falconq_cluster.broker.delivery.polls import Poll
+from falconq_cluster.broker.proposals.batching import cursors_max
+from falconq_cluster.broker.proposals.pipeline import Proposals
+from falconq_cluster.broker.proposals.waiters import Outcome, Waiter
+from falconq_cluster.machine.commands.deliver import LEASE_BYTES, LeaseEach, LeasePull, LeasePullExisting
+
+POLLS_MAX = 128
+"""This many polls share an operation, which leaves room in its command for their acknowledgements."""
+
+
+class _PlannedPull:
+    """A proposed operation and the polls that it serves."""
+
+    __slots__ = ("key", "nonces", "polls", "waiter")
+    waiter: Waiter
+
+    def __init__(self, key: Hashable | None, first: Poll) -> None:
+        self.key = key
+        self.polls = [first]
+        self.nonces = [first.nonce]
+        """The nonce of each poll. A `LeaseEach` has this very list."""
+
+
+class PullPlanner:
+    """Proposes the pulls of one node."""
+
+    def __init__(self, proposals: Proposals, done: Callable[[Sequence[Poll], Outcome], None]) -> None:
+        """`done` gets the polls of each operation with its outcome, unless all of them were withdrawn."""
+        self._proposals = proposals
+        self._done = done
+        self._planned: dict[Poll, _PlannedPull] = {}
+        self._latest: dict[Hashable, _PlannedPull] = {}
+        """The last pull that was proposed for each `Poll.sharing_key`, until it ends."""
+
+    def companion_of(self, poll: Poll) -> Poll | None:
+        """Returns a poll whose operation this one could join now, if there is one."""
+        planned = self._joinable(poll.sharing_key(), poll)
+        return None if planned is None else planned.polls[0]
+
+    def plan(self, poll: Poll) -> None:
+        """Adds the poll to an operation that it can share, or else proposes a new one. Raises: FalconQError."""
+        key = poll.sharing_key()
+        planned = self._joinable(key, poll)
+        if planned is None:
+            planned = self._propose(key, poll)
+        else:
+            if not isinstance(planned.waiter.operation, LeaseEach):
+                self._widen(planned)
+            planned.polls.append(poll)
+            planned.nonces.append(poll.nonce)
+            # Each worker's acknowledgement must come before its pull.
+            self._proposals.join(planned.waiter, LEASE_BYTES, goes_last=True)
+        self._planned[poll] = planned
+
+    def withdraw(self, poll: Poll) -> Sequence[Poll]:
+        """Takes a cancelled poll out of its operation, if possible. Returns the polls that will get no outcome."""
+        planned = self._planned.get(poll)
+        if planned is None:
+            return ()
+        if all(each.done is None for each in planned.polls):
+            planned.waiter.cancel()
+            return self._end(planned) if planned.waiter.is_over else ()
+        if not self._proposals.outbox.is_waiting(planned.waiter):
+            return ()
+        index = planned.polls.index(poll)
+        del planned.polls[index], planned.nonces[index], self._planned[poll]
+        return (poll,)
+
+    def _joinable(self, key: Hashable | None, poll: Poll) -> _PlannedPull | None:
+        planned = self._latest.get(key)
+        if planned is None or len(planned.polls) >= POLLS_MAX:
+            return None
+        return planned if self._proposals.outbox.may_join(planned.waiter, poll.request.deadline_ms) else None
+
+    def _propose(self, key: Hashable | None, poll: Poll) -> _PlannedPull:
+        planned, version = _PlannedPull(key, poll), self._proposals.views().version
+        planned.waiter = self._proposals.submit(
+            poll.operation(version), deadline_ms=poll.request.deadline_ms, done=partial(self._applied, planned)
+        )
+        if key is not None and version >= LeaseEach.since:
+            self._latest[key] = planned
+        return planned
+
+    def _widen(self, planned: _PlannedPull) -> None:
+        """Replaces the first poll's pull with an operation for several."""
+        waiter, pull = planned.waiter, planned.waiter.operation
+        assert isinstance(pull, LeasePull)
+        may_create = not isinstance(pull, LeasePullExisting)
+        waiter.operation = each = LeaseEach(
+            pull.not_after_ms, pull.topic, pull.consumer, pull.lease_ms, pull.level_min, may_create, planned.nonces
+        )
+        waiter.partitions = cursors_max(each.as_pull(POLLS_MAX), self._proposals.views().state.topics.get(pull.topic))
+
+    def _applied(self, planned: _PlannedPull, outcome: Outcome) -> None:
+        self._done(self._end(planned), outcome)
+
+    def _end(self, planned: _PlannedPull) -> list[Poll]:
+        if self._latest.get(planned.key) is planned:
+            del self._latest[planned.key]
+        for poll in planned.polls:
+            del self._planned[poll]
+        return planned.polls
