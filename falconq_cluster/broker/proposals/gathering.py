@@ -12,11 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from falconq_cluster.clock import Clock, Timer
-from falconq_cluster.machine.commands.deliver import LeaseEach, LeasePull, LeasePullExisting, Settle
-from falconq_cluster.machine.commands.sqs import SettleReceipts
 
-OF_WORKERS = frozenset((LeaseEach, LeasePull, LeasePullExisting, Settle, SettleReceipts))
-"""The operations that may wait. `AckRanges` is not among them: a worker with large batches fills its entries itself."""
 PAUSE_MS = 2
 """The wait ends when no request has arrived for this long."""
 PAUSES_MAX = 4

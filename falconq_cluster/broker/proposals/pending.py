@@ -17,7 +17,6 @@ from dataclasses import dataclass
 
 from falconq_cluster.broker.limits import BrokerLimits, BrokerMetrics
 from falconq_cluster.broker.proposals.batching import BatchedOperation, KeyCount, batch_operations, part_of
-from falconq_cluster.broker.proposals.gathering import OF_WORKERS
 from falconq_cluster.broker.proposals.partitioner import is_stale, partitions_in, rerouted
 from falconq_cluster.broker.proposals.recent_entries import RecentEntries
 from falconq_cluster.broker.proposals.waiters import Deadlines, Outcome, Waiter
@@ -26,13 +25,9 @@ from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import Appended
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.codec import ClientOperation, Command, Result, encode_command
-from falconq_cluster.machine.commands.sqs import DeleteQueue, PurgeQueue, SetQueue
-from falconq_cluster.machine.commands.topics import TopicOperation
 from falconq_cluster.machine.operations.append import PARTITIONS_CHANGED
 from falconq_cluster.machine.stored_settings import TopicConfig
 from falconq_cluster.raft.ports import RaftView
-
-_ALONE = TopicOperation | SetQueue | DeleteQueue | PurgeQueue
 
 
 @dataclass(slots=True)
@@ -107,14 +102,14 @@ class Outbox:
     @property
     def has_waiting_others(self) -> bool:
         """Whether an operation waits that is not a worker's."""
-        return any(type(waiter.operation) not in OF_WORKERS for waiter in self._waiting)
+        return not all(waiter.is_of_worker for waiter in self._waiting)
 
     def workers_count(self, sequence: int) -> int:
         """Counts the workers' operations in the lowest outstanding command, if it has this sequence."""
         if not self._outstanding or self._outstanding[0].sequence != sequence:
             return 0
         firsts = [each.waiters[0] for each in self._outstanding[0].operations if each.waiters]
-        return sum(waiter.request_count for waiter in firsts if type(waiter.operation) in OF_WORKERS)
+        return sum(waiter.request_count for waiter in firsts if waiter.is_of_worker)
 
     def check_room(self, count: int, size: int) -> None:
         """Raises: overloaded when there is no room for `count` more operations of `size` bytes in total."""
@@ -324,7 +319,7 @@ class Outbox:
         size = 0
         while self._waiting and len(taken) < limits.command_operations_max:
             waiter = next(iter(self._waiting))
-            is_alone = isinstance(waiter.operation, _ALONE)
+            is_alone = waiter.operation.travels_alone
             if taken and is_alone:
                 break
             size += waiter.size_bytes

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 
 from falconq_cluster.broker.limits import BrokerLimits, BrokerMetrics, disk_low
 from falconq_cluster.broker.proposals.batching import cursors_max
-from falconq_cluster.broker.proposals.gathering import OF_WORKERS, Gathering
+from falconq_cluster.broker.proposals.gathering import Gathering
 from falconq_cluster.broker.proposals.leaderless import Leaderless
 from falconq_cluster.broker.proposals.pending import Outbox
 from falconq_cluster.broker.proposals.queue import ProposalQueue, has_header
@@ -199,7 +199,7 @@ class Proposals:
         waiter = self.outbox.submit(
             operation, deadline_ms=deadline_ms, done=done, partitions=cursors, is_promised=is_promised
         )
-        self._gathering.submitted(is_of_worker=type(operation) in OF_WORKERS)
+        self._gathering.submitted(is_of_worker=operation.is_of_worker)
         if not self._gathering.is_waiting:
             self._turn_soon()
         return waiter

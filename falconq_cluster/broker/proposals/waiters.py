@@ -74,6 +74,7 @@ class Waiter:
         "_owner",
         "deadline_ms",
         "is_cancelled",
+        "is_of_worker",
         "is_sequenced",
         "keeps_route",
         "operation",
@@ -103,6 +104,8 @@ class Waiter:
         self.submitted_ms = submitted_ms
         self.deadline_ms = deadline_ms
         self.is_cancelled = False
+        self.is_of_worker = operation.is_of_worker
+        """It stays true when the operation is replaced by one that serves several workers."""
         self.keeps_route = False
         """Its submitter chooses other partitions by itself when the topic has got some (P16)."""
         self.request_count = 1
