@@ -24,10 +24,10 @@ class TopicDeleted(msgspec.Struct, frozen=True, gc=False):
 
 
 class Erased(msgspec.Struct, frozen=True, gc=False):
-    """An EraseDeleted or ApplyRetention was applied."""
+    """An EraseDeleted, ApplyRetention or RemoveSettled was applied."""
 
     ranges: tuple[tuple[bytes, bytes], ...]
-    """(start, stop) of the keys that it deleted. Only batches that attempts need are left between them."""
+    """(start, stop) of the keys that it deleted. Little else is left between them."""
     size_bytes: int
     """Size of the packed records that were deleted."""
     is_over: bool
@@ -55,7 +55,7 @@ class LevelGrew(msgspec.Struct, frozen=True, gc=False):
 
 
 class TopicOverfull(msgspec.Struct, frozen=True, gc=False):
-    """A topic grew beyond the size that it keeps: its oldest or least urgent messages are to be trimmed."""
+    """A topic grew beyond the size that it keeps, or needs the room of its settled messages."""
 
     topic: str
 

@@ -42,7 +42,14 @@ from falconq_cluster.machine.commands.deliver import (
 from falconq_cluster.machine.commands.directory import ChangeDirectory, CopyDirectory, DeleteForeign, PlaceFamily
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveMessage
 from falconq_cluster.machine.commands.sqs import QueueCommand
-from falconq_cluster.machine.commands.topics import ApplyRetention, DeleteTopic, EraseDeleted, Purge, SetTopic
+from falconq_cluster.machine.commands.topics import (
+    ApplyRetention,
+    DeleteTopic,
+    EraseDeleted,
+    Purge,
+    RemoveSettled,
+    SetTopic,
+)
 from falconq_cluster.machine.delivery.key_index import index_appended
 from falconq_cluster.machine.events import Event, OriginOpened
 from falconq_cluster.machine.format import keys
@@ -58,6 +65,7 @@ from falconq_cluster.machine.operations.delayed.scheduled_release import release
 from falconq_cluster.machine.operations.directory import manage_directory
 from falconq_cluster.machine.operations.edit import cancel_message, change_message
 from falconq_cluster.machine.operations.erasure import erase_deleted
+from falconq_cluster.machine.operations.gaps import remove_settled
 from falconq_cluster.machine.operations.homes import fence
 from falconq_cluster.machine.operations.leases.ack_and_append import ack_and_append
 from falconq_cluster.machine.operations.leases.ack_ranges import ack_ranges
@@ -324,6 +332,8 @@ def _apply_operation(tx: Transaction, operation: AnyOperation) -> Result:
             return Refused("operation_unknown", "a member does not support the operation; upgrade all nodes")
         case ApplyRetention():
             apply_retention(tx, operation)
+        case RemoveSettled():
+            remove_settled(tx, operation)
         case Purge():
             return purge(tx, operation)
         case Tick():

@@ -208,9 +208,11 @@ class Transaction:
 
     def partition_changed(self, topic: TopicState, partition: PartitionState) -> None:
         self._partitions[topic.number, partition.number] = partition
+        topic.change_count += 1
 
     def consumer_changed(self, topic: TopicState, consumer: ConsumerState) -> None:
         self._consumers[topic.number, consumer.number] = topic, consumer
+        topic.change_count += 1
 
     def has_changed(self, topic: TopicState, partition: PartitionState) -> bool:
         """Whether this entry changed the partition: some of its batches may not be in the store yet."""
@@ -218,6 +220,7 @@ class Transaction:
 
     def cursors_changed(self, topic: TopicState, consumer: ConsumerState, partition: int) -> None:
         self._cursors[topic.number, consumer.number, partition] = topic, consumer
+        topic.change_count += 1
 
     def run_changed(self, topic: TopicState, consumer: ConsumerState, run: LeaseRun) -> None:
         self._runs[keys.lease_run_key(topic.number, consumer.number, run.partition, run.base)] = run

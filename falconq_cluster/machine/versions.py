@@ -67,6 +67,8 @@ STORED_RETRIES_VERSION = 9
 """Messages that wait for a retry live in the store, and take the turns of their keys."""
 FAILURE_DETAILS_VERSION = 9
 """A nack can carry an error, a release can postpone its message, and a consumer counts its failures."""
+SETTLED_GAPS_VERSION = 9
+"""With `retention.acked`, settled messages count toward no limit, and become gaps while older ones are unsettled."""
 UNGROUPED_ORDER_VERSION = 9
 """In a fair SQS queue, messages without a group go before later messages."""
 

@@ -19,13 +19,13 @@ from falconq_cluster.clock import Clock, Timer
 from falconq_cluster.machine.commands.codec import Command, encode_command
 from falconq_cluster.machine.commands.consumers import Expire
 from falconq_cluster.machine.events import LeftUndone
-from falconq_cluster.machine.operations.cleanup import EXPIRED_MAX, is_due
+from falconq_cluster.machine.operations.cleanup import EXPIRED_MAX, check_cost, is_due
 from falconq_cluster.machine.operations.dead_letters.redrive import redrive_wait_ms
 from falconq_cluster.machine.state.state import State
 from falconq_cluster.raft.ports import RaftView
 
 LOOKED_AT_MAX = 2_000
-"""Consumers and topics scanned in one loop iteration: about 2 ms."""
+"""Topics, consumers and levels that are scanned in one loop iteration: about 2 ms."""
 
 
 class ExpirySweep:
@@ -126,14 +126,17 @@ class ExpirySweep:
             topic = topics.get(name)
             if topic is None:
                 continue
-            names = topic.consumers.after(after, LOOKED_AT_MAX - count)
-            if len(names) == LOOKED_AT_MAX - count:
-                self._to_scan.appendleft((name, names[-1]))
-            count += 1 + len(names)
+            count += 1
             if topic.redrive_left:
                 self._redrives[name] = None
-            due = (found for found in names if is_due(self._state(), topic, topic.consumers[found], elapsed_ms))
-            self._due |= {(name, found): None for found in due}
+            for found in topic.consumers.after(after, LOOKED_AT_MAX):
+                consumer = topic.consumers[found]
+                count += 1 + check_cost(self._state(), topic, consumer)
+                if is_due(self._state(), topic, consumer, elapsed_ms):
+                    self._due[name, found] = None
+                if count >= LOOKED_AT_MAX:
+                    self._to_scan.appendleft((name, found))
+                    break
         if self._due or self._redrives:
             self._raft.request_step()
         self.consider()

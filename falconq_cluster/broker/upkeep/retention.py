@@ -1,11 +1,11 @@
-"""Leader-side retention sweep: proposes EraseDeleted and ApplyRetention while there is something to remove.
+"""Leader-side retention sweep: proposes EraseDeleted, ApplyRetention and RemoveSettled while they have work.
 
 Rules:
 - At most one of them is outstanding in a term, and the next one waits `trim_interval_ms`, so that trimming millions of
   messages leaves the log to clients (P12).
 - Nothing kept here decides anything: the next leader finds what is left in the machine's state.
-- A topic that grows too large is proposed at once. For age and settled messages, all topics that may need trimming are
-  scanned in rounds, a bounded amount in one loop iteration.
+- A topic that grows too large is proposed at once, or scanned at once if settled messages may make room. For age and
+  settled messages, all topics that may need trimming are scanned in rounds, a bounded amount in one loop iteration.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from collections.abc import Callable, Sequence
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.clock import Clock, Timer
 from falconq_cluster.machine.commands.codec import AnyOperation, Command, encode_command
-from falconq_cluster.machine.commands.topics import ApplyRetention, EraseDeleted, LevelGaps
+from falconq_cluster.machine.commands.topics import ApplyRetention, EraseDeleted, LevelGaps, RemoveSettled
 from falconq_cluster.machine.commands.topics import RetentionScan as Found
 from falconq_cluster.machine.events import Event, TopicChanged, TopicOverfull, TopicPurged
 from falconq_cluster.machine.machine import Machine
-from falconq_cluster.machine.operations.retention import is_over
+from falconq_cluster.machine.operations.retention import is_over, removes_settled
 from falconq_cluster.machine.views.retention_scan import RetentionScanner, retention_command
 from falconq_cluster.raft.ports import RaftView
 
@@ -59,14 +59,18 @@ class RetentionSweep:
         """Topics that may exceed their age or size; each is checked again before it is proposed."""
         self._found: dict[str, tuple[Found, list[LevelGaps]]] = {}
         """topic -> what its consumers' progress allows to be removed, not proposed yet."""
+        self._settled: dict[str, RetentionScanner] = {}
+        """By topic, a scan that has found settled messages behind unsettled ones, which are not proposed yet."""
         self._changed: dict[str, None] = {}
         """Recently changed topics; they are scanned before the round goes on."""
         self._round: deque[str] = deque()
         """Topics left in this round."""
         self._scan: RetentionScanner | None = None
         """The unfinished scan."""
-        self._was_deletion = False
-        """Whether the last command was for deleted topics: they alternate with others."""
+        self._kinds: deque[Callable[[], AnyOperation | None]] = deque(
+            (self._erase_deleted, self._remove_settled, self._trim_levels)
+        )
+        """The kinds of commands take turns."""
 
     def take(self) -> list[bytes]:
         """On the leader: the command to append now, if one is due."""
@@ -80,12 +84,23 @@ class RetentionSweep:
         return [encode_command(Command("", 0, 0, [operation]))]
 
     def _next(self) -> AnyOperation | None:
-        has_deletions = bool(self._machine().state.deletions)
-        operation = None if has_deletions and not self._was_deletion else self._trim_levels()
-        self._was_deletion = has_deletions and operation is None
-        if operation is not None:
-            return operation
-        return EraseDeleted() if has_deletions else None
+        for _ in range(len(self._kinds)):
+            self._kinds.rotate(-1)
+            if (operation := self._kinds[-1]()) is not None:
+                return operation
+        return None
+
+    def _erase_deleted(self) -> EraseDeleted | None:
+        return EraseDeleted() if self._machine().state.deletions else None
+
+    def _remove_settled(self) -> RemoveSettled | None:
+        if not self._settled:
+            return None
+        scan = self._settled.pop(next(iter(self._settled)))
+        self._changed[scan.topic.name] = None  # It may have more to remove than one command can.
+        if scan.is_over:
+            self._over[scan.topic.name] = None
+        return RemoveSettled(scan.settled.found, not scan.settled.has_more)
 
     def _trim_levels(self) -> ApplyRetention | None:
         over = list(self._over)[:TOPICS_MAX]
@@ -108,7 +123,7 @@ class RetentionSweep:
 
     def _is_over(self, name: str) -> bool:
         topic = self._machine().state.topics.get(name)
-        return topic is not None and is_over(topic, self._raft.log_time_ms())
+        return topic is not None and is_over(self._machine().state, topic, self._raft.log_time_ms())
 
     def applied(self) -> None:
         """Allows the next command, a little later."""
@@ -121,7 +136,7 @@ class RetentionSweep:
         """Proposes and scans, if this node is the leader and there may be something to remove."""
         if not self._raft.is_leader:
             return
-        if self._machine().state.deletions or self._over or self._found:
+        if self._machine().state.deletions or self._over or self._found or self._settled:
             self._raft.request_step()
         if self._scan_timer is None and (self._changed or self._scan):
             self._scan_timer = self._clock.call_later(self._limits.trim_interval_ms, self._continue_scan)
@@ -138,7 +153,9 @@ class RetentionSweep:
             return
         for event in events:
             if isinstance(event, TopicOverfull):
-                self._over[event.topic] = None  # Needs no scan.
+                topic = state.topics.get(event.topic)
+                needs_scan = topic is not None and removes_settled(state, topic)
+                (self._changed if needs_scan else self._over)[event.topic] = None
             elif isinstance(event, TopicChanged | TopicPurged) and event.topic in state.trimmable:
                 self._changed[event.topic] = None
         self.consider()
@@ -186,7 +203,7 @@ class RetentionSweep:
                 del self._changed[name]
             else:
                 name = self._round.popleft()
-            if name in machine.state.trimmable and name not in self._found:
+            if name in machine.state.trimmable and name not in self._found and name not in self._settled:
                 times = {"log_time_ms": self._raft.log_time_ms(), "elapsed_ms": self._raft.elapsed_ms()}
                 return RetentionScanner(machine, machine.state.topics[name], **times)
         return None
@@ -195,17 +212,25 @@ class RetentionSweep:
         topic = scan.topic
         if self._machine().state.topics.get(topic.name) is not topic:
             return
-        if scan.is_over:
-            self._over[topic.name] = None
         found = scan.found
         if found.place_count or scan.gaps:
             self._found[topic.name] = found, scan.gaps
+        if scan.settled.found:
+            self._settled[topic.name] = scan  # Its settled messages must go before any is dropped for size.
+        elif scan.is_over:
+            self._over[topic.name] = None
+        elif scan.settled.has_more:
+            self._changed[topic.name] = None
 
     def _forget(self) -> None:
         self._over.clear()
         self._found.clear()
+        self._settled.clear()
         self._changed.clear()
         self._round.clear()
+        state = self._machine().state
+        for name in state.trimmable:
+            state.topics[name].forget_settlements()
         self._scan = None
 
     def stop(self) -> None:

@@ -61,6 +61,7 @@ from falconq_cluster.machine.commands.topics import (
     ApplyRetention,
     ApplyRetentionWithGaps,
     EraseDeleted,
+    RemoveSettled,
     TopicOperation,
     TopicResult,
 )
@@ -112,6 +113,7 @@ NodeOperation = (
     | EraseDeleted
     | ApplyRetention
     | ApplyRetentionWithGaps
+    | RemoveSettled
     | Expire
     | ReleaseScheduled
     | WithinCapacity

@@ -8,7 +8,12 @@ import msgspec
 
 from falconq_cluster.machine.commands.base import KeysWritten, Operation, TopicRequest
 from falconq_cluster.machine.stored_settings import NO_FAIRNESS, NO_QUOTAS, Fairness, Quotas, TopicConfig, TopicSettings
-from falconq_cluster.machine.versions import ERASURE_GAPS_VERSION, KEY_QUEUES_VERSION, PURGE_DELAYED_VERSION
+from falconq_cluster.machine.versions import (
+    ERASURE_GAPS_VERSION,
+    KEY_QUEUES_VERSION,
+    PURGE_DELAYED_VERSION,
+    SETTLED_GAPS_VERSION,
+)
 
 ANY_VERSION, EXISTING_VERSION, MISSING_VERSION = 0, -1, -2
 """Instead of a version: any or none, any, none."""
@@ -145,6 +150,28 @@ class ApplyRetentionWithGaps(ApplyRetention, frozen=True, kw_only=True, tag=49):
 
     since: ClassVar[int] = ERASURE_GAPS_VERSION
     levels: list[LevelGaps]
+
+
+class SettledBatches(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The record batches of one level that have messages which all consumers have settled."""
+
+    topic: str
+    topic_number: int
+    index: int
+    """This is as in `RetentionScan`."""
+    partition: int
+    level: int
+    batches: list[tuple[bytes, bytes]]
+    """The key of each batch, in ascending order, with a little-endian bit for each of its settled messages."""
+
+
+class RemoveSettled(Operation, frozen=True, tag=120):
+    """Replace settled messages by gaps, within P12's bounds."""
+
+    since: ClassVar[int] = SETTLED_GAPS_VERSION
+    levels: list[SettledBatches]
+    is_last: bool
+    """Whether the proposer knows of no more."""
 
 
 class Purge(TopicRequest, frozen=True, tag=41):

@@ -7,8 +7,11 @@ Rules:
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.consumers import ConsumerConfig, Start, StartKind
+from falconq_cluster.machine.commands.deliver import Range
 from falconq_cluster.machine.delivery.key_queues import KeyQueues
 from falconq_cluster.machine.events import InFlightChanged, MessagesExpired
 from falconq_cluster.machine.format import keys
@@ -119,9 +122,24 @@ def drop_in_flight(tx: Transaction, topic: TopicState, consumer: ConsumerState, 
         tx.delete(keys.lease_key(topic.number, consumer.number, held.partition, held.offset))
         if held.row.order_key:
             wake_key(tx, topic, consumer, held.row.order_key)
+    topic.note_settled(held.partition, held.row.level, held.row.batch_offset, held.offset + 1, tx.elapsed_ms)
     changed = InFlightChanged(topic.name, consumer.name)
     if not tx.events or tx.events[-1] != changed:  # one event for many messages in a row
         tx.events.append(changed)
+
+
+def note_ranges(tx: Transaction, topic: TopicState, ranges: Iterable[Range]) -> None:
+    """Tells the leader's scan that a consumer no longer needs these messages."""
+    for each in ranges if topic.config.retention.acked else ():
+        topic.note_settled(each.partition, each.level, each.batch_offset, each.offset + each.count, tx.elapsed_ms)
+
+
+def note_expired(tx: Transaction, topic: TopicState, skipped: Range, batch: keys.RecordBatch) -> None:
+    """Reports that a consumer has skipped these messages of an expired or cancelled batch, or of a gap."""
+    if not batch.is_gap:
+        note_ranges(tx, topic, [skipped])
+    if skipped.count and not batch.is_cancelled:
+        tx.events.append(MessagesExpired(topic.name, skipped.count))
 
 
 def wake_key(tx: Transaction, topic: TopicState, consumer: ConsumerState, order_key: bytes) -> None:

@@ -18,9 +18,11 @@ from itertools import compress
 from operator import ne
 
 from falconq_cluster.machine.commands.consumers import Ordering
+from falconq_cluster.machine.commands.deliver import Range
+from falconq_cluster.machine.delivery.consumers import note_expired
 from falconq_cluster.machine.delivery.key_queues import KeyQueues, key_hash, partition_hash
 from falconq_cluster.machine.delivery.taken import TakenBits, pass_taken
-from falconq_cluster.machine.events import KeysExpired, LeftUndone, MessagesExpired
+from falconq_cluster.machine.events import KeysExpired, LeftUndone
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import RecordBatch
 from falconq_cluster.machine.format.records import record_keys
@@ -210,8 +212,8 @@ class _Indexing:
             bits = TakenBits(tx.key_store, consumer, level, cursor)
             expired_count = bits.change(ordinal, count, is_taken=True)
             cursor.is_behind = True
-            if expired_count and not batch.is_cancelled:
-                tx.events.append(MessagesExpired(self._topic.name, expired_count))
+            skipped = Range(partition.number, self._number, batch.base, batch.end - expired_count, expired_count)
+            note_expired(tx, self._topic, skipped, batch)
         else:
             taken = TakenBits(tx.key_store, consumer, level, cursor).read(ordinal, count) if cursor.taken_count else 0
             count = self._sort(partition.number, batch, offset, ordinal, self._keys(partition, batch, offset, taken))

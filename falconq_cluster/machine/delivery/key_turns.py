@@ -16,13 +16,14 @@ from itertools import islice
 
 from falconq_cluster.machine.commands.consumers import Ordering
 from falconq_cluster.machine.commands.deliver import Range
+from falconq_cluster.machine.delivery.consumers import note_expired
 from falconq_cluster.machine.delivery.key_index import update_index
 from falconq_cluster.machine.delivery.key_queues import NO_KEY, UNLIMITED, KeyQueues
 from falconq_cluster.machine.delivery.queue import Room, Taken
 from falconq_cluster.machine.delivery.retries import stored_retry
 from falconq_cluster.machine.delivery.retry_index import has_unsorted, sort_due, with_key
 from falconq_cluster.machine.delivery.taken import PAGE_STEPS, TakenBits, pass_taken
-from falconq_cluster.machine.events import LeftUndone, MessagesExpired
+from falconq_cluster.machine.events import LeftUndone
 from falconq_cluster.machine.format.keys import RecordBatch
 from falconq_cluster.machine.format.rows import RUN, KeyIndex, KeyQueue
 from falconq_cluster.machine.state.key_holders import UNRANKED
@@ -226,8 +227,7 @@ class KeyTurns:
                     continue
                 gone_count = count
                 self._mark(partition, queue.level, ordinal, count)
-                if not batch.is_cancelled:
-                    tx.events.append(MessagesExpired(topic.name, count))
+                note_expired(tx, topic, Range(partition, queue.level, base, offset, count), batch)
             self._queues.remove_first(entry, queue, gone_count)
             tx.key_work.steps_left -= 1
             if tx.key_work.steps_left < 1:

@@ -14,9 +14,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from falconq_cluster.machine.commands.deliver import Range
+from falconq_cluster.machine.delivery.consumers import note_expired
 from falconq_cluster.machine.delivery.ordering import OrderingGate
 from falconq_cluster.machine.delivery.taken import TakenBits, pass_taken
-from falconq_cluster.machine.events import MessagesExpired
 from falconq_cluster.machine.format.keys import RecordBatch
 from falconq_cluster.machine.format.rows import InFlightRow
 from falconq_cluster.machine.state.levels import Cursor, PartitionState
@@ -136,8 +136,7 @@ class Queue:
     def left_count(self) -> int:
         return self._level.appended_count - self._cursor.delivered_count - self._cursor.taken_count
 
-    @property
-    def first_batch(self) -> RecordBatch | None:
+    def _find_batch(self) -> RecordBatch | None:
         """The batch of the next message, after skipping expired ones; None at the end, or if too many are expired."""
         while self.left_count:
             if self._cursor.taken_count and not self._pass_taken():
@@ -151,26 +150,27 @@ class Queue:
             count = self._untaken_count(batch.end - offset)
             self._pass(batch, offset, count)
             self._tx.cursors_changed(self._topic, self._consumer, self.partition.number)
-            if not batch.is_cancelled:
-                self._tx.events.append(MessagesExpired(self._topic.name, count))
+            note_expired(
+                self._tx, self._topic, Range(self.partition.number, self._number, batch.base, offset, count), batch
+            )
         return None
 
     @property
     def oldest_ms(self) -> int | None:
         """Log time of the next message; None without one."""
-        batch = self.first_batch
+        batch = self._find_batch()
         return None if batch is None else batch.stamp_ms
 
     @property
     def left_of_batch(self) -> int:
         """Undelivered messages of the first batch."""
-        batch = self.first_batch
+        batch = self._find_batch()
         return 0 if batch is None else batch.end - max(batch.base, self._cursor.next_offset)
 
     def take(self, taken: Taken, count_max: int) -> int:
         """Move up to `count_max` messages into `taken`, as far as there is room; returns how many."""
         cursor, room, taken_count = self._cursor, self._room, 0
-        while taken_count < count_max and not room.is_full and (batch := self.first_batch) is not None:
+        while taken_count < count_max and not room.is_full and (batch := self._find_batch()) is not None:
             offset = max(batch.base, cursor.next_offset)
             left = self._untaken_count(batch.end - offset) if cursor.taken_count else batch.end - offset
             wanted = min(left, room.fresh_left, count_max - taken_count)
@@ -184,14 +184,16 @@ class Queue:
             self._pass(batch, offset, count)
         if cursor.taken_count:
             self._pass_taken()
+        if self._level.gap_count and taken_count:
+            self._find_batch()  # Gaps that are still ahead would count as lag, and as lost once they are trimmed.
         return taken_count
 
     def take_in_order(self, taken: Taken, count_max: int, gate: OrderingGate, *, is_one_batch: bool = False) -> int:
         """The same for a consumer with an order: messages whose ordering key is taken are blocked."""
         room, taken_count, partition = self._room, 0, self.partition.number
-        first = self.first_batch if is_one_batch else None
+        first = self._find_batch() if is_one_batch else None
         while taken_count < count_max and room.fresh_left > 0 and not room.is_full:
-            batch = self.first_batch
+            batch = self._find_batch()
             if batch is None or (first is not None and batch.base != first.base):
                 break
             offset = max(batch.base, self._cursor.next_offset)

@@ -14,6 +14,7 @@ from collections.abc import Sequence
 
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.deliver import ATTEMPTS_FORGOTTEN_MAX
+from falconq_cluster.machine.delivery.consumers import note_ranges
 from falconq_cluster.machine.delivery.queue import Taken
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import AttemptRow
@@ -112,4 +113,5 @@ def _refusal_of_more(tx: Transaction, consumer: ConsumerState | None) -> Refused
 
 def _forget(tx: Transaction, topic: TopicState, consumer: ConsumerState, attempt: Attempt) -> None:
     consumer.attempts.drop(attempt)
+    note_ranges(tx, topic, attempt.row.ranges)
     tx.delete(keys.attempt_key(topic.number, consumer.number, attempt.number))

@@ -22,7 +22,7 @@ import msgspec
 
 from falconq_cluster.machine.commands.consumers import Ordering
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, Range
-from falconq_cluster.machine.delivery.consumers import drop_if_expired, drop_if_trimmed, leave_run
+from falconq_cluster.machine.delivery.consumers import drop_if_expired, drop_if_trimmed, leave_run, note_ranges
 from falconq_cluster.machine.delivery.key_index import is_keyed, update_index
 from falconq_cluster.machine.delivery.key_turns import KeyTurns
 from falconq_cluster.machine.delivery.ordering import OrderingGate
@@ -74,6 +74,8 @@ def take_next(tx: Transaction, topic: TopicState, consumer: ConsumerState, deman
         _take_strict(choice)
     if choice.turns is not None:
         choice.turns.close()
+    if not demand.is_leased:
+        note_ranges(tx, topic, choice.taken.ranges)
     if before != (consumer.last_partition, consumer.served, consumer.turns, consumer.returned_levels):
         tx.consumer_changed(topic, consumer)
     return choice.taken

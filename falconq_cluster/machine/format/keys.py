@@ -164,8 +164,13 @@ class RecordBatch(NamedTuple):
 
     @property
     def is_cancelled(self) -> bool:
-        """Whether it is the tombstone of one cancelled message, without its record."""
+        """Whether it has no records, because it is the tombstone of one cancelled message or a gap."""
         return self.expires_ms == CANCELLED_MS
+
+    @property
+    def is_gap(self) -> bool:
+        """Whether it stands for settled messages that were removed (machine/operations/gaps.py)."""
+        return not self.size
 
     def is_expired(self, now_ms: int) -> bool:
         return 0 < self.expires_ms <= max(now_ms, CANCELLED_MS)

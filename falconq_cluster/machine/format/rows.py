@@ -230,11 +230,14 @@ class LevelCounts(Row, frozen=True):
 
 
 class PartitionRow(Row, frozen=True):
+    later_count: ClassVar[int] = 1
     first_offset: int
     """Lowest retained offset; `next_offset` if nothing is retained."""
     next_offset: int
     levels: list[LevelCounts]
     """Levels added since the row was written are missing: they are empty."""
+    gap_counts: tuple[int, ...] = ()
+    """By level, `gap_count` of `state.LevelState`. It is empty without gaps."""
 
 
 class AdditionRow(Row, frozen=True):

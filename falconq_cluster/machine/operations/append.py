@@ -50,7 +50,7 @@ from falconq_cluster.machine.operations.dedupe import (
     results_of_repeats,
 )
 from falconq_cluster.machine.operations.delayed.scheduled import delay, due_ms_of, refusal_of_delays
-from falconq_cluster.machine.operations.retention import is_over_size, refusal_of_full
+from falconq_cluster.machine.operations.retention import is_over_size, needs_room, refusal_of_full
 from falconq_cluster.machine.operations.sqs.fifo_delays import fifo_due_ms
 from falconq_cluster.machine.operations.topics import create_topic, new_config, no_room, refusal_of_reserved
 from falconq_cluster.machine.state.names import is_name
@@ -79,7 +79,7 @@ def append(tx: Transaction, operation: Append) -> Appended | Duplicate | Refused
         delayed = Part(operation.partition, operation.level, operation.count, operation.records, due_ms=due_ms)
         answer = refusal_of_delays(tx, [delayed], topic)
     if answer is None and topic is not None and _has_size_limit(topic):
-        answer = refusal_of_full(topic, [operation], tx.log_time_ms)
+        answer = refusal_of_full(tx, topic, [operation])
     if answer is not None:
         return answer
     if topic is None:
@@ -142,13 +142,13 @@ def _store_records(
     """
     groups = [list(records)]
     is_limited = _has_size_limit(topic)
-    if is_limited and refusal_of_full(topic, [_of_records(operation, list(records.values()))], tx.log_time_ms):
+    if is_limited and refusal_of_full(tx, topic, [_of_records(operation, list(records.values()))]):
         groups = [[number] for number in records]
     refused: dict[int, Refused] = {}
     first_id, places = tx.message_count, []
     for group in groups:
         part = _of_records(operation, [records[number] for number in group])
-        refusal = refusal_of_full(topic, [part], tx.log_time_ms) if is_limited else None
+        refusal = refusal_of_full(tx, topic, [part]) if is_limited else None
         if refusal is None:
             places.append(delay(tx, topic, part) if due_ms_of(tx, part) else store(tx, topic, part))
         else:
@@ -180,7 +180,7 @@ def append_many(
         or _refusal_of_expectation(operation, topic)
     )
     if answer is None and topic is not None and _has_size_limit(topic):
-        answer = refusal_of_full(topic, operation.parts, tx.log_time_ms)
+        answer = refusal_of_full(tx, topic, operation.parts)
     if answer is not None:
         return answer
     if topic is None:
@@ -239,7 +239,7 @@ def store(
     tx.message_count += count if first_id is None else 0
     tx.partition_changed(topic, partition)
     tx.events.append(LevelGrew(topic.name, partition.number, part.level))
-    if _has_size_limit(topic) and is_over_size(topic):
+    if _has_size_limit(topic) and (needs_room(tx.state, topic) or is_over_size(tx.state, topic)):
         tx.events.append(TopicOverfull(topic.name))
     return BatchPosition(partition.number, part.level, base, count)
 

@@ -10,7 +10,7 @@ Rules (P12, P15):
 from __future__ import annotations
 
 from falconq_cluster.machine.commands.consumers import Expire
-from falconq_cluster.machine.delivery.key_index import current_index, has_index_work, update_index
+from falconq_cluster.machine.delivery.key_index import current_index, has_index_work, is_keyed, update_index
 from falconq_cluster.machine.delivery.repeated_pulls import forget_over, has_over
 from falconq_cluster.machine.delivery.retries import store_idle
 from falconq_cluster.machine.delivery.retry_index import has_unsorted, sort_due
@@ -35,7 +35,18 @@ def is_due(state: State, topic: TopicState, consumer: ConsumerState, elapsed_ms:
         return True
     if has_over(consumer, elapsed_ms - ATTEMPTS_LATE_MS) or _has_retry_work(state, topic, consumer, elapsed_ms):
         return True
-    return has_index_work(state, topic, consumer)
+    if not check_cost(state, topic, consumer):
+        return False
+    has_work = has_index_work(state, topic, consumer)
+    consumer.idle_count = -1 if has_work else topic.change_count
+    return has_work
+
+
+def check_cost(state: State, topic: TopicState, consumer: ConsumerState) -> int:
+    """Returns the number of levels that `is_due` visits. It visits none while the topic has not changed."""
+    has_index = consumer.key_index is not None or is_keyed(state, topic, consumer)
+    is_known = not has_index or consumer.idle_count == topic.change_count
+    return 0 if is_known else len(topic.partitions) * len(topic.config.levels)
 
 
 def _has_retry_work(state: State, topic: TopicState, consumer: ConsumerState, elapsed_ms: int) -> bool:

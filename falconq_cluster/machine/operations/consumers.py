@@ -212,6 +212,8 @@ def _unlink(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> None
     topic.retry_count -= consumer.retry_count
     consumer.in_flight.forget()
     consumer.attempts.forget()
+    if topic.config.retention.acked:
+        topic.forget_settlements()
     tx.events.append(ConsumerUnlinked(topic.name, consumer.name))
 
 

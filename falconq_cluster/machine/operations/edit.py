@@ -21,9 +21,6 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import CANCELLED_MS, RecordBatch, Waiting
 from falconq_cluster.machine.format.records import (
     BATCH_HEADER_BYTES,
-    cut_records,
-    pack_batch,
-    read_batch,
     read_batch_header,
     skip_records,
 )
@@ -38,6 +35,7 @@ from falconq_cluster.machine.operations.delayed.scheduled import (
     wait,
 )
 from falconq_cluster.machine.operations.quota_refusals import refusal_of_moved
+from falconq_cluster.machine.operations.splitting import Piece, store_piece, take_apart
 from falconq_cluster.machine.state.levels import PartitionState
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
@@ -96,7 +94,7 @@ def _at(tx: Transaction, partition: PartitionState, offset: int) -> StoredMessag
     """The retained message at the offset; None if there is none."""
     for number, level in enumerate(partition.levels):
         batch = None if level.is_trimmed(offset) else level.batch_holding(tx.reader, offset)
-        if batch is not None:
+        if batch is not None and not batch.is_gap:
             return StoredMessage(partition, number, batch, offset)
     return None
 
@@ -108,35 +106,17 @@ def take_from_level(
 
     `batch` is the batch that contains the offset. It is split around the message.
     """
-    level = partition.levels[number]
-    stored = keys.batch_key(level.prefix, batch)
-    header, records = read_batch(tx.stored(stored))
-    tx.delete(stored)
-    if batch.log_index:
-        tx.delete(keys.placed_key(topic.number, batch))
-    place = offset - batch.base
-    cuts = [place, place + 1]
-    if level.trimmed_to > batch.base:
-        cuts.insert(0, level.trimmed_to - batch.base)
-        level.trimmed_base = level.trimmed_to
-        tx.state.watch(topic)  # the trimmed part of the batch can be erased now
-    pieces = cut_records(records, cuts)
-    parts: list[RecordBatch] = []
-    bounds = [0, *cuts, batch.record_count]
-    for first, end, piece in zip(bounds[:-1], bounds[1:], pieces, strict=True):
-        if first < end:
-            part = _part(batch, first, end)
-            part_header = replace(
-                header, count=end - first, first_id=header.first_id + first, before_count=header.before_count + first
+    level, place, record = partition.levels[number], (partition.number, number), b""
+    value, position = tx.stored(keys.batch_key(level.prefix, batch)), offset - batch.base
+    pieces = take_apart(tx, topic, place, batch, value, [position, position + 1])
+    for index, piece in enumerate(pieces):
+        if piece.batch.base == offset:
+            record, pieces[index] = (
+                piece.records,
+                Piece(piece.batch._replace(expires_ms=CANCELLED_MS), piece.header, b""),
             )
-            if first == place:
-                part = part._replace(expires_ms=CANCELLED_MS)
-            parts.append(part)
-            value = pack_batch(part_header, b"" if part.is_cancelled else piece)
-            tx.changes.append((keys.batch_key(level.prefix, part), value))
-            if part.log_index and not part.is_cancelled:
-                tx.put(keys.placed_key(topic.number, part), PlacedRow(partition.number, number, part.base))
-    level.split(batch, parts)
+        store_piece(tx, topic, place, pieces[index])
+    level.replace([batch], [piece.batch for piece in pieces])
     if topic.edited_ms < tx.log_time_ms and any(each.key_index is not None for each in topic.consumers.values()):
         topic.edited_ms = tx.log_time_ms
         tx.put(keys.topic_key(topic.name), topic.row())
@@ -144,12 +124,7 @@ def take_from_level(
         topic.tombstone_count += 1
         tx.put(keys.topic_key(topic.name), topic.row())
     tx.partition_changed(topic, partition)
-    return pieces[-2]
-
-
-def _part(batch: RecordBatch, first: int, end: int) -> RecordBatch:
-    part = batch._replace(base=batch.base + first, record_count=end - first, size=batch.size_of(first, end))
-    return part._replace(first_id=batch.first_id + first) if batch.log_index else part
+    return record
 
 
 def change_message(tx: Transaction, operation: ChangeMessage) -> MessageChanged | Refused:

@@ -40,10 +40,10 @@ from falconq_cluster.machine.operations.erasure import seeks_allowed
 from falconq_cluster.machine.operations.quota_refusals import refusal_of_stored
 from falconq_cluster.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.machine.state.levels import LevelState
-from falconq_cluster.machine.state.state import ConsumerState, TopicState
+from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.machine.stored_settings import DROP_LOWEST, DROP_OLDEST, REJECT, Retention
 from falconq_cluster.machine.transaction import Transaction, index_of
-from falconq_cluster.machine.versions import SEEK_BUDGET_VERSION
+from falconq_cluster.machine.versions import SEEK_BUDGET_VERSION, SETTLED_GAPS_VERSION
 
 _KEYS_LEAST = 3
 """Keys for a batch, the position of its ids, and its partition's row; a lease and its cursors' row need fewer."""
@@ -56,14 +56,16 @@ _CONSUMERS_MAX = 20_000
 """Consumers of the scanned topics that one command checks; the first topic may exceed it."""
 _PAIRS_MAX = 10_000
 """Cursors of consumers newer than the scan that one command checks."""
+_COUNTED_MAX = 1_000
+"""Cursors that an append to a full topic checks, to count its settled messages."""
 
 _Place = tuple[int, int]
 """(partition, level)."""
 
 
-def refusal_of_full(topic: TopicState, parts: Sequence[Append | Part], now_ms: int) -> Refused | None:
-    """Why the topic is too full for these messages, at this log time."""
-    retention, overflow = topic.config.retention, topic.config.overflow
+def refusal_of_full(tx: Transaction, topic: TopicState, parts: Sequence[Append | Part]) -> Refused | None:
+    """Why the topic is too full for these messages."""
+    retention, overflow, now_ms = topic.config.retention, topic.config.overflow, tx.log_time_ms
     count, size = sum(part.count for part in parts), sum(len(part.records) for part in parts)
     refusal = refusal_of_stored(topic, size)
     if refusal is not None:
@@ -73,17 +75,16 @@ def refusal_of_full(topic: TopicState, parts: Sequence[Append | Part], now_ms: i
     if retention.bytes and size > retention.bytes:
         text = f"the messages have {size} bytes together, topic {topic.name!r} keeps at most {retention.bytes}"
         return Refused("body_too_large", text)
-    count_over = topic.retained_count + count - retention.messages if retention.messages else 0
+    counted = topic.retained_count - _settled_count(tx.state, topic, count)
+    count_over = counted + count - retention.messages if retention.messages else 0
     bytes_over = topic.retained_bytes + size - retention.bytes if retention.bytes else 0
     if (count_over <= 0 and bytes_over <= 0) or overflow == DROP_OLDEST:
         return None
-    if overflow == DROP_LOWEST and _may_give_way(topic, parts):
+    if overflow == DROP_LOWEST and _may_give_way(topic, parts, counted):
         return None
-    text = f"topic {topic.name!r} holds {topic.retained_count} messages of {topic.retained_bytes} bytes"
+    text = f"topic {topic.name!r} holds {counted} messages of {topic.retained_bytes} bytes"
     why = "is its retention limit" if overflow == REJECT else "can't be dropped for less urgent ones"
-    advice = (
-        "settle the oldest" if retention.acked else "settling frees no room unless its retention has 'acked'; add it"
-    )
+    advice = "settle some" if retention.acked else "settling frees no room unless its retention has 'acked'; add it"
     return Refused("topic_full", f"{text}, which {why}; {advice}, or raise the limit", _until_room(topic, now_ms))
 
 
@@ -97,9 +98,43 @@ def _until_room(topic: TopicState, now_ms: int) -> dict[str, int]:
     return {"retryAfterMs": max(0, oldest_ms + retention.ms - now_ms)}
 
 
-def _may_give_way(topic: TopicState, parts: Sequence[Append | Part]) -> bool:
+def _settled_count(state: State, topic: TopicState, coming_count: int = 0) -> int:
+    """Returns how many retained messages are settled for certain, if the topic would otherwise have too many.
+
+    The leader removes them only a moment later. The result is exact for one consumer, and too low for several.
+    """
+    retention, consumers = topic.config.retention, topic.consumers
+    if not 0 < retention.messages < topic.retained_count + coming_count or not removes_settled(state, topic):
+        return 0
+    if len(consumers) * len(topic.partitions) * len(topic.config.levels) > _COUNTED_MAX:
+        return 0
+    needed_count = 0
+    for consumer in consumers.values():
+        needed_count += topic.retained_count + consumer.unsettled_count
+        for number, cursors in consumer.cursors.items():
+            for cursor, level in zip(cursors, topic.partitions[number].levels, strict=False):
+                needed_count -= level.retained_count - cursor.left_count(level)
+    return max(topic.retained_count - needed_count, 0)
+
+
+def removes_settled(state: State, topic: TopicState) -> bool:
+    """Whether the topic's messages are removed once all consumers have settled them, in whatever order."""
+    return topic.config.retention.acked and bool(topic.consumers) and state.cluster.version >= SETTLED_GAPS_VERSION
+
+
+def needs_room(state: State, topic: TopicState) -> bool:
+    """Whether settled messages should be removed at once, because the topic has reached half of a limit."""
+    retention, doubled_bytes = topic.config.retention, 2 * topic.retained_bytes
+    return removes_settled(state, topic) and (
+        0 < retention.messages <= 2 * topic.retained_count
+        or 0 < retention.bytes <= doubled_bytes
+        or 0 < topic.quotas.stored_bytes <= doubled_bytes + 2 * topic.delayed_bytes
+    )
+
+
+def _may_give_way(topic: TopicState, parts: Sequence[Append | Part], count_all: int) -> bool:
     """Whether dropping messages of the same or lower levels makes room for each part, after the parts before it."""
-    retention, count_all, bytes_all = topic.config.retention, topic.retained_count, topic.retained_bytes
+    retention, bytes_all = topic.config.retention, topic.retained_bytes
     counts, sizes = [0] * len(topic.config.levels), [0] * len(topic.config.levels)
     for (_, number), level in _levels(topic):
         counts[number] += level.retained_count
@@ -135,14 +170,14 @@ def purge(tx: Transaction, operation: Purge) -> Purged | Refused:
                 level.purge(partition.next_offset)
             tx.partition_changed(topic, partition)
     topic.retained_count = topic.retained_bytes = 0
-    _forget_tombstones(tx, topic, topic.tombstone_count)
+    forget_tombstones(tx, topic, topic.tombstone_count)
     tx.state.watch(topic)
     if count:
         tx.events.append(TopicPurged(topic.name, count, size))
     return Purged(count)
 
 
-def _forget_tombstones(tx: Transaction, topic: TopicState, count: int) -> None:
+def forget_tombstones(tx: Transaction, topic: TopicState, count: int) -> None:
     """Stops counting tombstones that were trimmed."""
     if topic.tombstone_count:
         topic.tombstone_count -= count
@@ -185,9 +220,9 @@ def apply_retention(tx: Transaction, operation: ApplyRetention) -> None:
     tx.events.append(Erased(tuple(work.ranges), work.erased_bytes, is_over, work.trimmed_count, work.trimmed_bytes))
 
 
-def is_over(topic: TopicState, now_ms: int) -> bool:
+def is_over(state: State, topic: TopicState, now_ms: int) -> bool:
     """Whether the topic exceeds its limit of age or size."""
-    if is_over_size(topic):
+    if is_over_size(state, topic):
         return True
     retention = topic.config.retention
     return retention.ms > 0 and any(
@@ -195,9 +230,9 @@ def is_over(topic: TopicState, now_ms: int) -> bool:
     )
 
 
-def is_over_size(topic: TopicState) -> bool:
+def is_over_size(state: State, topic: TopicState) -> bool:
     """Whether the topic exceeds its limit of bytes or messages, and may drop some."""
-    return any(_over_size(topic))
+    return topic.config.overflow != REJECT and any(_over_size(topic, _settled_count(state, topic)))
 
 
 def _is_over_age(level: LevelState, retention: Retention, now_ms: int) -> bool:
@@ -239,13 +274,11 @@ def _levels(topic: TopicState) -> Iterator[tuple[_Place, LevelState]]:
             yield (partition.number, number), level
 
 
-def _over_size(topic: TopicState) -> tuple[int, int]:
-    """(messages, bytes) above the topic's limits; 0 if the topic may not drop any."""
+def _over_size(topic: TopicState, settled_count: int) -> tuple[int, int]:
+    """(messages, bytes) above the topic's limits."""
     retention = topic.config.retention
-    if topic.config.overflow == REJECT:
-        return 0, 0
     return (
-        max(topic.retained_count - retention.messages, 0) if retention.messages else 0,
+        max(topic.retained_count - settled_count - retention.messages, 0) if retention.messages else 0,
         max(topic.retained_bytes - retention.bytes, 0) if retention.bytes else 0,
     )
 
@@ -358,8 +391,8 @@ class Trimming:
             aged.sort(key=lambda each: each[1].first_ms)
         for place, level in aged:
             while level.retained_count and _is_over_age(level, retention, now_ms) and self._may_drop(place):
-                self.drop(place, level, level.retained_count)
-        if is_over_size(self._topic):
+                self.drop(place, level, level.appended_count)
+        if is_over_size(self._tx.state, self._topic):
             self._trim_to_size()
 
     def drop_acked(self, scan: RetentionScan) -> None:
@@ -385,8 +418,9 @@ class Trimming:
     def _trim_to_size(self) -> None:
         order = [(*self._rank(place, level), place) for place, level in _levels(self._topic) if level.retained_count]
         heapify(order)
+        settled_count = _settled_count(self._tx.state, self._topic)
         while order and self._may_drop(order[0][-1]):
-            count_over, bytes_over = _over_size(self._topic)
+            count_over, bytes_over = _over_size(self._topic, settled_count)
             if not count_over and not bytes_over:
                 return
             place = order[0][-1]
@@ -411,7 +445,7 @@ class Trimming:
         batch = self.first_batch(place, level)
         before = max(level.trimmed_to - batch.base, 0)
         left_count = batch.record_count - before
-        return min(-(-size * batch.record_count // batch.size), left_count)
+        return left_count if batch.is_gap else min(-(-size * batch.record_count // batch.size), left_count)
 
     def first_batch(self, place: _Place, level: LevelState) -> RecordBatch:
         """The batch of the level's oldest retained message, which must exist."""
@@ -431,9 +465,10 @@ class Trimming:
         batch = self.first_batch(place, level)
         before = max(level.trimmed_to - batch.base, 0)
         count = min(count, batch.record_count - before)
-        size = batch.size_of(before, before + count)
-        if batch.is_cancelled and self._topic.tombstone_count:
-            _forget_tombstones(self._tx, self._topic, count)
+        size, stored_count = batch.size_of(before, before + count), 0 if batch.is_gap else count
+        level.gap_count -= count - stored_count
+        if batch.is_cancelled and stored_count and self._topic.tombstone_count:
+            forget_tombstones(self._tx, self._topic, count)
             self._work.batches_left -= 1  # The topic's row is one more key.
         level.trimmed_count += count
         level.trimmed_bytes += size
@@ -444,9 +479,11 @@ class Trimming:
             if level.retained_count:
                 batch = self._first[place] = self._next(place, level)
                 level.first_offset, level.first_ms = batch.base, batch.stamp_ms
-        self._topic.retained_count -= count
+        if not level.retained_count:
+            level.purge(self._topic.partitions[place[0]].next_offset)  # Only gaps may be left.
+        self._topic.retained_count -= stored_count
         self._topic.retained_bytes -= size
-        self._work.trimmed_count += count
+        self._work.trimmed_count += stored_count
         self._work.trimmed_bytes += size
         self._work.batches_left -= 1
         self._tx.partition_changed(self._topic, self._topic.partitions[place[0]])

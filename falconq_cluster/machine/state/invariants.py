@@ -64,6 +64,8 @@ def _broken_topic(topic: TopicState) -> Iterator[str]:
 def _broken_level(level: LevelState) -> Iterator[str]:
     if not 0 <= level.trimmed_count <= level.appended_count:
         yield f"{level.trimmed_count} of {level.appended_count} messages are trimmed"
+    if level.gap_count < 0 or level.retained_count < (1 if level.gap_count else 0):
+        yield f"it has gaps of {level.gap_count} messages, and retains {level.retained_count}"
     if not level.erased_to <= level.trimmed_base <= level.trimmed_to:
         yield f"it is erased to {level.erased_to}, trimmed to {level.trimmed_to} in a batch at {level.trimmed_base}"
     if any(before.base + before.record_count > batch.base for before, batch in itertools.pairwise(level.tail)):

@@ -182,6 +182,9 @@ class InFlight:
             return InFlightMessage(partition, offset, run.lease, self._leases)
         return held
 
+    def has(self, partition: int, offset: int) -> bool:
+        return (partition, offset) in self._held or self.runs.find(partition, offset) is not None
+
     def outside(self, partition: int, offset: int, row: InFlightRow) -> InFlightMessage:
         """Returns a stored retry, whose phase follows this consumer's time."""
         held = InFlightMessage(partition, offset, row, self._leases)

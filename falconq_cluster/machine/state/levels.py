@@ -5,11 +5,12 @@ Rules:
 - Everything can be rebuilt from the store, except the cache `tail`: the newest batches, at least those of the
   command being applied, which the store does not have yet.
 - A batch may be split: lookups by its old base offset find the part that holds the offset.
+- A level has gaps only while it retains a message.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, insort
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from heapq import merge
@@ -18,6 +19,7 @@ from falconq_cluster.errors import CorruptionError
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import RecordBatch
 from falconq_cluster.machine.format.rows import CursorPosition, CursorRow, KeyPosition, LevelCounts, PartitionRow
+from falconq_cluster.machine.state.settlements import Settlements
 from falconq_cluster.storage.store import Reader
 
 TAIL_KEPT_COUNT = 32
@@ -47,7 +49,7 @@ class Cursor:
     """A cache: the next batch as it was read at this `next_offset` and this `split_count` of the level."""
 
     def left_count(self, level: LevelState) -> int:
-        """The number of undelivered messages. It may be too high while the cursor is before trimmed ones."""
+        """The number of undelivered messages. It may be too high while trimmed ones or gaps follow the cursor."""
         return min(level.appended_count - self.delivered_count - self.taken_count, level.retained_count)
 
     def unindexed_count(self, level: LevelState) -> int:
@@ -103,7 +105,9 @@ class LevelState:
     appended_bytes: int = 0
     trimmed_count: int = 0
     trimmed_bytes: int = 0
-    """Each message of a batch counts as the batch's average size."""
+    """Each message of a batch counts as the batch's average size. Those in gaps count as trimmed here."""
+    gap_count: int = 0
+    """The messages after the trimmed ones that were replaced by gaps."""
     trimmed_to: int = 0
     """Offset after the last trimmed message. Only trimming moves it, so a cursor arrives at the same offset whenever it
     is moved there."""
@@ -125,10 +129,12 @@ class LevelState:
     """Base offsets of the batches that were split, which the store still shows."""
     split_count: int = field(default=0, compare=False)
     """Number of splits since this process started."""
+    settlements: Settlements | None = field(default=None, compare=False)
+    """Where the leader looks for settled messages next. It is not stored, and only guides scans."""
 
     @property
     def retained_count(self) -> int:
-        return self.appended_count - self.trimmed_count
+        return self.appended_count - self.trimmed_count - self.gap_count
 
     @property
     def retained_bytes(self) -> int:
@@ -151,9 +157,9 @@ class LevelState:
         self.appended_bytes += batch.size
 
     def purge(self, next_offset: int) -> None:
-        """Trim all messages."""
-        if self.retained_count:
-            self.trimmed_count, self.trimmed_bytes = self.appended_count, self.appended_bytes
+        """Trim all messages and gaps."""
+        if self.trimmed_count < self.appended_count:
+            self.trimmed_count, self.trimmed_bytes, self.gap_count = self.appended_count, self.appended_bytes, 0
             self.trimmed_base = self.trimmed_to = next_offset
 
     def batches(self, reader: Reader, base: int) -> Iterator[RecordBatch]:
@@ -208,15 +214,25 @@ class LevelState:
             raise CorruptionError(f"level {self.prefix.hex()} holds no record batch with offset {offset}")
         return part
 
-    def split(self, batch: RecordBatch, parts: Sequence[RecordBatch]) -> None:
-        """Replace the batch by its parts."""
+    def is_replaced(self, batch: RecordBatch) -> bool:
+        """Whether the current entry has replaced this batch, which the store still shows."""
+        if batch.base < self.tail_from:
+            return batch.base in self.split_bases
+        place = bisect_left(self.tail, (batch.base,))
+        return self.tail[place : place + 1] != [batch]
+
+    def replace(self, old: Sequence[RecordBatch], new: Sequence[RecordBatch]) -> None:
+        """Replaces batches by their parts, or by gaps."""
         self.split_count += 1
-        batches = self.tail if batch.base >= self.tail_from else self.parts
-        place = bisect_left(batches, (batch.base,))
-        is_known = batches[place : place + 1] == [batch]
-        batches[place : place + is_known] = parts
-        if not is_known:
-            self.split_bases.add(batch.base)
+        for batch in old:
+            batches = self.tail if batch.base >= self.tail_from else self.parts
+            place = bisect_left(batches, (batch.base,))
+            if batches[place : place + 1] == [batch]:
+                del batches[place]
+            else:
+                self.split_bases.add(batch.base)
+        for batch in new:
+            insort(self.tail if batch.base >= self.tail_from else self.parts, batch)
 
     def settle(self) -> None:
         """Drop what the entry has written to the store, except the newest batches."""
@@ -263,7 +279,8 @@ class PartitionState:
             )
             for level in self.levels
         ]
-        return PartitionRow(self.first_offset, self.next_offset, counts)
+        gap_counts = [level.gap_count for level in self.levels]
+        return PartitionRow(self.first_offset, self.next_offset, counts, tuple(gap_counts) if any(gap_counts) else ())
 
 
 def first_undelivered(reader: Reader, partition: PartitionState, cursors: list[Cursor]) -> int:

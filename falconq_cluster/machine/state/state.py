@@ -94,6 +94,8 @@ class ConsumerState:
     retries: list[RetryLine] = field(default_factory=list)
     failed_count: int = 0
     """These seven are as in `rows.ConsumerRow`."""
+    idle_count: int = field(default=-1, compare=False)
+    """The topic's `change_count` when the leader last found no index work. It is not stored, and only guides scans."""
 
     @property
     def retry_count(self) -> int:
@@ -189,6 +191,8 @@ class TopicState:
     """Messages in flight of its consumers."""
     retry_count: int = 0
     """Stored retries of its consumers."""
+    change_count: int = field(default=0, compare=False)
+    """This grows with each change of its settings, messages and consumers since this process started."""
     last_erased: tuple[int, int] = field(default=(0, 0), compare=False)
     """The (partition, level) at which the next scan resumes erasure. It is not stored, and only guides scans."""
 
@@ -203,6 +207,18 @@ class TopicState:
         return self.held_count.value + self.retry_count > 0 and any(
             level.trimmed_count for partition in self.partitions for level in partition.levels
         )
+
+    def note_settled(self, partition: int, level: int, base: int, end: int, elapsed_ms: int) -> None:
+        """Tells the leader's scan that a consumer is done with messages before `end`, in the batch at `base`."""
+        settlements = self.partitions[partition].levels[level].settlements
+        if settlements is not None:
+            settlements.note(elapsed_ms, base, end)
+
+    def forget_settlements(self) -> None:
+        """Makes the leader's scan look at all messages again."""
+        for partition in self.partitions:
+            for level in partition.levels:
+                level.settlements = None
 
     def is_queue(self, consumer: str) -> bool:
         """Whether the topic is an SQS queue, and this consumer is the queue's."""
@@ -231,6 +247,8 @@ class TopicState:
     def configure(self, config: TopicConfig, version: int) -> None:
         """Apply settings that have at least the current partitions and levels."""
         self.config, self.version = config, version
+        self.change_count += 1
+        self.forget_settlements()
         for partition in self.partitions:
             partition.grow(self.number, len(config.levels))
         for number in range(len(self.partitions), config.partitions):
@@ -441,6 +459,8 @@ def _read_partitions(reader: Reader, topics: dict[int, TopicState], deleted: set
         row = decode_row(value, PartitionRow)
         partition = topics[number].partitions[partition_number]
         partition.next_offset = row.next_offset
+        for level, gap_count in zip(partition.levels, row.gap_counts, strict=False):
+            level.gap_count = gap_count
         for level, counts in zip(partition.levels, row.levels, strict=False):
             level.appended_count, level.appended_bytes = counts.appended_count, counts.appended_bytes
             level.trimmed_count, level.trimmed_bytes = counts.trimmed_count, counts.trimmed_bytes

@@ -13,13 +13,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from falconq_cluster.machine.commands import topics as keeping
-from falconq_cluster.machine.commands.topics import ApplyRetention, ApplyRetentionWithGaps, LevelGaps
+from falconq_cluster.machine.commands.topics import ApplyRetention, ApplyRetentionWithGaps, LevelGaps, RemoveSettled
 from falconq_cluster.machine.machine import Machine
-from falconq_cluster.machine.operations.retention import is_over, needed_by
+from falconq_cluster.machine.operations.retention import is_over, is_over_size, needed_by, removes_settled
 from falconq_cluster.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.machine.state.levels import LevelState
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.versions import ERASURE_GAPS_VERSION
+from falconq_cluster.machine.views.settled_scan import SettledScan
 
 _LEVELS_PER_LOOK = 8
 """Levels that take as long to check as one cursor."""
@@ -54,6 +55,7 @@ class RetentionScanner:
         self._acked: dict[int, dict[int, int]] = {}
         """partition -> level -> lowest offset that a consumer needs; without levels that have nothing to trim."""
         self._held: list[tuple[str, int, int]] = []
+        self.settled = SettledScan(machine, topic, self._index, list(topic.consumers.values()), elapsed_ms)
         self._steps = self._run()
 
     def look(self, looks: int) -> int:
@@ -84,9 +86,8 @@ class RetentionScanner:
 
     def _run(self) -> Iterator[int]:
         """Yields the cost of each step."""
-        topic = self.topic
-        consumers = list(topic.consumers.values())
-        self.is_over = is_over(topic, self._log_time_ms)
+        topic, state, consumers = self.topic, self.machine.state, self.settled.consumers
+        self.is_over = is_over(state, topic, self._log_time_ms)
         has_trimmed = False
         for partition in topic.partitions:
             acked: dict[int, int] = {}
@@ -113,6 +114,10 @@ class RetentionScanner:
             if kept and self._may_erase_gaps:
                 self._see_gaps(place, kept)
                 yield 1 + len(kept) // _LEVELS_PER_LOOK
+        if consumers and removes_settled(state, topic):
+            yield from self.settled.run(self._acked)
+            # No unsettled message is dropped for the room that settled ones still take.
+            self.is_over = self.is_over and not (self.settled.has_more and is_over_size(state, topic))
 
     def _see_attempts(self, consumer: ConsumerState) -> Iterator[int]:
         for attempt in list(consumer.attempts):
@@ -186,6 +191,15 @@ def trim_now(machine: Machine, names: Iterable[str], now_ms: int) -> ApplyRetent
         if scan.is_over:
             over.append(topic.name)
     return retention_command(over, found, gaps)
+
+
+def remove_settled_now(machine: Machine, name: str, now_ms: int) -> RemoveSettled:
+    """Returns the command for the settled messages of this topic, from a complete scan. It is for tests too."""
+    scan = RetentionScanner(
+        machine, machine.state.topics[name], log_time_ms=now_ms, elapsed_ms=now_ms - machine.ahead_ms
+    )
+    scan.look(1 << 60)
+    return RemoveSettled(scan.settled.found, not scan.settled.has_more)
 
 
 def is_due(machine: Machine, name: str, now_ms: int) -> bool:

@@ -53,7 +53,7 @@ def drops_the_most_urgent() -> Patches:
 
 
 def overfills_a_topic() -> Patches:
-    return [(appending, "refusal_of_full", lambda topic, parts, now_ms: None)]
+    return [(appending, "refusal_of_full", lambda tx, topic, parts: None)]
 
 
 def keeps_trimmed_messages_in_flight() -> Patches:

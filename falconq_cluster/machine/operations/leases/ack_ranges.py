@@ -46,6 +46,8 @@ def _ack_members(tx: Transaction, topic: TopicState, operation: AckRanges) -> li
                 count = min(run.count_from(offset), end - offset)
                 consumer.in_flight.drop_from_run(run, offset, count)
                 tx.run_changed(topic, consumer, run)
+                lease = run.lease
+                topic.note_settled(run.partition, lease.level, lease.batch_offset, offset + count, tx.elapsed_ms)
             else:
                 others.append((position, SettleItem(SettleKind.ACK, wanted.partition, offset, wanted.nonce)))
             offset += count

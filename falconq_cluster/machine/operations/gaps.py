@@ -1,0 +1,185 @@
+"""Gaps: with `retention.acked`, settled messages leave the store although an older message is unsettled.
+
+Cursors count the messages of a level, so a removed message must stay countable. A *gap* is a record batch without
+records or size, which stands for successive messages of its level. Readers skip it like a cancelled message.
+
+Rules (P12, P15):
+- The proposer has scanned the consumers (machine/views/settled_scan.py). A newer consumer stops the removal.
+- A gap takes its offsets from its first message on, even if other levels lie between its messages. That is harmless
+  because no reader sees them, but a gap must never be joined across a cursor.
+- Stored gaps are not joined, because the store would have to step over all the deleted keys between them.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from dataclasses import dataclass, field
+
+from msgspec.structs import replace
+
+from falconq_cluster.machine.commands.topics import RemoveSettled, SettledBatches
+from falconq_cluster.machine.events import Erased
+from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.keys import CANCELLED_MS, TAKEN_PAGE_BITS, RecordBatch
+from falconq_cluster.machine.limits import MachineLimits
+from falconq_cluster.machine.operations.retention import forget_tombstones
+from falconq_cluster.machine.operations.splitting import Piece, store_piece, take_apart
+from falconq_cluster.machine.state.state import TopicState
+from falconq_cluster.machine.transaction import Transaction, index_of
+
+JOINED_MAX = TAKEN_PAGE_BITS
+"""The most messages for which batches are joined into one gap, so that marking it as taken writes two rows at most."""
+_CONSUMERS_PER_KEY = 40
+"""Visiting this many consumers takes as long as writing a key."""
+
+
+@dataclass(slots=True)
+class Budget:
+    """What one command may still remove. The scan counts as the command does, and names no more than that."""
+
+    keys_left: int
+    bytes_left: int
+    is_unused: bool = True
+
+    @classmethod
+    def of(cls, limits: MachineLimits) -> Budget:
+        return cls(limits.trim_keys_max, limits.trim_bytes_max)
+
+    @property
+    def is_spent(self) -> bool:
+        return not self.is_unused and (self.keys_left < 1 or self.bytes_left < 1)
+
+    def enter_level(self, topic: TopicState) -> None:
+        """Counts the rows of the partition and the topic, and a look at each consumer."""
+        self.keys_left -= 2 + len(topic.consumers) // _CONSUMERS_PER_KEY
+
+    def take(self, batch: RecordBatch, settled: int) -> None:
+        """Counts the deletion of the batch, and a row for each piece after the first."""
+        self.keys_left -= (2 if batch.log_index else 1) * (1 + len(cuts_of(settled, batch.record_count)))
+        self.bytes_left -= batch.size
+        self.is_unused = False
+
+
+def cuts_of(settled: int, count: int) -> list[int]:
+    """Returns the record numbers at which settled messages begin or end, within a batch of `count` messages."""
+    edges, cuts = (settled ^ settled << 1) & (1 << count) - 2, []
+    while edges:
+        cuts.append((edges & -edges).bit_length() - 1)
+        edges &= edges - 1
+    return cuts
+
+
+@dataclass(slots=True)
+class _Removed:
+    ranges: list[tuple[bytes, bytes]] = field(default_factory=list)
+    count: int = 0
+    size_bytes: int = 0
+
+
+def remove_settled(tx: Transaction, operation: RemoveSettled) -> None:
+    """Replaces the named messages by gaps. Where it can't, the leader's scan looks at their batches again."""
+    budget, removed = Budget.of(tx.limits), _Removed()
+    for named in operation.levels:
+        topic = tx.state.topics.get(named.topic)
+        if topic is not None and topic.number == named.topic_number and topic.config.retention.acked:
+            _remove(tx, topic, named, budget, removed)
+    size = removed.size_bytes
+    tx.events.append(Erased(tuple(removed.ranges), size, operation.is_last, removed.count, size))
+
+
+def _remove(tx: Transaction, topic: TopicState, named: SettledBatches, budget: Budget, removed: _Removed) -> None:
+    place, change = (named.partition, named.level), None
+    numbers = () if budget.is_spent else [consumer.number for consumer in topic.consumers.values()]
+    if numbers and index_of(max(numbers)) <= named.index:
+        change = _LevelChange(tx, topic, place, removed)
+    for key, bits in named.batches:
+        batch, settled = keys.read_batch_key(key), int.from_bytes(bits, "little")
+        if change is None or budget.is_spent or not change.take(batch, settled):
+            topic.note_settled(*place, batch.base, batch.end, tx.elapsed_ms)
+        budget.take(batch, settled)
+    if change is not None:
+        change.close()
+    budget.enter_level(topic)
+
+
+class _LevelChange:
+    """Collects the batches of one level that leave the store, and the pieces and gaps that replace them."""
+
+    def __init__(self, tx: Transaction, topic: TopicState, place: tuple[int, int], removed: _Removed) -> None:
+        self._tx, self._topic, self._place, self._removed = tx, topic, place, removed
+        self._level = topic.partitions[place[0]].levels[place[1]]
+        self._old: list[RecordBatch] = []
+        self._new: list[Piece] = []
+        self._end_count = 0
+        """The level's number of messages up to the end of the last batch that was taken."""
+        self._stops: list[int] = []
+        """The numbers of messages that the consumers' cursors have passed, in ascending order."""
+        for consumer in topic.consumers.values():
+            for cursor in consumer.cursors.get(place[0], ())[place[1] : place[1] + 1]:
+                self._stops += cursor.delivered_count, (cursor.indexed or cursor).delivered_count
+        self._stops.sort()
+
+    def take(self, batch: RecordBatch, settled: int) -> bool:
+        """Replaces the batch's settled messages. Returns False if the batch has been split since the scan."""
+        level, trimmed_count = self._level, max(self._level.trimmed_to - batch.base, 0)
+        settled = settled >> trimmed_count << trimmed_count
+        if not settled:
+            return True
+        value = None if level.is_replaced(batch) else self._tx.reader.get(keys.batch_key(level.prefix, batch))
+        if value is None:
+            return False
+        cuts = [cut for cut in cuts_of(settled, batch.record_count) if cut > trimmed_count]
+        pieces = take_apart(self._tx, self._topic, self._place, batch, value, cuts)
+        self._add_range(batch, pieces[0].header.before_count)
+        self._old.append(batch)
+        for piece in pieces:
+            if settled >> piece.batch.base - batch.base & 1:
+                self._add_gap(piece)
+            else:
+                self._new.append(piece)
+        return True
+
+    def _add_range(self, batch: RecordBatch, before_count: int) -> None:
+        """Names the batch for compaction, which should not rewrite the many messages that may lie between two."""
+        ranges, start = self._removed.ranges, keys.batches_from(self._level.prefix, batch.base)
+        if self._old and before_count - self._end_count < JOINED_MAX:
+            start = ranges.pop()[0]
+        ranges.append((start, keys.batches_from(self._level.prefix, batch.end)))
+        self._end_count = before_count + batch.record_count
+
+    def _add_gap(self, piece: Piece) -> None:
+        batch, header, count = piece.batch, piece.header, piece.batch.record_count
+        self._level.gap_count += count
+        self._level.trimmed_bytes += batch.size
+        self._topic.retained_count -= count
+        self._topic.retained_bytes -= batch.size
+        self._removed.count += count
+        self._removed.size_bytes += batch.size
+        if batch.is_cancelled:
+            forget_tombstones(self._tx, self._topic, count)
+        if self._may_join(piece):
+            batch, header, _ = self._new.pop()
+            count += batch.record_count
+        elif batch.log_index:  # The ids in the headers of a level must rise, or a search would miss its messages.
+            header = replace(header, log_index=batch.entered_index, first_id=batch.entered_id)
+        gap = RecordBatch(batch.base, count, 0, batch.stamp_ms, CANCELLED_MS)
+        self._new.append(Piece(gap, replace(header, count=count), b""))
+
+    def _may_join(self, piece: Piece) -> bool:
+        if not self._new or not self._new[-1].batch.is_gap:
+            return False
+        last, end = self._new[-1].header, piece.header.before_count + piece.header.count
+        is_next = last.before_count + last.count == piece.header.before_count
+        has_cursor = bisect_right(self._stops, last.before_count) < bisect_left(self._stops, end)
+        return is_next and not has_cursor and end - last.before_count <= JOINED_MAX
+
+    def close(self) -> None:
+        if not self._old:
+            return
+        partition = self._topic.partitions[self._place[0]]
+        for piece in self._new:
+            store_piece(self._tx, self._topic, self._place, piece)
+        self._level.replace(self._old, [piece.batch for piece in self._new])
+        if not self._level.retained_count:
+            self._level.purge(partition.next_offset)
+        self._tx.partition_changed(self._topic, partition)

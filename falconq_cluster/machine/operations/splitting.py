@@ -1,0 +1,64 @@
+"""Splitting of a stored record batch, so that single messages can leave it. Offsets, ids and the total size stay."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.keys import RecordBatch
+from falconq_cluster.machine.format.records import BatchHeader, cut_records, pack_batch, read_batch
+from falconq_cluster.machine.format.rows import PlacedRow
+from falconq_cluster.machine.state.state import TopicState
+from falconq_cluster.machine.transaction import Transaction
+
+
+class Piece(NamedTuple):
+    """A record batch that is not stored yet."""
+
+    batch: RecordBatch
+    header: BatchHeader
+    records: bytes
+
+
+def take_apart(
+    tx: Transaction, topic: TopicState, place: tuple[int, int], batch: RecordBatch, value: bytes, cuts: Sequence[int]
+) -> list[Piece]:
+    """Deletes the batch at this (partition, level), and returns its pieces. Raises: RecordError.
+
+    A piece begins at each of the ascending record numbers in `cuts`, which must be retained, and where trimming has
+    stopped. The caller stores the pieces, and tells the level.
+    """
+    level = topic.partitions[place[0]].levels[place[1]]
+    header, records = read_batch(value)
+    tx.delete(keys.batch_key(level.prefix, batch))
+    if batch.log_index:
+        tx.delete(keys.placed_key(topic.number, batch))
+    if level.trimmed_to > batch.base:
+        cuts = [level.trimmed_to - batch.base, *cuts]
+        level.trimmed_base = level.trimmed_to
+        tx.state.watch(topic)  # The trimmed part of the batch can be erased now.
+    return [
+        Piece(_part(batch, first, end), _header(header, first, end), part)
+        for first, end, part in zip([0, *cuts], [*cuts, batch.record_count], cut_records(records, cuts), strict=True)
+        if first < end
+    ]
+
+
+def store_piece(tx: Transaction, topic: TopicState, place: tuple[int, int], piece: Piece) -> None:
+    batch, level = piece.batch, topic.partitions[place[0]].levels[place[1]]
+    tx.changes.append((keys.batch_key(level.prefix, batch), pack_batch(piece.header, piece.records)))
+    if batch.log_index and not batch.is_cancelled:
+        tx.put(keys.placed_key(topic.number, batch), PlacedRow(*place, batch.base))
+
+
+def _part(batch: RecordBatch, first: int, end: int) -> RecordBatch:
+    part = batch._replace(base=batch.base + first, record_count=end - first, size=batch.size_of(first, end))
+    return part._replace(first_id=batch.first_id + first) if batch.log_index else part
+
+
+def _header(header: BatchHeader, first: int, end: int) -> BatchHeader:
+    first_id, before_count = header.first_id + first, header.before_count + first
+    return replace(header, count=end - first, first_id=first_id, before_count=before_count)

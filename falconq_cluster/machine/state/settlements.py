@@ -1,0 +1,36 @@
+"""Recent settlements in one level, which tell the leader's scan where gaps may be made.
+
+Nothing here is stored or equal on all nodes. A leader that has no complete record looks at the whole level once.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass, field
+
+RECENT_MAX = 20_000
+NEAR_COUNT = 16
+"""Settlements that are at most this many offsets apart are joined, since they can share a seek in the store."""
+_JOINED_MS = 250
+
+
+@dataclass(slots=True)
+class Settlements:
+    term: int
+    """The term of the leader that keeps the record. What an earlier leader has proposed may be lost. It is 0 once
+    the record has overflowed."""
+    unvisited: list[tuple[int, int]]
+    """The (start, stop) base offsets that the last scan did not reach. A new record names the whole level here."""
+    recent: deque[tuple[int, int, int]] = field(default_factory=lambda: deque(maxlen=RECENT_MAX))
+    """Each settlement's elapsed time, the base offset of its record batch, and the offset after its messages."""
+
+    def note(self, elapsed_ms: int, base: int, end: int) -> None:
+        if self.recent:
+            last_ms, first, last_end = self.recent[-1]
+            if first - NEAR_COUNT <= base <= last_end + NEAR_COUNT and elapsed_ms - last_ms < _JOINED_MS:
+                if base < first or end > last_end:
+                    self.recent[-1] = last_ms, min(base, first), max(end, last_end)
+                return
+        self.recent.append((elapsed_ms, base, end))
+        if len(self.recent) == RECENT_MAX:
+            self.term = 0

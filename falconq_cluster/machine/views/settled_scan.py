@@ -1,0 +1,235 @@
+"""Finds the settled messages behind an unsettled one, ahead of the RemoveSettled that replaces them by gaps.
+
+The scan looks only where messages were settled lately (machine/state/settlements.py), so a large backlog costs nothing.
+Most messages are trimmed in their order within a second and never need a gap, so it waits that long, unless the topic
+needs room. The rules of machine/views/retention_scan.py hold here too.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+from falconq_cluster.machine.commands.topics import SettledBatches
+from falconq_cluster.machine.delivery.taken import TakenBits
+from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.keys import RecordBatch
+from falconq_cluster.machine.format.records import read_batch_header
+from falconq_cluster.machine.machine import Machine
+from falconq_cluster.machine.operations.gaps import Budget, cuts_of
+from falconq_cluster.machine.operations.retention import needs_room
+from falconq_cluster.machine.state.key_store import KeyStore
+from falconq_cluster.machine.state.levels import LevelState, PartitionState
+from falconq_cluster.machine.state.settlements import NEAR_COUNT, Settlements
+from falconq_cluster.machine.state.state import ConsumerState, TopicState
+
+WAIT_MS = 1000
+_NOTES_MAX = 5_000
+"""The settlements of a level that one scan takes. Sorting them takes about a millisecond."""
+_CHUNK_COUNT = 1_000
+"""The number of messages that are checked for one consumer in one step. A single batch may have more."""
+_CHUNKS_MAX = 50
+"""A scan ends after this many chunks, so that what it has found does not wait long."""
+_BATCH_COST, _SEEK_COST = 4, 40
+_PIECE_KEYS = 4
+
+_Span = tuple[int, int]
+"""The (start, stop) of base offsets."""
+
+
+@dataclass(slots=True)
+class _Candidate:
+    key: bytes
+    batch: RecordBatch
+    before_count: int
+    settled: int
+    """Bit i is set while no consumer was found to need the batch's message i."""
+
+    def keep(self, offset: int, count: int) -> None:
+        """Marks messages as needed. They may begin before the batch, and end after it."""
+        first, end = max(offset - self.batch.base, 0), min(offset + count - self.batch.base, self.batch.record_count)
+        if first < end:
+            self.settled &= ~((1 << end) - (1 << first))
+
+
+@dataclass(slots=True)
+class SettledScan:
+    """Scans one topic. Each step of `run` yields its cost."""
+
+    machine: Machine
+    topic: TopicState
+    index: int
+    """The applied index at which `consumers` were listed."""
+    consumers: list[ConsumerState]
+    elapsed_ms: int
+    found: list[SettledBatches] = field(default_factory=list)
+    has_more: bool = False
+    """Whether the scan has left settlements that are due for a look."""
+    _chunks_left: int = _CHUNKS_MAX
+
+    def run(self, trimmable: dict[int, dict[int, int]]) -> Iterator[int]:
+        """`trimmable` has, by partition and level, the offsets before which all messages are about to be trimmed."""
+        budget = Budget.of(self.machine.limits)
+        due_ms = self.elapsed_ms - (0 if needs_room(self.machine.state, self.topic) else WAIT_MS)
+        places = [(partition, number) for partition in self.topic.partitions for number in range(len(partition.levels))]
+        # A scan may end before the last level, so the first one changes.
+        first = self.index % len(places)
+        for partition, number in places[first:] + places[:first]:
+            level = partition.levels[number]
+            least = trimmable.get(partition.number, {}).get(number, level.trimmed_to)
+            settlements = level.settlements
+            if not level.retained_count:
+                if settlements is not None:
+                    settlements.recent.clear()
+                continue
+            if settlements is None or settlements.term != self.machine.applied_term:
+                settlements = level.settlements = self._begin(partition, number)
+            if settlements.recent or settlements.unvisited:
+                yield from self._see_level(partition, number, settlements, budget, (least, due_ms))
+
+    def _begin(self, partition: PartitionState, number: int) -> Settlements:
+        """Starts a record. Nothing is settled beyond a consumer's cursor, unless it has taken messages out of turn."""
+        end = partition.next_offset
+        for consumer in self.consumers:
+            cursors = consumer.cursors.get(partition.number, [])
+            if number >= len(cursors):
+                end = 0
+            elif not cursors[number].taken_count:
+                end = min(end, cursors[number].next_offset)
+        return Settlements(self.machine.applied_term, [(partition.levels[number].trimmed_base, end)])
+
+    def _see_level(
+        self, partition: PartitionState, number: int, settlements: Settlements, budget: Budget, bounds: tuple[int, int]
+    ) -> Iterator[int]:
+        """`bounds` are the lowest offset and the latest time of the settlements that need a look."""
+        level, (least, due_ms) = partition.levels[number], bounds
+        if budget.is_spent or self._chunks_left < 1:
+            self.has_more = True
+            return
+        spans, noted_count = self._take_spans(settlements, least, due_ms)
+        yield 1 + noted_count // 2
+        batches: list[tuple[bytes, bytes]] = []
+        while spans and not budget.is_spent and self._chunks_left > 0:
+            self._chunks_left -= 1
+            chunk, cost = self._next_chunk(level, spans, least)
+            yield cost
+            for consumer in self.consumers:
+                if not any(each.settled for each in chunk):
+                    break
+                yield self._see_consumer(consumer, partition, number, chunk)
+            for each in filter(self._is_worthwhile, chunk):
+                settled = self._take(each, budget, spans)
+                if settled:
+                    batches.append((each.key, settled.to_bytes((settled.bit_length() + 7) // 8, "little")))
+        settlements.unvisited = sorted(spans)
+        self.has_more = self.has_more or bool(spans)
+        if batches:
+            budget.enter_level(self.topic)
+            names = self.topic.name, self.topic.number, self.index
+            self.found.append(SettledBatches(*names, partition.number, number, batches))
+
+    def _take_spans(self, settlements: Settlements, least: int, due_ms: int) -> tuple[list[_Span], int]:
+        """Returns the spans to look at, the last one first, and the number of settlements that this has taken."""
+        noted, recent, count = settlements.unvisited, settlements.recent, len(settlements.unvisited)
+        while recent and (recent[0][0] <= due_ms or recent[0][2] <= least):
+            if count >= _NOTES_MAX:
+                self.has_more = True
+                break
+            noted.append(recent.popleft()[1:])
+            count += 1
+        spans: list[_Span] = []
+        for start, stop in sorted(span for span in noted if span[1] > max(least, span[0])):
+            if spans and start <= spans[-1][1] + NEAR_COUNT:
+                spans[-1] = spans[-1][0], max(spans[-1][1], stop)
+            else:
+                spans.append((start, stop))
+        return spans[::-1], count
+
+    def _next_chunk(self, level: LevelState, spans: list[_Span], least: int) -> tuple[list[_Candidate], int]:
+        """Takes the next batches off the spans, and returns them with the cost of reading them."""
+        chunk: list[_Candidate] = []
+        cost = count = size = 0
+        while spans and cost + count < _CHUNK_COUNT:
+            start, stop = spans.pop()
+            cost += _SEEK_COST
+            span = (
+                keys.batches_from(level.prefix, max(start, level.trimmed_base)),
+                keys.batches_from(level.prefix, stop),
+            )
+            for key, value in self.machine.reader.scan(*span):
+                batch = keys.read_batch_key(key)
+                cost, size = cost + _BATCH_COST, size + batch.size
+                if not batch.is_gap and batch.end > least:
+                    count += batch.record_count
+                    chunk.append(
+                        _Candidate(key, batch, read_batch_header(value).before_count, (1 << batch.record_count) - 1)
+                    )
+                if cost + count >= _CHUNK_COUNT or size >= self.machine.limits.trim_bytes_max:
+                    spans += [(batch.end, stop)] if batch.end < stop else []
+                    return chunk, cost + size // 1024
+        return chunk, cost + size // 1024
+
+    def _see_consumer(
+        self, consumer: ConsumerState, partition: PartitionState, number: int, chunk: list[_Candidate]
+    ) -> int:
+        """Marks what the consumer needs. This is one step, because a message must not change its state meanwhile."""
+        cursors, level, cost = consumer.cursors.get(partition.number, []), partition.levels[number], len(chunk)
+        if number >= len(cursors):
+            chunk.clear()
+            return cost
+        cursor, in_flight = cursors[number], consumer.in_flight
+        taken = TakenBits(KeyStore(self.machine.reader), consumer, level, cursor)
+        for each in chunk:
+            batch = each.batch
+            passed_count = min(max(cursor.next_offset - batch.base, 0), batch.record_count)
+            each.settled &= (1 << passed_count) - 1 | taken.read(each.before_count, batch.record_count)
+            if each.settled and len(in_flight):
+                cost += batch.record_count
+                for offset in range(batch.base, batch.end):
+                    if in_flight.has(partition.number, offset):
+                        each.keep(offset, 1)
+        bases = [each.batch.base for each in chunk]
+        for offset, count in self._held(consumer, (partition.number, number), chunk):
+            cost += 1
+            for each in chunk[max(bisect_left(bases, offset + 1) - 1, 0) : bisect_left(bases, offset + count)]:
+                each.keep(offset, count)
+        return cost + consumer.attempts.count
+
+    def _held(
+        self, consumer: ConsumerState, place: tuple[int, int], chunk: list[_Candidate]
+    ) -> Iterator[tuple[int, int]]:
+        """Yields (offset, count) of the consumer's stored retries, and of what a repeated pull would read again."""
+        if consumer.cursors[place[0]][place[1]].retry_count:
+            of, spans = (self.topic.number, consumer.number, *place), list[_Span]()
+            for batch in (each.batch for each in chunk if each.settled):
+                is_near = spans and batch.base <= spans[-1][1] + NEAR_COUNT
+                spans.append((spans.pop()[0] if is_near else batch.base, batch.end))
+            for start, stop in spans:
+                for key in self.machine.reader.scan_keys(keys.retry_key(*of, start), keys.retry_key(*of, stop)):
+                    yield keys.read_retry_key(key)[-1], 1
+        for attempt in consumer.attempts:
+            for each in () if attempt.row.leased_until_ms else attempt.row.ranges:
+                if (each.partition, each.level) == place:
+                    yield each.offset, each.count
+
+    def _is_worthwhile(self, candidate: _Candidate) -> bool:
+        """Whether to rewrite the batch. Unless a limit counts its messages, at least half of them must be settled."""
+        if not candidate.settled or 2 * candidate.settled.bit_count() >= candidate.batch.record_count:
+            return bool(candidate.settled)
+        retention, tokens = self.topic.config.retention, self.machine.state.tokens.values()
+        is_limited = retention.messages or retention.bytes or self.topic.quotas.stored_bytes
+        return bool(is_limited) or any(token.quotas.stored_bytes for token in tokens)
+
+    def _take(self, candidate: _Candidate, budget: Budget, spans: list[_Span]) -> int:
+        """Returns the bits of those settled messages that the command has room for, and puts the rest back."""
+        batch, settled = candidate.batch, 0 if budget.is_spent else candidate.settled
+        cuts, cuts_max = cuts_of(settled, batch.record_count), max(self.machine.limits.trim_keys_max // _PIECE_KEYS, 2)
+        if len(cuts) > cuts_max:
+            settled &= (1 << cuts[cuts_max]) - 1
+        if settled != candidate.settled:
+            spans.append((batch.base, batch.end))
+            budget.keys_left = min(budget.keys_left, 0)
+        if settled:
+            budget.take(batch, settled)
+        return settled
