@@ -40,7 +40,7 @@ from falconq_cluster.machine.commands.deliver import (
     Settle,
 )
 from falconq_cluster.machine.commands.directory import ChangeDirectory, CopyDirectory, DeleteForeign, PlaceFamily
-from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveMessage
+from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveFromQueue, RedriveMessage
 from falconq_cluster.machine.commands.sqs import QueueCommand
 from falconq_cluster.machine.commands.topics import (
     ApplyRetention,
@@ -73,6 +73,7 @@ from falconq_cluster.machine.operations.leases.pull_and_settle import lease_each
 from falconq_cluster.machine.operations.members import change_record
 from falconq_cluster.machine.operations.pull import pull
 from falconq_cluster.machine.operations.retention import apply_retention, purge
+from falconq_cluster.machine.operations.sqs.moves import redrive_from_queue
 from falconq_cluster.machine.operations.sqs.queues import manage_queue
 from falconq_cluster.machine.operations.stream import open_stream
 from falconq_cluster.machine.operations.topics import delete_topic, set_topic
@@ -313,6 +314,8 @@ def _apply_operation(tx: Transaction, operation: AnyOperation) -> Result:
             return manage_consumer(tx, operation)
         case Redrive():
             return redrive(tx, operation)
+        case RedriveFromQueue():
+            return redrive_from_queue(tx, operation)
         case RedriveMessage():
             return redrive_message(tx, operation)
         case CreateToken() | RevokeToken():

@@ -71,6 +71,8 @@ SETTLED_GAPS_VERSION = 9
 """With `retention.acked`, settled messages count toward no limit, and become gaps while older ones are unsettled."""
 UNGROUPED_ORDER_VERSION = 9
 """In a fair SQS queue, messages without a group go before later messages."""
+PARTIAL_MOVES_VERSION = 9
+"""A dead-letter queue can return one message, or a limited number of them."""
 
 
 def require_readable(version: int, reads: int = LATEST_VERSION) -> None:

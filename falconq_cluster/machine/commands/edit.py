@@ -7,7 +7,7 @@ from typing import ClassVar
 import msgspec
 
 from falconq_cluster.machine.commands.base import KeysWritten, TopicRequest
-from falconq_cluster.machine.versions import SINGLE_REDRIVE_VERSION
+from falconq_cluster.machine.versions import PARTIAL_MOVES_VERSION, SINGLE_REDRIVE_VERSION
 
 EDIT_KEYS_MAX = 15
 """Keys that one edit writes at most (P12): a message leaves its record batch, which is cut into four at most, with the
@@ -74,6 +74,16 @@ class RedriveMessage(TopicRequest, frozen=True, tag=45):
         return KeysWritten(EDIT_KEYS_MAX)
 
 
+class RedriveFromQueue(RedriveMessage, frozen=True, tag=118):
+    """Return one message of an SQS dead-letter queue to its source. `topic` is that of the dead-letter queue."""
+
+    since: ClassVar[int] = PARTIAL_MOVES_VERSION
+
+    def keys_written(self, partitions: int) -> KeysWritten:
+        """Dropping the consumer's key queues changes its cursors in each partition."""
+        return KeysWritten(partitions + EDIT_KEYS_MAX)
+
+
 class MessageChanged(msgspec.Struct, frozen=True, tag=True):
     """The message is as the operation asked."""
 
@@ -86,4 +96,4 @@ class MessageChanged(msgspec.Struct, frozen=True, tag=True):
     """Log time at which it enters its level; 0 if it is not delayed."""
 
 
-EditOperation = ChangeMessage | CancelMessage | RedriveMessage
+EditOperation = ChangeMessage | CancelMessage | RedriveMessage | RedriveFromQueue

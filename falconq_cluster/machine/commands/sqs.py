@@ -13,7 +13,7 @@ import msgspec
 
 from falconq_cluster.machine.commands.base import KeysWritten, TopicRequest
 from falconq_cluster.machine.commands.deliver import LEASE_BYTES
-from falconq_cluster.machine.versions import SQS_VERSION
+from falconq_cluster.machine.versions import PARTIAL_MOVES_VERSION, SQS_VERSION
 
 NO_QUEUE = 0
 """The version of a queue that does not exist."""
@@ -128,10 +128,19 @@ class StartMove(QueueCommand, frozen=True, tag=114):
         return self.destination
 
 
+class StartLimitedMove(StartMove, frozen=True, tag=117):
+    """Start a move task that ends after this many messages."""
+
+    since: ClassVar[int] = PARTIAL_MOVES_VERSION
+    count_max: int
+
+
 class CancelMove(QueueCommand, frozen=True, tag=115):
     """Cancel a running move task."""
 
     task_id: str
 
 
-SqsOperation = SetQueue | DeleteQueue | PurgeQueue | UseGroups | SettleReceipts | StartMove | CancelMove
+SqsOperation = (
+    SetQueue | DeleteQueue | PurgeQueue | UseGroups | SettleReceipts | StartMove | StartLimitedMove | CancelMove
+)

@@ -129,6 +129,27 @@ def erase_index(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> 
         tx.events.append(KeysExpired())
 
 
+def take_out_of_turn(
+    tx: Transaction, topic: TopicState, consumer: ConsumerState, partition: PartitionState, number: int, ordinal: int
+) -> None:
+    """Settles an undelivered message of this level without a pull. An index that names it is built again."""
+    level, cursor = partition.levels[number], consumer.cursors_of(partition)[number]
+    if is_indexed(cursor, ordinal):
+        _drop(tx, topic, consumer, list(_levels(topic, consumer)))
+    elif consumer.key_index is None:
+        consumer.key_index = KeyIndex()  # The leader moves a cursor past taken messages only if there is an index.
+        tx.consumer_changed(topic, consumer)
+    TakenBits(tx.key_store, consumer, level, cursor).change(ordinal, 1, is_taken=True)
+    pass_taken(tx, topic, consumer, partition, number)
+    tx.cursors_changed(topic, consumer, partition.number)
+    tx.events.append(LeftUndone(((topic.name, consumer.name),), ()))
+
+
+def is_indexed(cursor: Cursor, ordinal: int) -> bool:
+    """Whether the undelivered message with this ordinal is in a key queue."""
+    return cursor.indexed is not None and ordinal < cursor.indexed.delivered_count
+
+
 _Level = tuple[PartitionState, int, LevelState, Cursor]
 
 

@@ -8,6 +8,7 @@ from itertools import count
 from falconq_cluster.machine.commands.append import Append
 from falconq_cluster.machine.commands.capacity import RETENTION_DEFAULT_MS
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, ZERO_LEASE, Leased, LeaseEach, LeasePullExisting
+from falconq_cluster.machine.commands.edit import RedriveFromQueue
 from falconq_cluster.machine.commands.sqs import (
     DELETE,
     NO_QUEUE,
@@ -18,6 +19,7 @@ from falconq_cluster.machine.commands.sqs import (
     Receipt,
     SetQueue,
     SettleReceipts,
+    StartLimitedMove,
     StartMove,
     UseGroups,
 )
@@ -44,9 +46,9 @@ class Workload:
         self._topics = {name: [] for name in TARGETS}
         """The numbers that each topic was seen with."""
 
-    def operation(self, state):
-        """Returns the next operation of a client that sees this state, which may be stale."""
-        random = self._random
+    def operation(self, views):
+        """Returns the next operation of a client that has these views. They may be stale, or None."""
+        random, state = self._random, State() if views is None else views.state
         name = random.choice(list(TARGETS))
         topic, number, chance = state.topics.get(name), next(self._numbers), random.random()
         if topic is None or chance < 0.05:
@@ -68,13 +70,17 @@ class Workload:
             attempt = random.choice(("", f"a{number // 40}", f"b{number // 40}")) * name.endswith(".fifo")
             most = random.choice((1, 3, 10))
             return LeasePullExisting(0, name, SQS_CONSUMER, most, 1 << 20, lease_ms, 0, nonces[0], 0, attempt=attempt)
-        if chance < 0.93:
+        if chance < 0.91:
             timeouts = (DELETE,) * 8 + (0, 0, 0, 500, 500, LEASE_MS_MAX + (0 if chance < 0.7 else 1))
             chosen = random.choices(self._receipts[name], k=random.randint(1, 3))
             return SettleReceipts(0, name, [Receipt(*each, random.choice(timeouts)) for each in chosen])
+        if chance < 0.94 and (stored := views.peek(name, partition=0, offset=0, count=100)):
+            message = random.choice(stored[-6:])
+            return RedriveFromQueue(0, name, *map(int, message.id.split(".")), 0, message.offset)
         if chance < 0.975:
             destination = random.choice(("", "sqs-a.fifo" if name.endswith(".fifo") else "sqs-a"))
-            return StartMove(0, name, str(number % 2), destination, random.choice((0, 100)))
+            fields = 0, name, str(number % 2), destination, random.choice((0, 100))
+            return StartMove(*fields) if number % 3 else StartLimitedMove(*fields, 2)
         rare = (CancelMove(0, name, "0"), UseGroups(0, name), PurgeQueue(0, name), DeleteQueue(0, name))
         return random.choice(rare)
 
@@ -105,8 +111,8 @@ class SqsClients(workload.Workload):
             self._soon(self._act, min(self._pace_ms, 60))
 
         host = self._any_host()
-        state = host.node.node.machine.state if isinstance(host.node, RunningNode) else State()
-        operation = self._workload.operation(state)
+        views = host.node.node.proposals.views() if isinstance(host.node, RunningNode) else None
+        operation = self._workload.operation(views)
         if isinstance(operation, LeaseEach):
             operation = operation.as_pull(1)  # Only a node's outbox makes one of those.
         self._submit_to(host, operation, then)

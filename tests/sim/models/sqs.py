@@ -16,6 +16,7 @@ from falconq_cluster.machine.commands.append import Append
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.consumers import Expire
 from falconq_cluster.machine.commands.deliver import LeasedEach, LeaseEach, LeasePull
+from falconq_cluster.machine.commands.edit import RedriveFromQueue
 from falconq_cluster.machine.commands.sqs import (
     DELETE,
     CancelMove,
@@ -143,6 +144,9 @@ class SqsModel:
                 self.counts[failed.get(index, "settled")] += 1
         elif isinstance(operation, StartMove):
             queue.task, queue.moves_left = operation, _counts(queue, tx.elapsed_ms).visible
+            queue.moves_left = min(queue.moves_left, getattr(operation, "count_max", queue.moves_left))
+        elif isinstance(operation, RedriveFromQueue):
+            self._redriven(tx, queue, operation.offset, arrivals)
         elif isinstance(operation, CancelMove) and queue.task and queue.task.task_id == operation.task_id:
             queue.moves_left = 0
         elif isinstance(operation, PurgeQueue):
@@ -260,6 +264,15 @@ class SqsModel:
             if destination is not None:
                 destination.messages[new_offset] = Message(record.message, record.key, queue.name * is_dead_letter)
             self.counts["dead" if is_dead_letter else "moved"] += 1
+
+    def _redriven(self, tx, queue, offset, arrivals):
+        message = queue.messages.pop(offset, None)
+        expect(message is not None and message.until_ms <= tx.elapsed_ms, f"{queue.name} must not redrive {message}")
+        source = self.queues[message.source]
+        ((number, new_offset, record),) = arrivals
+        expect((number, record.message) == (source.number, message.body), f"{message} is redriven as {arrivals}")
+        source.messages[new_offset] = Message(record.message, record.key)
+        self.counts["redriven"] += 1
 
     def _settle(self, tx, queue, receipt):
         """Applies the receipt, and returns the reasons for which it may fail. None stands for success."""

@@ -20,7 +20,15 @@ from falconq_cluster.machine.commands.append import (
 from falconq_cluster.machine.commands.base import Done, Refused
 from falconq_cluster.machine.commands.consumers import DeleteConsumer, Expire, PauseConsumer
 from falconq_cluster.machine.commands.deliver import DEAD_PER_ENTRY_MAX, ZERO_LEASE, LeasePull
-from falconq_cluster.machine.commands.sqs import QueueConfig, Receipt, SetQueue, SettleReceipts, StartMove
+from falconq_cluster.machine.commands.edit import RedriveFromQueue
+from falconq_cluster.machine.commands.sqs import (
+    QueueConfig,
+    Receipt,
+    SetQueue,
+    SettleReceipts,
+    StartLimitedMove,
+    StartMove,
+)
 from falconq_cluster.machine.commands.topics import SetTopic
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.format.rows import MoveStatus
@@ -47,7 +55,7 @@ def play(seed, steps=300):
         for _ in range(steps):
             node.now_ms += random.choice((0, 10, 150))
             state = node.machine.state
-            applied = node.command(*(workload.operation(state) for _ in range(random.randint(1, 3))))
+            applied = node.command(*(workload.operation(node.views) for _ in range(random.randint(1, 3))))
             for result in applied.results:
                 workload.learn(result, applied.index)
             if random.random() < 0.2:
@@ -68,6 +76,7 @@ def test_random_operations_match_the_model():
     counts = sum((play(seed) for seed in range(4)), Counter())
     kinds = ("received", "repeated", "settled", "dead", "moved", "foreign", "expired", "gone", "too_long", "stale")
     assert min(counts[kind] for kind in (*kinds, "changed")) >= 5, counts
+    assert counts["redriven"], counts
 
 
 @pytest.mark.parametrize(
@@ -129,6 +138,48 @@ def test_a_task_keeps_to_its_rate():
         node.now_ms += 50
         node.command(Expire([], ["dead"]))
     assert visible(node, "q", "dead") == [20, 10]
+
+
+def with_dead_letters(suffix, count):
+    """Returns a node whose queue "dead" has the messages 0 to `count` - 1, in one group, and a redrive of each."""
+    node, source, target = node_of_version(), "q" + suffix, "dead" + suffix
+    create(node, target)
+    create(node, source, target)
+    node.result(Append(0, source, 0, 0, count, b"".join(pack_record(b"%d" % n, "g") for n in range(count)), False))
+    for _ in range(2):
+        node.result(receive(source, count))
+    node.command(Expire([(source, "sqs"), (target, "sqs")], []))
+    letters = node.views.peek(target, partition=0, offset=0, count=count)
+    return node, [RedriveFromQueue(0, target, *map(int, each.id.split(".")), 0, each.offset) for each in letters]
+
+
+def bodies(node, name):
+    leased = node.result(receive(name, 10, 30_000))
+    return [int(each.message) for each in node.views.read_ranges(name, [each.messages for each in leased.ranges])]
+
+
+@pytest.mark.parametrize("suffix", ["", ".fifo"])
+@pytest.mark.parametrize("was_received", [False, True])
+def test_one_message_returns_out_of_turn_and_the_others_keep_their_order(suffix, was_received):
+    node, redrives = with_dead_letters(suffix, 5)
+    if was_received:
+        node.result(receive("dead" + suffix, 5, 100))
+        assert node.result(redrives[2]).code == "already_delivered"
+        node.now_ms += 100
+        node.command(Expire([("dead" + suffix, "sqs")], []))
+    assert [node.result(redrives[number]).topic for number in (2, 0)] == ["q" + suffix] * 2
+    node.reload()
+    assert [node.result(redrives[number]).code for number in (2, 0)] == ["message_not_found"] * 2
+    assert visible(node, "q" + suffix, "dead" + suffix) == [2, 3]
+    assert (bodies(node, "q" + suffix), bodies(node, "dead" + suffix)) == ([2, 0], [1, 3, 4])
+    assert problems_of(node) == []
+
+
+def test_a_limited_task_moves_the_oldest_messages():
+    node, _ = with_dead_letters("", 5)
+    node.command(StartLimitedMove(0, "dead", "task", "", 0, 2), Expire([], ["dead"]))
+    assert node.views.sqs.queue("dead").row.tasks[0].status is MoveStatus.COMPLETED
+    assert (bodies(node, "q"), bodies(node, "dead")) == ([0, 1], [2, 3, 4])
 
 
 def test_a_forged_header_moves_no_message_into_an_unrelated_queue():

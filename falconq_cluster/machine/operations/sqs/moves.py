@@ -2,6 +2,7 @@
 
 A task takes its messages as a receive would, and the same entry appends them elsewhere, so each message is always in
 exactly one queue. The leader continues a task like a redrive, in bounded steps and at its rate (P12, P15).
+One message can also return by its id. It then leaves the queue out of turn, as if it had been received and deleted.
 """
 
 from __future__ import annotations
@@ -9,14 +10,20 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done, Refused
-from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, LeasePull
-from falconq_cluster.machine.commands.sqs import StartMove
+from falconq_cluster.machine.commands.consumers import Redriven
+from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, LeasePull, Range
+from falconq_cluster.machine.commands.edit import RedriveFromQueue
+from falconq_cluster.machine.commands.sqs import StartLimitedMove, StartMove
 from falconq_cluster.machine.delivery.consumers import add_in_flight, drop_in_flight
+from falconq_cluster.machine.delivery.key_index import is_indexed, take_out_of_turn
+from falconq_cluster.machine.delivery.retries import recall, store_idle, unsettled
+from falconq_cluster.machine.delivery.taken import TakenBits
 from falconq_cluster.machine.events import LeftUndone
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.records import pack_record
+from falconq_cluster.machine.format.records import pack_record, read_batch_header
 from falconq_cluster.machine.format.rows import MoveStatus, MoveTask, QueueRow, RedriveRow
 from falconq_cluster.machine.format.sqs_messages import FIRST_RECEIVE_MS, MESSAGE_ID, RECEIVES, SENT_MS
+from falconq_cluster.machine.operations.consumers import refusal_of_deletion
 from falconq_cluster.machine.operations.dead_letters.dead_letters import (
     TOPIC,
     Mover,
@@ -26,9 +33,10 @@ from falconq_cluster.machine.operations.dead_letters.dead_letters import (
     write_headers,
 )
 from falconq_cluster.machine.operations.dead_letters.redrive import redrive_on
+from falconq_cluster.machine.operations.edit import StoredMessage, find_stored, not_found, refusal_of_edit
 from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES, advance, lease_pull
-from falconq_cluster.machine.operations.quota_refusals import refusal_of_moved
-from falconq_cluster.machine.state.leases_in_flight import InFlightMessage
+from falconq_cluster.machine.operations.quota_refusals import QUOTA_EXCEEDED, refusal_of_moved
+from falconq_cluster.machine.state.leases_in_flight import Phase
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import CHECKED_MOVES_VERSION
@@ -39,6 +47,13 @@ _MOVES_EACH = 4
 """A message is leased, settled and appended, which writes as many keys as this number of plain moves."""
 _HISTORY = (MESSAGE_ID, SENT_MS, RECEIVES, FIRST_RECEIVE_MS)
 """A moved message is a new one, so it loses these headers."""
+_STAYS = {
+    MoveStatus.RUNNING: ("overloaded", "many dead letters are being moved at this moment; retry a little later"),
+    MoveStatus.NO_SOURCE: ("bad_request", "it did not come from a queue that uses this one; receive and delete it"),
+    MoveStatus.NO_DESTINATION: ("bad_request", "the queue that it came from no longer exists"),
+    MoveStatus.OVER_QUOTA: (QUOTA_EXCEEDED, "the queue that it came from has used up its quota storedBytes"),
+}
+"""The error code and the explanation if one message can't return."""
 
 
 def visible_count(topic: TopicState, elapsed_ms: int) -> int:
@@ -53,13 +68,15 @@ def visible_count(topic: TopicState, elapsed_ms: int) -> int:
 
 
 def start_move(tx: Transaction, topic: TopicState, queue: QueueRow, operation: StartMove) -> Done | Refused:
-    """Starts a task for as many messages as are visible now."""
+    """Starts a task for as many messages as are visible now, up to its limit."""
     if topic.redrive_left:
         rule = "Only one active task is allowed for a source queue arn at a given time."
         return Refused("already_exists", f"There is already a task running. {rule}")
     if not 0 <= operation.rate <= RATE_MAX or operation.destination == topic.name:
         return Refused("bad_request", f"a task moves 1 to {RATE_MAX} messages a second, to another queue")
     count = visible_count(topic, tx.elapsed_ms)
+    if isinstance(operation, StartLimitedMove):
+        count = min(count, max(operation.count_max, 0))
     status = MoveStatus.RUNNING if count else MoveStatus.COMPLETED
     task = MoveTask(operation.task_id, operation.destination, operation.rate, tx.log_time_ms, count, 0, status)
     topic.sqs = replace(queue, tasks=(task, *queue.tasks[: TASKS_MAX - 1]))
@@ -85,6 +102,48 @@ def move_on(tx: Transaction, topic: TopicState) -> None:
     redrive_on(tx, topic, _move_visible)
 
 
+def redrive_from_queue(tx: Transaction, operation: RedriveFromQueue) -> Redriven | Refused:
+    """Returns one visible message to the queue that it came from, or changes nothing."""
+    if (refusal := refusal_of_edit(tx, operation)) is not None:
+        return refusal
+    topic = tx.state.topics[operation.topic]
+    found = not_found(operation, "it is no queue") if topic.sqs is None else find_stored(tx, topic, operation)
+    if isinstance(found, Refused):
+        return found
+    consumer, partition, ordinal = topic.consumers[SQS_CONSUMER], found.partition, _ordinal(tx, found)
+    level, cursor = partition.levels[found.level], consumer.cursors_of(partition)[found.level]
+    stays = f"message {operation.log_index}.{operation.number} stays in the dead-letter queue {topic.name!r}"
+    advance(tx, topic, consumer)
+    held = unsettled(tx.key_store.rows, topic, consumer, partition.number, found.offset)
+    if held is None:
+        if ordinal < cursor.delivered_count or TakenBits(tx.key_store, consumer, level, cursor).read(ordinal, 1):
+            return not_found(operation, "it was deleted or redriven")
+        if is_indexed(cursor, ordinal) and (refusal := refusal_of_deletion(tx)) is not None:
+            return refusal
+    elif held.phase is Phase.DEAD:
+        return not_found(operation, "it is moving to another dead-letter queue")
+    elif held.phase is Phase.LEASED:
+        return Refused("already_delivered", f"{stays}: a client has received it; retry when it is visible again")
+    mover = Mover(tx)
+    source = _move(tx, topic, Range(partition.number, found.level, found.batch.base, found.offset, 1), "", mover)
+    if isinstance(source, MoveStatus):
+        code, reason = _STAYS[source]
+        return Refused(code, f"{stays}: {reason}")
+    if held is None:
+        take_out_of_turn(tx, topic, consumer, partition, found.level, ordinal)
+    else:
+        drop_in_flight(tx, topic, consumer, recall(tx, topic, consumer, held))
+        store_idle(tx, topic, consumer)
+    mover.close()
+    return Redriven(source.name, topic.name, 1)
+
+
+def _ordinal(tx: Transaction, found: StoredMessage) -> int:
+    """Returns the number of messages that entered the level before this one."""
+    value = tx.stored(keys.batch_key(found.partition.levels[found.level].prefix, found.batch))
+    return read_batch_header(value).before_count + found.offset - found.batch.base
+
+
 def _update_task(topic: TopicState, moved_count: int, status: MoveStatus) -> None:
     assert topic.sqs is not None
     task, *earlier = topic.sqs.tasks
@@ -106,13 +165,18 @@ def _move_visible(tx: Transaction, topic: TopicState, count_max: int) -> tuple[i
     if isinstance(leased, Refused):
         _update_task(topic, 0, MoveStatus.OVER_QUOTA)
         return 0, False
-    mover, moved_count = Mover(tx), 0
+    assert topic.sqs is not None
+    mover, moved_count, named = Mover(tx), 0, topic.sqs.tasks[0].destination
     stop: MoveStatus | None = None
     for found in (each.messages for each in leased.ranges):
         for offset in range(found.offset, found.offset + found.count):
             held = consumer.in_flight.get(found.partition, offset)
             assert held is not None
-            if stop is None and (stop := _move(tx, topic, held, mover)) is None:
+            if stop is None:
+                message = Range(held.partition, held.row.level, held.row.batch_offset, offset, 1)
+                outcome = _move(tx, topic, message, named, mover)
+                stop = outcome if isinstance(outcome, MoveStatus) else None
+            if stop is None:
                 drop_in_flight(tx, topic, consumer, held)
                 moved_count += 1
             else:
@@ -127,14 +191,16 @@ def _move_visible(tx: Transaction, topic: TopicState, count_max: int) -> tuple[i
     return moved_count, status is MoveStatus.RUNNING
 
 
-def _move(tx: Transaction, topic: TopicState, held: InFlightMessage, mover: Mover) -> MoveStatus | None:
-    """Adds the message to the mover, or returns the task's status if it has to stay."""
-    assert topic.sqs is not None
-    level = topic.partitions[held.partition].levels[held.row.level]
-    if not mover.has_room_for(level, held.row.batch_offset, held.offset, is_first_free=True):
+def _move(tx: Transaction, topic: TopicState, message: Range, named: str, mover: Mover) -> TopicState | MoveStatus:
+    """Adds the message to the mover, for the named queue or else its source, and returns that queue's topic.
+
+    If the message has to stay, the result is the status that a task then has.
+    """
+    level = topic.partitions[message.partition].levels[message.level]
+    if not mover.has_room_for(level, message.batch_offset, message.offset, is_first_free=True):
         return MoveStatus.RUNNING
-    record = mover.read(level, held.row.batch_offset, held.offset).record
-    headers, named = read_headers(record.headers), topic.sqs.tasks[0].destination
+    record = mover.read(level, message.batch_offset, message.offset).record
+    headers = read_headers(record.headers)
     is_checked = tx.state.cluster.version >= CHECKED_MOVES_VERSION
     source = source_queue_topic(headers) if is_checked else headers.get(TOPIC)
     if not named and source is None:
@@ -148,6 +214,6 @@ def _move(tx: Transaction, topic: TopicState, held: InFlightMessage, mover: Move
     packed = pack_record(record.message, record.key, write_headers(kept))
     if refusal_of_moved(tx, destination, mover.bytes_for(destination) + len(packed)) is not None:
         return MoveStatus.OVER_QUOTA
-    partition = held.partition % len(destination.partitions)
-    mover.add(destination, partition, min(held.row.level, len(destination.config.levels) - 1), packed)
-    return None
+    partition = message.partition % len(destination.partitions)
+    mover.add(destination, partition, min(message.level, len(destination.config.levels) - 1), packed)
+    return destination

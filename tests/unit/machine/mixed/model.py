@@ -10,7 +10,7 @@ fails as soon as one of these promises is broken:
 - The keys of a fair topic take turns (`turns.py`).
 - Only the holder of a running lease can settle a message, and that holder always can.
 - Sends enter a FIFO queue in order, whatever happens to its delay. A new queue has no message of a deleted one.
-- A move task without a destination takes only dead letters, whatever headers a publisher has set.
+- A redrive, or a move task without a destination, takes only dead letters, whatever headers a publisher has set.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from falconq_cluster.machine.commands.deliver import (
     SettleKind,
 )
 from falconq_cluster.machine.commands.directory import DirectoryOperation
-from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveMessage
+from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveFromQueue, RedriveMessage
 from falconq_cluster.machine.commands.sqs import DELETE, DeleteQueue, PurgeQueue, SettleReceipts
 from falconq_cluster.machine.commands.topics import ApplyRetention, DeleteTopic, Purge, PurgeWithDelayed
 from falconq_cluster.machine.delivery.retries import unsettled
@@ -257,6 +257,8 @@ class Model:
                 self._settle_receipts(operation, {number for number, _, _ in result.failed})
             case CancelMessage():
                 self._take_out(self.topics[operation.topic], operation)
+            case RedriveFromQueue():
+                self._redrive_from_queue(self.topics[operation.topic], operation)
             case RedriveMessage():
                 self._moving[self._take_out(self.topics[result.dead_letter_topic], operation).body] += 1
             case ChangeMessage():
@@ -266,7 +268,12 @@ class Model:
                 self.topics[operation.topic].fifo_sends.clear()
 
     def _follow_refusal(self, operation, refusal):
-        if refusal.code == "already_delivered":
+        if isinstance(operation, RedriveFromQueue):
+            if refusal.code == "already_delivered":
+                topic = self.topics[operation.topic]
+                held = topic.consumers[SQS_CONSUMER].in_flight[topic.with_id((operation.log_index, operation.number))]
+                assert held.until_ms > self._tx.elapsed_ms, f"{operation} was refused, but its message is visible"
+        elif refusal.code == "already_delivered":
             topic = self.topics[operation.topic]
             if isinstance(operation, RedriveMessage):
                 topic = self.topics[dead_letter_topic(operation.topic, topic.state.config)]
@@ -338,6 +345,18 @@ class Model:
             else:
                 held = in_flight[message]
                 held.nonce, held.until_ms = held.nonce or receipt.nonce, self._tx.elapsed_ms + receipt.visibility_ms
+
+    def _redrive_from_queue(self, topic, operation):
+        message, consumer = topic.with_id((operation.log_index, operation.number)), topic.consumers[SQS_CONSUMER]
+        assert message.is_moved, f"{message} was returned to a queue that it has never been in"
+        if (held := consumer.in_flight.pop(message, None)) is None:
+            assert message in consumer.waiting, f"{message} was redriven after it had left the queue"
+            del consumer.waiting[message]
+            consumer.received.add(message)
+        else:
+            assert not held.nonce or held.until_ms <= self._tx.elapsed_ms, f"{message} was redriven while it was hidden"
+        consumer.turns.forget()
+        self._moving[message.body] += 1
 
     def _change(self, topic, operation, result):
         message = topic.with_id((operation.log_index, operation.number))

@@ -339,10 +339,19 @@ def settle_receipts(w, kind):
     return kind(*w.head(), receipts) if receipts else None
 
 
-@generates(sqs.StartMove, weight=2)
+@generates(sqs.StartMove, sqs.StartLimitedMove, weight=1.5)
 def start_move(w, kind):
-    destination = w.pick("", w.pick(*w.topic_names))
-    return kind(*w.head(), f"task{w.serial()}", destination, w.pick(0, 20)) if w.is_queue else None
+    destination, limit = w.pick("", w.pick(*w.topic_names)), [w.pick(1, 3)] * (kind is sqs.StartLimitedMove)
+    return kind(*w.head(), f"task{w.serial()}", destination, w.pick(0, 20), *limit) if w.is_queue else None
+
+
+@generates(edit.RedriveFromQueue, weight=4)
+def redrive_from_queue(w, kind):
+    if not w.is_queue:
+        return None
+    moved = [each for each in w.replicas.model.topics[w.topic].retained if each.is_moved]
+    message = w.pick(*moved) if moved else None
+    return kind(*w.head(), *((*message.id, *message.position) if message else w.message(w.topic)))
 
 
 @generates(sqs.CancelMove, weight=3)
