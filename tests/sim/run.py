@@ -18,6 +18,7 @@ from falconq_cluster.machine.commands.capacity import RETENTION_DEFAULT_MS
 from falconq_cluster.machine.commands.codec import ClientOperation
 from falconq_cluster.machine.commands.topics import ApplyRetentionWithGaps
 from falconq_cluster.machine.machine import NO_OP, Machine
+from falconq_cluster.machine.operations.retention import removes_settled
 from falconq_cluster.machine.stored_settings import Retention
 from falconq_cluster.machine.views.retention_scan import trim_now
 from tests.sim.clients.ordered import has_expiring_consumers, short_expiry
@@ -392,7 +393,18 @@ def _node(host: Host) -> RunningNode | None:
 def _is_due(machine: Machine, topic: str, is_leader: bool) -> bool:
     """A restarted follower has forgotten which gaps are erased, and sweeps them again only if it becomes the leader."""
     command = trim_now(machine, [topic], machine.log_time_ms)
-    return bool(command.topics or command.scans or (is_leader and isinstance(command, ApplyRetentionWithGaps)))
+    if is_leader and (isinstance(command, ApplyRetentionWithGaps) or _has_unscanned(machine, topic)):
+        return True
+    return bool(command.topics or command.scans)
+
+
+def _has_unscanned(machine: Machine, name: str) -> bool:
+    """Whether the leader has yet to look for settled messages in the topic."""
+    topic = machine.state.topics[name]
+    records = (level.settlements for each in topic.partitions for level in each.levels if level.retained_count)
+    return removes_settled(machine.state, topic) and any(
+        each is None or each.term != machine.applied_term or each.recent or each.unvisited for each in records
+    )
 
 
 def _is_trimmed(machine: Machine, is_leader: bool) -> bool:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import random
 import tarfile
 from collections.abc import Iterator
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -101,7 +102,7 @@ from falconq_cluster.machine.stored_settings import (
     TopicSettings,
 )
 from falconq_cluster.machine.versions import LATEST_VERSION
-from falconq_cluster.machine.views.retention_scan import trim_now
+from falconq_cluster.machine.views.retention_scan import remove_settled_now, trim_now
 from falconq_cluster.raft.journal.journal import Journal
 from falconq_cluster.raft.membership.disk_identity import load_or_create_identity
 from falconq_cluster.raft.replica import Replica
@@ -229,6 +230,9 @@ def commands(disk_id: str) -> list[list[AnyOperation]]:
         [append("failing", "92", "93", "94", key="a"), lease("failing", "c", 2)],
         [Settle(0, "failing", "c", [SettleItem(SettleKind.NACK, 0, 0, NONCE, 0, reason="timed out")])],
         [Settle(0, "failing", "c", [SettleItem(SettleKind.RELEASE, 0, 1, NONCE, 60_000)])],
+        [SetTopic(0, "straggler", 0, is_change=False, given=TopicSettings(retention=Retention(acked=True)))],
+        [append("straggler", "95", "96", "97"), append("straggler", "98"), lease("straggler", "c", 4)],
+        [AckRanges(0, "straggler", "c", [LeaseRange(0, 1, 3, NONCE)])],
     ]
 
 
@@ -255,9 +259,10 @@ def queue(name: str, target: str = "", delay_ms: int = 0) -> SetQueue:
 
 
 def _erasure(machine: Machine) -> Iterator[bytes]:
-    """Yields a last entry, which depends on the state that the others leave."""
-    command = Command("", 0, 0, [trim_now(machine, ["gaps"], machine.log_time_ms)])
-    yield encode_entry(encode_command(command), machine.log_time_ms, machine.elapsed_ms)
+    """Yields the last entries, which depend on the state that the others leave."""
+    for scan in (partial(trim_now, machine, ["gaps"]), partial(remove_settled_now, machine, "straggler")):
+        command = Command("", 0, 0, [scan(machine.log_time_ms)])
+        yield encode_entry(encode_command(command), machine.log_time_ms, machine.elapsed_ms)
 
 
 def write(directory: Path) -> None:

@@ -5,7 +5,7 @@ Rules (P12, P13, P15):
   the state goes on.
 - Results stay valid: a consumer never needs again what it has settled, and a moved one gets a new number.
 - Consumers newer than the scan are checked by the command.
-- A scan only reads, so it may be abandoned or repeated.
+- A scan changes nothing that is stored. Only a node that is no longer the leader may abandon one.
 """
 
 from __future__ import annotations
@@ -37,7 +37,9 @@ class RetentionScanner:
         *,
         log_time_ms: int,
         elapsed_ms: int,
+        finds_settled: bool = True,
     ) -> None:
+        """With `finds_settled`, the scan takes the record of recent settlements, so its result must be proposed."""
         self.machine, self.topic = machine, topic
         self.is_over = False
         """Whether the topic exceeds its limit of age or size."""
@@ -56,6 +58,7 @@ class RetentionScanner:
         """partition -> level -> lowest offset that a consumer needs; without levels that have nothing to trim."""
         self._held: list[tuple[str, int, int]] = []
         self.settled = SettledScan(machine, topic, self._index, list(topic.consumers.values()), elapsed_ms)
+        self._finds_settled = finds_settled
         self._steps = self._run()
 
     def look(self, looks: int) -> int:
@@ -114,7 +117,7 @@ class RetentionScanner:
             if kept and self._may_erase_gaps:
                 self._see_gaps(place, kept)
                 yield 1 + len(kept) // _LEVELS_PER_LOOK
-        if consumers and removes_settled(state, topic):
+        if self._finds_settled and consumers and removes_settled(state, topic):
             yield from self.settled.run(self._acked)
             # No unsettled message is dropped for the room that settled ones still take.
             self.is_over = self.is_over and not (self.settled.has_more and is_over_size(state, topic))
@@ -184,7 +187,7 @@ def trim_now(machine: Machine, names: Iterable[str], now_ms: int) -> ApplyRetent
     found, over, gaps = [], [], []
     for topic in (machine.state.topics[name] for name in names if name in machine.state.topics):
         times = {"log_time_ms": now_ms, "elapsed_ms": now_ms - machine.ahead_ms}
-        scan = RetentionScanner(machine, topic, **times)
+        scan = RetentionScanner(machine, topic, **times, finds_settled=False)
         scan.look(1 << 60)
         found.append(scan.found)
         gaps += scan.gaps

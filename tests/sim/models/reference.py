@@ -69,7 +69,7 @@ class Reference:
         """The results of settlements, by log index."""
         self._dedupe = OnceModel()
         self._queues = QueueModel(QUEUES)
-        self.kept = KeepModel()
+        self.kept = KeepModel(self.store)
         self.orders = OrderModel(ORDERED_TOPICS)
         self.tenants = TenantModel()
         self._sequences: set[tuple[str, int, int]] = set()
@@ -225,9 +225,11 @@ class Reference:
             raise Violation(f"{len(state.deletions)} deleted topics are not trimmed")
         for topic in state.topics.values():
             retention = topic.config.retention
-            if topic.config.overflow != REJECT and 0 < retention.messages < topic.retained_count:
-                raise Violation(f"{topic.name} keeps {topic.retained_count} messages, not {retention.messages}")
             has_attempts = any(consumer.attempts for consumer in topic.consumers.values())
+            # Settled messages that an attempt may replay are kept, but count toward no limit.
+            is_exact = topic.config.overflow != REJECT and not (retention.acked and has_attempts)
+            if is_exact and 0 < retention.messages < topic.retained_count:
+                raise Violation(f"{topic.name} keeps {topic.retained_count} messages, not {retention.messages}")
             if topic.has_unerased and not has_attempts:
                 raise Violation(f"{topic.name} has messages that are trimmed and not erased")
         numbers = {topic.number for topic in state.topics.values()}

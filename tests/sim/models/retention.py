@@ -4,6 +4,7 @@ The model is given each applied entry, and checks its results:
 
 - An append is stored, recognised as a duplicate, or refused, exactly as the model predicts.
 - A delayed message is released once, unchanged, and not before it is due.
+- Only a message that every consumer is done with is replaced by a gap, or left out of a limit.
 - A message is trimmed only if it is too old, if every consumer is done with it, or if the topic is over its limit. In
   the last case, the overflow policy chooses the messages, and no more are trimmed than necessary.
 
@@ -20,16 +21,18 @@ from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.codec import AnyOperation, Result
 from falconq_cluster.machine.commands.deliver import Leased, LeasePull, LeaseSettled, Pull, Pulled, Settle
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage
-from falconq_cluster.machine.commands.topics import ApplyRetention, Purge, Purged, TopicSet
+from falconq_cluster.machine.commands.topics import ApplyRetention, Purge, Purged, RemoveSettled, TopicSet
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.machine import Applied
 from falconq_cluster.machine.stored_settings import DROP_LOWEST, DROP_OLDEST, REJECT
+from falconq_cluster.machine.versions import SETTLED_GAPS_VERSION
 from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.machine.views.topics import Views
+from falconq_cluster.storage.store import Reader
 from tests.sim.clients.retention import PARTITIONS, RETENTION_TOPICS
 from tests.sim.models.dead_letters import is_buried
 from tests.sim.models.edits import amended
-from tests.sim.models.retention_consumers import Consumer, Message, leased, pulled, refused_attempt, settled
+from tests.sim.models.retention_consumers import Consumer, Message, Place, leased, pulled, refused_attempt, settled
 from tests.sim.models.retention_topics import Delayed, KeptTopic, record_of
 from tests.sim.world.moment import Moment
 from tests.sim.world.time import Violation
@@ -40,7 +43,8 @@ PEEKED_MAX = 100_000
 class KeepModel:
     """Follows the topics in `KEPT_TOPICS`."""
 
-    def __init__(self) -> None:
+    def __init__(self, store: Reader) -> None:
+        self._reader = store
         self.topics: dict[str, KeptTopic] = {}
         self._now = Moment()
         self.results: dict[int, list[Result]] = {}
@@ -62,6 +66,11 @@ class KeepModel:
                 if name in self.topics:
                     self._trimmed(self.topics[name], views)
             return
+        if isinstance(operation, RemoveSettled):
+            for named in operation.levels:
+                if named.topic in self.topics:
+                    self._removed(self.topics[named.topic], (named.partition, named.level), views)
+            return
         if isinstance(operation, ReleaseScheduled):
             for topic in self.topics.values():
                 self._released(topic, views)
@@ -78,7 +87,7 @@ class KeepModel:
             case ChangeMessage() | CancelMessage(), _:
                 amended(known, operation, result, self._now.log)
             case AppendMany(), _:
-                self._appended(known, operation, result, index)
+                self._appended(known, operation, result, index, views.version)
             case Purge(), Purged():
                 kept = list(known.kept())
                 if result.count != len(kept):
@@ -103,9 +112,12 @@ class KeepModel:
 
     # Appends.
 
-    def _appended(self, topic: KeptTopic, operation: AppendMany, result: Result, index: int) -> None:
+    def _appended(self, topic: KeptTopic, operation: AppendMany, result: Result, index: int, version: int) -> None:
         key = operation.dedupe_id.name if operation.dedupe_id is not None else ""
-        first, refusal = topic.first(key, self._now.elapsed), _refusal_of(topic, operation)
+        first, kept = topic.first(key, self._now.elapsed), list(topic.kept())
+        if version >= SETTLED_GAPS_VERSION and not isinstance(result, Refused):
+            kept = [message for message in kept if not self.may_be_settled(topic, message)]
+        refusal = _refusal_of(topic, operation, kept)
         match result:
             case Refused(code="expired"):
                 return
@@ -156,7 +168,9 @@ class KeepModel:
     # Pulls.
 
     def _delivered(self, topic: KeptTopic, operation: Pull | LeasePull, result: Pulled | Leased, views: Views) -> None:
-        consumer = topic.consumers.setdefault(result.consumer, Consumer())
+        # A new consumer counts gaps as lost if they are trimmed before it passes them.
+        gap_count = sum(message.is_in_gap for partition in topic.partitions for message in partition)
+        consumer = topic.consumers.setdefault(result.consumer, Consumer(lost_most=gap_count))
         if isinstance(operation, Pull) and isinstance(result, Pulled):
             pulled(topic, consumer, operation, result, self._now)
             ranges = result.ranges
@@ -190,19 +204,34 @@ class KeepModel:
         if max(map(_RANKS[overflow], too_many)) > min(map(_RANKS[overflow], left)):
             raise Violation(f"{too_many} were trimmed before some of {left}, against the policy {overflow}")
 
+    def _removed(self, topic: KeptTopic, line: Place, views: Views) -> None:
+        """Checks that only settled messages of this level were replaced by gaps, and follows split batches."""
+        level, gone = views.state.topics[topic.name].partitions[line[0]].levels[line[1]], []
+        for message in topic.lines[line]:
+            batch = level.last_batch(self._reader, message.place[1])
+            if batch is not None and not batch.is_gap and batch.base != message.base:
+                message.bases.append(batch.base)
+            if not message.is_gone and (level.is_trimmed(message.place[1]) or batch is None or batch.is_gap):
+                message.is_in_gap = True
+                gone.append(message)
+        if needed := [message for message in gone if not self._is_settled(topic, message, views)]:
+            raise Violation(f"{needed} were replaced by a gap, but are not settled")
+        self._drop(topic, gone)
+
     def _may_be_trimmed(self, topic: KeptTopic, message: Message, views: Views) -> bool:
         """Returns whether the message is too old, or every consumer is done with it."""
-        retention = topic.config.retention
-        if 0 < retention.ms <= self._now.log - message.stamp_ms:
-            return True
-        return (
-            retention.acked
-            and bool(topic.consumers)
-            and all(
-                consumer.may_be_done_with(message, self._now)
-                and (not consumer.has_died(message, self._now) or is_buried(views, topic.name, name, message.place))
-                for name, consumer in topic.consumers.items()
-            )
+        is_old = 0 < topic.config.retention.ms <= self._now.log - message.stamp_ms
+        return is_old or self._is_settled(topic, message, views)
+
+    def may_be_settled(self, topic: KeptTopic, message: Message) -> bool:
+        """Returns whether the topic may have stopped counting the message, because every consumer is done with it."""
+        is_done = all(consumer.may_be_done_with(message, self._now) for consumer in topic.consumers.values())
+        return topic.config.retention.acked and bool(topic.consumers) and is_done
+
+    def _is_settled(self, topic: KeptTopic, message: Message, views: Views) -> bool:
+        return self.may_be_settled(topic, message) and all(
+            not consumer.has_died(message, self._now) or is_buried(views, topic.name, name, message.place)
+            for name, consumer in topic.consumers.items()
         )
 
     def _drop(self, topic: KeptTopic, gone: Sequence[Message]) -> None:
@@ -213,7 +242,7 @@ class KeepModel:
         self.trimmed_count += len(gone)
 
 
-def _refusal_of(topic: KeptTopic, operation: AppendMany) -> str:
+def _refusal_of(topic: KeptTopic, operation: AppendMany, kept: Sequence[Message]) -> str:
     """Returns the error code with which the append must be refused, or an empty string if it must be stored."""
     if any(len(topic.partitions[partition]) - 1 != last for partition, last in operation.expected):
         return "offset_conflict"
@@ -222,7 +251,7 @@ def _refusal_of(topic: KeptTopic, operation: AppendMany) -> str:
         return "body_too_large"
     if overflow == DROP_OLDEST:
         return ""
-    levels = sorted(message.level for message in topic.kept())
+    levels = sorted(message.level for message in kept)
     for part in operation.parts:
         for _ in range(len(levels) + part.count - most):
             if overflow == REJECT or not levels or levels[0] > part.level:

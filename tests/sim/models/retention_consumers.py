@@ -40,7 +40,8 @@ class Message:
     had_id: bool = False
     """Whether it got its id before this position, because it was delayed or moved by an edit."""
     is_gone: bool = False
-    """Whether it was trimmed."""
+    """Whether it was trimmed, or replaced by a gap."""
+    is_in_gap: bool = False
     is_cancelled: bool = False
     """Whether it was cancelled, or moved elsewhere by an edit. Its offset stays in use."""
 
@@ -330,6 +331,6 @@ class Giving:
     def _lines_with_expired(self) -> Iterator[Place]:
         for place, line in self._stock.lines.items():
             for message in line[self._consumer.passed.get(place, 0) :]:
-                if message.is_over(self._now.log) and not message.is_gone:
+                if message.is_in_gap or (message.is_over(self._now.log) and not message.is_gone):
                     yield place
                     break

@@ -18,6 +18,7 @@ from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.state.lease_runs import LeaseRun
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.stored_settings import REJECT
+from falconq_cluster.machine.versions import SETTLED_GAPS_VERSION
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.storage.store import Reader
 from tests.sim.clients.publishers import DONE, Request
@@ -39,7 +40,9 @@ def check_kept(model: KeepModel, machine: Machine, reader: Reader, request: Sequ
     for name, topic in model.topics.items():
         state = machine.state.topics[name]
         _check_messages(views, topic)
-        _check_limits(topic, now.log)
+        _check_limits(model, topic, now.log)
+        if machine.cluster.version >= SETTLED_GAPS_VERSION:
+            _check_settled(topic)
         _check_store(reader, topic, state, now.elapsed)
         check_graves(views, name, topic, topic.consumers, now)
         for consumer_name, consumer in topic.consumers.items():
@@ -67,13 +70,13 @@ def _check_messages(views: Views, topic: KeptTopic) -> None:
             raise Violation(f"{message_id} of {topic.name} was cancelled, but is still at {places}")
 
 
-def _check_limits(topic: KeptTopic, now_ms: int) -> None:
+def _check_limits(model: KeepModel, topic: KeptTopic, now_ms: int) -> None:
     """Checks that no message is retained or delayed for too long."""
     retention, kept = topic.config.retention, list(topic.kept())
     late = [delayed for delayed in topic.waiting.values() if delayed.due_ms + LATE_MS < now_ms]
     if late:
         raise Violation(f"{late} of {topic.name} are overdue, but still delayed at {now_ms}")
-    if topic.config.overflow != REJECT and len(kept) > topic.kept_max:
+    if topic.config.overflow != REJECT and sum(not model.may_be_settled(topic, each) for each in kept) > topic.kept_max:
         raise Violation(f"{topic.name} keeps {len(kept)} messages, not {topic.kept_max}")
     old = [message for message in kept if 0 < retention.ms <= now_ms - message.stamp_ms - LATE_MS]
     if old:
@@ -82,6 +85,18 @@ def _check_limits(topic: KeptTopic, now_ms: int) -> None:
         for message in [message for message in line if not message.is_gone][:1]:
             if all(consumer.is_done_with(message) for consumer in topic.consumers.values()):
                 raise Violation(f"{topic.name} keeps {message}, which all consumers have settled")
+
+
+def _check_settled(topic: KeptTopic) -> None:
+    """Checks that every stored batch has a message that a consumer or an attempt needs, if the topic has `acked`."""
+    consumers = topic.consumers.values()
+    ranges = [found for consumer in consumers for _, _, of_one in consumer.attempts.values() for found in of_one]
+    needed = [*topic.messages_of(ranges)]
+    needed += [message for message in topic.kept() if not all(each.is_done_with(message) for each in consumers)]
+    batches = {(message.line, message.base) for message in needed}
+    settled = [message for message in topic.kept() if (message.line, message.base) not in batches]
+    if settled and topic.config.retention.acked and consumers:
+        raise Violation(f"{topic.name} keeps {settled}, whose batches all consumers have settled")
 
 
 def _check_store(reader: Reader, topic: KeptTopic, state: TopicState, elapsed_ms: int) -> None:
@@ -96,9 +111,10 @@ def _check_store(reader: Reader, topic: KeptTopic, state: TopicState, elapsed_ms
         for level in range(len(topic.config.levels)):
             line = topic.lines.get((number, level), [])
             prefix = keys.level_prefix(state.number, number, level)
-            stored = [keys.read_batch_key(key).base for key in reader.scan_keys(prefix, keys.prefix_end(prefix))]
+            batches = map(keys.read_batch_key, reader.scan_keys(prefix, keys.prefix_end(prefix)))
+            stored = [batch.base for batch in batches if not batch.is_gap]
             gone = list(takewhile(lambda message: message.is_gone, line))
-            kept = {message.base for message in line[len(gone) :]}
+            kept = {message.base for message in line if not message.is_gone}
             first = named.get((number, level), len(topic.partitions[number]))
             may = kept | {message.base for message in gone if message.base >= first}
             if not kept <= set(stored) <= may:

@@ -131,6 +131,7 @@ def redrive_from_queue(tx: Transaction, operation: RedriveFromQueue) -> Redriven
         return Refused(code, f"{stays}: {reason}")
     if held is None:
         take_out_of_turn(tx, topic, consumer, partition, found.level, ordinal)
+        topic.note_settled(partition.number, found.level, found.batch.base, found.offset + 1, tx.elapsed_ms)
     else:
         drop_in_flight(tx, topic, consumer, recall(tx, topic, consumer, held))
         store_idle(tx, topic, consumer)

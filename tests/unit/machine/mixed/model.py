@@ -44,7 +44,7 @@ from falconq_cluster.machine.commands.deliver import (
 from falconq_cluster.machine.commands.directory import DirectoryOperation
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveFromQueue, RedriveMessage
 from falconq_cluster.machine.commands.sqs import DELETE, DeleteQueue, PurgeQueue, SettleReceipts
-from falconq_cluster.machine.commands.topics import ApplyRetention, DeleteTopic, Purge, PurgeWithDelayed
+from falconq_cluster.machine.commands.topics import ApplyRetention, DeleteTopic, Purge, PurgeWithDelayed, RemoveSettled
 from falconq_cluster.machine.delivery.retries import unsettled
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import batch_records, iter_records, read_batch_header
@@ -80,6 +80,7 @@ class Message:
     expires_ms: int = 0
     is_cancelled: bool = False
     is_trimmed: bool = False
+    is_in_gap: bool = False
     is_moved: bool = False
     """Whether it came from another topic, and not from a publisher."""
 
@@ -429,34 +430,40 @@ class Model:
         state, before_count = topic.state, len(topic.retained)
         if state.retained_count == before_count:
             return
-        trimmed = [
-            each
-            for each in topic.retained
-            if state.partitions[each.partition].levels[each.level].is_trimmed(each.offset)
-        ]
+        trimmed = [each for each in topic.retained if self._is_removed(topic, each)]
         assert len(trimmed) == before_count - state.retained_count
         live = [each for each in trimmed if not each.is_cancelled and not each.is_expired(self._tx.log_time_ms)]
         if isinstance(operation, ApplyRetention):
             early = [each for each in live if not self._has_served_its_time(topic, each)]
             most = 0 if state.config.overflow == REJECT else state.config.retention.messages
             assert not early or 0 < most <= before_count - len(early), f"retention has lost {early}"
+        elif isinstance(operation, RemoveSettled):
+            assert all(self._is_settled(topic, each) for each in live), f"some of {live} are not settled"
         elif isinstance(operation, Redrive | Expire) and state.is_dead_letters:
             self._moving.update(each.body for each in live)
         else:
             assert isinstance(operation, Purge | PurgeQueue), f"{live} have vanished"
             assert operation.topic == state.name
         for message in trimmed:
-            message.is_trimmed = True
+            message.is_trimmed, message.is_in_gap = True, isinstance(operation, RemoveSettled)
             del topic.retained[message]
             for consumer in topic.consumers.values():
                 consumer.lost_count += message in consumer.waiting and not message.has_ttl
                 if consumer.waiting.pop(message, False) is None:
                     consumer.turns.forget()
 
+    def _is_removed(self, topic, message):
+        level = topic.state.partitions[message.partition].levels[message.level]
+        if level.is_trimmed(message.offset) or not level.gap_count:
+            return level.is_trimmed(message.offset)
+        return level.last_batch(self._tx.reader, message.offset).is_gap
+
     def _has_served_its_time(self, topic, message):
+        is_old = 0 < topic.state.config.retention.ms <= self._tx.log_time_ms - message.stamp_ms
+        return is_old or self._is_settled(topic, message)
+
+    def _is_settled(self, topic, message):
         retention, consumers = topic.state.config.retention, topic.consumers.values()
-        if 0 < retention.ms <= self._tx.log_time_ms - message.stamp_ms:
-            return True
         is_needed = any(message in each.waiting or message in each.in_flight for each in consumers)
         return retention.acked and bool(consumers) and not is_needed
 

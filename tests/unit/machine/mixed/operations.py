@@ -38,7 +38,8 @@ from falconq_cluster.machine.stored_settings import (
     dead_letter_topic,
 )
 from falconq_cluster.machine.versions import LATEST_VERSION
-from falconq_cluster.machine.views.retention_scan import trim_now
+from falconq_cluster.machine.views.retention_scan import remove_settled_now, trim_now
+from falconq_cluster.machine.views.settled_scan import WAIT_MS
 from tests.unit.machine.mixed.workload import TOPICS
 
 NODES = "n3", "n1", "n4", "n2"
@@ -375,6 +376,13 @@ def expire(w, kind):
 def apply_retention(w, kind):
     """The real scan decides which of the two operations it needs."""
     return trim_now(w.node.machine, w.some(w.state.topics.sorted_names, 3), w.node.now_ms)
+
+
+@generates(topics.RemoveSettled, weight=2, is_alone=True)
+def remove_settled(w, kind):
+    if w.topic not in w.state.topics:
+        return None
+    return remove_settled_now(w.node.machine, w.topic, w.node.now_ms + w.pick(0, WAIT_MS, WAIT_MS))
 
 
 @generates(append.ReleaseScheduled, topics.EraseDeleted, weight=2, is_alone=True)

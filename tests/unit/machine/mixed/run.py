@@ -36,9 +36,13 @@ from falconq_cluster.machine.format.rows import RUN
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.operations import append
 from falconq_cluster.machine.operations.cleanup import is_due
+from falconq_cluster.machine.operations.retention import removes_settled
 from falconq_cluster.machine.state import leases_in_flight, levels, timeline
 from falconq_cluster.machine.state.invariants import broken
 from falconq_cluster.machine.versions import LATEST_VERSION
+from falconq_cluster.machine.views.retention_scan import is_due as is_trimmable
+from falconq_cluster.machine.views.retention_scan import remove_settled_now, trim_now
+from falconq_cluster.machine.views.settled_scan import WAIT_MS
 from tests.unit.machine.helpers import problems_of
 from tests.unit.machine.mixed.operations import GENERATORS, NODES, settle_item, write_directory
 from tests.unit.machine.mixed.replicas import Replicas
@@ -114,6 +118,7 @@ class Run:
                 for _ in range(ENTRY_COUNT):
                     self._step()
                 assert problems_of(self.node) == []
+                self._remove_settled()
                 self._drain()
                 self._delete_everything()
             except Exception as error:
@@ -251,6 +256,29 @@ class Run:
                 return
         raise AssertionError("the upkeep never ends")
 
+    def _remove_settled(self):
+        """Does the leader's upkeep for settled messages. Afterwards, no record batch may have only settled ones."""
+        state, now_ms = self.node.machine.state, self.node.now_ms + WAIT_MS
+        for name, topic in self.model.topics.items():
+            if not removes_settled(state, topic.state):
+                continue
+            # The random part has dropped some of the operations that its scans returned.
+            topic.state.forget_settlements()
+            for _ in range(1000):
+                self._apply(trim_now(self.node.machine, [name], self.node.now_ms))
+                self._apply(operation := remove_settled_now(self.node.machine, name, now_ms))
+                if operation.is_last and not operation.levels and not is_trimmable(self.node.machine, name, 0):
+                    break
+            consumers, needed = topic.consumers.values(), {}
+            replayable = [each.row.ranges for consumer in consumers for each in consumer.state.attempts]
+            replayed = {message for ranges in replayable for message in topic.at(ranges)}
+            for message in topic.retained:
+                level = topic.state.partitions[message.partition].levels[message.level]
+                batch = message.partition, level.last_batch(self.node.store, message.offset).base
+                is_owed = any(message in each.waiting or message in each.in_flight for each in consumers)
+                needed[batch] = needed.get(batch) or is_owed or message in replayed or message.is_cancelled
+            assert all(needed.values()), f"settled batches of {name} are left: {needed}"
+
     def _drain(self):
         """Lets every consumer receive and acknowledge all that it is owed."""
         w, state = self.workload, self.node.machine.state
@@ -278,9 +306,9 @@ class Run:
             self._check_counts(self.model.topics[topic], name, consumer)
 
     def _check_counts(self, topic, name, consumer):
-        """Compares the view of a drained consumer with the model. Cancelled and expired messages may count or not."""
+        """Compares the view of a drained consumer with the model. Messages that it skips may count or not."""
         view = self.node.views.consumers.consumer(topic.state.name, name)
-        doubtful_count = sum(each.is_cancelled or each.has_ttl for each in topic.messages.values())
+        doubtful_count = sum(each.is_cancelled or each.has_ttl or each.is_in_gap for each in topic.messages.values())
         assert sum(view.lag) <= doubtful_count
         # Messages that version 7 has blocked stay in memory after a purge, until retention or a pull drops them.
         left = [topic.messages[each.partition, each.offset] for each in consumer.state.in_flight if each.row.is_blocked]
