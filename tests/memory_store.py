@@ -88,6 +88,9 @@ class MemoryStore(_View):
     def is_behind(self) -> bool:
         return False
 
+    def drop_history(self, bytes_min: int) -> None:
+        """This store keeps no records of its work."""
+
     def compact(self, start: bytes, stop: bytes) -> None:
         """Nothing to do: deleted keys take no space here."""
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from bench.fairness import cost, scale, waiting
+from bench.fairness import cost, failing, scale, waiting
 
 
 def measure(rounds: int, seconds: int, only: str) -> Iterator[str]:
     parts = {
         "cost": cost.measure(rounds, seconds),
+        "failures": failing.failures(),
+        "straggler": failing.straggler(),
         "flood": scale.floods(),
         "keys": scale.many_keys(),
         "waiting": waiting.measure(),

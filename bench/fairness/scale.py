@@ -104,9 +104,9 @@ def floods() -> Iterator[str]:
             yield f"| {title} | {position} | {entry_count} | {max(node.entry_ms):.1f} |"
 
 
-def _private_mb() -> float:
+def private_mb(pid: int | str = "self") -> float:
     """Leaves out the store's mapped files, which the kernel takes back when it needs to."""
-    line = next(line for line in Path("/proc/self/status").read_text().splitlines() if line.startswith("RssAnon"))
+    line = next(line for line in Path(f"/proc/{pid}/status").read_text().splitlines() if line.startswith("RssAnon"))
     return int(line.split()[1]) / 1000
 
 
@@ -122,14 +122,14 @@ def many_keys() -> Iterator[str]:
     with ExitStack() as stack:
         nodes, heads = [], []
         for key_count in (100, 100_000, MILLION):
-            before = _private_mb(), sys.getallocatedblocks()
+            before = private_mb(), sys.getallocatedblocks()
             node = stack.enter_context(_node())
             node.configure("key")
             node.publish(f"tenant-{number % key_count}" for number in range(max(key_count, 200_000)))
             node.catch_up()
             entry_ms = f"{statistics.quantiles(node.entry_ms, n=100)[-1]:.0f}, {max(node.entry_ms):.0f}"
             node.entry_ms.clear()
-            added = f"{_private_mb() - before[0]:.0f} | {sys.getallocatedblocks() - before[1]:,}"
+            added = f"{private_mb() - before[0]:.0f} | {sys.getallocatedblocks() - before[1]:,}"
             heads.append(f"| {key_count:,} | {added} | {entry_ms} |")
             nodes.append(node)
         turns = [[(_pull_us(node, 1), _pull_us(node, 10)) for node in nodes] for _ in range(TURNS)]

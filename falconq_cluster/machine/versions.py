@@ -69,6 +69,8 @@ FAILURE_DETAILS_VERSION = 9
 """A nack can carry an error, a release can postpone its message, and a consumer counts its failures."""
 SETTLED_GAPS_VERSION = 9
 """With `retention.acked`, settled messages count toward no limit, and become gaps while older ones are unsettled."""
+LONG_TURNS_VERSION = 9
+"""In a large pull, a key delivers several messages in its turn."""
 UNGROUPED_ORDER_VERSION = 9
 """In a fair SQS queue, messages without a group go before later messages."""
 PARTIAL_MOVES_VERSION = 9

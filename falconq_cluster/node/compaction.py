@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from falconq_cluster.clock import Clock
-from falconq_cluster.errors import StopProcess
+from falconq_cluster.errors import CorruptionError, StopProcess
 from falconq_cluster.machine.events import Erased, Event
 from falconq_cluster.machine.format import keys
 from falconq_cluster.raft.ports import DiskWorker
@@ -23,6 +23,8 @@ COMPACTED_BYTES_MIN = 64 << 20
 """Trimmed bytes that start a compaction while there is more to trim."""
 LAST_BYTES_MIN = 1 << 20
 """Trimmed bytes that start a compaction once nothing is left to trim."""
+HISTORY_BYTES_MAX = 8 << 20
+"""The growth of LevelDB's records of its own work after which they are dropped."""
 RANGES_MAX = 100
 GAP_BYTES_MAX = 64 << 10
 """Beyond `RANGES_MAX`, a range is joined to the last one if no more than this is stored between them."""
@@ -94,6 +96,11 @@ class Compaction:
 
     def _compacted(self, error: BaseException | None) -> None:
         self._is_busy = False
+        try:
+            if error is None and not self._is_stopped:
+                self._store().drop_history(HISTORY_BYTES_MAX)
+        except (OSError, CorruptionError) as failure:
+            error = failure
         if error is not None:
             self._fatal(stop_for("the store could not be compacted", error))
             return

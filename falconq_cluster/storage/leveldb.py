@@ -7,6 +7,7 @@ Rules:
 - LevelDB maps its tables into memory. If one shrinks or its disk fails while it is mapped, a read ends the process
   with SIGBUS. `open` finds a table that has lost its end.
 - `flush` moves all earlier writes into tables, and raises when it cannot tell that it did.
+- LevelDB's `LOG` and `MANIFEST` grow with every flush and compaction, and are renewed only when it is opened.
 - LevelDB is closed only when no call into it runs and no iterator is open: it frees memory that they use.
 """
 
@@ -16,6 +17,7 @@ import errno
 import os
 import re
 import threading
+from functools import partial
 from itertools import takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -158,9 +160,12 @@ class LevelSnapshot(_LevelReader):
 class LevelStore(_LevelReader):
     """Implements `Store` on a directory that no other process has open."""
 
-    def __init__(self, path: str, database: Any, on_trouble: Callable[[Trouble], None]) -> None:
-        super().__init__(path, database, on_trouble)
-        self._database = database
+    def __init__(self, path: str, open_database: Callable[[], Any], on_trouble: Callable[[Trouble], None]) -> None:
+        self._open_database = open_database
+        self._database = open_database()
+        super().__init__(path, self._database, on_trouble)
+        self._history_bytes = _history_bytes(path)
+        """The size of `LOG` and `MANIFEST` when LevelDB was last opened."""
         self._snapshots: WeakSet[LevelSnapshot] = WeakSet()
         self._working = threading.Lock()
         """Held by every blocking call, so that a close waits for them."""
@@ -188,27 +193,36 @@ class LevelStore(_LevelReader):
         refuse_unnamed_tables(path)
         for log in _log_files(path):
             log.unlink()
+        open_database = partial(
+            _open_database,
+            path,
+            write_buffer_size=write_buffer_bytes,
+            lru_cache_size=cache_bytes,
+            max_file_size=table_bytes,
+            max_open_files=open_tables_max + 10,  # LevelDB keeps ten for its other files.
+            block_size=block_bytes,
+            compression="snappy" if is_compressed else None,
+        )
+        return cls(path, open_database, on_trouble)
+
+    def drop_history(self, bytes_min: int) -> None:
+        """Opens LevelDB again if `LOG` and `MANIFEST` have grown by this much, and nothing uses it at this moment.
+
+        This blocks while LevelDB writes its buffer to a table, so call it after a compaction, which has emptied that.
+        Raises: OSError, CorruptionError. The store is closed then.
+        """
+        if self._iterators or self.has_snapshots or not self._working.acquire(blocking=False):
+            return
         try:
-            database = plyvel.DB(
-                path,
-                create_if_missing=True,
-                write_buffer_size=write_buffer_bytes,
-                lru_cache_size=cache_bytes,
-                max_file_size=table_bytes,
-                max_open_files=open_tables_max + 10,  # LevelDB keeps ten for its other files.
-                block_size=block_bytes,
-                compression="snappy" if is_compressed else None,
-                bloom_filter_bits=10,
-                paranoid_checks=True,  # so that a merge of tables does not copy damaged data
-            )
-        except plyvel.Error as error:
-            raise trouble_of(path, error) from error
-        try:
-            _refuse_truncated_tables(path, database)
-        except (CorruptionError, OSError):
-            database.close()
-            raise
-        return cls(path, database, on_trouble)
+            if isinstance(self._source, _Retired) or _history_bytes(self._path) - self._history_bytes < bytes_min:
+                return
+            self.retire()
+            self._database.close()
+            self._source = self._database = self._open_database()
+            Path(self._path, "LOG.old").unlink(missing_ok=True)
+            self._history_bytes = _history_bytes(self._path)
+        finally:
+            self._working.release()
 
     def write(self, changes: Sequence[Change]) -> None:
         self._write(self._source, changes)
@@ -315,6 +329,24 @@ class LevelStore(_LevelReader):
                 finish()
             finally:
                 self._database.close()
+
+
+def _open_database(path: str, **options: Any) -> Any:
+    try:
+        # With `paranoid_checks`, a merge of tables does not copy damaged data.
+        database = plyvel.DB(path, create_if_missing=True, bloom_filter_bits=10, paranoid_checks=True, **options)
+    except plyvel.Error as error:
+        raise trouble_of(path, error) from error
+    try:
+        _refuse_truncated_tables(path, database)
+    except (CorruptionError, OSError):
+        database.close()
+        raise
+    return database
+
+
+def _history_bytes(path: str) -> int:
+    return sum(file.stat().st_size for pattern in ("LOG", "MANIFEST-*") for file in Path(path).glob(pattern))
 
 
 def refuse_unnamed_tables(path: str) -> None:

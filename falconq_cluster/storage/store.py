@@ -73,6 +73,9 @@ class Store(Reader, Protocol):
         Raises: OSError, StoreClosedError.
         """
 
+    def drop_history(self, bytes_min: int) -> None:
+        """Drop the records of the store's own work once they have this size. Raises: OSError, CorruptionError."""
+
     def retire(self) -> None:
         """End all use: from now on reads and writes raise, also on snapshots. Does not block; idempotent."""
 

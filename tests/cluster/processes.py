@@ -16,6 +16,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -107,6 +108,14 @@ class Node:
         """The directory of the LevelDB that is in use."""
         pointer = self.data / "store" / POINTER
         return pointer.with_name(pointer.read_text() if pointer.exists() else "0")
+
+    def store_bytes(self) -> int:
+        """Returns the size of LevelDB's files."""
+        total = 0
+        for file in self.store.iterdir():
+            with suppress(FileNotFoundError):  # A compaction has just removed it.
+                total += file.stat().st_size
+        return total
 
     def command(self) -> list[str]:
         arguments = ["serve", "--node-id", self.name, "--data-dir", str(self.data)]

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import asynccontextmanager, suppress
 
-from falconq_cluster.client import AsyncClient, NewMessage
+from falconq_cluster.client import AsyncClient, Nack, NewMessage
 from falconq_cluster.client.errors import AlreadyDelivered
 from falconq_cluster.errors import EXIT_BUG
 from falconq_cluster.machine.versions import LATEST_VERSION
@@ -26,25 +26,25 @@ class Load:
     """Cancels waiting messages while both consumers pull, so that the three often share a log entry."""
 
     def __init__(self, client):
-        self._client = client
+        self.client = client
 
     async def declare(self):
-        await self._client.put_topic(TOPIC, {"fairness": "key"})
+        await self.client.put_topic(TOPIC, {"fairness": "key"})
         for name in CONSUMERS:
-            await self._client.put_consumer(TOPIC, name)
+            await self.client.put_consumer(TOPIC, name)
 
     async def run(self):
         batch = [NewMessage(number, partition_key=key) for key in KEYS for number in range(200)]
-        waiting = [each.id for each in await self._client.publish_batch(TOPIC, batch)][-CANCELLATIONS:]
+        waiting = [each.id for each in await self.client.publish_batch(TOPIC, batch)][-CANCELLATIONS:]
 
         async def cancel():
             while waiting:
                 with suppress(AlreadyDelivered):
-                    await self._client.cancel_message(TOPIC, waiting.pop())
+                    await self.client.cancel_message(TOPIC, waiting.pop())
 
         async def work(name):
             while waiting:
-                for message in await self._client.pull(TOPIC, name):
+                for message in await self.client.pull(TOPIC, name):
                     await message.ack()
 
         async with asyncio.TaskGroup() as group:
@@ -96,6 +96,28 @@ async def test_a_rolling_upgrade_from_0_2_0_stops_no_node(make_cluster, tmp_path
             assert len(cluster.running) == 3
             await restart(cluster, node)
         await assert_all_agree(cluster, load)
+
+
+async def test_leased_and_failed_messages_of_0_2_0_carry_over_in_a_rolling_upgrade(make_cluster, tmp_path):
+    async with running(cluster := make_cluster(), earlier_release(RELEASE_0_2_0, tmp_path)) as load:
+        client = load.client
+        await client.put_topic("old", {"fairness": "key", "retention": {"acked": True}})
+        await client.publish_batch("old", [NewMessage(number, partition_key=KEYS[number % 5]) for number in range(300)])
+        messages = await client.pull("old", "workers", count=300, lease_ms=3_600_000)
+        leased, failed, done = messages[:10], messages[10:110], messages[110:]
+        nacks = [Nack(each.lease.id, delay_ms=0) for each in failed]
+        await client.settle("old", "workers", ack=[each.lease.id for each in done], nack=nacks)
+        for node in [*await cluster.followers(), await cluster.leader()]:
+            await restart(cluster, node)
+
+        async def is_converted():
+            return (await client.topic("old")).stored_count == len(leased) + len(failed)
+
+        await until("the settled messages are gone", is_converted)
+        again = await client.pull("old", "workers", count=300)
+        assert sorted((each.id, each.delivery_count) for each in again) == sorted((each.id, 2) for each in failed)
+        assert not (await client.settle("old", "workers", ack=[each.lease.id for each in [*leased, *again]])).failed
+        await cluster.compare_stores()
 
 
 async def test_an_upgraded_leader_stops_no_node_of_0_2_0_when_the_consumers_are_new(make_cluster, tmp_path):

@@ -16,6 +16,7 @@ from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.stored_settings import Retention, TopicSettings
 from falconq_cluster.machine.views.retention_scan import is_due, trim_now
+from falconq_cluster.node import compaction
 from falconq_cluster.node.compaction import COMPACTED_BYTES_MIN, Compaction
 from falconq_cluster.storage.leveldb import LevelStore
 from tests.unit.broker.manual_clock import ManualClock
@@ -117,3 +118,29 @@ def test_the_files_shrink_when_a_topic_with_many_partitions_is_purged(node: Node
     node.send(Purge(0, "t"))
     node.trim()
     assert node.store.disk_bytes < 4 * MIB
+
+
+def test_the_records_of_compactions_do_not_grow_with_the_traffic(node, tmp_path, monkeypatch):
+    monkeypatch.setattr(compaction, "HISTORY_BYTES_MAX", 4096)
+    for _ in range(15):
+        list(publish(node, 2))
+        node.send(Purge(0, "t"))
+        node.trim()
+    files = [*tmp_path.glob("store/LOG*"), *tmp_path.glob("store/MANIFEST-*")]
+    assert sum(file.stat().st_size for file in files) < 8192
+    assert Machine.load(node.store).digest == node.machine.digest
+
+
+def test_the_store_keeps_its_records_while_a_scan_or_a_snapshot_reads_it(node):
+    list(publish(node, 2))
+    scan = node.store.scan_keys(b"", b"\xff")
+    first = next(scan)
+    node.store.drop_history(0)
+    everything = [first, *scan]
+    del scan
+    snapshot = node.store.snapshot()
+    node.store.drop_history(0)
+    assert list(snapshot.scan_keys(b"", b"\xff")) == everything
+    snapshot.close()
+    node.store.drop_history(0)
+    assert list(node.store.scan_keys(b"", b"\xff")) == everything

@@ -116,6 +116,7 @@ class LeaseEach(TopicRequest, frozen=True, tag=38):
     """Lease one message for each nonce. It does the work of that many pulls of one consumer, and chooses only once."""
 
     since: ClassVar[int] = LEASE_EACH_VERSION
+    is_of_worker: ClassVar[bool] = True
     consumer: str
     lease_ms: int
     level_min: int

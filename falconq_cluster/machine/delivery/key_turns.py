@@ -1,8 +1,8 @@
 """Turns: one pull takes new messages from a consumer's key queues.
 
 Rules (P16):
-- In its turn a key delivers one message. An ordered key delivers up to the consumer's `messagesPerKey`, and is then
-  locked until all of them are settled.
+- In its turn a key delivers one message, or a tenth of a large pull. An ordered key delivers up to the consumer's
+  `messagesPerKey`, and is then locked until all of them are settled.
 - A key's retries use its turns. They alternate with its new messages, or go first if the key is ordered.
 - A key whose next message does not fit into the pull keeps its turn.
 - A pull skips a bounded number of messages and keys that can't be delivered, and then ends (P12).
@@ -32,8 +32,10 @@ from falconq_cluster.machine.state.leases_in_flight import InFlightMessage
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.stored_settings import BY_KEY
 from falconq_cluster.machine.transaction import Transaction
-from falconq_cluster.machine.versions import UNGROUPED_ORDER_VERSION
+from falconq_cluster.machine.versions import LONG_TURNS_VERSION, UNGROUPED_ORDER_VERSION
 
+TURNS_PER_PULL = 10
+"""A large pull has about this many turns, because each reads and writes rows of its own, whatever it delivers."""
 AGES_MAX = 32
 """The policy `aged` looks at the first message of this many keys of a level, those whose turns come next."""
 _STAMP = 6
@@ -52,7 +54,7 @@ class KeyTurns:
         taken: Taken,
         *,
         is_leased: bool,
-        per_key_max: int,
+        is_for_one_worker: bool,
         redeliver: Callable[[InFlightMessage, int, int], int],
     ) -> None:
         """`redeliver` takes a stored retry, a level and the most messages to deliver, and returns how many it did."""
@@ -61,8 +63,12 @@ class KeyTurns:
         """The key whose turn a retry is taking."""
         self._tx, self._topic, self._consumer, self._room, self._taken = tx, topic, consumer, room, taken
         self._is_leased = is_leased
+        per_key_max = consumer.messages_per_key if is_for_one_worker else 1
         self.per_key_max = min(per_key_max, topic.fairness.in_flight_per_key_max or UNLIMITED)
         """The most messages of one ordered key that the pull may take."""
+        has_long_turns = is_for_one_worker and tx.state.cluster.version >= LONG_TURNS_VERSION
+        self._turn_count = max(room.count_left // TURNS_PER_PULL, 1) if has_long_turns else 1
+        """The most messages that a key without an order delivers in one turn."""
         tx.key_work.allow(room.count_left)
         self._unindexed = update_index(tx, topic, consumer)
         if consumer.retries:
@@ -151,7 +157,9 @@ class KeyTurns:
         else:
             keeps_turn = False
             is_alone = is_alone and retries is None
-            turn_count = self.per_key_max if queues.is_ordered(entry.key) else count_max if is_alone else 1
+            turn_count = (
+                self.per_key_max if queues.is_ordered(entry.key) else count_max if is_alone else self._turn_count
+            )
             count = self._take_from(entry, queue, min(count_max, turn_count, fresh_max))
             if count:
                 entry.retried_levels &= ~bit

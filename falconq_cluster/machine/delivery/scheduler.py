@@ -162,7 +162,6 @@ class _Choice:
         self.gate: OrderingGate | None = None
         self.turns: KeyTurns | None = None
         if demand.fresh_max is not None and is_keyed(tx.state, topic, consumer):
-            per_key_max = consumer.messages_per_key if demand.is_for_one_worker else 1
             self.turns = KeyTurns(
                 tx,
                 topic,
@@ -170,7 +169,7 @@ class _Choice:
                 self.room,
                 self.taken,
                 is_leased=demand.is_leased,
-                per_key_max=per_key_max,
+                is_for_one_worker=demand.is_for_one_worker,
                 redeliver=self._take_held,
             )
         elif is_ordered:

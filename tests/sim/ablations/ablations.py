@@ -187,6 +187,13 @@ ABLATIONS: dict[str, Ablation] = {
         12,
         kinds=("retention", "edits"),
     ),
+    "gaps": Ablation(
+        "messages that wait for a retry are replaced by gaps",
+        retention.removes_stored_retries,
+        30,
+        kinds=("retention", "fairness"),
+    ),
+    "retries": Ablation("a stored retry is never due", retention.forgets_stored_retries, 10, kinds=("leases",)),
     "drop-lowest": Ablation(
         "the most urgent messages are dropped first", retention.drops_the_most_urgent, 12, kinds=("retention", "edits")
     ),

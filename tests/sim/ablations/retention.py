@@ -24,6 +24,7 @@ from falconq_cluster.machine.state.levels import LevelState, PartitionState
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.views.retention_scan import RetentionScanner
+from falconq_cluster.machine.views.settled_scan import SettledScan
 from tests.sim.ablations.patches import Patches
 
 
@@ -43,6 +44,14 @@ def ignores_one_consumer() -> Patches:
             yield from see(self, consumer)
 
     return [(RetentionScanner, "_see_cursors", unguarded)]
+
+
+def removes_stored_retries() -> Patches:
+    return [(SettledScan, "_held", lambda *_: iter(()))]
+
+
+def forgets_stored_retries() -> Patches:
+    return [(scheduling, "first_due", lambda *_: None)]
 
 
 def drops_the_most_urgent() -> Patches:

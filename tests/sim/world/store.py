@@ -134,6 +134,9 @@ class SimStore(_Reads):
     def is_behind(self) -> bool:
         return False
 
+    def drop_history(self, bytes_min: int) -> None:
+        """This store keeps no records of its work."""
+
     def compact(self, start: bytes, stop: bytes) -> None:
         self._process.touch("store compact")
         self._check_not_closed()

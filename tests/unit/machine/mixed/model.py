@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass, field, replace
+from itertools import takewhile
 
 from falconq_cluster.machine.commands.append import (
     Append,
@@ -45,6 +46,7 @@ from falconq_cluster.machine.commands.directory import DirectoryOperation
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveFromQueue, RedriveMessage
 from falconq_cluster.machine.commands.sqs import DELETE, DeleteQueue, PurgeQueue, SettleReceipts
 from falconq_cluster.machine.commands.topics import ApplyRetention, DeleteTopic, Purge, PurgeWithDelayed, RemoveSettled
+from falconq_cluster.machine.delivery.key_turns import TURNS_PER_PULL
 from falconq_cluster.machine.delivery.retries import unsettled
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import batch_records, iter_records, read_batch_header
@@ -56,6 +58,7 @@ from falconq_cluster.machine.versions import (
     FAILURE_DETAILS_VERSION,
     FIFO_DELAYS_VERSION,
     KEY_QUEUES_VERSION,
+    LONG_TURNS_VERSION,
     QUEUE_ENDS_VERSION,
     UNGROUPED_ORDER_VERSION,
 )
@@ -532,7 +535,7 @@ class Model:
                 self._check_first_delivery(consumer, message, is_consume=isinstance(pull, Pull))
                 if message.key is None and topic.is_queue and self._version >= UNGROUPED_ORDER_VERSION:
                     consumer.turns.note_turn(message)  # It may go out of turn.
-                elif is_fair and not isinstance(pull, Pull):
+                elif is_fair and not isinstance(pull, Pull) and not self._continues_turn(pull, messages[: index + 1]):
                     consumer.turns.take(message, [each for each in consumer.waiting if not each.has_ttl])
                 assert not limit or len(holders) < limit, f"{message} exceeds its key's limit, after {holders}"
                 held = consumer.in_flight[message] = Delivery(b"", 0, consumer.is_ordered(message) or limit > 0)
@@ -550,6 +553,12 @@ class Model:
             else:
                 del consumer.in_flight[message]
         return messages
+
+    def _continues_turn(self, pull, messages):
+        """Whether the last of these messages of a large pull shares the turn of the one before it."""
+        last = messages[-1]
+        same = list(takewhile(lambda each: (each.key, each.level) == (last.key, last.level), reversed(messages)))
+        return self._version >= LONG_TURNS_VERSION and 1 < len(same) <= pull.count_max // TURNS_PER_PULL
 
     def _check_first_delivery(self, consumer, message, *, is_consume):
         assert message in consumer.waiting, f"{message} was delivered, but is settled, cancelled or before the start"

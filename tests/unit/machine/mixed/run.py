@@ -13,22 +13,41 @@ from contextlib import ExitStack
 from typing import get_args
 from unittest.mock import patch
 
-from falconq_cluster.machine.commands.append import AppendMany, ReleaseScheduled
+from msgspec.structs import replace
+
+from falconq_cluster.machine.commands.append import Append, AppendMany, ReleaseScheduled
 from falconq_cluster.machine.commands.cluster import Form, RaiseVersion
 from falconq_cluster.machine.commands.codec import AnyOperation, ClientOperation
-from falconq_cluster.machine.commands.consumers import Expire, PauseConsumer, SetBatchingConsumer, SetConsumer
+from falconq_cluster.machine.commands.consumers import (
+    DeleteConsumer,
+    Expire,
+    PauseConsumer,
+    Seek,
+    SetBatchingConsumer,
+    SetConsumer,
+)
 from falconq_cluster.machine.commands.deliver import (
     SQS_CONSUMER,
     Leased,
     LeasedEach,
     LeasePull,
+    Pull,
     Settle,
     SettleItem,
     SettleKind,
 )
 from falconq_cluster.machine.commands.directory import Home
+from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage
 from falconq_cluster.machine.commands.sqs import SetQueue
-from falconq_cluster.machine.commands.topics import ANY_VERSION, DeleteTopic, EraseDeleted, SetFairTopic, SetTopic
+from falconq_cluster.machine.commands.topics import (
+    ANY_VERSION,
+    ApplyRetention,
+    DeleteTopic,
+    EraseDeleted,
+    RemoveSettled,
+    SetFairTopic,
+    SetTopic,
+)
 from falconq_cluster.machine.delivery import key_index, key_queues, taken
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.pairs import name_of
@@ -39,6 +58,7 @@ from falconq_cluster.machine.operations.cleanup import is_due
 from falconq_cluster.machine.operations.retention import removes_settled
 from falconq_cluster.machine.state import leases_in_flight, levels, timeline
 from falconq_cluster.machine.state.invariants import broken
+from falconq_cluster.machine.stored_settings import Retention, TopicSettings
 from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.machine.views.retention_scan import is_due as is_trimmable
 from falconq_cluster.machine.views.retention_scan import remove_settled_now, trim_now
@@ -336,6 +356,33 @@ class Run:
                 self._apply(EraseDeleted())
         assert [name_of(key) for key in self.node.store.scan_keys(keys.TOPIC, b"\xff")] == []
         assert state.held_count.value == state.attempt_count.value == state.delays.count == len(state.dedupe) == 0
+
+
+class StragglerRun(Run):
+    """A run on one topic with `retention.acked`, whose workers settle most messages and keep a few."""
+
+    def _set_up(self):
+        w = self.workload
+        self._apply(self._generate(Form), *map(RaiseVersion, range(2, LATEST_VERSION + 1)))
+        w.topic_names, w.topic = ["orders"], "orders"
+        w.consumer_names = w.consumer_names[: w.pick(1, 2)]
+        given = TopicSettings(w.pick(1, 2), retention=Retention(messages=w.pick(0, 0, 40, 10_000), acked=True))
+        self._apply(SetFairTopic(0, w.topic, ANY_VERSION, False, given, fairness=w.pick("none", "key")))
+        others = Seek, SetConsumer, DeleteConsumer, CancelMessage, ChangeMessage, Pull, Expire, ReleaseScheduled
+        self.weights = {AppendMany: 4, Append: 4, RemoveSettled: 4, ApplyRetention: 2, Settle: 1, LeasePull: 1}
+        self.weights |= {kind: w.pick(0, 0.1, 0.4) for kind in others}
+
+    def _busy_workers(self):
+        return []
+
+    def _step(self):
+        super()._step()
+        w = self.workload
+        for name in w.consumer_names:
+            (leased,) = self._apply(LeasePull(0, w.topic, name, w.pick(5, 30), 1 << 20, 20_000, 0, w.nonce(), 0))
+            if isinstance(leased, Leased):
+                settle = _acknowledgement(leased)
+                self._apply(replace(settle, items=[item for item in settle.items if w.random.random() < 0.9]))
 
 
 def _acknowledgement(leased):

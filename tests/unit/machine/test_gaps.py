@@ -1,0 +1,216 @@
+"""Settled messages behind an unsettled one count toward no limit, and leave the store."""
+
+import pytest
+
+from falconq_cluster.machine.commands.append import Append, Appended
+from falconq_cluster.machine.commands.base import Refused
+from falconq_cluster.machine.commands.consumers import (
+    ConsumerSettings,
+    DeleteConsumer,
+    Seek,
+    SetConsumer,
+    Start,
+    StartKind,
+)
+from falconq_cluster.machine.commands.deliver import LeasePull, Settle, SettleItem, SettleKind
+from falconq_cluster.machine.commands.edit import CancelMessage
+from falconq_cluster.machine.commands.topics import SetFairTopic
+from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.records import pack_record
+from falconq_cluster.machine.operations.cleanup import check_cost, is_due
+from falconq_cluster.machine.stored_settings import DROP_OLDEST, REJECT, Retention, TopicSettings
+from falconq_cluster.machine.versions import SETTLED_GAPS_VERSION
+from falconq_cluster.machine.views.retention_scan import remove_settled_now, trim_now
+from falconq_cluster.machine.views.settled_scan import WAIT_MS
+from tests.unit.machine.helpers import append, node_of_version, problems_of
+from tests.unit.machine.mixed.run import StragglerRun
+
+NONCE = bytes(16)
+
+
+def work_queue(version=SETTLED_GAPS_VERSION, fairness="none", partitions=1, overflow=REJECT, **limits):
+    node = node_of_version(version)
+    given = TopicSettings(partitions, retention=Retention(acked=True, **limits), overflow=overflow)
+    node.result(SetFairTopic(0, "t", 0, False, given, fairness=fairness))
+    return node
+
+
+def lease(node, count, consumer="c"):
+    """Returns the offsets of the leased messages."""
+    leased = node.result(LeasePull(0, "t", consumer, count, 1 << 20, 3_600_000, 0, NONCE, 0))
+    return [each.messages.offset + n for each in leased.ranges for n in range(each.messages.count)]
+
+
+def settle(node, offsets, consumer="c", kind=SettleKind.ACK):
+    assert not node.result(
+        Settle(0, "t", consumer, [SettleItem(kind, 0, offset, NONCE, 60_000) for offset in offsets])
+    ).failed
+
+
+def sweep(node):
+    """Does what the leader does within two seconds."""
+    node.now_ms += WAIT_MS
+    for _ in range(3):
+        node.result(remove_settled_now(node.machine, "t", node.now_ms))
+        node.result(trim_now(node.machine, ["t"], node.now_ms))
+    assert problems_of(node) == []
+
+
+def peek(node, offset=0):
+    return [each.offset for each in node.views.peek("t", partition=0, offset=offset, count=1000)]
+
+
+def batches(node):
+    return [keys.read_batch_key(key) for key in node.store.scan_keys(keys.BATCH, keys.prefix_end(keys.BATCH))]
+
+
+def with_straggler(**settings):
+    """Returns a node with ten single messages in two levels, of which the first and the eighth are not settled."""
+    node = work_queue(**settings)
+    ids = [(node.publish(str(n), level=int(n % 3 == 2)), node.machine.applied_index)[1] for n in range(10)]
+    settle(node, set(lease(node, 10)) - {0, 7})
+    return node, ids
+
+
+def test_settled_batches_become_one_gap_although_another_level_lies_between_them():
+    node, _ = with_straggler()
+    sweep(node)
+    assert [(each.base, each.record_count, each.is_gap) for each in batches(node)] == [
+        (0, 1, False),
+        (1, 4, True),
+        (7, 1, False),
+        (9, 1, True),
+    ]
+    topic = node.views.topic("t")
+    assert (topic.retained_count, topic.retained_bytes) == (2, 2 * len(pack_record(b"0")))
+    assert peek(node) == [0, 7]
+    assert peek(node, 2) == [7]
+
+
+def test_a_message_that_is_settled_in_order_needs_no_gap():
+    node, _ = with_straggler()
+    assert remove_settled_now(node.machine, "t", node.now_ms).levels, "a new leader looks at everything"
+    node.publish("10")
+    settle(node, lease(node, 1))
+    assert not remove_settled_now(node.machine, "t", node.now_ms + WAIT_MS - 1).levels
+    assert remove_settled_now(node.machine, "t", node.now_ms + WAIT_MS).levels
+
+
+def test_the_gaps_go_with_the_last_message_before_them():
+    node, _ = with_straggler()
+    sweep(node)
+    settle(node, [0, 7])
+    sweep(node)
+    assert batches(node) == []
+
+
+def test_an_older_cluster_version_keeps_them():
+    node, _ = with_straggler(version=SETTLED_GAPS_VERSION - 1)
+    assert not remove_settled_now(node.machine, "t", node.now_ms + WAIT_MS).levels
+
+
+@pytest.mark.parametrize("fairness", ["none", "key"])
+def test_a_new_consumer_and_a_seek_skip_the_gaps_and_lose_nothing(fairness):
+    node, _ = with_straggler(fairness=fairness)
+    sweep(node)
+    assert lease(node, 2, "late") == [0, 7]
+    settle(node, [0, 7], "late")
+    node.result(Seek(0, "t", "c", Start(StartKind.OFFSET, 3)))
+    assert lease(node, 1) == [7]
+    settle(node, [7])
+    sweep(node)
+    for name in ("c", "late"):
+        view = node.views.consumers.consumer("t", name)
+        assert (sum(view.lag), sum(view.lost)) == (0, 0)
+
+
+def test_messages_around_a_gap_are_found_by_their_ids():
+    node, ids = with_straggler()
+    node.publish("10", level=1)
+    last = node.machine.applied_index
+    sweep(node)
+    found = [[each.offset for each in node.views.messages.locate("t", index, 0) if each] for index in [*ids, last]]
+    assert found == [[n] if n in (0, 7, 10) else [] for n in range(11)]
+    assert node.result(CancelMessage(0, "t", ids[3], 0, 0, 3)).code == "message_not_found"
+
+
+def test_a_message_stays_until_every_consumer_has_settled_it():
+    node, _ = with_straggler()
+    node.result(SetConsumer(0, "t", "slow", ConsumerSettings()))
+    sweep(node)
+    assert len(peek(node)) == 10
+    node.result(DeleteConsumer(0, "t", "slow"))
+    sweep(node)
+    assert peek(node) == [0, 7]
+
+
+def test_a_consumer_that_is_newer_than_the_scan_stops_the_removal():
+    node, _ = with_straggler()
+    removal = remove_settled_now(node.machine, "t", node.now_ms + WAIT_MS)
+    node.result(SetConsumer(0, "t", "new", ConsumerSettings()))
+    node.result(removal)
+    assert len(lease(node, 10, "new")) == 10
+
+
+def test_a_stored_retry_stays():
+    node = work_queue()
+    node.publish(*"abcdefgh")
+    offsets = lease(node, 8)
+    settle(node, [0, 5], kind=SettleKind.NACK)
+    settle(node, set(offsets) - {0, 5})
+    sweep(node)
+    assert peek(node) == [0, 5]
+
+
+def test_a_repeated_pull_still_reads_its_settled_messages():
+    node = work_queue()
+    node.publish("a")
+    node.publish("b")
+    assert lease(node, 1) == [0]
+    pull = LeasePull(0, "t", "c", 1, 1 << 20, 0, 0, NONCE, 0, auto_commit=True, attempt="1")
+    first = node.result(pull)
+    sweep(node)
+    assert node.result(pull).ranges == first.ranges
+    assert peek(node) == [0, 1]
+
+
+@pytest.mark.parametrize(("limits", "left_count"), [({}, 10), ({"bytes": 1 << 20}, 7)])
+def test_a_batch_with_few_settled_messages_is_split_only_for_a_limit(limits, left_count):
+    node = work_queue(**limits)
+    node.publish(*"0123456789")
+    settle(node, lease(node, 10)[2:7:2])
+    sweep(node)
+    assert node.views.topic("t").retained_count == len(peek(node)) == left_count
+
+
+@pytest.mark.parametrize("overflow", [REJECT, DROP_OLDEST])
+def test_a_limit_does_not_count_settled_messages_even_before_they_are_removed(overflow):
+    node = work_queue(fairness="key", overflow=overflow, messages=130)
+    node.result(Append(0, "t", 0, 0, 20, pack_record(b"1", "slow") * 20, True))
+    for _ in range(12):
+        records = b"".join(pack_record(b"1", str(tenant)) for tenant in range(100))
+        assert isinstance(node.result(Append(0, "t", 0, 0, 100, records, True)), Appended)
+        node.result(trim_now(node.machine, ["t"], node.now_ms))
+        settle(node, [offset for offset in lease(node, 120) if offset >= 20])
+    assert peek(node)[:20] == list(range(20))
+    is_refused = isinstance(node.result(append(*"x" * 111)), Refused)
+    assert is_refused == (overflow == REJECT)
+
+
+def test_the_sweep_visits_the_levels_of_an_idle_fair_consumer_once():
+    node = work_queue(fairness="key", partitions=256)
+    node.result(SetConsumer(0, "t", "c", ConsumerSettings()))
+    state = node.machine.state
+    asked = state, state.topics["t"], state.topics["t"].consumers["c"]
+    assert check_cost(*asked) >= 256
+    assert not is_due(*asked, node.elapsed_ms)
+    assert check_cost(*asked) == 0
+    node.publish("a")
+    assert is_due(*asked, node.elapsed_ms)
+
+
+def test_workers_that_keep_a_few_messages_agree_with_the_model():
+    runs = [StragglerRun(seed) for seed in range(4)]
+    for run in runs:
+        run.run()
+    assert sum(run.replicas.effects["RemoveSettled"] for run in runs) > 20
