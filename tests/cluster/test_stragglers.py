@@ -42,7 +42,7 @@ def test_a_work_queue_with_few_unfinished_jobs_refuses_and_drops_nothing(client,
             messages = client.pull(topic, name, count=120, lease_ms=HOUR_MS)
             client.settle(topic, name, ack=[each.lease.id for each in messages if each.partition_key != "slow"])
     wait_for("the settled messages are gone", lambda: client.topic(topic).stored_count == len(slow))
-    assert [each.id for each in client.peek(topic)] == [each.id for each in slow]
+    assert [each.id for each in client.peek(topic).messages] == [each.id for each in slow]
     assert not any(sum(client.consumer(topic, name).lost.values()) for name in consumers)
 
 

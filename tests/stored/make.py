@@ -230,6 +230,8 @@ def commands(disk_id: str) -> list[list[AnyOperation]]:
         [append("failing", "92", "93", "94", key="a"), lease("failing", "c", 2)],
         [Settle(0, "failing", "c", [SettleItem(SettleKind.NACK, 0, 0, NONCE, 0, reason="timed out")])],
         [Settle(0, "failing", "c", [SettleItem(SettleKind.RELEASE, 0, 1, NONCE, 60_000)])],
+        [SetFairTopic(0, "turns", 0, False, TopicSettings(), fairness="key")],
+        [*(append("turns", *"0123456789012", key=key) for key in "ab"), lease("turns", "large", 21)],
         [SetTopic(0, "straggler", 0, is_change=False, given=TopicSettings(retention=Retention(acked=True)))],
         [append("straggler", "95", "96", "97"), append("straggler", "98"), lease("straggler", "c", 4)],
         [AckRanges(0, "straggler", "c", [LeaseRange(0, 1, 3, NONCE)])],

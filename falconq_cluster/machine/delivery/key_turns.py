@@ -150,24 +150,36 @@ class KeyTurns:
             return count
         retries, bit = entry.retry_queue(level) if entry.retries else None, 1 << level
         fresh_max = queues.room(entry, queue) if queue.count else 0
+        open_count = self._consumer.open_turns.pop(level, 0)
         if retries is not None and not (fresh_max and entry.retried_levels & bit):
             count = self._take_retry(entry, retries, level, count_max)
             entry.retried_levels |= bit if count else 0
             keeps_turn = not count and queues.may_deliver(entry, queue)  # Its retry was gone.
         else:
-            keeps_turn = False
             is_alone = is_alone and retries is None
-            turn_count = (
-                self.per_key_max if queues.is_ordered(entry.key) else count_max if is_alone else self._turn_count
-            )
-            count = self._take_from(entry, queue, min(count_max, turn_count, fresh_max))
+            count = self._take_new(entry, queue, min(count_max, fresh_max), is_alone=is_alone, open_count=open_count)
+            keeps_turn = level in self._consumer.open_turns
             if count:
                 entry.retried_levels &= ~bit
-        if count or not (room.is_full or keeps_turn):
+        if not keeps_turn and (count or not room.is_full):
             queues.end_turn(entry, queue)
         if not count:
             work.steps_left -= PAGE_STEPS
             room.is_full = room.is_full or work.steps_left < 1
+        return count
+
+    def _take_new(self, entry: KeyEntry, queue: KeyQueue, count_max: int, *, is_alone: bool, open_count: int) -> int:
+        """Takes the new messages of one turn, of which `open_count` are left if an earlier pull has begun it."""
+        if self._queues.is_ordered(entry.key):
+            return self._take_from(entry, queue, min(count_max, self.per_key_max))
+        if is_alone:
+            return self._take_from(entry, queue, count_max)
+        turn_count = min(open_count or self._turn_count, self._turn_count)
+        count = self._take_from(entry, queue, min(count_max, turn_count))
+        is_cut_short = 0 < count < turn_count and queue.count > 0 and not entry.retries
+        if is_cut_short and self._queues.room(entry, queue):
+            # Otherwise the same key could come last in every pull, and get less than its share.
+            self._consumer.open_turns[queue.level] = turn_count - count
         return count
 
     def _take_ungrouped(self, entry: KeyEntry, queue: KeyQueue) -> int:

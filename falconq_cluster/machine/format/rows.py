@@ -340,7 +340,7 @@ class ErrorsRow(Row, frozen=True):
 
 
 class ConsumerRow(Row, frozen=True):
-    later_count: ClassVar[int] = 4
+    later_count: ClassVar[int] = 5
     number: int
     created_ms: int
     last_partition: int
@@ -368,6 +368,8 @@ class ConsumerRow(Row, frozen=True):
     """By priority. It is empty without stored retries."""
     failed_count: int = 0
     """Deliveries that ended in a nack, a rejection or an expired lease."""
+    open_turns: tuple[tuple[int, int], ...] = ()
+    """Each (level, count) says how many messages are left of a key's turn that the end of a large pull cut short."""
 
 
 class CursorPosition(Row, frozen=True):

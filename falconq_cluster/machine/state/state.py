@@ -93,7 +93,8 @@ class ConsumerState:
     key_index: KeyIndex | None = None
     retries: list[RetryLine] = field(default_factory=list)
     failed_count: int = 0
-    """These seven are as in `rows.ConsumerRow`."""
+    open_turns: dict[int, int] = field(default_factory=dict)
+    """These eight are as in `rows.ConsumerRow`."""
     idle_count: int = field(default=-1, compare=False)
     """The topic's `change_count` when the leader last found no index work. It is not stored, and only guides scans."""
 
@@ -130,6 +131,7 @@ class ConsumerState:
             key_index=self.key_index,
             retries=tuple(self.retries),
             failed_count=self.failed_count,
+            open_turns=tuple(sorted(self.open_turns.items())),
         )
 
     def cursors_of(self, partition: PartitionState) -> list[Cursor]:
@@ -429,6 +431,7 @@ def add_consumer(state: State, topic: TopicState, name: str, row: ConsumerRow) -
     consumer.returned_levels = row.returned_levels
     consumer.messages_per_key, consumer.key_index = row.messages_per_key, row.key_index
     consumer.retries, consumer.failed_count = list(row.retries), row.failed_count
+    consumer.open_turns = dict(row.open_turns)
     topic.retry_count += consumer.retry_count
     topic.consumers[name] = consumer
     return consumer

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass, field, replace
-from itertools import takewhile
 
 from falconq_cluster.machine.commands.append import (
     Append,
@@ -535,8 +534,9 @@ class Model:
                 self._check_first_delivery(consumer, message, is_consume=isinstance(pull, Pull))
                 if message.key is None and topic.is_queue and self._version >= UNGROUPED_ORDER_VERSION:
                     consumer.turns.note_turn(message)  # It may go out of turn.
-                elif is_fair and not isinstance(pull, Pull) and not self._continues_turn(pull, messages[: index + 1]):
-                    consumer.turns.take(message, [each for each in consumer.waiting if not each.has_ttl])
+                elif is_fair and not isinstance(pull, Pull):
+                    turn_count = pull.count_max // TURNS_PER_PULL if self._version >= LONG_TURNS_VERSION else 1
+                    consumer.turns.take(message, [each for each in consumer.waiting if not each.has_ttl], turn_count)
                 assert not limit or len(holders) < limit, f"{message} exceeds its key's limit, after {holders}"
                 held = consumer.in_flight[message] = Delivery(b"", 0, consumer.is_ordered(message) or limit > 0)
             else:
@@ -553,12 +553,6 @@ class Model:
             else:
                 del consumer.in_flight[message]
         return messages
-
-    def _continues_turn(self, pull, messages):
-        """Whether the last of these messages of a large pull shares the turn of the one before it."""
-        last = messages[-1]
-        same = list(takewhile(lambda each: (each.key, each.level) == (last.key, last.level), reversed(messages)))
-        return self._version >= LONG_TURNS_VERSION and 1 < len(same) <= pull.count_max // TURNS_PER_PULL
 
     def _check_first_delivery(self, consumer, message, *, is_consume):
         assert message in consumer.waiting, f"{message} was delivered, but is settled, cancelled or before the start"

@@ -13,6 +13,8 @@ class Turns:
     def __init__(self):
         self._passed_by = {}
         """By (level, key), the keys that have had a turn while it waited."""
+        self._open = {}
+        """By level, the key of the last turn, and how many more messages that turn may have."""
         self._index_number = 0
 
     def forget(self):
@@ -51,8 +53,13 @@ class Turns:
         """Notes that the message's key has had a turn, in whichever level the message counts by now."""
         self._passed_by = {line: keys for line, keys in self._passed_by.items() if line[1] != message.key}
 
-    def take(self, message, waiting):
+    def take(self, message, waiting, turn_count):
         """Notes the turn of the message's key. `waiting` has the other messages that the pull could have taken."""
+        key, left_count = self._open.get(message.level, (None, 0))
+        if key == message.key and left_count > 0:
+            self._open[message.level] = key, left_count - 1
+            return
+        self._open[message.level] = message.key, turn_count - 1
         lines = dict.fromkeys((each.level, each.key) for each in waiting if each.level == message.level)
         lines.pop((message.level, message.key), None)
         self._passed_by.pop((message.level, message.key), None)
