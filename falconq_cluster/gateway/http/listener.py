@@ -29,6 +29,8 @@ SHUTDOWN_SECONDS = 2.0
 UNSENT_BYTES_MAX = 65_536
 """The kernel takes only this much beyond what it can send. By default it would hold up to 4 MB for each client that
 does not read, which no budget sees, but a container's memory limit does."""
+_TCP_NOTSENT_LOWAT = getattr(socket, "TCP_NOTSENT_LOWAT", 25)
+"""Builds of Python for old Linux systems, such as those of conda-forge, lack the name of this option."""
 
 
 class ClientListener:
@@ -68,7 +70,7 @@ class ClientListener:
                 listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 if family == socket.AF_INET6:
                     listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-                listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
+                listening.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
                 listening.bind(address)
                 listening.listen(BACKLOG)
         except OSError:
