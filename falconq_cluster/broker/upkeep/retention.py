@@ -204,8 +204,8 @@ class RetentionSweep:
             else:
                 name = self._round.popleft()
             if name in machine.state.trimmable and name not in self._found and name not in self._settled:
-                times = {"log_time_ms": self._raft.log_time_ms(), "elapsed_ms": self._raft.elapsed_ms()}
-                return RetentionScanner(machine, machine.state.topics[name], **times)
+                topic, now_ms = machine.state.topics[name], self._raft.log_time_ms()
+                return RetentionScanner(machine, topic, log_time_ms=now_ms, elapsed_ms=self._raft.elapsed_ms())
         return None
 
     def _record(self, scan: RetentionScanner) -> None:
