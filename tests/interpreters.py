@@ -38,8 +38,8 @@ TESTS = (
     "tests/unit/gateway/test_slow_clients.py",
     "tests/unit/gateway/test_spans.py",
     "tests/unit/gateway/test_web_tokens.py",
-    "tests/cluster/test_readme.py::test_a_local_cluster_serves_and_ends_with_ctrl_c",
-    "tests/cluster/test_client_one_node.py::test_the_plain_client_produces_works_follows_and_reads",
+    "tests/cluster/test_make_run.py::test_a_local_cluster_serves_and_ends_with_ctrl_c",
+    "tests/cluster/test_client_basics.py::test_the_plain_client_produces_works_follows_and_reads",
 )
 
 

@@ -8,26 +8,18 @@ import signal
 import socket
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from falconq_cluster.dev.cluster import SHARD_PORT_OFFSET
 from falconq_cluster.dev.http import call
 from tests.cluster.processes import free_ports
+from tests.cluster.waiting import DEADLINE_SECONDS, wait_for
 
 ROOT = Path(__file__).parents[2]
-DEADLINE_SECONDS = 60
 OK = 200
 PID = re.compile(r"127\.0\.0\.1:\d+ +│ +(\d+) +│")
-
-
-def until(what: str, is_true: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + DEADLINE_SECONDS
-    while not is_true():
-        assert time.monotonic() < deadline, what
-        time.sleep(0.05)
 
 
 def free_run(*offsets: int) -> int:
@@ -63,7 +55,7 @@ class LocalNode:
         with self.output.open("wb") as file:
             process = subprocess.Popen([*self.command, *flags], stdout=file, stderr=file, env=self.environment)
         try:
-            until("the cluster is up", lambda: process.poll() is not None or "Ctrl-C stops" in self.text)
+            wait_for("the cluster is up", lambda: process.poll() is not None or "Ctrl-C stops" in self.text)
             assert process.poll() is None, self.text
             yield process
         finally:
@@ -115,9 +107,9 @@ def test_a_killed_node_comes_back_by_itself_when_asked_to(tmp_path: Path) -> Non
         # What stands last is seen first.
         assert node.text.splitlines()[-2] == f"Dashboard: http://127.0.0.1:{node.http_port}/dashboard"
         node.kill_node()
-        until("it was started again", lambda: "n1 was started again" in node.text)
+        wait_for("it was started again", lambda: "n1 was started again" in node.text)
         assert "n1 ended: killed by SIGKILL" in node.text
-        until("it serves again", node.is_ready)
+        wait_for("it serves again", node.is_ready)
 
 
 def test_the_printed_line_brings_a_killed_node_back_from_any_directory(tmp_path: Path) -> None:
@@ -131,7 +123,7 @@ def test_the_printed_line_brings_a_killed_node_back_from_any_directory(tmp_path:
         f"exec {line.strip()}", shell=True, env=node.environment, cwd=tmp_path, stderr=subprocess.DEVNULL
     )
     try:
-        until("it serves again", node.is_ready)
+        wait_for("it serves again", node.is_ready)
     finally:
         back.terminate()
         assert back.wait(DEADLINE_SECONDS) == 0

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from concurrent.futures import ThreadPoolExecutor
 from hashlib import md5, sha256
 from urllib.parse import urlencode
@@ -16,7 +15,7 @@ from falconq_cluster.client import Client
 from falconq_cluster.sqs.names import TaskHandle
 from tests.cluster.single import single_node
 from tests.cluster.sqs import INVALID, NO_QUEUE, Queue, refused, sqs_address, sqs_client, sqs_url
-from tests.cluster.waiting import DEADLINE_SECONDS, POLL_SECONDS
+from tests.cluster.waiting import wait_for
 
 MIB = 1_048_576
 
@@ -384,11 +383,11 @@ def with_dead_letters(client, target, *bodies):
 
 
 def ended_task(queue):
-    deadline = time.monotonic() + DEADLINE_SECONDS
-    while (task := queue.client.list_message_move_tasks(SourceArn=queue.arn)["Results"][0])["Status"] == "RUNNING":
-        assert time.monotonic() < deadline
-        time.sleep(POLL_SECONDS)
-    return task
+    def latest():
+        return queue.client.list_message_move_tasks(SourceArn=queue.arn)["Results"][0]
+
+    wait_for("the move task ends", lambda: latest()["Status"] != "RUNNING")
+    return latest()
 
 
 def test_a_move_task_returns_the_visible_messages_to_their_sources_as_new_ones(boto):

@@ -69,8 +69,8 @@ CLOSED: dict[str, tuple[str, ...]] = {
         "raft/test_guards::test_each_voter_counts_once_a_term_also_when_votes_of_older_terms_come_between",
     ),
     "S13": (
-        "raft/test_transport_strangers::test_a_wrong_secret_is_refused_by_both_sides_and_the_log_says_why",
-        "raft/test_transport_strangers::test_strangers_other_versions_and_wrong_addresses_are_refused_by_name",
+        "raft/test_transport_non_members::test_a_wrong_secret_is_refused_by_both_sides_and_the_log_says_why",
+        "raft/test_transport_non_members::test_strangers_other_versions_and_wrong_addresses_are_refused_by_name",
         "raft/test_handshake::test_a_recorded_conversation_does_not_serve_again",
     ),
     "S14": ("raft/test_driver::test_an_entry_that_is_not_readable_stops_the_process_before_anything_behind_it",),
@@ -121,8 +121,8 @@ CLOSED: dict[str, tuple[str, ...]] = {
         "raft/test_transport::test_members_connect_although_others_use_up_the_descriptors_and_the_listener_survives_that",
     ),
     "L8": (
-        "raft/test_transport_strangers::test_garbage_before_the_handshake_closes_only_its_own_connection",
-        "raft/test_transport_strangers::test_an_oversized_frame_closes_the_connection_before_it_is_buffered",
+        "raft/test_transport_non_members::test_garbage_before_the_handshake_closes_only_its_own_connection",
+        "raft/test_transport_non_members::test_an_oversized_frame_closes_the_connection_before_it_is_buffered",
     ),
     "L9": (
         "raft/test_transport::test_a_name_that_resolves_elsewhere_later_is_followed",
@@ -179,7 +179,7 @@ CLOSED: dict[str, tuple[str, ...]] = {
     ),
     "P8": (
         "raft/test_installing::test_a_late_snapshot_of_an_old_leader_takes_nothing_back",
-        "raft/test_witnesses::test_one_confused_witness_of_three_ends_no_install",
+        "raft/test_snapshot_hash_checks::test_one_confused_witness_of_three_ends_no_install",
         "raft/test_flushing::test_a_running_transfer_keeps_the_journal_from_its_index_on",
         "raft/test_replica::test_a_store_of_another_term_than_the_journals_entry_restarts_the_journal",
     ),
