@@ -1,7 +1,7 @@
 """The guides of the client and of the command line do what they say, on real nodes.
 
-What lives here: the programs of docs/client.md and the commands of docs/cli.md, word for word but for their ports.
-Rules: a worker runs as a process of its own and is ended as users end it.
+The programs of docs/client.md and the commands of docs/cli.md run unchanged, except for their ports. A worker runs as a
+process of its own, and is stopped with a signal.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def blocks(page: str, cluster: Cluster) -> list[str]:
 
 
 async def follow_client(cluster: Cluster, _: Path) -> None:
-    publish, work, typed, produce, follow, fail, pull, forward = (
+    publish, work, typed, produce, follow, fail, pull = (
         block for block in blocks("client.md", cluster) if "falconq_cluster.client import" in block
     )
     assert len([line for line in work.splitlines() if line]) <= WORKER_LINES_MAX
@@ -46,7 +46,6 @@ async def follow_client(cluster: Cluster, _: Path) -> None:
         (follow, "new job {'build': 17}\n"),
         (fail, "refused: priority 'no such level'"),
         (pull, "sending {'build': 17}\n"),
-        (forward, "each job has one invoice\n"),
     ):
         with redirect_stdout(io.StringIO()) as output:
             await asyncio.to_thread(exec, compile(program, "docs/client.md", "exec"), {"__name__": "__main__"})
