@@ -385,9 +385,11 @@ class Broker:
         queue = dead_letter_queue_of(self._proposals.views().state, request.topic)
         return redrive_info(accepted(outcome, Redriven), outcome.index, None if queue is None else queue.name)
 
-    async def redrive_message(self, topic: str, message: MessageId, *, deadline_ms: int) -> RedriveInfo:
-        """Moves one dead letter back to the topic."""
-        return await self._messages.redrive(topic, message, deadline_ms=deadline_ms)
+    async def redrive_message(
+        self, topic: str, message: MessageId, *, deadline_ms: int, check_queue: Callable[[str], None]
+    ) -> RedriveInfo:
+        """Moves one dead letter back. `check_queue` raises if the caller may not redrive that dead-letter queue."""
+        return await self._messages.redrive(topic, message, deadline_ms=deadline_ms, check_queue=check_queue)
 
     def delayed_messages(
         self, topic: str, after: MessageId | None, limit: int

@@ -35,6 +35,7 @@ from falconq_cluster.machine.commands.edit import (
     ChangeMessage,
     EditOperation,
     MessageChanged,
+    RedriveFromQueue,
     RedriveMessage,
 )
 from falconq_cluster.machine.stored_settings import dead_letter_topic
@@ -109,8 +110,13 @@ class Messages:
 
         return await self._edit(topic, message, operation, cancelled, deadline_ms)
 
-    async def redrive(self, topic: str, message: MessageId, *, deadline_ms: int) -> RedriveInfo:
-        """Moves the topic's dead letter with this id back. Raises: FalconQError."""
+    async def redrive(
+        self, topic: str, message: MessageId, *, deadline_ms: int, check_queue: Callable[[str], None]
+    ) -> RedriveInfo:
+        """Moves the dead letter with this id back, from the dead-letter topic or else the SQS dead-letter queue.
+
+        `check_queue` gets the topic of that queue, and raises if the caller may not redrive it. Raises: FalconQError.
+        """
 
         async def holder() -> str:
             views = self._proposals.views()
@@ -119,22 +125,22 @@ class Messages:
                 raise _not_found(name, message)
             return name
 
-        def operation(position: MessagePosition) -> RedriveMessage:
-            return RedriveMessage(
-                NO_DEADLINE, topic, message.log_index, message.number, position.partition, position.offset
-            )
+        def operation(kind: type[RedriveMessage], name: str, position: MessagePosition) -> RedriveMessage:
+            return kind(NO_DEADLINE, name, message.log_index, message.number, position.partition, position.offset)
 
         def redriven(outcome: Outcome) -> RedriveInfo:
             return redrive_info(accepted(outcome, Redriven), outcome.index)
 
         try:
-            return await self._edit(await self._retry_if_stale(holder), message, operation, redriven, deadline_ms)
+            name = await self._retry_if_stale(holder)
+            return await self._edit(name, message, partial(operation, RedriveMessage, topic), redriven, deadline_ms)
         except FalconQError as error:
             queue = dead_letter_queue_of(self._proposals.views().state, topic)
             if error.code.code != "message_not_found" or queue is None:
                 raise
-            text = f"the messages of the SQS dead-letter queue {queue.name!r} can only be redriven together"
-            raise FalconQError("message_not_found", f"{text}, and the dead-letter topic has no {message}") from error
+        check_queue(queue.name)
+        from_queue = partial(operation, RedriveFromQueue, queue.name)
+        return await self._edit(queue.name, message, from_queue, redriven, deadline_ms)
 
     def delayed(self, topic: str, after: MessageId | None, limit: int) -> tuple[list[ExplainedMessage], bool]:
         """One page of the topic's delayed messages, and whether more follow. Raises: topic_not_found."""

@@ -20,6 +20,7 @@ from falconq_cluster.machine.commands.sqs import (
     Receipt,
     SetQueue,
     SqsOperation,
+    StartLimitedMove,
     StartMove,
     UseGroups,
 )
@@ -98,8 +99,12 @@ class QueueService(AwaitedProposals):
     async def use_groups(self, topic: str, *, deadline_ms: int) -> int:
         return await self._apply(UseGroups(NO_DEADLINE, topic), deadline_ms)
 
-    async def start_move(self, topic: str, task_id: str, destination: str, rate: int, *, deadline_ms: int) -> int:
-        return await self._apply(StartMove(NO_DEADLINE, topic, task_id, destination, rate), deadline_ms)
+    async def start_move(
+        self, topic: str, task_id: str, destination: str, rate: int, *, deadline_ms: int, count_max: int | None = None
+    ) -> int:
+        fields = NO_DEADLINE, topic, task_id, destination, rate
+        operation = StartMove(*fields) if count_max is None else StartLimitedMove(*fields, count_max)
+        return await self._apply(operation, deadline_ms)
 
     async def cancel_move(self, topic: str, task_id: str, *, deadline_ms: int) -> int:
         return await self._apply(CancelMove(NO_DEADLINE, topic, task_id), deadline_ms)

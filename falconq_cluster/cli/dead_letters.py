@@ -122,7 +122,7 @@ def redrive(
 ) -> None:
     """Move dead letters back to their topic, for all its consumers.
 
-    An SQS dead-letter queue can only be moved whole, and each of its messages returns to the queue that it came from.
+    Each message of an SQS dead-letter queue returns to the queue that it came from.
 
     Examples:
         falconq dlq redrive jobs --max 100 --rate 50

@@ -43,6 +43,9 @@ class QueueManager(Protocol):
         The result is their number, and the log index if anything has changed. Raises: bad_request, forbidden.
         """
 
+    def check_may_redrive(self, caller: Caller, topic: str) -> None:
+        """Raises: forbidden unless the caller may return the messages of this dead-letter queue to their sources."""
+
 
 class TokenService(Protocol):
     """The cluster's access tokens; implemented by broker/access.py."""

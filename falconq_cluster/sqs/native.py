@@ -18,7 +18,7 @@ from falconq_cluster.broker.api.dead_letters import RedriveRequest
 from falconq_cluster.broker.api.sqs_queues import QueueInfo
 from falconq_cluster.broker.dead_letter_queues import move_failure, queue_summary
 from falconq_cluster.broker.sqs_queues import QueueService
-from falconq_cluster.errors import FalconQError, bad_field, quoted
+from falconq_cluster.errors import FalconQError, quoted
 from falconq_cluster.gateway.http.access import forbidden
 from falconq_cluster.gateway.http.moves import check_may_return
 from falconq_cluster.machine.commands.sqs import NO_QUEUE
@@ -97,19 +97,19 @@ class NativeQueues:
         is_moving = visible > 0 and request.count_max != 0
         if not is_moving and running is None:
             return 0, None
-        if not caller.may(Role.MANAGE, topic):
-            raise forbidden(caller, Role.MANAGE, topic)
-        for source in queues.views.sources(topic, "") if is_moving else ():
-            check_may_return(caller, topic, topic_of(source))
-        if is_moving and request.count_max is not None and request.count_max < visible:
-            text = f"the SQS dead-letter queue {quoted(topic)} can only be redriven whole, and has {visible} messages"
-            raise bad_field("max", f"{text}; leave out the maximum, and set a rate to move them slowly")
+        self.check_may_redrive(caller, topic, is_moving=is_moving)
         index = None if running is None else await queues.cancel_move(topic, running.id, deadline_ms=deadline_ms)
         if not is_moving:
             return 0, index
-        task_id = str(uuid4())
-        index = await queues.start_move(topic, task_id, "", min(request.rate, RATE_MAX), deadline_ms=deadline_ms)
+        task_id, rate = str(uuid4()), min(request.rate, RATE_MAX)
+        index = await queues.start_move(topic, task_id, "", rate, deadline_ms=deadline_ms, count_max=request.count_max)
         return await self._started_count(topic, task_id), index
+
+    def check_may_redrive(self, caller: Caller, topic: str, *, is_moving: bool = True) -> None:
+        if not caller.may(Role.MANAGE, topic):
+            raise forbidden(caller, Role.MANAGE, topic)
+        for source in self._queues.views.sources(topic, "") if is_moving else ():
+            check_may_return(caller, topic, topic_of(source))
 
     def _latest_task(self, topic: str) -> MoveTask | None:
         queue = self._queues.views.queue(topic)

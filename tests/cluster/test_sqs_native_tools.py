@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import shlex
-import time
 from pathlib import Path
 
 import pytest
@@ -13,9 +12,11 @@ from typer.testing import CliRunner
 from falconq_cluster.broker.dead_letters import SKIPPED_MAX
 from falconq_cluster.cli.main import app
 from falconq_cluster.client import Client
+from falconq_cluster.client.calls.dead_letters import redrive_one
+from falconq_cluster.client.errors import MessageNotFound
 from tests.cluster.shards import started_shards
 from tests.cluster.sqs import Queue, sqs_client, sqs_url
-from tests.cluster.waiting import DEADLINE_SECONDS
+from tests.cluster.waiting import DEADLINE_SECONDS, wait_for
 
 ADMIN = "an-admin-token-only-for-these-tests"
 QUEUES_FILE = Path(__file__).parents[1] / "inputs" / "queues.yaml"
@@ -63,10 +64,7 @@ def kill(queue, *bodies):
     for start in range(0, len(bodies), 10):
         entries = [{"Id": str(number), "MessageBody": body} for number, body in enumerate(bodies[start : start + 10])]
         queue.send_message_batch(Entries=entries)
-    deadline = time.monotonic() + DEADLINE_SECONDS
-    while queue.counts() != (0, 0, 0):
-        assert time.monotonic() < deadline
-        queue.receive(VisibilityTimeout=0)
+    wait_for("the queue is empty", lambda: not queue.receive(VisibilityTimeout=0) and queue.counts() == (0, 0, 0))
 
 
 def listed(falconq, topic, **options):
@@ -124,10 +122,30 @@ def test_pages_go_through_the_dead_letter_topic_and_then_the_queue(falconq, sqs,
             found += page.dead_letters
         assert [(each.message, each.stored_in) for each in found] == expected
     assert admin.topic("both").dead_letter_count == 5
-    assert admin.redrive("both", count=3).count == 2, "the queue can't be moved in part"
-    assert "can only be redriven whole" in falconq("dlq redrive both --max 2", code=65).stderr
-    assert "only be redriven together" in falconq(f"dlq redrive both {found[-1].id}", code=65).stderr
     assert admin.redrive("both", count=3).count == 3
+    wait_for("the oldest three have left", lambda: listed(falconq, "both") == ["b", "c"])
+
+
+@pytest.mark.parametrize("suffix", ["", ".fifo"])
+def test_a_redrive_takes_one_message_by_its_id_or_a_limited_number(falconq, sqs, admin, suffix):
+    options = {"fifo": True, "ContentBasedDeduplication": "true"} if suffix else {}
+    admin.place_family("partial-dlq", "shard-1")
+    parked = Queue(sqs, f"partial-dlq{suffix}", **options)
+    queue = Queue(sqs, f"partial{suffix}", RedrivePolicy=parked.as_target(), **options)
+    for body in "abcde":
+        queue.send(body, body if suffix else None)
+        kill(queue)
+    letters = {each.message: each for each in admin.dead_letters(queue.name).dead_letters}
+    assert parked.bodies(1, VisibilityTimeout=600) == ["a"]
+    assert "a client has received it" in falconq(f"dlq redrive {queue.name} {letters['a'].id}", code=65).stderr
+
+    assert falconq(f"dlq redrive {queue.name} {letters['d'].origin.id}").stdout.endswith(f" to topic {queue.name}\n")
+    assert (queue.bodies(), parked.counts(), listed(falconq, queue.name)) == (["d"], (3, 1, 0), list("abce"))
+    with pytest.raises(MessageNotFound):
+        admin.ask(redrive_one(queue.name, letters["d"].id))
+    assert falconq(f"dlq redrive {queue.name} --max 2").stdout == f"redriving 2 messages to topic {queue.name}\n"
+    wait_for("two more have left", lambda: listed(falconq, queue.name) == ["a", "e"])
+    assert (queue.bodies(), parked.bodies()) == (["b", "c"], ["e"])
 
 
 def test_a_token_reaches_a_shared_dead_letter_queue_only_with_its_roles(falconq, sqs, admin):
@@ -140,8 +158,11 @@ def test_a_token_reaches_a_shared_dead_letter_queue_only_with_its_roles(falconq,
     wide = admin.create_token("wide", ["consume:mine*", "manage:mine*", "publish:mine*"]).token
     assert listed(falconq, "mine", token=narrow) == ["of mine"]
     assert listed(falconq, "mine", token=wide) == ["of mine", "of theirs", "forged"]
-    assert "mine-dlq" in falconq("dlq redrive mine", token=narrow, code=65).stderr
-    assert "theirs" in falconq("dlq redrive mine", token=wide, code=65).stderr
+    own, _, forged = (each.id for each in admin.dead_letters("mine").dead_letters)
+    for line in ("dlq redrive mine", f"dlq redrive mine {own}"):
+        assert "mine-dlq" in falconq(line, token=narrow, code=65).stderr
+        assert "theirs" in falconq(line, token=wide, code=65).stderr
+    assert "did not come from a queue" in falconq(f"dlq redrive mine {forged}", code=65).stderr
     assert "theirs" not in falconq("topic show mine-dlq", token=wide).stdout
     assert parked.counts() == (3, 0, 0)
     file = "queues: {mine: {RedrivePolicy: {deadLetterTargetArn: mine2, maxReceiveCount: 1}}, mine2: {}}"

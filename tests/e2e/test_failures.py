@@ -1,75 +1,125 @@
-"""The dashboard shows a failing consumer and the dead letters of an SQS queue, with tokens and shards."""
+"""The dashboard shows a consumer that nacks everything and an SQS queue's dead letters, also with tokens and shards."""
 
 from __future__ import annotations
 
 import asyncio
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
 
+import pytest
 from playwright.async_api import expect
 
-from falconq_cluster.client import AsyncClient
+from falconq_cluster.client import AsyncClient, Nack
 from tests.cluster.shards import started_shards
 from tests.cluster.sqs import Queue, sqs_client, sqs_url
+from tests.cluster.waiting import wait_for
 from tests.e2e.browser import browsing, findings, opened, shared_loop
 
-pytestmark = shared_loop
+pytestmark = [shared_loop, pytest.mark.parametrize("is_secured", [False, True], ids=["plain", "tokens-and-shards"])]
 
 ADMIN = "the-admin-token-of-these-tests-0123456789"
-MARKUP = "<img src=x onerror=alert(1)> declined"
+MARKUP = "PaymentError: <img src=x onerror=alert(1)> was declined"
 
 
-def kill_one_message(url, keys):
-    sqs = sqs_client(url, keys=(keys.access_key_id, keys.secret_access_key))
-    queue = Queue(sqs, "uploads", VisibilityTimeout=120, RedrivePolicy=Queue(sqs, "uploads-dlq").as_target())
-    queue.send("broken upload")
-    while queue.counts() != (0, 0, 0):
-        queue.receive(VisibilityTimeout=0)
-    return queue
-
-
-async def test_failures_and_the_dead_letters_of_a_queue_are_shown(browser, tmp_path):
-    shards = await asyncio.to_thread(started_shards, tmp_path, 1, 1, has_sqs=True, admin_token=ADMIN)
+@asynccontextmanager
+async def visited(browser, directory, is_secured):
+    """Provides a page, a client and an SQS client. If the cluster is secured, all three are relayed to shard-1."""
+    counts, admin = ((1, 1), ADMIN) if is_secured else ((1,), None)
+    settings = {"admin_token": admin} if admin else {}
+    shards = await asyncio.to_thread(started_shards, directory, *counts, has_sqs=True, **settings)
     try:
-        url = shards.node("shard-0").url
-        async with browsing(browser, url) as (page, complaints), AsyncClient(url, token=ADMIN) as client:
-            for family in ("payments", "uploads", "uploads-dlq"):
-                await client.place_family(family, "shard-1")
-            token = await client.create_token("operator", ["consume", "manage", "publish"])
-            queue = await asyncio.to_thread(kill_one_message, sqs_url(shards.node("shard-0")), token.keys)
-            await page.add_init_script(f"sessionStorage.setItem('falconq-token', '{token.token}')")
-            await opened(page, url, "#/topics/uploads")
-            await expect(page.locator(".title")).to_contain_text("SQS queue")
-            await expect(page.locator(".title")).to_contain_text("visibility timeout 2 min")
-            await expect(page.locator(".tile[data-key='Dead letters'] > b")).to_have_text("1")
-
-            await client.publish_batch("payments", list(range(20)))
-            for job in await client.pull("payments", "charge", count=20):
-                await job.reject(MARKUP)
-            await page.get_by_role("link", name="Overview").first.click()
-            worst = page.locator("section[aria-label^=Consumers] tbody")
-            await expect(worst.locator("tr").first).to_contain_text("payments/chargeFailing")
-            await expect(worst).not_to_contain_text("uploads-dlq")
-            await expect(page.locator(".tile[data-key='Need attention'] > b")).to_have_text("1")
-            await expect(page.locator(".tile[data-key='Dead letters'] > b")).to_have_text("21")
-            assert await findings(page) == []
-            await page.screenshot(path=tmp_path / "overview.png")
-            await page.get_by_role("link", name="charge").click()
-            await expect(page.locator(".notice")).to_contain_text("Most of its recent deliveries have failed")
-            await page.screenshot(path=tmp_path / "consumer.png")
-
-            await opened(page, url, "#/topics/uploads/settings")
-            await expect(page.locator("section[aria-label='SQS attributes']")).to_contain_text("VisibilityTimeout120")
-            await expect(page.get_by_label("maxWaitMs")).to_have_count(0)
-            await page.get_by_label("dedupeWindowMs").fill("1m30s")
-            await page.get_by_role("button", name="Save changes").click()
-            await expect(page.locator("#toast")).to_contain_text("Saved")
-            assert (await client.topic("uploads")).settings["dedupeWindowMs"] == 90_000
-            await page.get_by_role("link", name="Dead letters").click()
-            await page.get_by_text("broken upload").first.click()
-            await page.screenshot(path=tmp_path / "queue.png")
-            await page.get_by_role("button", name="Redrive all").click()
-            await page.click("dialog[open] button.primary")
-            await expect(page.locator("#toast")).to_have_text("Redriving 1 dead letter.")
-            assert await asyncio.to_thread(queue.bodies, WaitTimeSeconds=20) == ["broken upload"]
+        url, keys = shards.node().url, ("any", "any")
+        async with browsing(browser, url) as (page, complaints), AsyncClient(url, token=admin) as client:
+            if is_secured:
+                for family in ("payments", "uploads", "uploads-dlq"):
+                    await client.place_family(family, "shard-1")
+                token = await client.create_token("operator", ["consume", "manage", "publish"])
+                keys = token.keys.access_key_id, token.keys.secret_access_key
+                await page.add_init_script(f"sessionStorage.setItem('falconq-token', '{token.token}')")
+            yield SimpleNamespace(url=url, page=page, client=client, sqs=sqs_client(sqs_url(shards.node()), keys=keys))
     finally:
         shards.close()
     assert [text for text in complaints.console if "the server responded with a status of 4" not in text] == []
+
+
+def with_dead_letters(sqs, *bodies):
+    queue = Queue(sqs, "uploads", VisibilityTimeout=120, RedrivePolicy=Queue(sqs, "uploads-dlq").as_target())
+    for body in bodies:
+        queue.send(body)
+    wait_for("the queue is empty", lambda: not queue.receive(VisibilityTimeout=0) and queue.counts() == (0, 0, 0))
+    return queue
+
+
+async def confirm(page, toast):
+    await page.click("dialog[open] button.primary")
+    await expect(page.locator("#toast")).to_contain_text(toast)
+
+
+async def test_a_failing_consumer_and_the_dead_letters_of_a_queue_are_shown(browser, tmp_path, is_secured):
+    async with visited(browser, tmp_path, is_secured) as visit:
+        page, client = visit.page, visit.client
+
+        async def nack(count):
+            jobs = await client.pull("payments", "charge", count=count)
+            await client.settle("payments", "charge", nack=[Nack(job.lease.id, 0, error=MARKUP) for job in jobs])
+
+        def tile(name):
+            return page.locator(f".tile[data-key='{name}']")
+
+        queue = await asyncio.to_thread(with_dead_letters, visit.sqs, "first upload", "second upload", "third upload")
+        await client.put_topic("payments", {"maxDeliveries": 2})
+        await client.put_consumer("payments", "charge")
+        await opened(page, visit.url, "#/topics/uploads")
+        await expect(page.locator(".title")).to_contain_text("SQS queue")
+        await expect(page.locator(".title")).to_contain_text("visibility timeout 2 min")
+        await expect(tile("Dead letters").locator("b")).to_have_text("3")
+
+        # Nothing has become a dead letter yet, so only the nacks can tell.
+        await page.get_by_role("link", name="Overview").first.click()
+        worst = page.locator("section[aria-label^=Consumers] tbody")
+        await expect(worst).to_contain_text("payments/charge")
+        await client.publish_batch("payments", list(range(20)))
+        await nack(20)
+        await expect(worst.locator("tr").first).to_contain_text("payments/chargeFailing")
+        await expect(worst).not_to_contain_text("uploads-dlq")
+        await expect(tile("Need attention").locator("b")).to_have_text("1")
+        await page.screenshot(path=tmp_path / "overview.png")
+        await page.get_by_role("link", name="charge").click()
+        await expect(page.locator(".notice")).to_contain_text("Most of its recent deliveries have failed")
+        await expect(tile("Failures")).to_contain_text("20 in all")
+        await expect(page.locator("section[aria-label='Last errors'] tbody")).to_contain_text(f"{MARKUP}20")
+        if is_secured:
+            assert await findings(page) == []
+        await page.screenshot(path=tmp_path / "consumer.png")
+
+        await nack(1)
+        await (await client.pull("payments", "charge"))[0].reject("no such card")
+        await opened(page, visit.url, "#/topics/payments/dead-letters")
+        await expect(page.locator(".message .badge")).to_have_text([MARKUP, "no such card"])
+        await page.locator(".message summary").first.click()
+        await page.screenshot(path=tmp_path / "dead-letters.png")
+
+        await opened(page, visit.url, "#/topics/uploads/settings")
+        await expect(page.locator("section[aria-label='SQS attributes']")).to_contain_text("VisibilityTimeout120")
+        await expect(page.get_by_label("maxWaitMs")).to_have_count(0)
+        await page.get_by_label("dedupeWindowMs").fill("1m30s")
+        await page.get_by_role("button", name="Save changes").click()
+        await expect(page.locator("#toast")).to_contain_text("Saved")
+        assert (await client.topic("uploads")).settings["dedupeWindowMs"] == 90_000
+
+        await page.get_by_role("link", name="Dead letters").click()
+        await page.get_by_text("second upload").first.click()
+        await page.screenshot(path=tmp_path / "queue.png")
+        await page.locator(".message[open]").get_by_role("button", name="Redrive").click()
+        await confirm(page, "Redrove dead letter")
+        await expect(page.locator(".message .preview code")).to_have_text(['"first upload"', '"third upload"'])
+        assert await asyncio.to_thread(queue.bodies) == ["second upload"]
+        await page.get_by_role("button", name="Redrive all").click()
+        await page.get_by_label("Maximum number").fill("1")
+        await confirm(page, "Redriving 1 dead letter.")
+        assert await asyncio.to_thread(queue.bodies, WaitTimeSeconds=20) == ["first upload"]
+
+        # A redrive takes messages from the dead-letter queue, which must not count as a worker that falls behind.
+        await page.get_by_role("link", name="Overview").first.click()
+        await expect(tile("Dead letters").locator("b")).to_have_text("3")
+        await expect(worst).not_to_contain_text("uploads-dlq")

@@ -128,7 +128,7 @@ class RecordingConsumers:
             index=24,
         )
 
-    async def redrive_message(self, topic: str, message: MessageId, *, deadline_ms: int) -> RedriveInfo:
+    async def redrive_message(self, topic: str, message: MessageId, *, deadline_ms: int, **_) -> RedriveInfo:
         del deadline_ms
         self._take("redrive", topic, str(message))
         return RedriveInfo(topic=topic, dead_letter_topic=f"{topic}.dead", count=1, index=23)

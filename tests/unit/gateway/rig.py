@@ -146,6 +146,9 @@ class EmptyQueues:
     async def declare(self, caller, topic, attributes, tags, *, deadline_ms):
         return await self.queue(caller, topic)
 
+    def check_may_redrive(self, caller, topic):
+        raise AssertionError("no queue has a dead-letter queue")
+
 
 def make_gateway(
     service: Broker,

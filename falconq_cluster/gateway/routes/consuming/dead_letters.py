@@ -158,7 +158,7 @@ REDRIVE = HttpOperation(
     tag="Consumers",
     role=Role.MANAGE,
     text="Each dead letter moves once, keeps its level, and is delivered to all consumers of the topic. A new redrive "
-    "replaces the one in progress. An SQS dead-letter queue is redriven whole, by a move task.",
+    "replaces the one in progress. An SQS dead-letter queue is redriven by a move task.",
     headers=(MIN_INDEX,),
     body=Body(content={JSON: RedriveBody}, is_required=False, examples={JSON: {"max": 100, "rate": 10}}),
     replies=(HttpReply(text="The dead letters are moved.", body=RedrivenAnswer),),
@@ -170,7 +170,8 @@ REDRIVE_ONE = HttpOperation(
     tag="Consumers",
     role=Role.MANAGE,
     text="The id is that of the list of dead letters. The message is delivered to all consumers of the topic. A dead "
-    "letter that a consumer of the dead-letter topic has received can be redriven only together with the others.",
+    "letter that a consumer of the dead-letter topic has received can be redriven only together with the others. "
+    "A message of an SQS dead-letter queue returns to the queue that it came from, unless it is hidden by a receive.",
     headers=(MIN_INDEX,),
     replies=(HttpReply(text="The dead letter is moved.", body=RedrivenAnswer),),
     problems=("topic_not_found", "message_not_found", "already_delivered", *PROBLEMS_OF_WRITES),
@@ -247,7 +248,8 @@ class DeadLetterRoutes:
             )
         except FalconQError as error:
             # A refusal would hide what has been done to the dead-letter topic. The next redrive reports it.
-            if (info.count or asked.count_max == 0) and error.code.status < HTTPStatus.INTERNAL_SERVER_ERROR:
+            is_refusal = error.code.status < HTTPStatus.INTERNAL_SERVER_ERROR or error.code.code == "operation_unknown"
+            if (info.count or asked.count_max == 0) and is_refusal:
                 return 0, None
             raise
 
@@ -259,7 +261,8 @@ class DeadLetterRoutes:
             raise bad_field("body", "one dead letter is redriven without a body; send an empty one")
         await wait_min_index(self._service, request)
         await self._check_may_redrive(request, topic)
-        info = await self._service.redrive_message(topic, message, deadline_ms=request.deadline_ms)
+        check = partial(self._queues.check_may_redrive, request.caller)
+        info = await self._service.redrive_message(topic, message, deadline_ms=request.deadline_ms, check_queue=check)
         response = RedrivenAnswer(REDRIVEN, info.topic, info.dead_letter_topic, info.count)
         return Response(encode(response), index=info.index)
 

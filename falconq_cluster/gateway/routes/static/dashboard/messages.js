@@ -164,7 +164,7 @@ export const deadLettersTab = {
   role: "consume",
   isStatic: true,
   load: ({ topic }, query) => get(topicPath(topic, "dead-letters"), { max: PAGE_SIZE, after: cursorOf(query) }, IN_LIST),
-  view({ deadLetters, next, deadLetterQueue, redriveFailure }, { topic, deadLetterTopic }) {
+  view({ deadLetters, next, redriveFailure }, { topic, deadLetterTopic }) {
     const describe = (letter) => ({
       when: time(letter.diedAt, ago),
       note: letter.reason === "maxDeliveries" ? (letter.error ?? letter.reason) : letter.reason,
@@ -176,7 +176,7 @@ export const deadLettersTab = {
         letter.origin && ["Origin", `${letter.origin.id} in ${letter.origin.topic}`],
         ["Failed", time(letter.diedAt)],
       ],
-      actions: letter.storedIn !== deadLetterQueue && actionButton("redriveOne", { topic, id: letter.id }),
+      actions: actionButton("redriveOne", { topic, id: letter.id }),
     });
     const holders = [...new Set(deadLetters.map((letter) => letter.storedIn ?? deadLetterTopic))];
     const source = holders.length > 0 && [muted("Stored in"), holders.map((name) => nameLink(name, "topics", name))];
