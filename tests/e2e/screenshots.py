@@ -29,7 +29,9 @@ WORKERS: dict[tuple[str, str], Rate] = {
     ("orders", "shipping"): lambda _: 150,
     ("emails", "sender"): lambda _: 75,
     ("thumbnails", "resizer"): lambda _: 60,
+    ("webhooks", "partner-api"): lambda _: 20,
 }
+ERROR = "ConnectError: api.partner.example refused the connection"
 
 
 async def run_shop(http: Http, url: str, seconds: int) -> None:
@@ -52,17 +54,19 @@ async def run_shop(http: Http, url: str, seconds: int) -> None:
             if held and "billing" in path and chance.random() < 0.1
             else []
         )
+        nacks = [{"id": each, "error": ERROR} for each in held]
         if held:
-            await http.call("POST", f"{path}/ack", json={"ack": held, "reject": failed})
+            outcomes = {"nack": nacks} if "partner-api" in path else {"ack": held, "reject": failed}
+            await http.call("POST", f"{path}/ack", json=outcomes)
         pulled = await http.call("POST", f"{path}/pull", json={"max": round(count)})
-        assert pulled.status == 200, pulled.body
-        held[:] = [each["lease"]["id"] for each in pulled.body["deliveries"]]
+        assert pulled.status in (200, 204), pulled.body
+        held[:] = [each["lease"]["id"] for each in pulled.body["deliveries"]] if pulled.status == 200 else []
 
     leases: dict[tuple[str, str], list[str]] = {name: [] for name in WORKERS}
     await http.call("POST", f"{url}/emails/messages:batch", json=[{"message": "reminder", "delayMs": 10**8}] * 240)
     for topic in PUBLISHED:
         await http.call("PUT", f"{url}/{topic}")
-    await http.call("PUT", f"{url}/webhooks/consumers/partner-api")
+    await http.call("PUT", f"{url}/orders/consumers/analytics")
     loop = asyncio.get_running_loop()
     start = loop.time()
     for step in range(2 * seconds + 120):
@@ -80,7 +84,7 @@ async def run_shop(http: Http, url: str, seconds: int) -> None:
 async def take_pictures(url: str) -> None:
     async with launched() as browser:
         async with visiting(browser) as page:
-            await page.set_viewport_size({"width": 1440, "height": 1056})
+            await page.set_viewport_size({"width": 1440, "height": 1096})
             await opened(page, url)
             await page.screenshot(path=PICTURES / "dashboard-light.png")
         async with visiting(browser, scheme="dark") as page:

@@ -84,6 +84,11 @@ async def test_a_failing_consumer_and_the_dead_letters_of_a_queue_are_shown(brow
         await expect(worst).not_to_contain_text("uploads-dlq")
         await expect(tile("Need attention").locator("b")).to_have_text("1")
         await page.screenshot(path=tmp_path / "overview.png")
+        if is_secured:
+            await page.get_by_role("link", name="Shards").click()
+            await expect(page.locator("tr[data-key=shard-0] [data-label='Need attention']")).to_have_text("0")
+            await page.screenshot(path=tmp_path / "shards.png")
+            await page.locator("tr[data-key=shard-1]").get_by_role("link", name="1 consumer").click()
         await page.get_by_role("link", name="charge").click()
         await expect(page.locator(".notice")).to_contain_text("Most of its recent deliveries have failed")
         await expect(tile("Failures")).to_contain_text("20 in all")

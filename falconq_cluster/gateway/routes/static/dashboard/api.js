@@ -50,7 +50,7 @@ export async function request(path, { method = "GET", body, headers = {}, messag
   const url = new URL(path, ROOT);
   // A change must name its shard, also when that is the node's own.
   const named = method === "GET" ? shard.wanted : shard.shown;
-  if (named && path.startsWith("v1/cluster")) url.searchParams.set("shard", named);
+  if (named && path.startsWith("v1/cluster") && !url.searchParams.has("shard")) url.searchParams.set("shard", named);
   let response, text;
   try {
     response = await fetch(url, options);

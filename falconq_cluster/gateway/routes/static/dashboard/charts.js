@@ -55,7 +55,8 @@ function plot(title, history, lines, format) {
   const width = WIDTH / (history.length - 1);
   const tooltips = history.map((point, index) => {
     const text = [clock(point.at), ...lines.map(({ field, name }) => `${name}: ${format(point[field])}`)].join("\n");
-    return draw("rect", { class: "hover", x: (x(index) - width / 2).toFixed(1), width: width.toFixed(1), height: HEIGHT }, draw("title", {}, text));
+    const [left, right] = [Math.max(x(index) - width / 2, 0), Math.min(x(index) + width / 2, WIDTH)];
+    return draw("rect", { class: "hover", x: left.toFixed(1), width: (right - left).toFixed(1), height: HEIGHT }, draw("title", {}, text));
   });
   const picture = { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", role: "img", "aria-label": `${title}, with a peak of ${format(peak)}` };
   const axis = (kind, label) => make("div", { class: kind, "aria-hidden": "true" }, shares.map((share) => make("span", {}, label(share))));

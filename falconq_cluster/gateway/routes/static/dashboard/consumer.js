@@ -14,7 +14,7 @@ const LEASES_SHOWN = 25;
 const KEYS_SHOWN = 10;
 const WAITS_FOR = { turn: "Its turn", key_limit: "Its limit in flight", key_order: "An earlier message" };
 const ADVICE = {
-  failing: "Most of its recent deliveries have failed. Their messages will become dead letters, unless you pause the consumer.",
+  failing: "Most of its recent deliveries have failed. While you fix the cause, you can pause it, so that its messages don't use up their deliveries.",
   no_workers: "No worker has pulled from this consumer in the last minute, on any node. Start one, or delete the consumer.",
   stalled: "Workers are connected, but they have acknowledged nothing for a minute.",
   falling_behind: "Messages arrive at least as fast as the workers acknowledge them.",
@@ -57,7 +57,7 @@ export const consumerPage = {
           tile("In flight", number(row.inFlight), `of at most ${number(maxInFlight)}`),
           tile("Failures", `${rate(row.failureRate)}/s`, state.failed ? `over 30 s; ${number(state.failed)} in all` : "over the last 30 s", { tone: row.status === "failing" ? "bad" : "" }),
           tile("Last pull", lastPull(row), "on any node"),
-          tile("Caught up", catchUp(row), "estimated from the last 30 s"),
+          tile("Caught up", catchUp(row, "never"), "at the rates of the last 30 s"),
         ),
       state.lastErrors?.length ? errorsCard(state.lastErrors) : null,
       activityCharts(activity),

@@ -23,9 +23,9 @@ export function statusBadge({ status, backlog }) {
   return badge(text, backlog || status !== "no_workers" ? tone : "");
 }
 
-export function catchUp({ status, backlog, catchUpMs }) {
+export function catchUp({ status, backlog, catchUpMs }, never = "not at this rate") {
   if (catchUpMs !== null) return `in ${duration(Math.max(catchUpMs, 1000), catchUpMs < 36e5 ? 1 : 2)}`;
-  return !backlog || status === "keeping_up" ? "now" : "not at this rate";
+  return !backlog || status === "keeping_up" ? "now" : never;
 }
 
 function trend({ status, backlog, backlogRate }) {

@@ -167,7 +167,7 @@ export const deadLettersTab = {
   view({ deadLetters, next, redriveFailure }, { topic, deadLetterTopic }) {
     const describe = (letter) => ({
       when: time(letter.diedAt, ago),
-      note: letter.reason === "maxDeliveries" ? (letter.error ?? letter.reason) : letter.reason,
+      note: letter.reason === "maxDeliveries" ? (letter.error ?? `Failed ${count(letter.deliveryCount, "time")}`) : letter.reason,
       moreFacts: [
         ["Reason", letter.reason ?? "It was published to the dead-letter topic."],
         letter.error && ["Last error", letter.error],

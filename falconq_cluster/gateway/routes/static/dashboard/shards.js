@@ -6,6 +6,7 @@ import { bytes, count, duration, number } from "./format.js";
 import { badge, card, dimZero, empty, link, muted, pageTitle, table, tile, tiles } from "./widgets.js";
 
 const STALE_COPY_MS = 30000;
+const ASKED_SHARDS_MAX = 32; // Each shard's consumers cost a request, so a larger cluster does not show them here.
 
 const addressOf = (row, page = "") => `#/${page}?shard=${encodeURIComponent(row.name)}`;
 
@@ -23,9 +24,15 @@ const isServing = (row) => row.state === "active" && row.status?.leader;
 export const areAllServing = ({ shards }) => Boolean(shards?.every(isServing));
 const reported = (title, cell) => ({ title, class: "n", cell: (row) => (row.status ? cell(row.status, row) : muted("–")) });
 
+function attention(row) {
+  if (!row.attentionCount) return muted(row.attentionCount === 0 ? "0" : "–");
+  return link(`${addressOf(row, "consumers")}&status=needs_attention`, badge(count(row.attentionCount, "consumer"), "warn"));
+}
+
 const COLUMNS = [
   { title: "Shard", class: "first", cell: (row) => link(addressOf(row), row.name, { class: "name", title: row.name }) },
   { title: "Status", cell: (row) => badge(...condition(row)) },
+  { title: "Need attention", class: "n", cell: attention },
   { title: "New families", cell: (row) => (row.open ? "Open" : muted("Closed")) },
   { title: "Nodes", class: "n", cell: (row) => link(addressOf(row, "cluster"), count(row.members.length, "node")) },
   reported("Leader", (status) => status.leader ?? muted("None")),
@@ -46,7 +53,14 @@ function notices({ shards, pending }) {
 }
 
 export const shardsPage = {
-  load: () => get("v1/shards"),
+  async load() {
+    const found = await get("v1/shards");
+    const ask = async (row) => {
+      row.attentionCount = (await get("v1/cluster/consumers", { shard: row.name, status: "needs_attention", max: 1 })).total;
+    };
+    if (found.shards?.length <= ASKED_SHARDS_MAX) await Promise.all(found.shards.filter(isServing).map(ask));
+    return found;
+  },
   view(found) {
     if (found.error) return [pageTitle("Shards"), empty(found.error)];
     const { shards } = found;
