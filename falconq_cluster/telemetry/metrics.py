@@ -133,7 +133,7 @@ class Metrics:
         )
         self.held = self._gauge(
             "falconq_held_messages",
-            "Messages in flight: leased, or waiting for redelivery; equal on all nodes.",
+            "Messages in flight that take memory, which those that wait for a retry do not; equal on all nodes.",
         )
         self.delayed = self._gauge(
             "falconq_delayed_messages", "Messages that wait for the time when they are due; equal on all nodes."
