@@ -13,7 +13,7 @@ from functools import partial
 from itertools import islice
 from typing import TypeVar
 
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from falconq_cluster.broker.api.consumers import ConsumerInfo, ConsumerRequest, SeekRequest
 from falconq_cluster.broker.api.dead_letters import DeadLetterPage, DeadLettersRequest, RedriveInfo, RedriveRequest
@@ -47,7 +47,6 @@ from falconq_cluster.broker.delivery.results import (
     peeked,
     replayed,
     topic_info,
-    topic_set,
 )
 from falconq_cluster.broker.delivery.settling import Settler
 from falconq_cluster.broker.delivery.streams import Stream
@@ -76,13 +75,10 @@ from falconq_cluster.machine.commands.topics import (
     Purge,
     Purged,
     PurgeWithDelayed,
-    SetFairTopic,
-    SetLimitedTopic,
     SetTopic,
     TopicSet,
 )
 from falconq_cluster.machine.operations.quota_refusals import IN_FLIGHT
-from falconq_cluster.machine.stored_settings import BY_KEY
 from falconq_cluster.machine.views.keys import KeysView
 from falconq_cluster.machine.views.leases import LeasesView
 
@@ -251,17 +247,9 @@ class Broker:
         operation = SetTopic(
             NO_DEADLINE, request.topic, request.if_version, is_change=request.is_change, given=request.given
         )
-        fairness, limit = request.fairness, request.in_flight_per_key_max
-        # A cluster that is still being upgraded has the defaults anyway, so a request may name those.
-        is_named = (fairness, limit) != (None, None) and self._proposals.views().version >= SetFairTopic.since
-        if is_named or fairness == BY_KEY or limit:
-            operation = SetFairTopic(
-                **asdict(operation), quotas=request.quotas, fairness=fairness, in_flight_per_key_max=limit
-            )
-        elif request.quotas is not None:
-            operation = SetLimitedTopic.of(operation, request.quotas)
+        operation = request.later.added_to(operation, self._proposals.views().version)
         outcome = await self._waits.outcome(operation, request.deadline_ms)
-        return with_queue(self._proposals.views().state, topic_set(accepted(outcome, TopicSet), outcome.index))
+        return with_queue(self._proposals.views().state, topic_info(accepted(outcome, TopicSet), outcome.index))
 
     async def delete_topic(self, topic: str, *, if_version: int, deadline_ms: int) -> int:
         """Deletes the topic and its messages; returns the log index of the deletion."""

@@ -8,6 +8,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -121,6 +122,12 @@ class Body:
     is_required: bool = True
     examples: Mapping[str, object] = field(default_factory=dict)
     """A working example for each media type."""
+    hint: str = ""
+    """What the error for an invalid body suggests. The default is the example in JSON."""
+
+    def __post_init__(self) -> None:
+        if not self.hint:
+            object.__setattr__(self, "hint", json.dumps(self.examples.get(JSON, {})))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -285,6 +292,13 @@ PARTITION = Number(name="partitionID", text="Partition number; default: all part
 MIN_INDEX = Number(
     name="FalconQ-Min-Index",
     text="Wait until the node has applied this log index, so that you read your own writes on any node.",
+)
+LINEARIZABLE = "linearizable"
+CONSISTENCY = Choice(
+    name="consistency",
+    text="`local` reads what the node has applied; `linearizable` also waits for everything acknowledged on any node "
+    "before the request, or fails with 503.",
+    choices=("local", LINEARIZABLE),
 )
 IDEMPOTENCY_KEY = Text(
     name="Idempotency-Key",

@@ -59,19 +59,22 @@ class Pipeline:
         self.is_draining = False
         self.busy: set[ClientConnection] = set()
         """The connections with a request in progress. Each has at most one."""
-        self.is_idle = asyncio.Event()
-        self.is_idle.set()
+        self._has_become_idle = asyncio.Event()
 
     def enter(self, connection: ClientConnection) -> None:
         """Counts the connection's request as in progress, until `leave`."""
         self.busy.add(connection)
-        self.is_idle.clear()
 
     def leave(self, connection: ClientConnection) -> None:
         self.busy.discard(connection)
         self._access.usages.end(connection)
         if not self.busy:
-            self.is_idle.set()
+            self._has_become_idle.set()
+
+    async def wait_until_idle(self) -> None:
+        while self.busy:
+            self._has_become_idle.clear()
+            await self._has_become_idle.wait()
 
     @contextmanager
     def in_progress(self, connection: ClientConnection, usage: Usage | None = None) -> Iterator[None]:

@@ -29,6 +29,7 @@ from falconq_cluster.gateway.http.access import Access, WebTokenVerifier
 from falconq_cluster.gateway.http.compression import COMPRESSED_BYTES_MIN, compressed
 from falconq_cluster.gateway.http.connections import BoundedServer, ClientConnection
 from falconq_cluster.gateway.http.endpoints import Endpoint, EndpointRouter, with_port_advice
+from falconq_cluster.gateway.http.gate import LoadGate
 from falconq_cluster.gateway.http.heads import HEADERS_MAX, Head, Heads
 from falconq_cluster.gateway.http.lane import Lane, LaneConnection, LaneRequest
 from falconq_cluster.gateway.http.listener import ClientListener
@@ -47,6 +48,7 @@ from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.pipeline import Pipeline
 from falconq_cluster.gateway.ports import Begun, NodeStatus, QueueManager, TokenService
 from falconq_cluster.gateway.rendering.problems import NO_ROUTE, problem
+from falconq_cluster.gateway.routes.base import Backend
 from falconq_cluster.gateway.routes.routes import all_routes
 from falconq_cluster.gateway.shards.port import ShardConnection
 from falconq_cluster.gateway.shards.relay import Relay
@@ -118,21 +120,18 @@ class Gateway:
         self.request_budget = RequestBudget(limits.request_buffer_bytes_max, clock.monotonic_ms)
         self._listeners: list[ClientListener] = []
         self._server: BoundedServer | None = None
-        self.router = Router(
-            all_routes(
-                service,
-                node,
-                tokens,
-                clock=clock,
-                metrics=metrics,
-                limits=limits,
-                is_draining=lambda: self._pipeline.is_draining,
-                shards=shards,
-                sqs_queues=sqs_queues,
-                key_secret=key_secret,
-            )
+        backend = Backend(
+            service=service,
+            queues=sqs_queues,
+            node=node,
+            clock=clock,
+            limits=limits,
+            gate=LoadGate(clock, units=limits.heavy_requests_max),
+            is_draining=lambda: self._pipeline.is_draining,
         )
+        self.router = Router(all_routes(backend, tokens=tokens, key_secret=key_secret, metrics=metrics, shards=shards))
         self._has_lane = has_lane
+        self._node_lines = ""
         self._lane = self._new_lane(self.router)
         self._endpoint: Endpoint | None = None
         self._endpoint_router, self._endpoint_lane = self.router, self._lane
@@ -241,7 +240,7 @@ class Gateway:
                 connection.force_close()
         try:
             async with asyncio.timeout(within_ms / 1000):
-                await self._pipeline.is_idle.wait()
+                await self._pipeline.wait_until_idle()
         except TimeoutError:
             log.warning("requests_were_cut_off", count=self.inflight_count)
         await self._server.shutdown(timeout=0.2)
@@ -272,9 +271,12 @@ class Gateway:
             response = request
         else:
             with pipeline.in_progress(connection):
-                response = self._recorded(request, await pipeline.serve(request), GENERAL)
+                response = await pipeline.serve(request)
+                self._recorder.record(request, response, GENERAL)
                 usage = connection.usage
-            response = await self._compressed(request, response)
+            if len(response.body) >= COMPRESSED_BYTES_MIN:
+                response = replace(response, about=None)  # The stored messages must not stay in memory too.
+                response = await self._compressed(request, response)
         head = self._head(response, connection, parsed.headers)
         connection.needs_open_client = response.stream is not None
         if response.stream is not None:
@@ -309,13 +311,8 @@ class Gateway:
         endpoint = self._endpoint
         return endpoint.exchange(request) if endpoint is not None and request.route is endpoint.route else request
 
-    def _recorded(self, request: Request, response: Response, lane: str) -> Response:
-        """Records a response, and returns it without the stored messages that a large one would keep in memory."""
-        self._recorder.record(request, response, lane)
-        return response if len(response.body) < COMPRESSED_BYTES_MIN else replace(response, about=None)
-
     async def _compressed(self, request: Request, response: Response) -> Response:
-        if len(response.body) < COMPRESSED_BYTES_MIN or request.hop is not None:
+        if request.hop is not None:
             return response
         with self._service.responses.holding(len(response.body)):
             return await compressed(response, request.all_headers.get("Accept-Encoding"))
@@ -349,8 +346,12 @@ class Gateway:
     async def _respond(self, connection: LaneConnection, request: Request) -> None:
         try:
             request = self._in_its_protocol(request)
-            response = self._recorded(request, await self._pipeline.serve(request), FAST)
-            parts = self._encoded(request, await self._compressed(request, response))
+            response = await self._pipeline.serve(request)
+            self._recorder.record(request, response, FAST)
+            if len(response.body) >= COMPRESSED_BYTES_MIN:
+                response = replace(response, about=None)  # The stored messages must not stay in memory too.
+                response = await self._compressed(request, response)
+            parts = self._encoded(request, response)
             del request, response  # Only the bytes may stay in memory while the client reads.
             await self._sender.write(connection, *parts)
         except ConnectionError:
@@ -380,9 +381,7 @@ class Gateway:
             head = response.lines
         else:
             index = node.applied_index if response.index is None else response.index
-            head = f"FalconQ-Index: {index}\r\nFalconQ-Node: {node.node_id}\r\n"
-            if (leader := node.leader) is not None:
-                head += f"FalconQ-Leader: {leader}\r\n"
+            head = f"FalconQ-Index: {index}\r\n{self._node_lines or self._name_node()}"
             if shards.local.has_shards:
                 head += shards.naming_lines()
         for name, value in response.headers.items():
@@ -392,6 +391,15 @@ class Gateway:
         if asked is None or not self._pages.cors_origins:
             return head
         return head + (self._endpoint_origins if connection.is_for_endpoint else self._origins).head(asked)
+
+    def _name_node(self) -> str:
+        """Returns the header lines that name this node and its leader. The responses of a loop iteration share them."""
+        leader = self._node.leader
+        self._node_lines = f"FalconQ-Node: {self._node.node_id}\r\n" + (
+            f"FalconQ-Leader: {leader}\r\n" if leader else ""
+        )
+        asyncio.get_running_loop().call_soon(setattr, self, "_node_lines", "")
+        return self._node_lines
 
     def _update_gauges(self) -> None:
         self._metrics.http_inflight.set(self.inflight_count)

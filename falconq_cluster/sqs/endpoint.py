@@ -311,15 +311,16 @@ class SqsExchange(Exchange):
     async def identify(self) -> None:
         endpoint, path, signer = self._endpoint, self.raw_path, None if self.hop is None else self.hop.signer
         try:
-            claim = await self._claim() if endpoint.access.is_on and signer is None else None
+            claim = await self._claim() if signer is None and endpoint.access.is_on else None
             body = await self.body()
             if len(body) > BODY_UNIT:
                 # The work on the body follows in this loop iteration, for the whole of which the units stay taken.
                 async with endpoint.gate.passed(units_of_body(len(body)), deadline_ms=self.deadline_ms):
                     pass
-            if endpoint.access.is_on and signer is not None:
+            needs_key = endpoint.access.is_on  # Access control may have been turned on while the body arrived.
+            if needs_key and signer is not None:
                 self.caller = await endpoint.holder(signer)
-            elif endpoint.access.is_on:
+            elif needs_key:
                 self.caller = await endpoint.signer(claim or await self._claim(), path, body)
                 self.signer = endpoint.digest_of(self.caller)
             self._decode(path, body)

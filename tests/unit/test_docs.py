@@ -20,7 +20,7 @@ from falconq_cluster.config.settings import Settings
 from falconq_cluster.errors import ERROR_CODES
 from falconq_cluster.gateway.parsing.publish import ProducerBody, PublishBody
 from falconq_cluster.gateway.parsing.topic_settings import SETTINGS
-from falconq_cluster.gateway.rendering.answers import encode_topic
+from falconq_cluster.gateway.rendering.answers import encode, shown_topic
 from falconq_cluster.machine.commands.capacity import CEILINGS
 from falconq_cluster.machine.commands.topics import SetTopic, TopicSet
 from falconq_cluster.machine.limits import MachineLimits
@@ -72,7 +72,9 @@ def test_the_checklist_for_production_names_the_defaults_as_they_are() -> None:
     rows = rows_of("production.md")
     created = Node().result(SetTopic(0, "t", 0, is_change=False, given=TopicSettings()))
     assert isinstance(created, TopicSet)
-    topic = json.loads(encode_topic(TopicInfo(topic="t", config=created.config, created_ms=1, version=1, index=1)))
+    topic = json.loads(
+        encode(shown_topic(TopicInfo(topic="t", config=created.config, created_ms=1, version=1, index=1)))
+    )
     for name, (default, _) in rows.items():
         if name in Settings.model_fields:
             assert default == shown_default(Settings.model_fields[name].get_default())

@@ -15,8 +15,9 @@ import msgspec
 
 from falconq_cluster.broker.api.sqs_queues import QueueSummary
 from falconq_cluster.broker.api.token_quota import TokenQuota
+from falconq_cluster.broker.api.topic_settings import DEFAULTS, UNCHANGED, LaterSettings
 from falconq_cluster.broker.api.wait import Wait
-from falconq_cluster.machine.stored_settings import NO_QUOTAS, UNFAIR, Quotas, TopicConfig, TopicSettings
+from falconq_cluster.machine.stored_settings import TopicConfig, TopicSettings
 from falconq_cluster.machine.views.reading import RecordSlice
 
 AS_RETRIED = -1
@@ -253,10 +254,7 @@ class TopicRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     if_version: int = 0
     """As in `machine.commands.topics.SetTopic`."""
     given: TopicSettings = msgspec.field(default_factory=TopicSettings)
-    quotas: Quotas | None = None
-    fairness: str | None = None
-    in_flight_per_key_max: int | None = None
-    """None leaves each of these three as it is."""
+    later: LaterSettings = UNCHANGED
     deadline_ms: int
 
 
@@ -279,9 +277,7 @@ class TopicInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     retained_bytes: int = 0
     """Both are totals over all levels and partitions."""
     delayed_count: int = 0
-    quotas: Quotas = NO_QUOTAS
-    fairness: str = UNFAIR
-    in_flight_per_key_max: int = 0
+    later: LaterSettings = DEFAULTS
     queue: QueueSummary | None = None
     """None unless the topic is an SQS queue."""
 

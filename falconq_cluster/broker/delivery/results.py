@@ -21,6 +21,7 @@ from falconq_cluster.broker.api.messages import (
     lease_id,
 )
 from falconq_cluster.broker.api.reading import ORDER_DELIVERY, PeekRequest, ReplayRequest
+from falconq_cluster.broker.api.topic_settings import LaterSettings
 from falconq_cluster.broker.delivery.lease_ids import joint_lease_ids
 from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.machine.commands.deliver import Leased, LeasedRange, Pulled
@@ -227,42 +228,22 @@ def config_with_partition(views: Views, name: str, partition: int | None) -> Top
     return config
 
 
-def topic_info(topic: TopicView, index: int) -> TopicInfo:
-    """Describes the topic as this node has it at this log index."""
+def topic_info(topic: TopicView | TopicSet, index: int) -> TopicInfo:
+    """Describes the topic as this node has it at this log index, or as a `SetTopic` operation left it."""
+    name, is_new = (topic.topic, topic.is_new) if isinstance(topic, TopicSet) else (topic.name, False)
     return TopicInfo(
-        topic=topic.name,
+        topic=name,
         config=topic.config,
         created_ms=topic.created_ms,
         version=topic.version,
         index=index,
+        is_new=is_new,
         is_dead_letters=topic.is_dead_letters,
         dead_letter_count=topic.dead_letter_count,
         retained_count=topic.retained_count,
         retained_bytes=topic.retained_bytes,
         delayed_count=topic.delayed_count,
-        quotas=topic.quotas,
-        fairness=topic.fairness.policy,
-        in_flight_per_key_max=topic.fairness.in_flight_per_key_max,
-    )
-
-
-def topic_set(result: TopicSet, index: int) -> TopicInfo:
-    """Describes the topic as a `SetTopic` operation left it."""
-    return TopicInfo(
-        topic=result.topic,
-        config=result.config,
-        created_ms=result.created_ms,
-        version=result.version,
-        index=index,
-        is_new=result.is_new,
-        is_dead_letters=result.is_dead_letters,
-        dead_letter_count=result.dead_letter_count,
-        retained_count=result.retained_count,
-        retained_bytes=result.retained_bytes,
-        delayed_count=result.delayed_count,
-        quotas=result.quotas,
-        fairness=result.fairness.policy,
-        in_flight_per_key_max=result.fairness.in_flight_per_key_max,
+        later=LaterSettings.of(topic),
     )
 
 

@@ -107,7 +107,7 @@ class Proposals:
         self._resend_timer: Timer | None = None
         self._leaderless = Leaderless(self.outbox, clock, limits)
         self._gathering = Gathering(clock, self._gathered)
-        self._shared_views: Views | None = None
+        self._viewed: tuple[Machine, Reader] | None = None
         self.before_commands: list[Callable[[], None]] = []
         """Called just before commands are made, so that whoever holds operations back can still submit them."""
 
@@ -131,7 +131,9 @@ class Proposals:
 
     def views(self) -> Views:
         """The current state; valid in this loop iteration only."""
-        return self._shared_views or Views(*self._state())
+        if (state := self._state()) != self._viewed:  # An installed snapshot replaces both parts.
+            self._viewed, self._views = state, Views(*state)
+        return self._views
 
     def topic_config(self, name: str) -> TopicConfig | None:
         """The topic's settings; None when it does not exist here."""
@@ -311,14 +313,14 @@ class Proposals:
 
     def _answer(self, sequence: int, applied: Applied) -> None:
         """Pulls of one entry mostly read neighbouring messages, so they share their scans of the store."""
-        self._shared_views = views = self.views()
+        views = self.views()
         views.readings = {}
         try:
             if not self.outbox.has_waiting_others:
                 self._gathering.served(self.outbox.workers_count(sequence))
             self.outbox.applied(sequence, applied.index, applied.results)
         finally:
-            self._shared_views = views.readings = None
+            views.readings = None
 
     def _origin_opened(self, event: OriginOpened) -> None:
         self._queue.origin_opened(event.node)

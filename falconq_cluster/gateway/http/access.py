@@ -204,7 +204,7 @@ class Access:
                 return await self._publish_within(self.usages.admission, request)
             if operation.role in _AUDITED:
                 return await handle_audited(request)
-            response = await (handler or request.route.handler)(request)
+            response = await request.handle(handler)
         except FalconQError as error:
             if error.code.code in REFUSALS:
                 self.refusals.add(request, error, request.caller.name)
@@ -218,7 +218,7 @@ class Access:
         if not self.enter_publish(request, len(await request.body())):
             raise await admission.refusal()
         try:
-            return await request.route.handler(request)
+            return await request.handle()
         finally:
             admission.leave(request.connection)
 

@@ -83,7 +83,7 @@ async def handle_audited(request: Request) -> Response:
     before = _object.set(fields)
     status = 0
     try:
-        response = await request.route.handler(request)
+        response = await request.handle()
         status = response.status
         return response
     except FalconQError as error:

@@ -27,12 +27,15 @@ from falconq_cluster.broker.api.messages import (
 )
 from falconq_cluster.broker.api.publish import ForwardRequest, Published
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.declarations import JSON, HttpOperation
+from falconq_cluster.gateway.declarations import JSON, VARIABLES, HttpOperation, Name
 from falconq_cluster.gateway.http.connections import ClientConnection
+from falconq_cluster.gateway.parsing.fields import read_name
+from falconq_cluster.gateway.parsing.query import Query
 
 Settlement = tuple[SettleRequest, Settled]
 NO_VARIABLES: Mapping[str, str] = {}
 NO_HEADERS: Mapping[str, str] = MappingProxyType({})
+_NAMES = frozenset(name for name, variable in VARIABLES.items() if isinstance(variable, Name))
 
 
 class PublishedBatch(msgspec.Struct, frozen=True, gc=False):
@@ -72,6 +75,7 @@ class Request(ABC):
         "is_authorized",
         "method",
         "operation",
+        "parameters",
         "query",
         "role",
         "route",
@@ -83,6 +87,8 @@ class Request(ABC):
     )
     is_signed: ClassVar[bool] = False
     """Whether its operation, topic and caller are known only after `identify`, in place of its path and token."""
+    parameters: Query
+    """The parsed query, which `handle` sets."""
 
     def __init__(  # Keywords cost time on the hot path.
         self,
@@ -101,7 +107,7 @@ class Request(ABC):
         """The role that the caller needs for the topic."""
         self.variables = variables
         self.topic = variables.get("topic", "")
-        """The path's variables are decoded, but not validated. The topic is empty if the route has none."""
+        """The path's variables are decoded, and `handle` validates them. The topic is empty without a variable."""
         self.query = query
         """The raw query string."""
         self.all_headers = headers
@@ -129,6 +135,15 @@ class Request(ABC):
     @abstractmethod
     async def body(self) -> bytes:
         """Returns the whole body, and limits it while it arrives. Raises: body_too_large, request_timeout."""
+
+    def handle(self, handler: Handler | None = None) -> Awaitable[Response]:
+        """Validates the names in the path, and the query. Then starts the route's handler, or the given one."""
+        if not self.is_signed:
+            for name, value in self.variables.items():
+                if name in _NAMES:
+                    read_name(value, name)
+            self.parameters = Query(self.query, self.operation.parameters)
+        return (handler or self.route.handler)(self)
 
     def variable(self, name: str) -> str:
         """Returns the path's value for `{name}`, or "" if the route has none."""

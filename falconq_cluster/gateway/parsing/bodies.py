@@ -62,7 +62,9 @@ def read_body(data: bytes, shape: type[T], *, depth_max: int, example: str) -> T
     if depth_exceeds(text.encode(), depth_max):
         raise too_deep(depth_max)
     try:
-        _refuse_repeats(text)
+        # Fast path: if each colon belongs to another top-level field, no name is repeated.
+        if text.count(":") != len(_decode_fields(text)):
+            _refuse_repeats(text)
     except _RepeatedFieldError as error:
         name = error.name[:QUOTED_CHARS_MAX]
         raise bad_field(name, f"field {quoted(error.name)} appears more than once; give it one value") from error
@@ -96,6 +98,7 @@ def _without_repeats(pairs: list[tuple[str, object]]) -> dict[str, object]:
     return values
 
 
+_decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 # Numbers stay text, because Python refuses to convert very long ones.
 _refuse_repeats = json.JSONDecoder(object_pairs_hook=_without_repeats, parse_int=str, parse_float=str).decode
 

@@ -55,7 +55,7 @@ class ProducerBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     sequence: Annotated[int, describe("Sequence number: 1, 2, 3 … in each topic."), msgspec.Meta(ge=1, le=SEQUENCE_MAX)]
 
 
-class PublishBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, gc=False):
+class PublishBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, gc=False, rename="camel"):
     """One message to publish."""
 
     message: Annotated[msgspec.Raw, describe("Message body: any JSON, kept byte for byte.")]
@@ -66,7 +66,7 @@ class PublishBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, gc=Fa
     partition_key: Annotated[
         Annotated[str, msgspec.Meta(min_length=1, max_length=PARTITION_KEY_CHARS_MAX)] | None,
         describe("Messages with the same key go to the same partition; default: partitions take turns."),
-    ] = msgspec.field(name="partitionKey", default=None)
+    ] = None
     partition: Annotated[
         Annotated[int, msgspec.Meta(ge=0, le=PARTITION_MAX)] | None,
         describe("Partition number; not allowed with `partitionKey`, which `/topic/{topic}/publish` ignores then."),
@@ -91,26 +91,26 @@ class PublishBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, gc=Fa
     delay_ms: Annotated[
         Annotated[int, msgspec.Meta(ge=0, le=DELAY_MS_MAX)] | None,
         describe("Delay before the message enters its level, in ms; default 0; not allowed with `expectedLastOffset`."),
-    ] = msgspec.field(name="delayMs", default=None)
+    ] = None
     ttl_ms: Annotated[
         Annotated[int, msgspec.Meta(ge=1, le=DELAY_MS_MAX)] | None,
         describe("Time to live, counted from when the message enters its level, in ms; default: no limit."),
-    ] = msgspec.field(name="ttlMs", default=None)
+    ] = None
     due_at: Annotated[
         str | None,
         describe(
             "When the message enters its level; a past time means at once; instead of `delayMs`.", format="date-time"
         ),
-    ] = msgspec.field(name="dueAt", default=None)
+    ] = None
     expires_at: Annotated[str | None, describe("When the message expires; instead of `ttlMs`.", format="date-time")] = (
-        msgspec.field(name="expiresAt", default=None)
+        None
     )
     expected_last_offset: Annotated[
         Annotated[int, msgspec.Meta(ge=-1, le=NUMBER_MAX)] | None,
         describe(
             "Append only if this is the last offset of `partitionID`, which is then required; -1: empty partition."
         ),
-    ] = msgspec.field(name="expectedLastOffset", default=None)
+    ] = None
 
 
 _FIELD_TOKENS = tuple(f'"{name}"'.encode() for name in PublishBody.__struct_encode_fields__)

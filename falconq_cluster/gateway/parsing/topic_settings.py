@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 import falconq_cluster.machine.stored_settings as stored
 from falconq_cluster.broker.api.messages import TopicInfo
+from falconq_cluster.broker.api.topic_settings import LaterSettings
 from falconq_cluster.errors import FalconQError, bad_field, quoted
 from falconq_cluster.gateway.declarations import NAME_SCHEMA, Schema
 from falconq_cluster.gateway.parsing import setting_values as values
@@ -50,7 +51,7 @@ class Setting(Member):
     """One setting of a topic."""
 
     attribute: str = dataclasses.field(kw_only=True)
-    """Its field in `TopicConfig` or, if it came after cluster version 1, in `TopicRequest` and `TopicInfo`."""
+    """Its field in `TopicConfig` or, if it came after cluster version 1, in `LaterSettings`."""
 
     @property
     def is_in_config(self) -> bool:
@@ -62,7 +63,7 @@ class Setting(Member):
 
     def shown(self, topic: TopicInfo) -> object:
         """Returns the topic's value as JSON."""
-        return self.type.show(getattr(topic.config if self.is_in_config else topic, self.attribute))
+        return self.type.show(getattr(topic.config if self.is_in_config else topic.later, self.attribute))
 
 
 def _show_scheduler(scheduler: Scheduler) -> dict[str, object]:
@@ -292,11 +293,8 @@ def shown_settings(topic: TopicInfo) -> dict[str, object]:
     return {name: setting.shown(topic) for name, setting in SETTINGS.items()}
 
 
-def read_settings(data: bytes, *, depth_max: int) -> tuple[TopicSettings, dict[str, Any]]:
-    """Returns the settings of `TopicConfig` in a body, and the others by their field in `TopicRequest`.
-
-    Raises: bad_request, unknown_field.
-    """
+def read_settings(data: bytes, *, depth_max: int) -> tuple[TopicSettings, LaterSettings]:
+    """Returns the settings that a body names. Raises: bad_request, unknown_field."""
     pairs = _read_object(data, depth_max) if data else []
     names = [name for name, _ in pairs]
     mistakes = [
@@ -321,7 +319,7 @@ def read_settings(data: bytes, *, depth_max: int) -> tuple[TopicSettings, dict[s
     mistakes += config_mistakes(TopicConfig(**in_config), partitions_max=DEFAULT_LIMITS.partitions_per_topic_max)
     if mistakes:
         raise _refusal(mistakes, code)
-    return TopicSettings(**in_config), others
+    return TopicSettings(**in_config), LaterSettings(**others)
 
 
 def mean_the_same(name: str, one: object, other: object) -> bool:

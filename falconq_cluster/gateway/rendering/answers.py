@@ -13,7 +13,6 @@ from collections.abc import Sequence
 import msgspec
 
 from falconq_cluster.broker.api.messages import (
-    PartitionInfo,
     TopicInfo,
 )
 from falconq_cluster.broker.api.publish import Published, PublishedRange
@@ -22,24 +21,13 @@ from falconq_cluster.gateway.http.routing import NO_HEADERS, Response
 from falconq_cluster.gateway.parsing.topic_settings import shown_settings
 from falconq_cluster.gateway.rendering.shapes import (
     COMMITTED,
-    DELETED,
-    PURGED,
     BatchResultsAnswer,
-    LiveAnswer,
-    PartitionAnswer,
-    PartitionsAnswer,
     Problem,
     PublishAnswer,
     QueueSummaryAnswer,
-    QuorumAnswer,
     RangeAnswer,
-    ReadyAnswer,
     StoredAnswer,
     TopicAnswer,
-    TopicDeletedAnswer,
-    TopicNamesAnswer,
-    TopicPageAnswer,
-    TopicPurgedAnswer,
 )
 from falconq_cluster.gateway.rendering.times import rfc3339
 
@@ -105,38 +93,9 @@ def _published(published: Published) -> PublishAnswer:
     )
 
 
-def encode_topics(topics: Sequence[str]) -> bytes:
-    return encode(TopicNamesAnswer(list(topics)))
-
-
-def encode_partitions(topic: str, partitions: Sequence[PartitionInfo]) -> bytes:
-    """Encodes a topic's partitions as `PartitionsAnswer`."""
-    rows = [
-        PartitionAnswer(row.id, row.leader, row.first_offset, row.next_offset, row.depth, row.bytes)
-        for row in partitions
-    ]
-    return encode(PartitionsAnswer(topic, rows))
-
-
 def topic_version(topic: TopicInfo) -> str:
     """The topic's ETag without its quotes."""
     return f"{topic.version:x}"
-
-
-def encode_topic(topic: TopicInfo) -> bytes:
-    return encode(shown_topic(topic))
-
-
-def encode_topic_page(topics: Sequence[TopicInfo], following: str | None) -> bytes:
-    return encode(TopicPageAnswer([shown_topic(topic) for topic in topics], following))
-
-
-def encode_topic_deleted(topic: str) -> bytes:
-    return encode(TopicDeletedAnswer(DELETED, topic))
-
-
-def encode_topic_purged(topic: str, count: int) -> bytes:
-    return encode(TopicPurgedAnswer(PURGED, topic, count))
 
 
 def shown_topic(topic: TopicInfo) -> TopicAnswer:
@@ -150,23 +109,6 @@ def shown_topic(topic: TopicInfo) -> TopicAnswer:
         is_dead_letters=topic.is_dead_letters,
         queue=msgspec.UNSET if topic.queue is None else QueueSummaryAnswer(**msgspec.structs.asdict(topic.queue)),
     )
-
-
-def encode_live(*, is_live: bool) -> bytes:
-    return encode(LiveAnswer(is_live))
-
-
-def encode_ready(*, is_ready: bool, reasons: list[str]) -> bytes:
-    return encode(ReadyAnswer(is_ready, reasons))
-
-
-def encode_quorum(*, is_critical: bool, reasons: list[str]) -> bytes:
-    return encode(QuorumAnswer(is_critical, reasons))
-
-
-def encode_cluster(status: dict[str, object]) -> bytes:
-    """Encodes the node's status, which has the form of `ClusterAnswer`."""
-    return encode(status)
 
 
 def encode_problem(error: FalconQError) -> bytes:

@@ -12,11 +12,11 @@ import msgspec
 from falconq_cluster.gateway.declarations import describe
 
 
-class DiskAnswer(msgspec.Struct, frozen=True):
+class DiskAnswer(msgspec.Struct, frozen=True, rename="camel"):
     """The file system of a node's data."""
 
-    free_bytes: Annotated[int, describe("Free space, in bytes.")] = msgspec.field(name="freeBytes")
-    size_bytes: Annotated[int, describe("Size, in bytes.")] = msgspec.field(name="sizeBytes")
+    free_bytes: Annotated[int, describe("Free space, in bytes.")]
+    size_bytes: Annotated[int, describe("Size, in bytes.")]
 
 
 class ReportAnswer(msgspec.Struct, frozen=True, rename="camel"):

@@ -20,9 +20,13 @@ COMMITTED = "message committed"
 DELETED = "topic deleted"
 PURGED = "topic purged"
 STATES = "`leader`, `follower`, `candidate`, `learner`, `forming`, `stopped`; for another member also `unreachable`."
+Headers = Annotated[
+    msgspec.Raw,
+    describe("Message headers as published.", type=["object", "null"], additionalProperties={"type": "string"}),
+]
 
 
-class PublishAnswer(msgspec.Struct, frozen=True):
+class PublishAnswer(msgspec.Struct, frozen=True, rename="camel"):
     """The message is on the disks of a majority, at this position.
 
     The position is null for a repeated producer sequence when only a later sequence is remembered.
@@ -46,10 +50,10 @@ class PublishAnswer(msgspec.Struct, frozen=True):
     due_at: Annotated[
         str | None,
         describe("When it enters its level and gets its offset; null if it was not delayed.", format="date-time"),
-    ] = msgspec.field(name="dueAt")
+    ]
 
 
-class MessageAnswer(msgspec.Struct, frozen=True):
+class MessageAnswer(msgspec.Struct, frozen=True, rename="camel"):
     """A stored message."""
 
     id: Annotated[str, describe("Permanent message id.")]
@@ -59,19 +63,12 @@ class MessageAnswer(msgspec.Struct, frozen=True):
     offset: Annotated[int, describe("Offset in its partition.")]
     partition: Annotated[int, describe("Partition number.")] = msgspec.field(name="partitionID")
     timestamp: Annotated[str, describe("Time of the append, by the cluster's clock.", format="date-time")]
-    headers: Annotated[
-        msgspec.Raw,
-        describe("Message headers as published.", type=["object", "null"], additionalProperties={"type": "string"}),
-    ]
-    partition_key: Annotated[str | None, describe("Key that determined its partition.")] = msgspec.field(
-        name="partitionKey"
-    )
-    delivery_count: Annotated[int, describe("Number of deliveries to the consumer, including this one.")] = (
-        msgspec.field(name="deliveryCount")
-    )
+    headers: Headers
+    partition_key: Annotated[str | None, describe("Key that determined its partition.")]
+    delivery_count: Annotated[int, describe("Number of deliveries to the consumer, including this one.")]
 
 
-class BatchAnswer(msgspec.Struct, frozen=True):
+class BatchAnswer(msgspec.Struct, frozen=True, rename="camel"):
     """Messages of a topic; for several partitions, partition, offsets and cursor are null."""
 
     consumer: Annotated[str | None, describe("Consumer name; null in a peek.")] = msgspec.field(name="consumerID")
@@ -85,10 +82,10 @@ class BatchAnswer(msgspec.Struct, frozen=True):
     count: Annotated[int, describe("Number of messages.")]
     start_offset: Annotated[
         int | None, describe("Lowest offset undelivered before this request; in a peek, lowest offset read.")
-    ] = msgspec.field(name="startOffset")
+    ]
     next_offset: Annotated[
         int | None, describe("Lowest offset still undelivered; in a peek, first offset of the next page.")
-    ] = msgspec.field(name="nextOffset")
+    ]
     cursor: Annotated[
         dict[str, int] | None, describe("For each level, the offset after its last delivered message; null in a peek.")
     ]
@@ -103,7 +100,7 @@ class BatchAnswer(msgspec.Struct, frozen=True):
     ]
 
 
-class ReplayAnswer(msgspec.Struct, frozen=True):
+class ReplayAnswer(msgspec.Struct, frozen=True, rename="camel"):
     """Messages of one partition in order of offset."""
 
     topic: Annotated[str, describe("Topic name.")]
@@ -112,21 +109,19 @@ class ReplayAnswer(msgspec.Struct, frozen=True):
     count: Annotated[int, describe("Number of messages.")]
     next_offset: Annotated[
         int, describe("First offset of the next page; on the last page, lowest offset that a later message can have.")
-    ] = msgspec.field(name="nextOffset")
+    ]
     following: Annotated[str | None, describe("Value of `from` for the next page; null on the last page.")] = (
         msgspec.field(name="next")
     )
 
 
-class PartitionAnswer(msgspec.Struct, frozen=True):
+class PartitionAnswer(msgspec.Struct, frozen=True, rename="camel"):
     """A partition as this node sees it."""
 
     id: Annotated[int, describe("Partition number.")]
     leader: Annotated[str | None, describe("Leader of the partition; one node leads all partitions.")]
-    first_offset: Annotated[
-        int, describe("Oldest retained offset; equal to `nextOffset` if the partition is empty.")
-    ] = msgspec.field(name="firstOffset")
-    next_offset: Annotated[int, describe("The offset of the next message.")] = msgspec.field(name="nextOffset")
+    first_offset: Annotated[int, describe("Oldest retained offset; equal to `nextOffset` if the partition is empty.")]
+    next_offset: Annotated[int, describe("The offset of the next message.")]
     depth: Annotated[dict[str, int], describe("For each level, the number of retained messages.")]
     bytes: Annotated[int, describe("Size of the retained messages, in bytes.")]
 
@@ -266,22 +261,18 @@ class QuorumAnswer(msgspec.Struct, frozen=True):
     reasons: Annotated[list[str], describe("Reasons why, one sentence each.")]
 
 
-class MemberAnswer(msgspec.Struct, frozen=True):
+class MemberAnswer(msgspec.Struct, frozen=True, rename="camel"):
     """A cluster member as seen by the responding node."""
 
     id: Annotated[str, describe("Node id.")]
-    raft_address: Annotated[str | None, describe("Address for other members.")] = msgspec.field(name="raftAddress")
-    http_address: Annotated[str | None, describe("Address for clients; null if unknown.")] = msgspec.field(
-        name="httpAddress"
-    )
+    raft_address: Annotated[str | None, describe("Address for other members.")]
+    http_address: Annotated[str | None, describe("Address for clients; null if unknown.")]
     state: Annotated[str | None, describe(STATES)]
     connected: Annotated[bool, describe("Whether the responding node is connected to it.")]
     match_index: Annotated[
         int | None, describe("Last log index known to match the leader's log; null unless the leader responds.")
-    ] = msgspec.field(name="matchIndex")
-    lag_ms: Annotated[int | None, describe("Replication lag in ms; null unless the leader responds.")] = msgspec.field(
-        name="lagMs"
-    )
+    ]
+    lag_ms: Annotated[int | None, describe("Replication lag in ms; null unless the leader responds.")]
     version: Annotated[str | None, describe("Its release; null while it is not connected.")] = None
     has_low_disk: Annotated[
         bool | None, describe("Whether it has no room for new messages; null while it is not connected.")
@@ -290,7 +281,7 @@ class MemberAnswer(msgspec.Struct, frozen=True):
     report: Annotated[ReportAnswer | None, describe("Its latest report; null if it has sent none.")] = None
 
 
-class ClusterAnswer(msgspec.Struct, frozen=True):
+class ClusterAnswer(msgspec.Struct, frozen=True, rename="camel"):
     """The cluster as seen by the responding node."""
 
     cluster_id: Annotated[str | None, describe("Permanent id of the cluster; null until it is formed.")] = (
@@ -300,23 +291,17 @@ class ClusterAnswer(msgspec.Struct, frozen=True):
     state: Annotated[str, describe(STATES)]
     leader: Annotated[str | None, describe("Id of the leader; null if unknown.")]
     term: Annotated[int, describe("Raft term known to this node.")]
-    commit_index: Annotated[int, describe("Highest log index that this node knows to be committed.")] = msgspec.field(
-        name="commitIndex"
-    )
-    applied_index: Annotated[int, describe("Last log index that this node has applied.")] = msgspec.field(
-        name="appliedIndex"
-    )
+    commit_index: Annotated[int, describe("Highest log index that this node knows to be committed.")]
+    applied_index: Annotated[int, describe("Last log index that this node has applied.")]
     nodes: Annotated[list[MemberAnswer], describe("All members, including this one.")]
     version: Annotated[str, describe("Release of the responding node's program.")]
     cluster_version: Annotated[
         int, describe("Data format version that all members support. Operations of a later one are refused.")
-    ] = msgspec.field(name="clusterVersion")
+    ]
     awaited_upgrades: Annotated[
         list[str], describe("Members that need a newer release, or a connection, before the cluster's version rises.")
-    ] = msgspec.field(name="awaitedUpgrades")
-    started_at: Annotated[str, describe("When the responding node started.", format="date-time")] = msgspec.field(
-        name="startedAt"
-    )
+    ]
+    started_at: Annotated[str, describe("When the responding node started.", format="date-time")]
     ready: Annotated[bool, describe("Whether the responding node accepts requests.")]
     reasons: Annotated[list[str], describe("Reasons why not, one sentence each.")]
     disk: Annotated[DiskAnswer, describe("File system of the node's data.")]

@@ -17,7 +17,6 @@ from falconq_cluster.broker.api.messages import (
     Settled,
     SettleRequest,
 )
-from falconq_cluster.broker.broker import Broker
 from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.gateway.declarations import (
     JSON,
@@ -30,11 +29,8 @@ from falconq_cluster.gateway.declarations import (
     describe,
 )
 from falconq_cluster.gateway.http.routing import Request, Response, Route
-from falconq_cluster.gateway.parsing.bodies import read_body
-from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
-from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.rendering.answers import encode
-from falconq_cluster.gateway.routes.consistency import wait_min_index
+from falconq_cluster.gateway.routes.base import Routes
 from falconq_cluster.machine.delivery.failures import ERROR_BYTES_MAX, shortened
 from falconq_cluster.machine.machine import DEFAULT_LIMITS
 from falconq_cluster.machine.operations.dead_letters.dead_letters import REASON_CHARS_MAX
@@ -52,14 +48,14 @@ LeaseId = Annotated[
 LeaseMs = Annotated[int, msgspec.Meta(ge=LEASE_MS_MIN, le=LEASE_MS_MAX)]
 
 
-class NackBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class NackBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, rename="camel"):
     """A message to redeliver."""
 
     id: LeaseId
     delay_ms: Annotated[
         Annotated[int, msgspec.Meta(ge=0, le=RETURN_MS_MAX)] | None,
         describe("Delay before redelivery, in ms; default: by the topic's `retry`."),
-    ] = msgspec.field(name="delayMs", default=None)
+    ] = None
     priority: Annotated[Level | None, describe("Level for the redelivery, by name or number; default: unchanged.")] = (
         None
     )
@@ -72,13 +68,11 @@ class NackBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     ] = None
 
 
-class PostponeBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class PostponeBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, rename="camel"):
     """A message to redeliver later, without counting a failure."""
 
     id: LeaseId
-    delay_ms: Annotated[int, msgspec.Meta(ge=0, le=RETURN_MS_MAX), describe("Delay before redelivery, in ms.")] = (
-        msgspec.field(name="delayMs")
-    )
+    delay_ms: Annotated[int, msgspec.Meta(ge=0, le=RETURN_MS_MAX), describe("Delay before redelivery, in ms.")]
 
 
 class RejectBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -91,11 +85,11 @@ class RejectBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     ] = None
 
 
-class ExtendBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class ExtendBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, rename="camel"):
     """A lease to extend."""
 
     id: LeaseId
-    lease_ms: Annotated[LeaseMs, describe("New lease duration from now, in ms.")] = msgspec.field(name="leaseMs")
+    lease_ms: Annotated[LeaseMs, describe("New lease duration from now, in ms.")]
 
 
 class AckBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -151,7 +145,7 @@ ACK_EXAMPLE = {
     "ack": ["0.5.3f2a9c4e8b7d61500f1e2d3c4b5a6978"],
     "nack": [{"id": "0.6.3f2a9c4e8b7d61500f1e2d3c4b5a6978", "delayMs": 5000}],
 }
-_ACK_EXAMPLE = '{"ack": [id], "nack": [{"id": …}], "reject": [{"id": …}], "release": [id]}'
+_HINT = '{"ack": [id], "nack": [{"id": …}], "reject": [{"id": …}], "release": [id]}'
 
 ACK = HttpOperation(
     id="ack",
@@ -163,49 +157,32 @@ ACK = HttpOperation(
     "expired lease fails with `lease_lost` and changes nothing. If all fail, the status is 409 and `details` has "
     "`failed`.",
     headers=(MIN_INDEX,),
-    body=Body(content={JSON: AckBody}, examples={JSON: ACK_EXAMPLE}),
+    body=Body(content={JSON: AckBody}, examples={JSON: ACK_EXAMPLE}, hint=_HINT),
     replies=(HttpReply(text="The outcome of each lease.", body=SettledAnswer),),
     problems=("topic_not_found", "lease_lost", *PROBLEMS_OF_WRITES),
 )
 
 
-class AckRoutes:
+class AckRoutes(Routes):
     """Handles acknowledgements."""
-
-    def __init__(self, service: Broker, *, json_depth_max: int) -> None:
-        self._service = service
-        self._json_depth_max = json_depth_max
 
     def routes(self) -> list[Route]:
         return [Route(("POST",), "/v1/topics/{topic}/consumers/{consumer}/ack", self.ack, ACK)]
 
     async def ack(self, request: Request) -> Response:
-        topic, consumer = read_consumer_path(request)
-        body = read_body(await json_body(request), AckBody, depth_max=self._json_depth_max, example=_ACK_EXAMPLE)
-        actions = _actions(body)
+        topic, consumer = request.topic, request.variable("consumer")
+        actions = _actions(await self._read_body(request, AckBody))
+        if not actions and not await request.body():
+            raise bad_field("body", f"the body is empty; send {_HINT}")
         if len(actions) > LEASES_MAX:
             raise bad_field("body", f"the body names {len(actions)} leases; at most {LEASES_MAX} are settled at a time")
-        await wait_min_index(self._service, request)
+        await self._wait_min_index(request)
         settle = SettleRequest(topic=topic, consumer=consumer, actions=actions, deadline_ms=request.deadline_ms)
         settled = await self._service.settle(settle)
         if settled.failed and not settled.ok_count:
             raise _nothing_settled(settled)
         shown = SettledAnswer(settled.ok_count, failed_leases(settled))
         return Response(encode(shown), index=settled.index, settlement=(settle, settled))
-
-
-def read_consumer_path(request: Request) -> tuple[str, str]:
-    """Returns the (topic, consumer) of a route without query parameters. Raises: bad_request, unknown_field."""
-    names = read_name(request.topic, "topic"), read_name(request.variable("consumer"), "consumer")
-    Query(request.query, request.operation.parameters)
-    return names
-
-
-async def json_body(request: Request) -> bytes:
-    """Returns the request's body, which may be empty. Raises: unsupported_media_type if it is not JSON."""
-    if body := await request.body():
-        check_content_type(request.header("Content-Type"), request.header("Content-Encoding"))
-    return body
 
 
 def _actions(body: AckBody) -> list[LeaseAction]:

@@ -11,19 +11,24 @@ import msgspec
 
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.publish import ForwardRequest, PublishBatch
-from falconq_cluster.broker.broker import Broker
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.declarations import JSON, MIN_INDEX, Body, HttpOperation, HttpReply, describe, reference
+from falconq_cluster.gateway.declarations import (
+    JSON,
+    MIN_INDEX,
+    Body,
+    HttpOperation,
+    HttpReply,
+    describe,
+    reference,
+)
 from falconq_cluster.gateway.http.access import forbidden
 from falconq_cluster.gateway.http.routing import Request, Response, Route
-from falconq_cluster.gateway.parsing.bodies import read_body
-from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
+from falconq_cluster.gateway.parsing.fields import read_name
 from falconq_cluster.gateway.parsing.publish import PublishBody, read_message
-from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.rendering import answers
 from falconq_cluster.gateway.rendering.shapes import BatchResultsAnswer
 from falconq_cluster.gateway.routes.ack import LEASES_MAX, LeaseId
-from falconq_cluster.gateway.routes.consistency import wait_min_index
+from falconq_cluster.gateway.routes.base import Routes
 from falconq_cluster.gateway.routes.publish import PROBLEMS_OF_PUBLISHES
 
 MESSAGES_MAX = 400
@@ -52,7 +57,7 @@ EXAMPLE = {
     "topic": "invoices",
     "messages": [{"message": {"order": 17, "total": 42}}],
 }
-_EXAMPLE = '{"ack": [id], "topic": "invoices", "messages": [{"message": …}]}'
+_HINT = '{"ack": [id], "topic": "invoices", "messages": [{"message": …}]}'
 
 FORWARD = HttpOperation(
     id="forward",
@@ -63,7 +68,7 @@ FORWARD = HttpOperation(
     "results exactly once, whatever fails. A retry gets the first response for the target topic's `dedupeWindowMs`. "
     "A token needs the role `publish` for the target topic too.",
     headers=(MIN_INDEX,),
-    body=Body(content={JSON: ForwardBody}, examples={JSON: EXAMPLE}),
+    body=Body(content={JSON: ForwardBody}, examples={JSON: EXAMPLE}, hint=_HINT),
     replies=(
         HttpReply(text="The result of each message.", body=BatchResultsAnswer, headers=("Idempotency-Replayed",)),
     ),
@@ -71,33 +76,26 @@ FORWARD = HttpOperation(
 )
 
 
-class ForwardRoutes:
+class ForwardRoutes(Routes):
     """The handler of forwards."""
-
-    def __init__(self, service: Broker, *, json_depth_max: int) -> None:
-        self._service = service
-        self._json_depth_max = json_depth_max
 
     def routes(self) -> list[Route]:
         return [Route(("POST",), "/v1/topics/{topic}/consumers/{consumer}/forward", self.forward, FORWARD)]
 
     async def forward(self, request: Request) -> Response:
         """Responds with one result per message. An error means that nothing was acknowledged or published."""
-        topic, consumer = read_name(request.topic, "topic"), read_name(request.variable("consumer"), "consumer")
-        Query(request.query, request.operation.parameters)
-        data = await request.body()
-        check_content_type(request.header("Content-Type"), request.header("Content-Encoding"))
-        body = read_body(data, ForwardBody, depth_max=self._json_depth_max, example=_EXAMPLE)
+        topic, consumer = request.topic, request.variable("consumer")
+        body = await self._read_body(request, ForwardBody)
         target = read_name(body.topic, "topic")
         if not request.caller.may(Role.PUBLISH, target):
             raise forbidden(request.caller, Role.PUBLISH, target)
         batch = PublishBatch(target, is_atomic=True)
         for message in body.messages:
             try:
-                read_message(batch, bytes(message), self._json_depth_max)
+                read_message(batch, bytes(message), self._limits.json_depth_max)
             except FalconQError as error:
                 batch.add_error(error)
-        await wait_min_index(self._service, request)
+        await self._wait_min_index(request)
         forward = ForwardRequest(topic=topic, consumer=consumer, lease_ids=body.ack, results=batch)
         result = await self._service.forward(forward, account=request.caller, deadline_ms=request.deadline_ms)
         first = result.ranges[0].first

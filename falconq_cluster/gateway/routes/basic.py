@@ -11,9 +11,9 @@ from __future__ import annotations
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.messages import Deliveries
 from falconq_cluster.broker.api.reading import ORDER_DELIVERY, ORDER_OFFSET, PeekRequest
-from falconq_cluster.broker.broker import Broker
 from falconq_cluster.errors import bad_field
 from falconq_cluster.gateway.declarations import (
+    CONSISTENCY,
     MIN_INDEX,
     PARTITION,
     PROBLEMS_OF_READS,
@@ -24,18 +24,12 @@ from falconq_cluster.gateway.declarations import (
     Scope,
     Time,
 )
-from falconq_cluster.gateway.http.gate import LoadGate
 from falconq_cluster.gateway.http.routing import Request, Response, Route
-from falconq_cluster.gateway.parsing.fields import read_name
 from falconq_cluster.gateway.parsing.query import Query
-from falconq_cluster.gateway.rendering import answers
-from falconq_cluster.gateway.rendering.formats import (
-    Form,
-    batch_envelope,
-    render,
-)
-from falconq_cluster.gateway.rendering.shapes import BatchAnswer, PartitionsAnswer, TopicNamesAnswer
-from falconq_cluster.gateway.routes.consistency import CONSISTENCY, large_read, next_page, wait_to_read
+from falconq_cluster.gateway.rendering.answers import encode
+from falconq_cluster.gateway.rendering.formats import Form, batch_envelope, render
+from falconq_cluster.gateway.rendering.shapes import BatchAnswer, PartitionAnswer, PartitionsAnswer, TopicNamesAnswer
+from falconq_cluster.gateway.routes.base import READ, Routes, link_to
 
 BATCH_MAX = 1000
 
@@ -86,25 +80,19 @@ PARTITIONS = HttpOperation(
 )
 
 
-class BasicRoutes:
-    """Handlers that call one broker service."""
-
-    def __init__(self, service: Broker, gate: LoadGate) -> None:
-        self._service = service
-        self._gate = gate
+class BasicRoutes(Routes):
+    """Handles the reads of the basic API."""
 
     def routes(self) -> list[Route]:
-        """Methods, path, handler and operation of each route."""
         return [
-            Route(("GET", "HEAD"), "/topic/{topic}/peek", self.peek, PEEK),
-            Route(("GET", "HEAD"), "/topics", self.topics, TOPICS),
-            Route(("GET", "HEAD"), "/topics/{topic}/partitions", self.partitions, PARTITIONS),
+            Route(READ, "/topic/{topic}/peek", self.peek, PEEK),
+            Route(READ, "/topics", self.topics, TOPICS),
+            Route(READ, "/topics/{topic}/partitions", self.partitions, PARTITIONS),
         ]
 
     async def peek(self, request: Request) -> Response:
         """Returns stored messages; no consumer moves."""
-        topic = read_name(request.topic, "topic")
-        query = Query(request.query, request.operation.parameters)
+        topic, query = request.topic, request.parameters
         asked = PeekRequest(
             topic=topic,
             batch=read_count(query),
@@ -113,22 +101,21 @@ class BasicRoutes:
             at_ms=query.time_ms(AT),
             order=query.choice(ORDER),
         )
-        async with large_read(self._service, self._gate, request, query, asked.batch):
+        async with self._large_read(request, asked.batch):
             page = await self._service.peek(asked)
-            return render(page, Form.JSON, batch_envelope, headers=_link(asked, page, query))
+            return render(page, Form.JSON, batch_envelope, headers=_link(request, asked, page))
 
     async def topics(self, request: Request) -> Response:
-        query = Query(request.query, request.operation.parameters)
-        await wait_to_read(self._service, request, query)
-        return Response(
-            answers.encode_topics([topic for topic in self._service.topics() if request.caller.sees(topic)])
-        )
+        await self._wait_to_read(request)
+        return Response(encode(TopicNamesAnswer(list(filter(request.caller.sees, self._service.topics())))))
 
     async def partitions(self, request: Request) -> Response:
-        topic = read_name(request.topic, "topic")
-        query = Query(request.query, request.operation.parameters)
-        await wait_to_read(self._service, request, query)
-        return Response(answers.encode_partitions(topic, self._service.partitions(topic)))
+        await self._wait_to_read(request)
+        rows = [
+            PartitionAnswer(row.id, row.leader, row.first_offset, row.next_offset, row.depth, row.bytes)
+            for row in self._service.partitions(request.topic)
+        ]
+        return Response(encode(PartitionsAnswer(request.topic, rows)))
 
 
 def read_count(query: Query) -> int:
@@ -141,10 +128,10 @@ def read_count(query: Query) -> int:
     return count
 
 
-def _link(request: PeekRequest, page: Deliveries, asked: Query) -> dict[str, str]:
+def _link(request: Request, asked: PeekRequest, page: Deliveries) -> dict[str, str]:
     if not page.has_more or page.next_offset is None:
         return {}
-    query: dict[str, int | str] = {"offset": page.next_offset, "batch": request.batch}
-    if request.partition is not None:
-        query[PARTITION.name] = request.partition
-    return next_page(f"/topic/{request.topic}/peek", query, asked)
+    query: dict[str, int | str] = {"offset": page.next_offset, "batch": asked.batch}
+    if asked.partition is not None:
+        query[PARTITION.name] = asked.partition
+    return link_to(request, query)

@@ -15,12 +15,10 @@ from falconq_cluster.auth.roles import Role
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import HttpOperation, HttpReply
 from falconq_cluster.gateway.http.routing import Request, Response, Route
-from falconq_cluster.gateway.parsing.query import Query
-from falconq_cluster.gateway.ports import NodeStatus
 from falconq_cluster.gateway.rendering.revalidated import IF_NONE_MATCH, Tagged, revalidated, tagged
+from falconq_cluster.gateway.routes.base import READ, Routes
 from falconq_cluster.gateway.routes.docs import HTML, PAGE_REPLIES
 
-READ = ("GET", "HEAD")
 PAGE_FILE = "index.html"
 TYPES = {".html": HTML, ".css": "text/css; charset=utf-8", ".js": "text/javascript; charset=utf-8"}
 POLICY = (
@@ -59,11 +57,8 @@ FILE = HttpOperation(
 )
 
 
-class DashboardRoutes:
+class DashboardRoutes(Routes):
     """Serves the page and its files."""
-
-    def __init__(self, node: NodeStatus) -> None:
-        self._node = node
 
     def routes(self) -> list[Route]:
         return [
@@ -82,13 +77,11 @@ class DashboardRoutes:
         }
 
     async def page(self, request: Request) -> Response:
-        Query(request.query, request.operation.parameters)
         members = " ".join(self._others())
         policy = f"{POLICY} {members}".rstrip()
         return revalidated(request, self._files[PAGE_FILE], {"Content-Security-Policy": policy})
 
     async def file(self, request: Request) -> Response:
-        Query(request.query, request.operation.parameters)
         name = request.variable("file")
         found = self._files.get(name)
         if found is None or name == PAGE_FILE:

@@ -7,9 +7,9 @@ from typing import Annotated
 import msgspec
 
 from falconq_cluster.auth.roles import Role
-from falconq_cluster.broker.broker import Broker
 from falconq_cluster.errors import FalconQError, bad_field, quoted
 from falconq_cluster.gateway.declarations import (
+    CONSISTENCY,
     MESSAGE_ID_PATTERN,
     MIN_INDEX,
     PROBLEMS_OF_READS,
@@ -19,12 +19,9 @@ from falconq_cluster.gateway.declarations import (
     Text,
     describe,
 )
-from falconq_cluster.gateway.http.gate import LoadGate
 from falconq_cluster.gateway.http.routing import Request, Response, Route
-from falconq_cluster.gateway.parsing.fields import read_name
-from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.rendering.answers import encode
-from falconq_cluster.gateway.routes.consistency import CONSISTENCY, large_read, next_page
+from falconq_cluster.gateway.routes.base import READ, Routes, next_page
 from falconq_cluster.gateway.routes.messages import ExplainedMessageAnswer, read_message_id, shown_message
 
 
@@ -52,28 +49,22 @@ LIST = HttpOperation(
 )
 
 
-class DelayedRoutes:
+class DelayedRoutes(Routes):
     """Reads delayed messages through the broker."""
 
-    def __init__(self, service: Broker, gate: LoadGate) -> None:
-        self._service = service
-        self._gate = gate
-
     def routes(self) -> list[Route]:
-        return [Route(("GET", "HEAD"), "/v1/topics/{topic}/delayed-messages", self.listed, LIST)]
+        return [Route(READ, "/v1/topics/{topic}/delayed-messages", self.listed, LIST)]
 
     async def listed(self, request: Request) -> Response:
-        topic, query = read_name(request.topic, "topic"), Query(request.query, request.operation.parameters)
+        topic, query = request.topic, request.parameters
         limit, text = query.number_or_default(MAX), query.text(AFTER)
         try:
             after = None if text is None else read_message_id(text)
         except FalconQError:
             detail = f"parameter 'after' is {quoted(text or '')}; copy it from 'next' of the previous page"
             raise bad_field("after", detail) from None
-        async with large_read(self._service, self._gate, request, query, limit):
+        async with self._large_read(request, limit):
             page, has_more = self._service.delayed_messages(topic, after, limit)
-            body = encode(DelayedPage([shown_message(each) for each in page], page[-1].id if has_more else None))
-        if not has_more:
-            return Response(body)
-        following: dict[str, int | str] = {MAX.name: limit, AFTER.name: page[-1].id}
-        return Response(body, headers=next_page(f"/v1/topics/{topic}/delayed-messages", following, query))
+            following = page[-1].id if has_more else None
+            body = encode(DelayedPage([shown_message(each) for each in page], following))
+        return Response(body, headers=next_page(request, limit, following))

@@ -16,12 +16,11 @@ from falconq_cluster import __version__
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.gateway.declarations import JSON, HttpOperation, HttpReply, Text, describe
 from falconq_cluster.gateway.http.routing import Request, Response, Route
-from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.revalidated import IF_NONE_MATCH, Tagged, revalidated, tagged
+from falconq_cluster.gateway.routes.base import READ, Backend, Routes
 from falconq_cluster.gateway.routes.openapi import document
 
-READ = ("GET", "HEAD")
 ACCEPT = Text(name="Accept", text="`text/html`, as browsers send it, leads to the dashboard.")
 
 
@@ -97,10 +96,11 @@ DOCS = HttpOperation(
 )
 
 
-class DocsRoutes:
+class DocsRoutes(Routes):
     """Describes all routes, including its own."""
 
-    def __init__(self, all_routes: Callable[[], Sequence[Route]]) -> None:
+    def __init__(self, backend: Backend, all_routes: Callable[[], Sequence[Route]]) -> None:
+        super().__init__(backend)
         self._all_routes = all_routes
 
     def routes(self) -> list[Route]:
@@ -112,7 +112,6 @@ class DocsRoutes:
 
     async def start(self, request: Request) -> Response:
         """Leads browsers to the dashboard, and tells programs the paths."""
-        Query(request.query, request.operation.parameters)
         if "text/html" in (request.header(ACCEPT.name) or ""):
             # The location is relative, so that it keeps the path prefix of a proxy.
             return Response(b"", status=302, headers={"Location": "dashboard", "Vary": "Accept"})
@@ -127,9 +126,7 @@ class DocsRoutes:
         return tagged(files(__package__).joinpath("static", "docs.html").read_bytes(), HTML)
 
     async def openapi(self, request: Request) -> Response:
-        Query(request.query, request.operation.parameters)
         return revalidated(request, self._document)
 
     async def docs(self, request: Request) -> Response:
-        Query(request.query, request.operation.parameters)
         return revalidated(request, self._page, POLICY)

@@ -16,9 +16,9 @@ from falconq_cluster.broker.api.message import (
     MessageDeliveryState,
     MessageId,
 )
-from falconq_cluster.broker.broker import Broker
 from falconq_cluster.errors import bad_field, quoted
 from falconq_cluster.gateway.declarations import (
+    CONSISTENCY,
     JSON,
     MESSAGE_ID_PATTERN,
     MIN_INDEX,
@@ -34,12 +34,11 @@ from falconq_cluster.gateway.declarations import (
     page_size,
 )
 from falconq_cluster.gateway.http.routing import Request, Response, Route
-from falconq_cluster.gateway.parsing.bodies import read_body
-from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
 from falconq_cluster.gateway.parsing.query import Query, read_time_ms
 from falconq_cluster.gateway.rendering.answers import encode
+from falconq_cluster.gateway.rendering.shapes import Headers
 from falconq_cluster.gateway.rendering.times import rfc3339
-from falconq_cluster.gateway.routes.consistency import CONSISTENCY, next_page, wait_min_index, wait_to_read
+from falconq_cluster.gateway.routes.base import Routes, next_page, refuse_body
 from falconq_cluster.machine.operations.delayed.scheduled import DELAY_MS_MAX
 from falconq_cluster.machine.views.delivery_state import MessageState
 
@@ -47,10 +46,9 @@ CANCELLED = "message cancelled"
 STATES = list(get_args(MessageState))
 
 _ID = re.compile(MESSAGE_ID_PATTERN, re.ASCII)
-_NULL = msgspec.Raw(b"null")
 
 
-class MessageChangeBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class MessageChangeBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, rename="camel"):
     """Changes to a message; omitted fields stay unchanged."""
 
     priority: Annotated[
@@ -60,11 +58,11 @@ class MessageChangeBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True)
     delay_ms: Annotated[
         Annotated[int, msgspec.Meta(ge=0, le=DELAY_MS_MAX)] | None,
         describe("New delay from now, in ms; 0 means no delay; not allowed with `dueAt`."),
-    ] = msgspec.field(name="delayMs", default=None)
+    ] = None
     due_at: Annotated[
         str | None,
         describe("New time at which it enters its level; a past time means at once.", format="date-time"),
-    ] = msgspec.field(name="dueAt", default=None)
+    ] = None
 
 
 WaitsFor = Annotated[
@@ -76,7 +74,7 @@ WaitsFor = Annotated[
 ]
 
 
-class ConsumerStateAnswer(msgspec.Struct, frozen=True):
+class ConsumerStateAnswer(msgspec.Struct, frozen=True, rename="camel"):
     """A message's delivery state for one consumer."""
 
     consumer: Annotated[str, describe("Consumer name.")]
@@ -87,16 +85,14 @@ class ConsumerStateAnswer(msgspec.Struct, frozen=True):
     deliveries: Annotated[
         int | None, describe("Number of deliveries to the consumer; null if settled and no longer known.")
     ]
-    due_at: Annotated[str | None, describe("Time of redelivery; null unless `delayed`.", format="date-time")] = (
-        msgspec.field(name="dueAt")
-    )
+    due_at: Annotated[str | None, describe("Time of redelivery; null unless `delayed`.", format="date-time")]
     lease_expires_at: Annotated[
         str | None, describe("When the lease expires; null unless `leased`.", format="date-time")
-    ] = msgspec.field(name="leaseExpiresAt")
-    waits_for: WaitsFor = msgspec.field(name="waitsFor")
+    ]
+    waits_for: WaitsFor
 
 
-class ExplainedMessageAnswer(msgspec.Struct, frozen=True):
+class ExplainedMessageAnswer(msgspec.Struct, frozen=True, rename="camel"):
     """A message with its delivery state."""
 
     topic: Annotated[str, describe("Topic name.")]
@@ -109,26 +105,19 @@ class ExplainedMessageAnswer(msgspec.Struct, frozen=True):
     timestamp: Annotated[
         str | None, describe("When it entered its level; null while the message is scheduled.", format="date-time")
     ]
-    headers: Annotated[
-        msgspec.Raw,
-        describe("Message headers as published.", type=["object", "null"], additionalProperties={"type": "string"}),
-    ]
-    partition_key: Annotated[str | None, describe("Key that determined its partition.")] = msgspec.field(
-        name="partitionKey"
-    )
+    headers: Headers
+    partition_key: Annotated[str | None, describe("Key that determined its partition.")]
     state: Annotated[str, describe("Delivery state for the requested consumer, or for all together.", enum=STATES)]
     ahead: Annotated[
         int | None, describe("Number of messages to be delivered before this one; null unless `ready` and counted.")
     ]
-    waits_for: WaitsFor = msgspec.field(name="waitsFor")
+    waits_for: WaitsFor
     deliveries: Annotated[int | None, describe("Number of deliveries; null if settled and no longer known.")]
     due_at: Annotated[
         str | None,
         describe("When it enters its level or is redelivered; null unless `delayed`.", format="date-time"),
-    ] = msgspec.field(name="dueAt")
-    expires_at: Annotated[str | None, describe("When it expires; null means never.", format="date-time")] = (
-        msgspec.field(name="expiresAt")
-    )
+    ]
+    expires_at: Annotated[str | None, describe("When it expires; null means never.", format="date-time")]
     consumers: Annotated[
         list[ConsumerStateAnswer],
         describe("State for the requested consumer, or for each consumer, sorted by name."),
@@ -167,7 +156,7 @@ def shown_message(message: ExplainedMessage) -> ExplainedMessageAnswer:
         offset=message.offset,
         partition=message.partition,
         timestamp=_time(message.timestamp_ms),
-        headers=_NULL if message.headers is None else msgspec.Raw(message.headers),
+        headers=msgspec.Raw(message.headers or b"null"),
         partition_key=message.partition_key,
         state=message.state,
         ahead=message.ahead,
@@ -195,7 +184,7 @@ COUNT_MAX = 1000
 CONSUMER = Name(name="consumer", text="Consumer whose delivery state is shown; default: all consumers, page by page.")
 MAX = page_size("consumers", most=COUNT_MAX, default=CONSUMERS_SHOWN)
 AFTER = Name(name="after", text="Last consumer on the previous page; not allowed with `consumer`.")
-CHANGE_EXAMPLE = '{"priority": "high"}'
+_HINT = '{"priority": "high"}'
 _PROBLEMS = ("topic_not_found", "message_not_found")
 _PROBLEMS_OF_CHANGES = (*_PROBLEMS, "already_delivered", *PROBLEMS_OF_WRITES)
 
@@ -237,12 +226,8 @@ MESSAGE: dict[str, HttpOperation] = {
 }
 
 
-class SingleMessageRoutes:
+class SingleMessageRoutes(Routes):
     """Handles the routes of a single message."""
-
-    def __init__(self, service: Broker, *, json_depth_max: int) -> None:
-        self._service = service
-        self._json_depth_max = json_depth_max
 
     def routes(self) -> list[Route]:
         methods = ("GET", "HEAD", "PATCH", "DELETE")
@@ -250,8 +235,7 @@ class SingleMessageRoutes:
 
     async def message(self, request: Request) -> Response:
         """Reads, changes or cancels one message, by method."""
-        topic = read_name(request.topic, "topic")
-        query = Query(request.query, request.operation.parameters)
+        topic, query = request.topic, request.parameters
         message = read_message_id(request.variable("id"))
         match request.method:
             case "PATCH":
@@ -266,28 +250,22 @@ class SingleMessageRoutes:
         if consumer is not None and after is not None:
             raise bad_field("after", "parameters 'after' and 'consumer' exclude each other; send one of them")
         limit = query.number_or_default(MAX)
-        await wait_to_read(self._service, request, query)
+        await self._wait_to_read(request)
         asked = ExplainRequest(
             topic=topic, id=message, consumer=consumer, after=after or "", limit=limit, deadline_ms=request.deadline_ms
         )
         found = await self._service.explain_message(asked)
-        if not found.has_more:
-            return _answer(found)
-        following: dict[str, int | str] = {MAX.name: limit, AFTER.name: found.consumers[-1].consumer}
-        return _answer(found, next_page(f"/v1/topics/{topic}/messages/{message}", following, query))
+        return _response(found, next_page(request, limit, found.consumers[-1].consumer if found.has_more else None))
 
     async def _change(self, request: Request, topic: str, message: MessageId) -> Response:
-        data, body = await request.body(), MessageChangeBody()
-        if data:
-            check_content_type(request.header("Content-Type"), request.header("Content-Encoding"))
-            body = read_body(data, MessageChangeBody, depth_max=self._json_depth_max, example=CHANGE_EXAMPLE)
+        body = await self._read_body(request, MessageChangeBody)
         if body.priority is None and body.delay_ms is None and body.due_at is None:
-            text = f"the body changes nothing; give 'priority', 'delayMs' or 'dueAt', such as {CHANGE_EXAMPLE}"
+            text = f"the body changes nothing; give 'priority', 'delayMs' or 'dueAt', such as {_HINT}"
             raise bad_field("body", text)
         if body.delay_ms is not None and body.due_at is not None:
             raise bad_field("dueAt", "fields 'delayMs' and 'dueAt' exclude each other; send one of them")
         due_ms = None if body.due_at is None else read_time_ms(body.due_at, "dueAt")
-        await wait_min_index(self._service, request)
+        await self._wait_min_index(request)
         asked = ChangeRequest(
             topic=topic,
             id=message,
@@ -306,15 +284,14 @@ class SingleMessageRoutes:
             changed = msgspec.structs.replace(
                 changed, message=b"null", headers=None, partition_key=None, consumers=(), has_more=False
             )
-        return _answer(changed)
+        return _response(changed)
 
     async def _cancel(self, request: Request, topic: str, message: MessageId) -> Response:
-        if await request.body():
-            raise bad_field("body", "a message is cancelled without a body; send an empty one")
-        await wait_min_index(self._service, request)
+        await refuse_body(request)
+        await self._wait_min_index(request)
         index = await self._service.cancel_message(topic, message, deadline_ms=request.deadline_ms)
         return Response(encode(MessageCancelledAnswer(CANCELLED, topic, str(message))), index=index)
 
 
-def _answer(message: ExplainedMessage, link: dict[str, str] | None = None) -> Response:
+def _response(message: ExplainedMessage, link: dict[str, str] | None = None) -> Response:
     return Response(encode(shown_message(message)), index=message.index, headers=link or {})

@@ -27,7 +27,7 @@ from falconq_cluster.gateway.declarations import (
     HttpReply,
     Text,
 )
-from falconq_cluster.gateway.http.gate import LoadGate, units_of_body
+from falconq_cluster.gateway.http.gate import units_of_body
 from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.bodies import utf8_body
 from falconq_cluster.gateway.parsing.cloudevents import (
@@ -55,7 +55,6 @@ from falconq_cluster.gateway.parsing.publish import (
     read_traceparent,
     read_tracestate,
 )
-from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.parsing.raw import (
     DELAY,
     DUE,
@@ -69,8 +68,7 @@ from falconq_cluster.gateway.parsing.raw import (
 from falconq_cluster.gateway.ports import Begun
 from falconq_cluster.gateway.rendering import answers
 from falconq_cluster.gateway.rendering.shapes import PublishAnswer
-from falconq_cluster.gateway.routes.consistency import wait_min_index
-from falconq_cluster.gateway.routes.replay import REPLAY, replay
+from falconq_cluster.gateway.routes.replay import REPLAY, ReplayRoutes
 
 PRIORITY = "FalconQ-Priority"
 KEY = "FalconQ-Key"
@@ -179,13 +177,8 @@ SINK = dataclasses.replace(
 _encoder = msgspec.json.Encoder()
 
 
-class PublishRoutes:
+class PublishRoutes(ReplayRoutes):
     """The handlers of single publishes."""
-
-    def __init__(self, service: Broker, gate: LoadGate, *, json_depth_max: int) -> None:
-        self._service = service
-        self._gate = gate
-        self._json_depth_max = json_depth_max
 
     def routes(self) -> list[Route]:
         describes = {"GET": REPLAY, "POST": PUBLISH}
@@ -196,19 +189,19 @@ class PublishRoutes:
         ]
 
     async def basic(self, request: Request) -> Response:
-        batch = _new_batch(request)
+        batch = traced_batch(request)
         await self._read_json(request, batch)
         return answers.published_response(await self._publish(request, batch))
 
     async def messages(self, request: Request) -> Response:
-        return await (self.create(request) if request.method == "POST" else replay(self._service, self._gate, request))
+        return await (self.create(request) if request.method == "POST" else self.replay(request))
 
     async def sink(self, request: Request) -> Response:
         return replace(await self.create(request), body=b"", status=204)
 
     async def create(self, request: Request) -> Response:
         """Publishes one message. The content type decides how the body is read."""
-        batch = _new_batch(request)
+        batch = traced_batch(request)
         kind = media_type(request.header("Content-Type") or JSON)
         attributes = binary_attributes(request.prefixed_headers())
         if attributes or kind.startswith(CLOUDEVENT):
@@ -221,7 +214,7 @@ class PublishRoutes:
         return answers.created_response(await self._publish(request, batch))
 
     async def _publish(self, request: Request, batch: PublishBatch) -> Published:
-        await wait_min_index(self._service, request)
+        await self._wait_min_index(request)
         result = await self._service.publish(batch, account=request.caller, deadline_ms=request.deadline_ms)
         outcome = result.single()
         if isinstance(outcome, FalconQError):
@@ -233,10 +226,10 @@ class PublishRoutes:
         check_content_type(request.header("Content-Type"), request.header("Content-Encoding"))
         body, is_basic = utf8_body(await request.body()), request.operation is BASIC_PUBLISH
         if len(body) <= SLICE_BYTES:
-            read_message(batch, body, self._json_depth_max, key=key, allows_two_partitions=is_basic)
+            read_message(batch, body, self._limits.json_depth_max, key=key, allows_two_partitions=is_basic)
             return
         async with self._gate.passed(units_of_body(len(body)), deadline_ms=request.deadline_ms):
-            depth_max = await check_large(body, self._json_depth_max)
+            depth_max = await check_large(body, self._limits.json_depth_max)
             read_message(batch, body, depth_max, key=key, allows_two_partitions=is_basic)
 
     async def _read_event(self, request: Request, batch: PublishBatch, attributes: dict[str, str]) -> None:
@@ -247,7 +240,7 @@ class PublishRoutes:
         timing = read_timing(request)
         content_type, body = request.header("Content-Type"), await request.body()
         is_structured = media_type(content_type or JSON).startswith(CLOUDEVENT)
-        depth_max = self._json_depth_max
+        depth_max = self._limits.json_depth_max
         if is_structured or is_json(content_type or ""):
             body = utf8_body(body)
             depth_max = await check_large(body, depth_max)
@@ -265,7 +258,7 @@ class LanePublishes:
 
     def __init__(self, service: Broker, *, json_depth_max: int) -> None:
         self._service = service
-        self._json_depth_max = json_depth_max
+        self._depth_max = json_depth_max
 
     def begin(
         self, request: Request, data: bytes, done: Callable[[PublishResult | FalconQError], None]
@@ -280,7 +273,7 @@ class LanePublishes:
             batch.traceparent = read_traceparent(headers.getall("traceparent"))
         if "tracestate" in headers:
             batch.tracestate = read_tracestate(headers.getall("tracestate"))
-        read_message(batch, data, self._json_depth_max, key=key)
+        read_message(batch, data, self._depth_max, key=key)
         return self._service.begin_publish(batch, account=request.caller, deadline_ms=request.deadline_ms, done=done)
 
 
@@ -294,16 +287,10 @@ def _is_json_publish(topic: str, content_type: str | None) -> bool:
     return True
 
 
-def _new_batch(request: Request) -> PublishBatch:
-    batch = traced_batch(request)
-    Query(request.query, request.operation.parameters)
-    return batch
-
-
 def traced_batch(request: Request) -> PublishBatch:
-    """Returns an empty batch with the request's topic and trace context. Raises: bad_request."""
+    """Returns an empty batch with the request's topic and trace context."""
     return PublishBatch(
-        read_name(request.topic, "topic"),
+        request.topic,
         traceparent=read_traceparent(request.headers(TRACEPARENT.name)),
         tracestate=read_tracestate(request.headers(TRACESTATE.name)),
     )

@@ -16,8 +16,6 @@ import asyncio
 
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.publish import PublishBatch, PublishResult
-from falconq_cluster.broker.broker import Broker
-from falconq_cluster.clock import Clock
 from falconq_cluster.errors import bad_field
 from falconq_cluster.gateway.declarations import (
     COMPACT,
@@ -35,7 +33,6 @@ from falconq_cluster.gateway.declarations import (
 )
 from falconq_cluster.gateway.http.gate import LoadGate
 from falconq_cluster.gateway.http.routing import PublishedBatch, Request, Response, Route
-from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.parsing.batch import AT_ONCE_BYTES_MAX, read_at_once, read_in_steps
 from falconq_cluster.gateway.parsing.bodies import utf8_body
 from falconq_cluster.gateway.parsing.cloudevents import (
@@ -62,7 +59,7 @@ from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.parsing.raw import level_of_text
 from falconq_cluster.gateway.rendering import answers
 from falconq_cluster.gateway.rendering.shapes import BatchResultsAnswer
-from falconq_cluster.gateway.routes.consistency import wait_min_index
+from falconq_cluster.gateway.routes.base import Backend, Routes
 from falconq_cluster.gateway.routes.publish import (
     PROBLEMS_OF_PUBLISHES,
     PUBLISH_EXAMPLE,
@@ -161,16 +158,13 @@ BATCH = HttpOperation(
 )
 
 
-class BatchRoutes:
+class BatchRoutes(Routes):
     """The handler of batch publishes."""
 
-    def __init__(self, service: Broker, gate: LoadGate, clock: Clock, limits: GatewayLimits) -> None:
-        self._service = service
-        self._gate = gate
-        self._clock = clock
-        self._limits = limits
-        self._admitted = LoadGate(clock, units=ADMITTED_BYTES)
-        self._in_flight = LoadGate(clock, units=IN_FLIGHT_UNITS)
+    def __init__(self, backend: Backend) -> None:
+        super().__init__(backend)
+        self._admitted = LoadGate(self._clock, units=ADMITTED_BYTES)
+        self._in_flight = LoadGate(self._clock, units=IN_FLIGHT_UNITS)
 
     def routes(self) -> list[Route]:
         pattern = "/v1/topics/{topic}/messages:batch"
@@ -179,7 +173,7 @@ class BatchRoutes:
     async def publish(self, request: Request) -> Response:
         """Responds with 200 and one result per message. An atomic batch succeeds or fails as a whole."""
         batch = traced_batch(request)
-        query = Query(request.query, request.operation.parameters)
+        query = request.parameters
         batch.is_atomic = query.choice(ATOMIC) == "true"
         kind = media_type(request.header("Content-Type") or JSON)
         batch.idempotency_key = _read_key(request, is_atomic=batch.is_atomic)
@@ -187,7 +181,7 @@ class BatchRoutes:
         _check_form(request, kind, query)
         body = await request.body()
         self._service.check_room(len(body), request.caller)
-        await wait_min_index(self._service, request)
+        await self._wait_min_index(request)
         async with self._admitted.passed(min(len(body), ADMITTED_BYTES // 2), deadline_ms=self._queue_until(request)):
             await self._read(request, batch, body, kind, query)
             per_unit = (

@@ -6,7 +6,6 @@ Each route validates what it can without the topic, makes a `PullRequest`, and r
 from __future__ import annotations
 
 import asyncio
-import json
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Annotated, Any, Literal
@@ -27,7 +26,6 @@ from falconq_cluster.broker.api.messages import (
     SettleRequest,
     TopicsPullRequest,
 )
-from falconq_cluster.broker.broker import Broker
 from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.gateway.declarations import (
     CONSUMER_ID,
@@ -47,9 +45,7 @@ from falconq_cluster.gateway.declarations import (
 )
 from falconq_cluster.gateway.http.access import forbidden
 from falconq_cluster.gateway.http.routing import Request, Response, Route, Settlement
-from falconq_cluster.gateway.parsing.bodies import read_body
 from falconq_cluster.gateway.parsing.fields import read_attempt, read_name
-from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.deliveries import json_array, json_messages
 from falconq_cluster.gateway.rendering.formats import (
@@ -63,18 +59,9 @@ from falconq_cluster.gateway.rendering.formats import (
     render,
 )
 from falconq_cluster.gateway.rendering.shapes import BatchAnswer, MessageAnswer
-from falconq_cluster.gateway.routes.ack import (
-    LEASES_MAX,
-    FailedAnswer,
-    LeaseId,
-    LeaseMs,
-    Level,
-    failed_leases,
-    json_body,
-    read_consumer_path,
-)
+from falconq_cluster.gateway.routes.ack import LEASES_MAX, FailedAnswer, LeaseId, LeaseMs, Level, failed_leases
+from falconq_cluster.gateway.routes.base import Backend, Routes, read_json
 from falconq_cluster.gateway.routes.basic import BATCH, MAX, read_count
-from falconq_cluster.gateway.routes.consistency import wait_min_index
 
 BYTES_MAX = 2**31 - 1
 TOPICS_MAX = 100
@@ -87,7 +74,7 @@ BytesMax = Annotated[
 ]
 
 
-class PullBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class PullBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, rename="camel"):
     """Options of a pull."""
 
     ack: Annotated[
@@ -101,16 +88,14 @@ class PullBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     wait_ms: Annotated[
         Annotated[int, msgspec.Meta(ge=0)],
         describe("How long to wait for a message, in ms; default 0, at most `long_poll_ms_max`."),
-    ] = msgspec.field(name="waitMs", default=0)
+    ] = 0
     lease_ms: Annotated[
         LeaseMs | None, describe("Lease duration, in ms; default: the consumer's or topic's `leaseMs`.")
-    ] = msgspec.field(name="leaseMs", default=None)
+    ] = None
     level_min: Annotated[
         Level | None, describe("Least urgent level to deliver, by name or number; default: all levels.")
     ] = msgspec.field(name="minLevel", default=None)
-    auto_commit: Annotated[bool, describe("Settle messages on delivery, without leases; default `false`.")] = (
-        msgspec.field(name="autoCommit", default=False)
-    )
+    auto_commit: Annotated[bool, describe("Settle messages on delivery, without leases; default `false`.")] = False
     attempt: Annotated[
         str | None,
         describe(
@@ -123,14 +108,14 @@ class PullBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     ] = None
 
 
-class LeaseAnswer(msgspec.Struct, frozen=True):
+class LeaseAnswer(msgspec.Struct, frozen=True, rename="camel"):
     """The right to settle one delivery."""
 
     id: Annotated[str, describe("Lease id, used to settle or extend the lease.")]
     expires_at: Annotated[
         str,
         describe("When the message is redelivered unless settled, by the cluster's clock.", format="date-time"),
-    ] = msgspec.field(name="expiresAt")
+    ]
 
 
 class DeliveryAnswer(MessageAnswer, frozen=True):
@@ -159,7 +144,7 @@ class DeliveriesAnswer(msgspec.Struct, frozen=True):
     ] = msgspec.UNSET
 
 
-class TopicsPullBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class TopicsPullBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, rename="camel"):
     """Topics and options of a pull."""
 
     topics: Annotated[
@@ -182,10 +167,10 @@ class TopicsPullBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     wait_ms: Annotated[
         Annotated[int, msgspec.Meta(ge=0)],
         describe("How long to wait for a message of any topic, in ms; default 0, at most `long_poll_ms_max`."),
-    ] = msgspec.field(name="waitMs", default=0)
+    ] = 0
     lease_ms: Annotated[
         LeaseMs | None, describe("Lease duration, in ms; default: the consumer's or topic's `leaseMs`.")
-    ] = msgspec.field(name="leaseMs", default=None)
+    ] = None
 
 
 class TopicDeliveryAnswer(DeliveryAnswer, frozen=True, kw_only=True):
@@ -212,8 +197,7 @@ class TopicsDeliveriesAnswer(msgspec.Struct, frozen=True):
 
 PULL_EXAMPLE = {"ack": ["0.4.3f2a9c4e8b7d61500f1e2d3c4b5a6978"], "max": 10, "waitMs": 1000, "leaseMs": 30000}
 TOPICS_EXAMPLE = {"topics": ["urgent", "orders"], "consumer": "billing", "max": 10, "waitMs": 1000}
-_TOPICS_EXAMPLE = json.dumps(TOPICS_EXAMPLE)
-_PULL_EXAMPLE = '{"max": 10, "waitMs": 1000, "leaseMs": 30000, "ack": [id]}'
+_HINT = '{"max": 10, "waitMs": 1000, "leaseMs": 30000, "ack": [id]}'
 
 ATTEMPT = Name(
     name="attempt",
@@ -249,7 +233,7 @@ PULL = HttpOperation(
     text="Leases the consumer's next messages. A leased message is not delivered to the consumer's other clients "
     "until it is nacked or its lease expires. A missing consumer is created, as the topic's `consumerStart` says.",
     headers=(ACCEPT, MIN_INDEX, PULL_ID, PULL_RETRY),
-    body=Body(content={JSON: PullBody}, is_required=False, examples={JSON: PULL_EXAMPLE}),
+    body=Body(content={JSON: PullBody}, is_required=False, examples={JSON: PULL_EXAMPLE}, hint=_HINT),
     replies=(
         HttpReply(text="The next messages.", body=DeliveriesAnswer, headers=MESSAGE_HEADERS),
         HttpReply(text="There is no message. `FalconQ-Reason` says why.", status=204, headers=("FalconQ-Reason",)),
@@ -315,19 +299,18 @@ def consume_operation(wait: Number) -> HttpOperation:
     )
 
 
-class PullRoutes:
+class PullRoutes(Routes):
     """Handles the three routes that take messages for a consumer."""
 
-    def __init__(self, service: Broker, *, long_poll_ms_max: int, json_depth_max: int) -> None:
-        self._service = service
+    def __init__(self, backend: Backend) -> None:
+        super().__init__(backend)
         self._wait = Number(
             name="waitMs",
             text="How long to wait for a message, in ms; default 0.",
-            most=long_poll_ms_max,
+            most=self._limits.long_poll_ms_max,
             default=0,
             example=1000,
         )
-        self._json_depth_max = json_depth_max
 
     def routes(self) -> list[Route]:
         return [
@@ -338,8 +321,7 @@ class PullRoutes:
 
     async def consume(self, request: Request) -> Response:
         """Returns the next messages, with the consumer's position already moved past them."""
-        topic = read_name(request.topic, "topic")
-        query = Query(request.query, request.operation.parameters)
+        topic, query = request.topic, request.parameters
         consumer = query.required_name(CONSUMER_ID)
         count = read_count(query)
         form = form_of(request.header(ACCEPT.name))
@@ -349,15 +331,14 @@ class PullRoutes:
         attempt, worker = read_attempt(query.text(ATTEMPT), query.text(WORKER))
         if request.method == "POST" and await request.body():
             raise bad_field("body", "consume takes its parameters from the query; send an empty body")
-        await wait_min_index(self._service, request)
+        await self._wait_min_index(request)
         pull = replace(pull, is_consume=True, partition=partition, attempt=attempt, worker=worker)
         return render(await self._service.pull(pull), form, batch_envelope, headers=NO_STORE)
 
     async def pull(self, request: Request) -> Response:
         """Acknowledges the leases in `ack`, and returns the next messages, or 204 if none arrives within `waitMs`."""
-        topic, consumer = read_consumer_path(request)
-        data = await json_body(request)
-        body = read_body(data, PullBody, depth_max=self._json_depth_max, example=_PULL_EXAMPLE) if data else PullBody()
+        topic, consumer = request.topic, request.variable("consumer")
+        body = await read_json(request, PullBody, self._limits.json_depth_max)
         pull = self._request(request, topic, consumer, body.count, body.wait_ms)
         form = form_of(request.header(ACCEPT.name))
         check_count(form, body.count)
@@ -365,10 +346,10 @@ class PullRoutes:
         if attempt and not body.auto_commit:
             raise bad_field("attempt", "'attempt' needs 'autoCommit'; leased messages are redelivered automatically")
         pull_id, is_retry = _read_pull_id(request, auto_commit=body.auto_commit)
-        await wait_min_index(self._service, request)
+        await self._wait_min_index(request)
         acks = _acknowledging(request, topic, consumer, body.ack) if body.ack else None
         # The ack goes first, and into the same log entry as the pull unless a quota must see its result.
-        settling = None if acks is None else asyncio.ensure_future(self._service.settle(acks))
+        settling = None if acks is None else self._service.settle(acks)
         if settling is not None and request.caller.has_in_flight_quota:
             await asyncio.wait((settling,))
         pull = replace(
@@ -387,7 +368,7 @@ class PullRoutes:
             taken = await self._service.pull(pull)
         finally:
             settlement = None if acks is None or settling is None else await _settlement(acks, settling)
-        failed = [] if settlement is None else failed_leases(settlement[1])
+        failed = failed_leases(settlement[1]) if settlement and settlement[1].failed else []
         if not taken.slices and (not failed or form is not Form.JSON):
             form = Form.RAW  # An empty pull gets the 204 of that form, whichever form it accepts.
 
@@ -398,10 +379,10 @@ class PullRoutes:
 
     async def pull_topics(self, request: Request) -> Response:
         """Returns the next messages of several topics or, after `waitMs`, the reasons why there are none."""
-        body = await read_topics_pull(request, self._json_depth_max)
+        body = await read_topics_pull(request, self._limits.json_depth_max)
         options = self._request(request, "", "", body.count, body.wait_ms)
         options = replace(options, bytes_max=body.bytes_max, lease_ms=body.lease_ms)
-        await wait_min_index(self._service, request)
+        await self._wait_min_index(request)
         asked = named_consumers(body, request.caller, lambda start: self._matching(start, request.caller))
         pull = TopicsPullRequest(consumers=list(asked), is_fair=body.order == "fair", options=options)
         taken = await self._service.pull_topics(pull)
@@ -441,8 +422,7 @@ def check_wait(wait_ms: int, most: int) -> None:
 
 async def read_topics_pull(request: Request, depth_max: int) -> TopicsPullBody:
     """Reads a request to /v1/pull. Raises: FalconQError."""
-    Query(request.query, request.operation.parameters)
-    body = read_body(await json_body(request), TopicsPullBody, depth_max=depth_max, example=_TOPICS_EXAMPLE)
+    body = await read_json(request, TopicsPullBody, depth_max)
     read_name(body.consumer, "consumer")
     return body
 

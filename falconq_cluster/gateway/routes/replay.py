@@ -7,9 +7,9 @@ from typing import Any
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.messages import Deliveries
 from falconq_cluster.broker.api.reading import ReplayRequest
-from falconq_cluster.broker.broker import Broker
 from falconq_cluster.errors import bad_field, quoted
 from falconq_cluster.gateway.declarations import (
+    CONSISTENCY,
     MIN_INDEX,
     NDJSON,
     PARTITION_MAX,
@@ -20,10 +20,8 @@ from falconq_cluster.gateway.declarations import (
     Text,
     page_size,
 )
-from falconq_cluster.gateway.http.gate import LoadGate
 from falconq_cluster.gateway.http.routing import Request, Response
-from falconq_cluster.gateway.parsing.fields import read_name
-from falconq_cluster.gateway.parsing.query import Query, read_number, read_query_time_ms
+from falconq_cluster.gateway.parsing.query import read_number, read_query_time_ms
 from falconq_cluster.gateway.rendering.formats import (
     ACCEPT,
     MESSAGE_HEADERS,
@@ -33,10 +31,8 @@ from falconq_cluster.gateway.rendering.formats import (
     render,
 )
 from falconq_cluster.gateway.rendering.shapes import ReplayAnswer
-from falconq_cluster.gateway.routes.consistency import CONSISTENCY, large_read, next_page
+from falconq_cluster.gateway.routes.base import Routes, link_to
 
-COUNT_DEFAULT = 100
-COUNT_MAX = 1000
 FROM_OFFSET, FROM_TIME = "offset:", "time:"
 
 FROM = Text(
@@ -46,7 +42,7 @@ FROM = Text(
     pattern="^(offset:[0-9]{1,19}|time:.+)$",
     example="offset:0",
 )
-MAX = page_size("messages", most=COUNT_MAX, default=COUNT_DEFAULT)
+MAX = page_size("messages", most=1000, default=100)
 PARTITION = Number(
     name="partitionID",
     text="Partition number; required if the topic has several partitions.",
@@ -73,23 +69,20 @@ REPLAY = HttpOperation(
 _OFFSET = Number(name="from", text="Offset in `from`.")
 
 
-async def replay(service: Broker, gate: LoadGate, request: Request) -> Response:
-    """Returns one page of a partition's messages."""
-    topic = read_name(request.topic, "topic")
-    query = Query(request.query, request.operation.parameters)
-    offset, at_ms = read_from(query.text(FROM))
-    replay_request = ReplayRequest(
-        topic=topic,
-        partition=query.number(PARTITION),
-        offset=offset,
-        at_ms=at_ms,
-        limit=query.number_or_default(MAX),
-    )
-    form = form_of(request.header(ACCEPT.name))
-    check_count(form, replay_request.limit)
-    async with large_read(service, gate, request, query, replay_request.limit):
-        page = await service.replay(replay_request)
-        return render(page, form, _envelope, headers=_next_page(replay_request, page, query))
+class ReplayRoutes(Routes):
+    """Handles replays. Their path is also that of single publishes, so `PublishRoutes` lists the route."""
+
+    async def replay(self, request: Request) -> Response:
+        """Returns one page of a partition's messages."""
+        query = request.parameters
+        offset, at_ms = read_from(query.text(FROM))
+        partition, limit = query.number(PARTITION), query.number_or_default(MAX)
+        asked = ReplayRequest(topic=request.topic, partition=partition, offset=offset, at_ms=at_ms, limit=limit)
+        form = form_of(request.header(ACCEPT.name))
+        check_count(form, limit)
+        async with self._large_read(request, limit):
+            page = await self._service.replay(asked)
+            return render(page, form, _envelope, headers=_link(request, asked, page))
 
 
 def _envelope(page: Deliveries, messages: list[Any]) -> ReplayAnswer:
@@ -110,10 +103,10 @@ def read_from(value: str | None) -> tuple[int | None, int | None]:
     raise bad_field("from", f"parameter 'from' is {quoted(value)}; write offset:0 or time:2026-01-31T12:00:00Z")
 
 
-def _next_page(request: ReplayRequest, page: Deliveries, asked: Query) -> dict[str, str]:
+def _link(request: Request, asked: ReplayRequest, page: Deliveries) -> dict[str, str]:
     if not page.has_more:
         return {}
-    query: dict[str, int | str] = {FROM.name: f"{FROM_OFFSET}{page.next_offset}", MAX.name: request.limit}
-    if request.partition is not None:
-        query[PARTITION.name] = request.partition
-    return next_page(f"/v1/topics/{request.topic}/messages", query, asked)
+    query: dict[str, int | str] = {FROM.name: f"{FROM_OFFSET}{page.next_offset}", MAX.name: asked.limit}
+    if asked.partition is not None:
+        query[PARTITION.name] = asked.partition
+    return link_to(request, query)

@@ -8,8 +8,8 @@ import msgspec
 
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.sqs_queues import QueueInfo
-from falconq_cluster.broker.broker import Broker
 from falconq_cluster.gateway.declarations import (
+    CONSISTENCY,
     JSON,
     MIN_INDEX,
     PROBLEMS_OF_READS,
@@ -20,13 +20,9 @@ from falconq_cluster.gateway.declarations import (
     describe,
 )
 from falconq_cluster.gateway.http.routing import Request, Response, Route
-from falconq_cluster.gateway.parsing.bodies import read_body
-from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
-from falconq_cluster.gateway.parsing.query import Query
-from falconq_cluster.gateway.ports import QueueManager
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.shapes import QueueSummaryAnswer
-from falconq_cluster.gateway.routes.consistency import CONSISTENCY, wait_min_index, wait_to_read
+from falconq_cluster.gateway.routes.base import Routes
 
 _EXAMPLE = {"attributes": {"VisibilityTimeout": "120"}, "tags": {"team": "media"}}
 
@@ -79,28 +75,20 @@ QUEUE: dict[str, HttpOperation] = {
 }
 
 
-class QueueRoutes:
+class QueueRoutes(Routes):
     """Handles the route of SQS queues."""
-
-    def __init__(self, service: Broker, queues: QueueManager, *, json_depth_max: int) -> None:
-        self._service = service
-        self._queues = queues
-        self._json_depth_max = json_depth_max
 
     def routes(self) -> list[Route]:
         return [Route(("GET", "HEAD", "PUT"), "/v1/topics/{topic}/sqs-queue", self.queue, QUEUE)]
 
     async def queue(self, request: Request) -> Response:
         """Reads, creates or updates the queue, by method."""
-        topic, query = read_name(request.topic, "topic"), Query(request.query, request.operation.parameters)
+        topic = request.topic
         if request.method != "PUT":
-            await wait_to_read(self._service, request, query)
+            await self._wait_to_read(request)
             return _shown(await self._queues.queue(request.caller, topic))
-        body, data = QueueBody(), await request.body()
-        if data:
-            check_content_type(request.header("Content-Type"), request.header("Content-Encoding"))
-            body = read_body(data, QueueBody, depth_max=self._json_depth_max, example=encode(_EXAMPLE).decode())
-        await wait_min_index(self._service, request)
+        body = await self._read_body(request, QueueBody)
+        await self._wait_min_index(request)
         return _shown(
             await self._queues.declare(
                 request.caller, topic, body.attributes, body.tags, deadline_ms=request.deadline_ms

@@ -14,9 +14,9 @@ from msgspec.structs import replace
 
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.messages import TopicInfo, TopicRequest
-from falconq_cluster.broker.broker import Broker
 from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.gateway.declarations import (
+    CONSISTENCY,
     JSON,
     MIN_INDEX,
     PROBLEMS_OF_READS,
@@ -31,23 +31,24 @@ from falconq_cluster.gateway.declarations import (
     page_size,
 )
 from falconq_cluster.gateway.http.access import forbidden
-from falconq_cluster.gateway.http.gate import LoadGate
 from falconq_cluster.gateway.http.moves import check_may_move
 from falconq_cluster.gateway.http.routing import Request, Response, Route
-from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
-from falconq_cluster.gateway.parsing.query import Query
+from falconq_cluster.gateway.parsing.fields import check_content_type
 from falconq_cluster.gateway.parsing.topic_settings import SETTINGS_SCHEMA, read_settings
-from falconq_cluster.gateway.rendering import answers
-from falconq_cluster.gateway.rendering.shapes import TopicAnswer, TopicDeletedAnswer, TopicPageAnswer, TopicPurgedAnswer
-from falconq_cluster.gateway.routes.consistency import CONSISTENCY, large_read, next_page, wait_min_index, wait_to_read
+from falconq_cluster.gateway.rendering.answers import encode, shown_topic, topic_version
+from falconq_cluster.gateway.rendering.shapes import (
+    DELETED,
+    PURGED,
+    TopicAnswer,
+    TopicDeletedAnswer,
+    TopicPageAnswer,
+    TopicPurgedAnswer,
+)
+from falconq_cluster.gateway.routes.base import READ, Routes, next_page, refuse_body
 from falconq_cluster.machine.commands.topics import ANY_VERSION, EXISTING_VERSION, MISSING_VERSION
 from falconq_cluster.machine.stored_settings import DEAD_SUFFIX, NO_QUOTAS, Quotas
 
-READ = ("GET", "HEAD")
-COUNT_DEFAULT = 100
-COUNT_MAX = 1000
-
-MAX = page_size("topics", most=COUNT_MAX, default=COUNT_DEFAULT)
+MAX = page_size("topics", most=1000, default=100)
 AFTER = Name(name="after", text="Last name on the previous page.")
 IF_MATCH = Text(
     name="If-Match",
@@ -142,13 +143,8 @@ PURGE = HttpOperation(
 _ETAG = re.compile(r'"([1-9a-f][0-9a-f]{0,15})"')
 
 
-class TopicRoutes:
+class TopicRoutes(Routes):
     """Handles the topic routes."""
-
-    def __init__(self, service: Broker, gate: LoadGate, *, json_depth_max: int) -> None:
-        self._service = service
-        self._gate = gate
-        self._json_depth_max = json_depth_max
 
     def routes(self) -> list[Route]:
         return [
@@ -159,23 +155,20 @@ class TopicRoutes:
 
     async def listed(self, request: Request) -> Response:
         """Returns one page of topics, with a link to the next page."""
-        query = Query(request.query, request.operation.parameters)
+        query = request.parameters
         limit = query.number_or_default(MAX)
         after = query.name(AFTER)
-        async with large_read(self._service, self._gate, request, query, limit):
+        async with self._large_read(request, limit):
             # One extra topic shows whether there is a next page.
             found = self._service.topics_after(after or "", limit + 1, request.caller.sees)
             page = found[:limit]
             following = page[-1].topic if len(found) > limit else None
-            body = answers.encode_topic_page(page, following)
-        if following is None:
-            return Response(body)
-        return Response(body, headers=next_page("/v1/topics", {MAX.name: limit, AFTER.name: following}, query))
+            body = encode(TopicPageAnswer([shown_topic(topic) for topic in page], following))
+        return Response(body, headers=next_page(request, limit, following))
 
     async def topic(self, request: Request) -> Response:
         """Reads, creates, updates or deletes one topic, by method."""
-        topic = read_name(request.topic, "topic")
-        query = Query(request.query, request.operation.parameters)
+        topic = request.topic
         match request.method:
             case "PUT":
                 return await self._set(request, topic, is_change=False)
@@ -184,18 +177,17 @@ class TopicRoutes:
             case "DELETE":
                 return await self._delete(request, topic)
             case _:
-                await wait_to_read(self._service, request, query)
+                await self._wait_to_read(request)
                 return _shown(await self._service.topic(topic))
 
     async def purge(self, request: Request) -> Response:
         """Removes all messages; the topic and its consumers stay."""
-        topic = read_name(request.topic, "topic")
-        delayed = Query(request.query, request.operation.parameters).choice(DELAYED) == "true"
-        if await request.body():
-            raise bad_field("body", "a topic is purged without a body; send an empty one")
-        await wait_min_index(self._service, request)
+        topic = request.topic
+        delayed = request.parameters.choice(DELAYED) == "true"
+        await refuse_body(request)
+        await self._wait_min_index(request)
         purged = await self._service.purge_topic(topic, delayed=delayed, deadline_ms=request.deadline_ms)
-        return Response(answers.encode_topic_purged(topic, purged.count), index=purged.index)
+        return Response(encode(TopicPurgedAnswer(PURGED, topic, purged.count)), index=purged.index)
 
     async def _set(self, request: Request, topic: str, *, is_change: bool) -> Response:
         if_version = read_condition(
@@ -204,20 +196,20 @@ class TopicRoutes:
         body = await request.body()
         if body:
             check_content_type(request.header("Content-Type"), request.header("Content-Encoding"))
-        given, others = read_settings(body, depth_max=self._json_depth_max)
-        await wait_min_index(self._service, request)
+        given, later = read_settings(body, depth_max=self._limits.json_depth_max)
+        await self._wait_min_index(request)
         if given.dead_letter_topic and not await self._may_name(request, topic, given.dead_letter_topic):
             given = replace(given, dead_letter_topic=None)
-        if "quotas" in others and not await self._changes(request, topic, others["quotas"]):
-            del others["quotas"]
+        if later.quotas is not None and not await self._changes(request, topic, later.quotas):
+            later = replace(later, quotas=None)
         info = await self._service.set_topic(
             TopicRequest(
                 topic=topic,
                 is_change=is_change,
                 if_version=if_version,
                 given=given,
+                later=later,
                 deadline_ms=request.deadline_ms,
-                **others,
             )
         )
         return _shown(info)
@@ -247,7 +239,7 @@ class TopicRoutes:
         managers.
         """
         try:
-            current = (await self._service.topic(topic)).quotas
+            current = (await self._service.topic(topic)).later.quotas
         except FalconQError:
             current = NO_QUOTAS
         if quotas == current:
@@ -258,20 +250,17 @@ class TopicRoutes:
 
     async def _delete(self, request: Request, topic: str) -> Response:
         if_version = read_condition(request.header("If-Match"), request.header("If-None-Match"), may_create=False)
-        if await request.body():
-            raise bad_field("body", "a topic is deleted without a body; send an empty one")
-        await wait_min_index(self._service, request)
+        await refuse_body(request)
+        await self._wait_min_index(request)
         index = await self._service.delete_topic(topic, if_version=if_version, deadline_ms=request.deadline_ms)
-        return Response(answers.encode_topic_deleted(topic), index=index)
+        return Response(encode(TopicDeletedAnswer(DELETED, topic)), index=index)
 
 
 def _shown(topic: TopicInfo) -> Response:
-    headers = {"ETag": f'"{answers.topic_version(topic)}"'}
+    headers = {"ETag": f'"{topic_version(topic)}"'}
     if topic.is_new:
         headers["Location"] = f"/v1/topics/{topic.topic}"
-    return Response(
-        answers.encode_topic(topic), status=201 if topic.is_new else 200, index=topic.index, headers=headers
-    )
+    return Response(encode(shown_topic(topic)), status=201 if topic.is_new else 200, index=topic.index, headers=headers)
 
 
 def read_condition(if_match: str | None, if_none_match: str | None, *, may_create: bool) -> int:

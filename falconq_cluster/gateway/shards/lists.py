@@ -12,11 +12,10 @@ from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import SHARD
 from falconq_cluster.gateway.http.routing import Request, Response
-from falconq_cluster.gateway.parsing.query import Query
-from falconq_cluster.gateway.rendering.answers import encode, encode_topics
+from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.shapes import TopicNamesAnswer
-from falconq_cluster.gateway.routes.consistency import next_page
-from falconq_cluster.gateway.routes.topics import AFTER, LIST, MAX
+from falconq_cluster.gateway.routes.base import next_page
+from falconq_cluster.gateway.routes.topics import LIST, MAX
 from falconq_cluster.gateway.shards.calls import GetQueues, Queues
 from falconq_cluster.gateway.shards.peers import Peers
 from falconq_cluster.gateway.shards.sending import POSITION, Sending, Variant, moved_position_of
@@ -94,16 +93,15 @@ def _changed(position: int) -> FalconQError:
 
 def _merged_names(bodies: list[bytes]) -> Response:
     names = {name for body in bodies for name in msgspec.json.decode(body, type=TopicNamesAnswer).topics}
-    return Response(encode_topics(sorted(names)))
+    return Response(encode(TopicNamesAnswer(sorted(names))))
 
 
 def _merged_page(call: Request, bodies: list[bytes]) -> Response:
-    query = Query(call.query, call.operation.parameters)
-    limit = query.number_or_default(MAX)
+    limit = call.parameters.number_or_default(MAX)
     pages = [msgspec.json.decode(body, type=_Page) for body in bodies]
     topics = {msgspec.json.decode(raw, type=_Named).topic: raw for page in pages for raw in page.topics}
     names = sorted(topics)[:limit]
     if len(topics) <= limit and all(page.next is None for page in pages):
         return Response(encode(_Page([topics[name] for name in names], None)))
-    link = next_page(call.route.pattern, {MAX.name: limit, AFTER.name: names[-1]}, query)
+    link = next_page(call, limit, names[-1])
     return Response(encode(_Page([topics[name] for name in names], names[-1])), headers=link)

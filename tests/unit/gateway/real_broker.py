@@ -102,10 +102,10 @@ class Http:
         data = sent.body or b"" if isinstance(sent.body, bytes | None) else json.dumps(sent.body).encode()
         headers = CIMultiDict(JSON | sent.headers)
         head = Head(sent.method, route, route.operation(sent.method), variables, query, headers, len(data), False)
-        connection = SimpleNamespace(hop=None, wait=None)
+        connection = SimpleNamespace(hop=None, wait=None, address="")
         call = LaneRequest(connection, head, data, self._rig.cluster.clock.monotonic_ns(), 5_000)
         call.caller = ADMINISTRATOR
-        task = asyncio.ensure_future(route.handler(call))
+        task = asyncio.ensure_future(self._gateways[node].access.handle(call))
         while not task.done():
             await asyncio.sleep(0)
             self._rig.cluster.settle()

@@ -212,7 +212,10 @@ class RecordingService(RecordingMessages):
     async def forward(self, request: ForwardRequest, *, account: Account | None, deadline_ms: int) -> PublishResult:
         return await self.publish(request.results, account=account, deadline_ms=deadline_ms)
 
-    async def settle(self, request: SettleRequest) -> Settled:
+    def settle(self, request: SettleRequest) -> asyncio.Future[Settled]:
+        return asyncio.ensure_future(self._settle(request))
+
+    async def _settle(self, request: SettleRequest) -> Settled:
         await self._receive(request)
         failed = [
             FailedAction(action.lease_id, "lease_lost", "it is over") for action in request.actions[not self.is_lost :]

@@ -146,7 +146,7 @@ async def test_what_is_wrong_is_named_and_nothing_is_asked_of_the_broker(
         (PULL, b'{"max": 1, "max": 2}', "more than once"),
         (ACK, b'{"nack": [{"id": "a", "id": "b"}]}', "'id' appears more than once"),
         (ACK, b'{"ack": ["\xff"]}', "not UTF-8"),
-        (ACK, b"", "not valid JSON"),
+        (ACK, b"", "the body is empty"),
         (ACK, b'{"ack": ' + b"[" * 200 + b"]" * 200 + b"}", "'ack"),
     ],
 )

@@ -92,7 +92,7 @@ async def test_only_an_administrator_changes_the_quotas_of_a_topic(guarded: Rig)
     for quotas, headers, status in (({}, manager, 201), ({"inFlight": 5}, manager, 403), ({"inFlight": 5}, ADMIN, 201)):
         async with guarded.session.put(url, json={"quotas": quotas}, headers=headers) as answer:
             assert answer.status == status
-    asked = [request.quotas for request in guarded.service.requests]  # type: ignore[union-attr]
+    asked = [request.later.quotas for request in guarded.service.requests]  # type: ignore[union-attr]
     assert asked == [None, Quotas(in_flight=5)]
 
 

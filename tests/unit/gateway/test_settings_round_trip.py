@@ -9,8 +9,9 @@ import pytest
 from msgspec.structs import replace
 
 from falconq_cluster.broker.api.messages import TopicInfo
+from falconq_cluster.broker.api.topic_settings import DEFAULTS, UNCHANGED
 from falconq_cluster.gateway.parsing.topic_settings import SETTINGS, read_settings
-from falconq_cluster.gateway.rendering.answers import encode_topic
+from falconq_cluster.gateway.rendering.answers import encode, shown_topic
 from falconq_cluster.gateway.routes.consuming.consumer_shapes import (
     ConsumerBody,
     read_consumer_settings,
@@ -29,7 +30,6 @@ from falconq_cluster.machine.commands.topics import SetTopic, TopicSet
 from falconq_cluster.machine.stored_settings import (
     AGED,
     LATEST,
-    NO_QUOTAS,
     REJECT,
     WEIGHTED,
     Retention,
@@ -56,11 +56,11 @@ def test_settings_of_a_topic_that_are_put_back_change_nothing(given: TopicSettin
     created = node.result(SetTopic(0, "t", 0, is_change=False, given=given))
     assert isinstance(created, TopicSet)
     info = TopicInfo(topic="t", config=created.config, created_ms=1, version=created.version, index=1)
-    shown = json.loads(encode_topic(info))
+    shown = json.loads(encode(shown_topic(info)))
     body = json.dumps({name: shown[name] for name in SETTINGS}).encode()
     for data in (body, b"{}", b""):
-        settings, others = read_settings(data, depth_max=9)
-        assert others in ({}, {"quotas": NO_QUOTAS, "fairness": "none", "in_flight_per_key_max": 0})
+        settings, later = read_settings(data, depth_max=9)
+        assert later == (DEFAULTS if data == body else UNCHANGED)
         again = node.result(SetTopic(0, "t", 0, is_change=False, given=settings))
         assert not isinstance(again, Refused)
         assert again == msgspec.structs.replace(created, is_new=False)

@@ -235,7 +235,7 @@ async def test_settings_may_have_a_byte_order_mark_and_whole_floats(rig: Rig, en
     body = '{"leaseMs": 6e4, "retention": {"ms": 600000.0}, "quotas": {"inFlight": 5.0}}'.encode(encoding)
     assert (await ask(rig, "PUT", "/v1/topics/t", body))[0] == 201
     request = asked(rig)
-    numbers = request.given.lease_ms, request.given.retention.ms, request.quotas.in_flight
+    numbers = request.given.lease_ms, request.given.retention.ms, request.later.quotas.in_flight
     assert repr(numbers) == "(60000, 600000, 5)"
 
 

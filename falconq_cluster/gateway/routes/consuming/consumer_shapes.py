@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal, TypeVar, assert_never
+from typing import Annotated, Literal, assert_never
 
 import msgspec
 
@@ -23,8 +23,6 @@ from falconq_cluster.machine.operations.topics import IN_FLIGHT_MAX
 from falconq_cluster.machine.stored_settings import LEASE_MS_MAX, LEASE_MS_MIN
 
 DELETED = "consumer deleted"
-
-Shape = TypeVar("Shape", bound=msgspec.Struct)
 
 ORDERS: dict[Ordering, Literal["none", "key", "partition"]] = {
     Ordering.NONE: "none",
@@ -50,7 +48,7 @@ class PlaceBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 Place = Annotated[PlaceBody, msgspec.Meta(extra_json_schema={"minProperties": 1, "maxProperties": 1})]
 
 
-class ConsumerBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class ConsumerBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, rename="camel"):
     """Some or all settings of a consumer. Omitted settings keep their values, or take their defaults on creation."""
 
     start: Annotated[
@@ -62,7 +60,7 @@ class ConsumerBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     lease_ms: Annotated[
         Annotated[int, msgspec.Meta(ge=LEASE_MS_MIN, le=LEASE_MS_MAX)] | msgspec.UnsetType | None,
         describe("Lease duration unless a pull sets one, in ms; by default, the topic's `leaseMs`."),
-    ] = msgspec.field(name="leaseMs", default=msgspec.UNSET)
+    ] = msgspec.UNSET
     in_flight_max: Annotated[
         Annotated[int, msgspec.Meta(ge=1, le=IN_FLIGHT_MAX)] | msgspec.UnsetType | None,
         describe("Maximum number of messages in flight; by default, the topic's `maxInFlight`."),
@@ -74,13 +72,13 @@ class ConsumerBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     messages_per_key: Annotated[
         Annotated[int, msgspec.Meta(ge=1, le=MESSAGES_PER_KEY_MAX)] | msgspec.UnsetType,
         describe("With an `ordering`, the most messages of one key that a pull takes, in order; 1 by default."),
-    ] = msgspec.field(name="messagesPerKey", default=msgspec.UNSET)
+    ] = msgspec.UNSET
     expire_after_ms: Annotated[
         Annotated[int, msgspec.Meta(ge=0, le=EXPIRE_AFTER_MS_MAX)] | msgspec.UnsetType,
         describe(
             f"Idle ms after which it is deleted; 0, the default, means never. Otherwise at least {EXPIRE_AFTER_MS_MIN}."
         ),
-    ] = msgspec.field(name="expireAfterMs", default=msgspec.UNSET)
+    ] = msgspec.UNSET
 
 
 class SeekBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -104,37 +102,29 @@ class LastErrorAnswer(msgspec.Struct, frozen=True):
     count: Annotated[int, describe("How often it was given since it came into this list.")]
 
 
-class ConsumerAnswer(msgspec.Struct, frozen=True):
+class ConsumerAnswer(msgspec.Struct, frozen=True, rename="camel"):
     """A consumer with its settings and lag."""
 
     topic: Annotated[str, describe("Topic name.")]
     consumer: Annotated[str, describe("Consumer name.")]
     start: Annotated[str | PlaceAnswer, describe("Start position: `earliest`, `latest`, an offset or a time.")]
-    lease_ms: Annotated[int | None, describe("Lease duration in ms; null means the topic's `leaseMs`.")] = (
-        msgspec.field(name="leaseMs")
-    )
+    lease_ms: Annotated[int | None, describe("Lease duration in ms; null means the topic's `leaseMs`.")]
     in_flight_max: Annotated[
         int | None, describe("Maximum number of messages in flight; null means the topic's `maxInFlight`.")
     ] = msgspec.field(name="maxInFlight")
     ordering: Annotated[
         Literal["none", "key", "partition"], describe("Scope in which messages are delivered one at a time.")
     ]
-    messages_per_key: Annotated[int, describe("The most messages of one ordering key that a pull takes.")] = (
-        msgspec.field(name="messagesPerKey")
-    )
-    expire_after_ms: Annotated[int, describe("Idle time after which it is deleted, in ms; 0 means never.")] = (
-        msgspec.field(name="expireAfterMs")
-    )
+    messages_per_key: Annotated[int, describe("The most messages of one ordering key that a pull takes.")]
+    expire_after_ms: Annotated[int, describe("Idle time after which it is deleted, in ms; 0 means never.")]
     paused: Annotated[bool, describe("Whether deliveries are paused.")]
-    created_at: Annotated[str, describe("Time of creation.", format="date-time")] = msgspec.field(name="createdAt")
-    used_at: Annotated[str, describe("Time of last use, to the minute or an eighth of `expireAfterMs`.")] = (
-        msgspec.field(name="usedAt")
-    )
+    created_at: Annotated[str, describe("Time of creation.", format="date-time")]
+    used_at: Annotated[str, describe("Time of last use, to the minute or an eighth of `expireAfterMs`.")]
     lag: Annotated[dict[str, int], describe("For each level, the number of undelivered messages.")]
     oldest_age_ms: Annotated[
         dict[str, int | None],
         describe("For each level, the age of the oldest undelivered message, in ms; null if none."),
-    ] = msgspec.field(name="oldestAgeMs")
+    ]
     leased_count: Annotated[int, describe("Number of messages whose lease has not ended.")] = msgspec.field(
         name="inFlight"
     )

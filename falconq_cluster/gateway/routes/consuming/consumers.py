@@ -5,11 +5,12 @@ PUT and PATCH keep the settings that they do not name. PUT creates a missing con
 
 from __future__ import annotations
 
+from functools import partial
+
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.consumers import ConsumerInfo, ConsumerRequest, SeekRequest
-from falconq_cluster.broker.broker import Broker
-from falconq_cluster.errors import bad_field
 from falconq_cluster.gateway.declarations import (
+    CONSISTENCY,
     JSON,
     MIN_INDEX,
     PROBLEMS_OF_READS,
@@ -20,13 +21,9 @@ from falconq_cluster.gateway.declarations import (
     Name,
     page_size,
 )
-from falconq_cluster.gateway.http.gate import LoadGate
 from falconq_cluster.gateway.http.routing import Request, Response, Route
-from falconq_cluster.gateway.parsing.bodies import read_body
-from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
-from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.rendering.answers import encode
-from falconq_cluster.gateway.routes.consistency import CONSISTENCY, large_read, next_page, wait_min_index, wait_to_read
+from falconq_cluster.gateway.routes.base import READ, Routes, next_page, refuse_body
 from falconq_cluster.gateway.routes.consuming.consumer_shapes import (
     DELETED,
     ConsumerAnswer,
@@ -34,22 +31,15 @@ from falconq_cluster.gateway.routes.consuming.consumer_shapes import (
     ConsumerDeletedAnswer,
     ConsumerPageAnswer,
     SeekBody,
-    Shape,
     read_consumer_settings,
     read_position,
     shown_consumer,
 )
 
-READ = ("GET", "HEAD")
-COUNT_DEFAULT = 100
-COUNT_MAX = 1000
-
-MAX = page_size("consumers", most=COUNT_MAX, default=COUNT_DEFAULT)
+MAX = page_size("consumers", most=1000, default=100)
 AFTER = Name(name="after", text="Last name on the previous page.")
 
-
-_CONSUMER_EXAMPLE = '{"start": "latest", "leaseMs": 60000}'
-_SEEK_EXAMPLE = '{"to": "earliest"}, {"to": {"offset": 5}} or {"to": {"time": "2026-01-31T12:00:00Z"}}'
+_SEEK_HINT = '{"to": "earliest"}, {"to": {"offset": 5}} or {"to": {"time": "2026-01-31T12:00:00Z"}}'
 _PROBLEMS = ("topic_not_found", "consumer_not_found", *PROBLEMS_OF_WRITES)
 _SHOWN = HttpReply(text="The consumer.", body=ConsumerAnswer)
 
@@ -120,7 +110,7 @@ SEEK = HttpOperation(
     role=Role.MANAGE,
     text="All leases of the consumer end, and its messages in flight count as undelivered.",
     headers=(MIN_INDEX,),
-    body=Body(content={JSON: SeekBody}, examples={JSON: {"to": "earliest"}}),
+    body=Body(content={JSON: SeekBody}, examples={JSON: {"to": "earliest"}}, hint=_SEEK_HINT),
     replies=(_SHOWN,),
     problems=_PROBLEMS,
 )
@@ -145,13 +135,8 @@ RESUME = HttpOperation(
 )
 
 
-class ConsumerRoutes:
+class ConsumerRoutes(Routes):
     """Handles the consumer routes."""
-
-    def __init__(self, service: Broker, gate: LoadGate, *, json_depth_max: int) -> None:
-        self._service = service
-        self._gate = gate
-        self._json_depth_max = json_depth_max
 
     def routes(self) -> list[Route]:
         consumers = "/v1/topics/{topic}/consumers"
@@ -159,47 +144,42 @@ class ConsumerRoutes:
             Route(READ, consumers, self.listed, LIST),
             Route((*READ, "PUT", "PATCH", "DELETE"), f"{consumers}/{{consumer}}", self.consumer, CONSUMER),
             Route(("POST",), f"{consumers}/{{consumer}}/seek", self.seek, SEEK),
-            Route(("POST",), f"{consumers}/{{consumer}}/pause", self.pause, PAUSE),
-            Route(("POST",), f"{consumers}/{{consumer}}/resume", self.resume, RESUME),
+            Route(("POST",), f"{consumers}/{{consumer}}/pause", partial(self._pause, is_paused=True), PAUSE),
+            Route(("POST",), f"{consumers}/{{consumer}}/resume", partial(self._pause, is_paused=False), RESUME),
         ]
 
     async def listed(self, request: Request) -> Response:
         """Returns one page of consumers, with a link to the next page."""
-        topic = read_name(request.topic, "topic")
-        query = Query(request.query, request.operation.parameters)
+        topic, query = request.topic, request.parameters
         limit, after = query.number_or_default(MAX), query.name(AFTER) or ""
-        async with large_read(self._service, self._gate, request, query, limit):
+        async with self._large_read(request, limit):
             page, has_more = await self._service.consumers_after(topic, after, limit)
             shown = [shown_consumer(info) for info in page]
             following = shown[-1].consumer if has_more else None
             body = encode(ConsumerPageAnswer(shown, following))
-        if following is None:
-            return Response(body)
-        link = next_page(f"/v1/topics/{topic}/consumers", {MAX.name: limit, AFTER.name: following}, query)
-        return Response(body, headers=link)
+        return Response(body, headers=next_page(request, limit, following))
 
     async def consumer(self, request: Request) -> Response:
         """Reads, creates, updates or deletes one consumer, by method."""
-        topic, consumer = _names(request)
-        query = Query(request.query, request.operation.parameters)
+        topic, consumer = request.topic, request.variable("consumer")
         match request.method:
             case "PUT":
                 return await self._set(request, topic, consumer, is_change=False)
             case "PATCH":
                 return await self._set(request, topic, consumer, is_change=True)
             case "DELETE":
-                await _refuse_body(request)
-                await wait_min_index(self._service, request)
+                await refuse_body(request)
+                await self._wait_min_index(request)
                 index = await self._service.delete_consumer(topic, consumer, deadline_ms=request.deadline_ms)
                 return Response(encode(ConsumerDeletedAnswer(DELETED, topic, consumer)), index=index)
             case _:
-                await wait_to_read(self._service, request, query)
-                return _answer(await self._service.consumer(topic, consumer))
+                await self._wait_to_read(request)
+                return _response(await self._service.consumer(topic, consumer))
 
     async def _set(self, request: Request, topic: str, consumer: str, *, is_change: bool) -> Response:
-        body = await self._read(request, ConsumerBody, _CONSUMER_EXAMPLE) or ConsumerBody()
+        body = await self._read_body(request, ConsumerBody)
         given = read_consumer_settings(body)
-        await wait_min_index(self._service, request)
+        await self._wait_min_index(request)
         asked = ConsumerRequest(
             topic=topic,
             consumer=consumer,
@@ -208,55 +188,26 @@ class ConsumerRoutes:
             is_change=is_change,
             deadline_ms=request.deadline_ms,
         )
-        return _answer(await self._service.set_consumer(asked))
+        return _response(await self._service.set_consumer(asked))
 
     async def seek(self, request: Request) -> Response:
         """Moves the consumer to a position and ends its leases."""
-        topic, consumer = _names(request)
-        Query(request.query, ())
-        body = await self._read(request, SeekBody, _SEEK_EXAMPLE)
-        if body is None:
-            raise bad_field("to", f"field 'to' is missing; send {_SEEK_EXAMPLE}")
-        to = read_position(body.to, "to")
-        await wait_min_index(self._service, request)
+        topic, consumer = request.topic, request.variable("consumer")
+        to = read_position((await self._read_body(request, SeekBody)).to, "to")
+        await self._wait_min_index(request)
         asked = SeekRequest(topic=topic, consumer=consumer, to=to, deadline_ms=request.deadline_ms)
-        return _answer(await self._service.seek_consumer(asked))
-
-    async def pause(self, request: Request) -> Response:
-        return await self._pause(request, is_paused=True)
-
-    async def resume(self, request: Request) -> Response:
-        return await self._pause(request, is_paused=False)
+        return _response(await self._service.seek_consumer(asked))
 
     async def _pause(self, request: Request, *, is_paused: bool) -> Response:
-        topic, consumer = _names(request)
-        Query(request.query, ())
-        await _refuse_body(request)
-        await wait_min_index(self._service, request)
-        return _answer(
+        topic, consumer = request.topic, request.variable("consumer")
+        await refuse_body(request)
+        await self._wait_min_index(request)
+        return _response(
             await self._service.pause_consumer(topic, consumer, is_paused=is_paused, deadline_ms=request.deadline_ms)
         )
 
-    async def _read(self, request: Request, shape: type[Shape], example: str) -> Shape | None:
-        """Decodes and validates the body; None if it is empty. Raises: bad_request, unknown_field."""
-        data = await request.body()
-        if not data:
-            return None
-        check_content_type(request.header("Content-Type"), request.header("Content-Encoding"))
-        return read_body(data, shape, depth_max=self._json_depth_max, example=example)
 
-
-def _names(request: Request) -> tuple[str, str]:
-    """Returns (topic, consumer). Raises: bad_request."""
-    return read_name(request.topic, "topic"), read_name(request.variable("consumer"), "consumer")
-
-
-async def _refuse_body(request: Request) -> None:
-    if await request.body():
-        raise bad_field("body", f"{request.method} {request.route.pattern} takes no body; send an empty one")
-
-
-def _answer(info: ConsumerInfo) -> Response:
+def _response(info: ConsumerInfo) -> Response:
     shown = shown_consumer(info)
     headers = {"Location": f"/v1/topics/{shown.topic}/consumers/{shown.consumer}"} if info.is_new else {}
     return Response(encode(shown), status=201 if info.is_new else 200, index=info.index, headers=headers)

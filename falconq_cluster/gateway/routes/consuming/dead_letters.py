@@ -18,9 +18,9 @@ from falconq_cluster.broker.api.dead_letters import (
     RedriveInfo,
     RedriveRequest,
 )
-from falconq_cluster.broker.broker import Broker
 from falconq_cluster.errors import FalconQError, bad_field, quoted
 from falconq_cluster.gateway.declarations import (
+    CONSISTENCY,
     JSON,
     MIN_INDEX,
     PROBLEMS_OF_READS,
@@ -32,31 +32,22 @@ from falconq_cluster.gateway.declarations import (
     Text,
     describe,
 )
-from falconq_cluster.gateway.http.gate import LoadGate
 from falconq_cluster.gateway.http.moves import check_may_return
 from falconq_cluster.gateway.http.routing import Request, Response, Route
-from falconq_cluster.gateway.parsing.bodies import read_body
-from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
-from falconq_cluster.gateway.parsing.query import Query
-from falconq_cluster.gateway.ports import QueueManager
 from falconq_cluster.gateway.rendering.answers import encode
+from falconq_cluster.gateway.rendering.shapes import Headers
 from falconq_cluster.gateway.rendering.times import rfc3339
-from falconq_cluster.gateway.routes.consistency import CONSISTENCY, large_read, next_page, wait_min_index
+from falconq_cluster.gateway.routes.base import READ, Routes, next_page, refuse_body
 from falconq_cluster.gateway.routes.messages import read_message_id
 from falconq_cluster.machine.operations.dead_letters.redrive import RATE_MAX
 from falconq_cluster.machine.stored_settings import dead_letter_topic
 
-READ = ("GET", "HEAD")
-COUNT_DEFAULT = 100
-COUNT_MAX = 1000
 REDRIVEN_MAX = 2**31 - 1
 REDRIVEN = "dead letters redriven"
 _PAGE_TOKEN = re.compile("([0-9]{1,18})-([0-9]{1,9})(q)?|q")
 """A page token is an offset and a partition. With `q`, they are those of the SQS dead-letter queue, or its start."""
 
-MAX = Number(
-    name="max", text="Maximum number of dead letters in the response.", least=1, most=COUNT_MAX, default=COUNT_DEFAULT
-)
+MAX = Number(name="max", text="Maximum number of dead letters in the response.", least=1, most=1000, default=100)
 AFTER = Text(name="after", text="`next` of the previous page.", pattern=f"^(?:{_PAGE_TOKEN.pattern})$")
 
 
@@ -69,54 +60,41 @@ class OriginAnswer(msgspec.Struct, frozen=True):
     offset: Annotated[int | None, describe("Offset in that partition.")]
 
 
-class DeadLetterAnswer(msgspec.Struct, frozen=True):
+class DeadLetterAnswer(msgspec.Struct, frozen=True, rename="camel"):
     """A message that could not be processed."""
 
     id: Annotated[str, describe("Message id in the topic `storedIn`.")]
     message: Annotated[msgspec.Raw, describe("The JSON body, byte for byte as published.")]
     priority: Annotated[str, describe("Name of its priority level.")]
-    partition_key: Annotated[str | None, describe("Key that determined its partition.")] = msgspec.field(
-        name="partitionKey"
-    )
-    headers: Annotated[
-        msgspec.Raw,
-        describe("Message headers as published.", type=["object", "null"], additionalProperties={"type": "string"}),
-    ]
+    partition_key: Annotated[str | None, describe("Key that determined its partition.")]
+    headers: Headers
     reason: Annotated[
         str | None,
         describe("The reject's reason, or `maxDeliveries` after too many failures; null if it was published here."),
     ]
     error: Annotated[str | None, describe("The last error that a worker gave with a nack; null if none did.")]
     consumer: Annotated[str | None, describe("Consumer that could not process it.")]
-    delivery_count: Annotated[int | None, describe("Number of deliveries to that consumer.")] = msgspec.field(
-        name="deliveryCount"
-    )
-    died_at: Annotated[str, describe("When it became a dead letter.", format="date-time")] = msgspec.field(
-        name="diedAt"
-    )
+    delivery_count: Annotated[int | None, describe("Number of deliveries to that consumer.")]
+    died_at: Annotated[str, describe("When it became a dead letter.", format="date-time")]
     origin: Annotated[OriginAnswer | None, describe("Where it was before; null if it was published here.")]
-    stored_in: Annotated[str, describe("The dead-letter topic or SQS dead-letter queue that holds it.")] = (
-        msgspec.field(name="storedIn")
-    )
+    stored_in: Annotated[str, describe("The dead-letter topic or SQS dead-letter queue that holds it.")]
 
 
-class DeadLetterPageAnswer(msgspec.Struct, frozen=True):
+class DeadLetterPageAnswer(msgspec.Struct, frozen=True, rename="camel"):
     """One page of dead letters, the oldest first. Those of an SQS dead-letter queue follow those of the topic."""
 
     topic: Annotated[str, describe("Topic name.")]
-    dead_letter_topic: Annotated[str, describe("Its dead-letter topic.")] = msgspec.field(name="deadLetterTopic")
+    dead_letter_topic: Annotated[str, describe("Its dead-letter topic.")]
     dead_letters: Annotated[
         list[DeadLetterAnswer], describe("Dead letters on this page; can be fewer than `max` even if more follow.")
-    ] = msgspec.field(name="deadLetters")
+    ]
     following: Annotated[str | None, describe("Value of `after` for the next page; null on the last page.")] = (
         msgspec.field(name="next")
     )
-    dead_letter_queue: Annotated[str | None, describe("Topic of its SQS dead-letter queue; null without one.")] = (
-        msgspec.field(name="deadLetterQueue")
-    )
+    dead_letter_queue: Annotated[str | None, describe("Topic of its SQS dead-letter queue; null without one.")]
     redrive_failure: Annotated[
         str | None, describe("Why the latest redrive of that queue has left messages behind; null if it has not.")
-    ] = msgspec.field(name="redriveFailure")
+    ]
 
 
 class RedriveBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -132,12 +110,12 @@ class RedriveBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     ] = None
 
 
-class RedrivenAnswer(msgspec.Struct, frozen=True):
+class RedrivenAnswer(msgspec.Struct, frozen=True, rename="camel"):
     """The redrive has started. If there are many dead letters, some move after this response."""
 
     status: Annotated[str, describe("Outcome of the request.", const=REDRIVEN)]
     topic: Annotated[str, describe("Topic that receives them.")]
-    dead_letter_topic: Annotated[str, describe("Its dead-letter topic.")] = msgspec.field(name="deadLetterTopic")
+    dead_letter_topic: Annotated[str, describe("Its dead-letter topic.")]
     count: Annotated[int, describe("Number of messages that move.")]
 
 
@@ -176,18 +154,10 @@ REDRIVE_ONE = HttpOperation(
     replies=(HttpReply(text="The dead letter is moved.", body=RedrivenAnswer),),
     problems=("topic_not_found", "message_not_found", "already_delivered", *PROBLEMS_OF_WRITES),
 )
-_REDRIVE_EXAMPLE = '{"max": 100, "rate": 10}'
-_NULL = msgspec.Raw(b"null")
 
 
-class DeadLetterRoutes:
+class DeadLetterRoutes(Routes):
     """Handles the dead-letter routes."""
-
-    def __init__(self, service: Broker, queues: QueueManager, gate: LoadGate, *, json_depth_max: int) -> None:
-        self._service = service
-        self._queues = queues
-        self._gate = gate
-        self._json_depth_max = json_depth_max
 
     def routes(self) -> list[Route]:
         return [
@@ -198,8 +168,7 @@ class DeadLetterRoutes:
 
     async def listed(self, request: Request) -> Response:
         """Returns one page of dead letters, with a link to the next page."""
-        topic = read_name(request.topic, "topic")
-        query = Query(request.query, request.operation.parameters)
+        topic, query = request.topic, request.parameters
         after, is_in_queue = _read_after(query.text(AFTER))
         asked = DeadLettersRequest(
             topic=topic,
@@ -208,26 +177,17 @@ class DeadLetterRoutes:
             is_in_queue=is_in_queue,
             may_read=partial(request.caller.may, Role.CONSUME),
         )
-        async with large_read(self._service, self._gate, request, query, asked.limit):
+        async with self._large_read(request, asked.limit):
             page = await self._service.dead_letters(asked)
             shown_page = _shown_page(page)
             body = encode(shown_page)
-        if shown_page.following is None:
-            return Response(body, index=page.index)
-        parameters: dict[str, int | str] = {MAX.name: asked.limit, AFTER.name: shown_page.following}
-        return Response(
-            body, index=page.index, headers=next_page(f"/v1/topics/{topic}/dead-letters", parameters, query)
-        )
+        return Response(body, index=page.index, headers=next_page(request, asked.limit, shown_page.following))
 
     async def redrive(self, request: Request) -> Response:
         """Moves dead letters back to their topic."""
-        topic = read_name(request.topic, "topic")
-        Query(request.query, ())
-        body, data = RedriveBody(), await request.body()
-        if data:
-            check_content_type(request.header("Content-Type"), request.header("Content-Encoding"))
-            body = read_body(data, RedriveBody, depth_max=self._json_depth_max, example=_REDRIVE_EXAMPLE)
-        await wait_min_index(self._service, request)
+        topic = request.topic
+        body = await self._read_body(request, RedriveBody)
+        await self._wait_min_index(request)
         await self._check_may_redrive(request, topic)
         asked = RedriveRequest(topic=topic, count_max=body.count, rate=body.rate or 0, deadline_ms=request.deadline_ms)
         info = await self._service.redrive(asked)
@@ -255,11 +215,9 @@ class DeadLetterRoutes:
 
     async def redrive_one(self, request: Request) -> Response:
         """Moves one dead letter back to its topic."""
-        Query(request.query, ())
-        topic, message = read_name(request.topic, "topic"), read_message_id(request.variable("id"))
-        if await request.body():
-            raise bad_field("body", "one dead letter is redriven without a body; send an empty one")
-        await wait_min_index(self._service, request)
+        topic, message = request.topic, read_message_id(request.variable("id"))
+        await refuse_body(request)
+        await self._wait_min_index(request)
         await self._check_may_redrive(request, topic)
         check = partial(self._queues.check_may_redrive, request.caller)
         info = await self._service.redrive_message(topic, message, deadline_ms=request.deadline_ms, check_queue=check)
@@ -302,7 +260,7 @@ def _shown(letter: DeadLetter, page: DeadLetterPage) -> DeadLetterAnswer:
         message=msgspec.Raw(letter.message),
         priority=letter.priority,
         partition_key=letter.partition_key,
-        headers=_NULL if letter.headers is None else msgspec.Raw(letter.headers),
+        headers=msgspec.Raw(letter.headers or b"null"),
         reason=letter.reason,
         error=letter.error,
         consumer=letter.consumer,

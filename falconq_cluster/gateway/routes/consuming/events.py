@@ -16,7 +16,6 @@ import msgspec
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.messages import Deliveries
 from falconq_cluster.broker.api.streams import SeenDelivery, StreamEnd, StreamFull, StreamPart, StreamRequest
-from falconq_cluster.broker.broker import Broker
 from falconq_cluster.errors import bad_field, quoted
 from falconq_cluster.gateway.declarations import (
     MIN_INDEX,
@@ -28,11 +27,9 @@ from falconq_cluster.gateway.declarations import (
     Text,
 )
 from falconq_cluster.gateway.http.routing import Request, Response, Route
-from falconq_cluster.gateway.parsing.fields import read_name
-from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.parsing.raw import level_of_text
 from falconq_cluster.gateway.rendering.deliveries import json_messages
-from falconq_cluster.gateway.routes.consistency import wait_min_index
+from falconq_cluster.gateway.routes.base import Routes
 from falconq_cluster.machine.stored_settings import LEASE_MS_MAX, LEASE_MS_MIN
 
 EVENT_STREAM = "text/event-stream"
@@ -95,11 +92,8 @@ _LAST_EVENT_ID = re.compile(r"([0-9]{1,16})(?:-([0-9a-f]{16}|[0-9a-f]{32}))?", r
 _encoder = msgspec.json.Encoder()
 
 
-class EventRoutes:
+class EventRoutes(Routes):
     """Handles the event stream route."""
-
-    def __init__(self, service: Broker) -> None:
-        self._service = service
 
     def routes(self) -> list[Route]:
         return [Route(("GET",), "/v1/topics/{topic}/consumers/{consumer}/events", self.events, EVENTS)]
@@ -109,8 +103,8 @@ class EventRoutes:
 
         204 is the only status after which `EventSource` does not reconnect (WHATWG HTML, section 9.2.3).
         """
-        topic, consumer = read_name(request.topic, "topic"), read_name(request.variable("consumer"), "consumer")
-        query = Query(request.query, request.operation.parameters)
+        topic, consumer = request.topic, request.variable("consumer")
+        query = request.parameters
         stream = StreamRequest(
             topic=topic,
             consumer=consumer,
@@ -122,7 +116,7 @@ class EventRoutes:
             token_quota=request.caller.token_quota,
             deadline_ms=request.deadline_ms,
         )
-        await wait_min_index(self._service, request)
+        await self._wait_min_index(request)
         parts = await self._service.open_stream(stream)
         if parts is None:
             return Response(b"", status=204)

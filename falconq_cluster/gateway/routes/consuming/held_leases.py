@@ -7,14 +7,18 @@ from typing import Annotated
 import msgspec
 
 from falconq_cluster.auth.roles import Role
-from falconq_cluster.broker.broker import Broker
-from falconq_cluster.gateway.declarations import MIN_INDEX, PROBLEMS_OF_READS, HttpOperation, HttpReply, describe
+from falconq_cluster.gateway.declarations import (
+    CONSISTENCY,
+    MIN_INDEX,
+    PROBLEMS_OF_READS,
+    HttpOperation,
+    HttpReply,
+    describe,
+)
 from falconq_cluster.gateway.http.routing import Request, Response, Route
-from falconq_cluster.gateway.parsing.fields import read_name
-from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.times import rfc3339
-from falconq_cluster.gateway.routes.consistency import CONSISTENCY, wait_to_read
+from falconq_cluster.gateway.routes.base import READ, Routes
 from falconq_cluster.machine.views.leases import EXAMINED_MAX, HOLDERS_MAX
 
 
@@ -51,18 +55,15 @@ LIST = HttpOperation(
 )
 
 
-class HeldLeaseRoutes:
+class HeldLeaseRoutes(Routes):
     """Handles the route that lists leases."""
 
-    def __init__(self, service: Broker) -> None:
-        self._service = service
-
     def routes(self) -> list[Route]:
-        return [Route(("GET", "HEAD"), "/v1/topics/{topic}/consumers/{consumer}/leases", self.listed, LIST)]
+        return [Route(READ, "/v1/topics/{topic}/consumers/{consumer}/leases", self.listed, LIST)]
 
     async def listed(self, request: Request) -> Response:
-        topic, consumer = read_name(request.topic, "topic"), read_name(request.variable("consumer"), "consumer")
-        await wait_to_read(self._service, request, Query(request.query, request.operation.parameters))
+        topic, consumer = request.topic, request.variable("consumer")
+        await self._wait_to_read(request)
         view = await self._service.leases(topic, consumer)
         holders = [
             HolderAnswer(

@@ -7,8 +7,8 @@ from typing import Annotated
 import msgspec
 
 from falconq_cluster.auth.roles import Role
-from falconq_cluster.broker.broker import Broker
 from falconq_cluster.gateway.declarations import (
+    CONSISTENCY,
     MIN_INDEX,
     PROBLEMS_OF_READS,
     HttpOperation,
@@ -17,11 +17,9 @@ from falconq_cluster.gateway.declarations import (
     page_size,
 )
 from falconq_cluster.gateway.http.routing import Request, Response, Route
-from falconq_cluster.gateway.parsing.fields import read_name
-from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.times import rfc3339
-from falconq_cluster.gateway.routes.consistency import CONSISTENCY, wait_to_read
+from falconq_cluster.gateway.routes.base import READ, Routes
 from falconq_cluster.machine.views.keys import KEYS_SHOWN_MAX, WaitsFor
 
 
@@ -66,20 +64,16 @@ LIST = HttpOperation(
 )
 
 
-class KeyRoutes:
+class KeyRoutes(Routes):
     """Handles the route that lists keys."""
 
-    def __init__(self, service: Broker) -> None:
-        self._service = service
-
     def routes(self) -> list[Route]:
-        return [Route(("GET", "HEAD"), "/v1/topics/{topic}/consumers/{consumer}/keys", self.listed, LIST)]
+        return [Route(READ, "/v1/topics/{topic}/consumers/{consumer}/keys", self.listed, LIST)]
 
     async def listed(self, request: Request) -> Response:
-        topic, consumer = read_name(request.topic, "topic"), read_name(request.variable("consumer"), "consumer")
-        query = Query(request.query, request.operation.parameters)
-        limit = query.number_or_default(MAX)
-        await wait_to_read(self._service, request, query)
+        topic, consumer = request.topic, request.variable("consumer")
+        limit = request.parameters.number_or_default(MAX)
+        await self._wait_to_read(request)
         view = await self._service.keys(topic, consumer, limit)
         keys = [
             KeyAnswer(

@@ -29,15 +29,21 @@ from falconq_cluster.broker.api.activity import (
     Status,
     TopicActivity,
 )
-from falconq_cluster.broker.broker import Broker
-from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError, bad_field
-from falconq_cluster.gateway.declarations import Choice, HttpOperation, HttpReply, Name, Number, Scope, Text
+from falconq_cluster.gateway.declarations import (
+    Choice,
+    HttpOperation,
+    HttpReply,
+    Name,
+    Number,
+    Scope,
+    Text,
+)
 from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.query import Query
-from falconq_cluster.gateway.ports import NodeStatus
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.times import rfc3339
+from falconq_cluster.gateway.routes.base import READ, Backend, Routes
 from falconq_cluster.gateway.routes.operating.activity_shapes import (
     ActivityCounts,
     ActivityPoint,
@@ -51,7 +57,6 @@ from falconq_cluster.gateway.routes.operating.activity_shapes import (
 T = TypeVar("T")
 S = TypeVar("S", bound=Series)
 
-READ = ("GET", "HEAD")
 STEP_ROWS = 500
 """Rows that one loop iteration reads: about a millisecond."""
 CACHED_MAX = 64
@@ -128,13 +133,11 @@ CONSUMERS = HttpOperation(
 Build = Callable[[Activity, Caller, Query], Awaitable[object]]
 
 
-class ActivityRoutes:
+class ActivityRoutes(Routes):
     """Serves the samples of one node."""
 
-    def __init__(self, service: Broker, node: NodeStatus, clock: Clock) -> None:
-        self._service = service
-        self._node = node
-        self._clock = clock
+    def __init__(self, backend: Backend) -> None:
+        super().__init__(backend)
         self._turn = asyncio.Lock()
         """Without it, the steps of all waiting requests would add up in each loop iteration."""
         self._sample: Activity | None = None
@@ -148,15 +151,15 @@ class ActivityRoutes:
             Route(READ, "/v1/cluster/consumers", partial(self._respond, self._consumers), CONSUMERS),
         ]
 
-    async def _respond(self, build: Build, call: Request) -> Response:
-        query, key = Query(call.query, call.operation.parameters), (call.caller, call.operation.id, call.query)
+    async def _respond(self, build: Build, request: Request) -> Response:
+        query, key = request.parameters, (request.caller, request.operation.id, request.query)
         try:
-            async with asyncio.timeout((call.deadline_ms - self._clock.monotonic_ms()) / 1000), self._turn:
+            async with asyncio.timeout((request.deadline_ms - self._clock.monotonic_ms()) / 1000), self._turn:
                 sample = self._node.activity()
                 if sample is not self._sample or len(self._responses) > CACHED_MAX:
                     self._sample, self._responses = sample, {}
                 if key not in self._responses:
-                    self._responses[key] = encode(await build(sample, call.caller, query))
+                    self._responses[key] = encode(await build(sample, request.caller, query))
                 return Response(self._responses[key])
         except TimeoutError:
             raise FalconQError("overloaded", "the activity was not read in time; retry, or use another node") from None

@@ -7,16 +7,16 @@ leader responds when it has happened or timed out.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Generator
+from collections.abc import AsyncGenerator, Generator
 from contextlib import closing
 from typing import Annotated
 
 import msgspec
 
 from falconq_cluster.auth.roles import Role
-from falconq_cluster.broker.broker import Broker
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import (
+    CONSISTENCY,
     JSON,
     MIN_INDEX,
     PROBLEMS_OF_READS,
@@ -29,21 +29,10 @@ from falconq_cluster.gateway.declarations import (
 )
 from falconq_cluster.gateway.http.audit import NAME_CHARS_MAX, acts_on
 from falconq_cluster.gateway.http.routing import Request, Response, Route
-from falconq_cluster.gateway.parsing.bodies import read_body
-from falconq_cluster.gateway.parsing.fields import check_content_type
-from falconq_cluster.gateway.parsing.query import Query
-from falconq_cluster.gateway.ports import NodeStatus
-from falconq_cluster.gateway.rendering import answers
-from falconq_cluster.gateway.rendering.shapes import (
-    ClusterAnswer,
-    LiveAnswer,
-    QuorumAnswer,
-    ReadyAnswer,
-)
-from falconq_cluster.gateway.routes.consistency import CONSISTENCY, wait_to_read
+from falconq_cluster.gateway.rendering.answers import encode
+from falconq_cluster.gateway.rendering.shapes import ClusterAnswer, LiveAnswer, QuorumAnswer, ReadyAnswer
+from falconq_cluster.gateway.routes.base import READ, Backend, Routes
 from falconq_cluster.telemetry import METRICS_CONTENT_TYPE, OPEN_METRICS_CONTENT_TYPE, Metrics
-
-READ = ("GET", "HEAD")
 
 LIVE = HttpOperation(
     id="getLiveness",
@@ -90,7 +79,6 @@ CLUSTER = HttpOperation(
     is_probe=True,
     replies=(HttpReply(text="The cluster's status, even without a leader.", body=ClusterAnswer),),
 )
-_LEADER_EXAMPLE = '{"to": "n2"}'
 
 
 class LeaderBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -132,16 +120,12 @@ METRICS = HttpOperation(
 )
 
 
-class ClusterRoutes:
+class ClusterRoutes(Routes):
     """Handlers that read one node's status."""
 
-    def __init__(
-        self, node: NodeStatus, metrics: Metrics, is_draining: Callable[[], bool], *, json_depth_max: int
-    ) -> None:
-        self._node = node
-        self._json_depth_max = json_depth_max
+    def __init__(self, backend: Backend, metrics: Metrics) -> None:
+        super().__init__(backend)
         self._metrics = metrics
-        self._is_draining = is_draining
         self._scraping = asyncio.Lock()
 
     def routes(self) -> list[Route]:
@@ -154,40 +138,30 @@ class ClusterRoutes:
             Route(READ, "/metrics", self.scrape, METRICS),
         ]
 
-    async def livez(self, request: Request) -> Response:
-        Query(request.query, ())
+    async def livez(self, _request: Request) -> Response:
         is_live = self._node.live()
-        return Response(answers.encode_live(is_live=is_live), status=200 if is_live else 503)
+        return Response(encode(LiveAnswer(is_live)), status=200 if is_live else 503)
 
-    async def readyz(self, request: Request) -> Response:
+    async def readyz(self, _request: Request) -> Response:
         """Returns 503 with the reasons if the node accepts no requests, which includes while it stops."""
-        Query(request.query, ())
         is_ready, reasons = self._node.ready()
         if self._is_draining():
             is_ready, reasons = False, [*reasons, "the node is stopping"]
-        body = answers.encode_ready(is_ready=is_ready, reasons=reasons)
-        return Response(body, status=200 if is_ready else 503)
+        return Response(encode(ReadyAnswer(is_ready, reasons)), status=200 if is_ready else 503)
 
-    async def quorum_critical(self, request: Request) -> Response:
-        Query(request.query, ())
+    async def quorum_critical(self, _request: Request) -> Response:
         reasons = self._node.needed()
-        body = answers.encode_quorum(is_critical=bool(reasons), reasons=reasons)
-        return Response(body, status=503 if reasons else 200)
+        return Response(encode(QuorumAnswer(bool(reasons), reasons)), status=503 if reasons else 200)
 
-    async def cluster(self, request: Request) -> Response:
-        Query(request.query, request.operation.parameters)
-        return Response(answers.encode_cluster(self._node.status()))
+    async def cluster(self, _request: Request) -> Response:
+        return Response(encode(self._node.status()))
 
     async def move_leader(self, request: Request) -> Response:
         """Responds once the member leads. Raises: leader_not_moved if that takes too long."""
-        Query(request.query, request.operation.parameters)
-        data = await request.body()
-        if data:
-            check_content_type(request.header("Content-Type"), request.header("Content-Encoding"))
-        body = read_body(data or b"{}", LeaderBody, depth_max=self._json_depth_max, example=_LEADER_EXAMPLE)
+        body = await self._read_body(request, LeaderBody)
         acts_on(member=body.to[:NAME_CHARS_MAX])
         if await self._node.move_leader(body.to):
-            return Response(answers.encode_cluster(self._node.status()))
+            return Response(encode(self._node.status()))
         text = (
             f"{body.to} did not take over: it may be down, unreachable from the leader or behind its log (see "
             f"/v1/cluster); the leader is {self._node.leader or 'not known here'}"
@@ -196,7 +170,6 @@ class ClusterRoutes:
 
     async def scrape(self, request: Request) -> Response:
         """Encodes the metrics in parts, one per loop iteration."""
-        Query(request.query, ())
         is_open = OPEN_METRICS in (request.header(ACCEPT_METRICS.name) or "")
         # One scrape at a time: two would mix their consumer metrics.
         async with self._scraping:
@@ -233,21 +206,17 @@ BACKUP = HttpOperation(
 )
 
 
-class BackupRoutes:
+class BackupRoutes(Routes):
     """Handler that streams backups of one node, one at a time."""
 
-    def __init__(self, service: Broker, node: NodeStatus, is_draining: Callable[[], bool]) -> None:
-        self._service = service
-        self._node = node
-        self._is_draining = is_draining
-        self._is_busy = False
+    _is_busy = False
 
     def routes(self) -> list[Route]:
         return [Route(("GET",), "/v1/cluster/backup", self.backup, BACKUP)]
 
     async def backup(self, request: Request) -> Response:
         """Streams a backup. Raises: overloaded while another one is being written."""
-        await wait_to_read(self._service, request, Query(request.query, request.operation.parameters))
+        await self._wait_to_read(request)
         if self._is_busy:
             raise FalconQError(
                 "overloaded", "this node is already writing a backup; wait until it ends, or use another node"

@@ -10,7 +10,6 @@ from typing import Annotated
 import msgspec
 
 from falconq_cluster.auth.roles import Role
-from falconq_cluster.broker.broker import Broker
 from falconq_cluster.config.addresses import Address
 from falconq_cluster.errors import bad_field
 from falconq_cluster.gateway.declarations import (
@@ -24,16 +23,12 @@ from falconq_cluster.gateway.declarations import (
 )
 from falconq_cluster.gateway.http.audit import acts_on
 from falconq_cluster.gateway.http.routing import Request, Response, Route
-from falconq_cluster.gateway.parsing.bodies import read_body
-from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
-from falconq_cluster.gateway.parsing.query import Query
-from falconq_cluster.gateway.ports import NodeStatus
-from falconq_cluster.gateway.rendering import answers
+from falconq_cluster.gateway.parsing.fields import read_name
+from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.shapes import ClusterAnswer
-from falconq_cluster.gateway.routes.consistency import confirm_token
+from falconq_cluster.gateway.routes.base import Routes, refuse_body
 
 _EXAMPLE = {"id": "n4", "address": "10.0.0.4:7000", "replaces": "n3"}
-_EXAMPLE_TEXT = msgspec.json.encode(_EXAMPLE).decode()
 
 
 class MemberBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -73,13 +68,8 @@ MEMBER = HttpOperation(
 )
 
 
-class MembersRoutes:
+class MembersRoutes(Routes):
     """Handlers that add and remove members."""
-
-    def __init__(self, service: Broker, node: NodeStatus, *, json_depth_max: int) -> None:
-        self._service = service
-        self._node = node
-        self._json_depth_max = json_depth_max
 
     def routes(self) -> list[Route]:
         return [
@@ -88,10 +78,8 @@ class MembersRoutes:
         ]
 
     async def add(self, request: Request) -> Response:
-        """Returns asks for a new member, and for the removal of the one that it replaces."""
-        Query(request.query, request.operation.parameters)
-        check_content_type(request.header("Content-Type"), request.header("Content-Encoding"))
-        body = read_body(await request.body(), MemberBody, depth_max=self._json_depth_max, example=_EXAMPLE_TEXT)
+        """Asks for a new member, and for the removal of the one that it replaces."""
+        body = await self._read_body(request, MemberBody)
         name = read_name(body.id, "id")
         try:
             address = Address.parse(body.address)
@@ -103,16 +91,14 @@ class MembersRoutes:
         if replaced == name:
             raise bad_field("replaces", f"{name} can't replace itself: choose another id for the new node")
         acts_on(member=name, member_address=str(address), replaces=replaced)
-        await confirm_token(self._service, request)
+        await self._confirm_token(request)
         await self._node.add_member(name, str(address), replaced=replaced, deadline_ms=request.deadline_ms)
-        return Response(answers.encode_cluster(self._node.status()))
+        return Response(encode(self._node.status()))
 
     async def remove(self, request: Request) -> Response:
-        """Returns asks for the removal of a member."""
-        name = read_name(request.variable("member"), "member")
-        Query(request.query, request.operation.parameters)
-        if await request.body():
-            raise bad_field("body", "this request takes no body; send an empty one")
-        await confirm_token(self._service, request)
+        """Asks for the removal of a member."""
+        name = request.variable("member")
+        await refuse_body(request)
+        await self._confirm_token(request)
         await self._node.remove_member(name, deadline_ms=request.deadline_ms)
-        return Response(answers.encode_cluster(self._node.status()))
+        return Response(encode(self._node.status()))

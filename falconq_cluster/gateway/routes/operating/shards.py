@@ -9,7 +9,6 @@ from typing import Annotated, Literal, TypeVar
 import msgspec
 
 from falconq_cluster.auth.roles import Role
-from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.shards.changes import moving_to
 from falconq_cluster.broker.shards.inspection import FamilySize
 from falconq_cluster.errors import FalconQError, bad_field
@@ -25,11 +24,9 @@ from falconq_cluster.gateway.declarations import (
 )
 from falconq_cluster.gateway.http.audit import acts_on
 from falconq_cluster.gateway.http.routing import Request, Response, Route
-from falconq_cluster.gateway.parsing.bodies import read_body
-from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
-from falconq_cluster.gateway.parsing.query import Query
+from falconq_cluster.gateway.parsing.fields import read_name
 from falconq_cluster.gateway.rendering.answers import encode
-from falconq_cluster.gateway.routes.consistency import confirm_token
+from falconq_cluster.gateway.routes.base import READ, Backend, Routes, refuse_body
 from falconq_cluster.gateway.shards.calls import GetFamilies, GetStatus, Status
 from falconq_cluster.gateway.shards.shards import Shards
 from falconq_cluster.machine.commands.directory import FIRST, Shard, ShardState
@@ -37,7 +34,6 @@ from falconq_cluster.machine.state.directory import family_of
 
 T = TypeVar("T", bound=msgspec.Struct)
 
-READ = ("GET", "HEAD")
 STATUS_MS = 1000
 FAMILIES_MS = 4000
 SPLIT_FAMILIES_MAX = 400
@@ -281,14 +277,12 @@ FAMILY = {
 }
 
 
-class ShardRoutes:
+class ShardRoutes(Routes):
     """Handles the routes. Changes have been relayed to shard 0 before they get here."""
 
-    def __init__(self, shards: Shards, service: Broker, *, json_depth_max: int) -> None:
-        self._shards = shards
-        self._local = shards.local
-        self._service = service
-        self._json_depth_max = json_depth_max
+    def __init__(self, backend: Backend, shards: Shards) -> None:
+        super().__init__(backend)
+        self._shards, self._local = shards, shards.local
 
     def routes(self) -> list[Route]:
         return [
@@ -304,7 +298,6 @@ class ShardRoutes:
     async def shards(self, request: Request) -> Response:
         """Lists the shards, or adds one."""
         if request.method != "POST":
-            Query(request.query, request.operation.parameters)
             return Response(encode(await self._all(request)))
         body = await self._read(request, AddShardBody)
         acts_on(target_shard=(name := read_name(body.name, "name")))
@@ -320,10 +313,8 @@ class ShardRoutes:
             body = await self._read(request, ShardBody)
             await self._shards.admin.set_open(name, is_open=body.open, deadline_ms=request.deadline_ms)
             return await self._shown(request, name)
-        Query(request.query, request.operation.parameters)
-        if await request.body():
-            raise bad_field("body", "a shard is removed without a body; send an empty one")
-        await confirm_token(self._service, request)
+        await refuse_body(request)
+        await self._confirm_token(request)
         await self._shards.admin.remove(name, request.deadline_ms)
         return Response(encode(ShardRemovedAnswer("removed", name)))
 
@@ -358,8 +349,8 @@ class ShardRoutes:
         return Response(encode(await self._all(request)))
 
     async def families(self, request: Request) -> Response:
-        name = read_name(request.variable("shard"), "shard")
-        limit = Query(request.query, request.operation.parameters).number_or_default(MAX)
+        name = request.variable("shard")
+        limit = request.parameters.number_or_default(MAX)
         shard = self._own() if name == self._local.name else self._shards.peers.named(name)
         asked = GetFamilies(family_dots=self._family_dots())
         sizes = await self._shards.peers.call(shard, asked, list[FamilySize], FAMILIES_MS)
@@ -368,13 +359,11 @@ class ShardRoutes:
 
     async def family(self, request: Request) -> Response:
         """Shows where a family lives, or places it."""
-        family = self._local.directory.family_of(read_name(request.variable("family"), "family"))
+        family = self._local.directory.family_of(request.variable("family"))
         if request.method == "PUT":
             name = read_name((await self._read(request, FamilyBody)).shard, "shard")
             acts_on(families=[family], target_shard=name)
             await self._shards.admin.place(family, name, request.deadline_ms)
-        else:
-            Query(request.query, request.operation.parameters)
         directory = self._local.directory
         home = directory.home(family)
         shard = directory.shards.get(directory.shard_of(family))
@@ -384,15 +373,8 @@ class ShardRoutes:
 
     async def _read(self, request: Request, shape: type[T]) -> T:
         """Reads the body of a change, and confirms its token."""
-        declared = request.operation.body
-        assert declared is not None
-        Query(request.query, request.operation.parameters)
-        data = await request.body()
-        if data or declared.is_required:
-            check_content_type(request.header("Content-Type"), request.header("Content-Encoding"))
-        example = msgspec.json.encode(declared.examples[JSON]).decode()
-        body = read_body(data or b"{}", shape, depth_max=self._json_depth_max, example=example)
-        await confirm_token(self._service, request)
+        body = await self._read_body(request, shape)
+        await self._confirm_token(request)
         return body
 
     def _family_dots(self) -> int:
@@ -459,6 +441,6 @@ def _renamed(status: Status) -> dict[str, object]:
 
 
 def _shard_in_path(request: Request) -> str:
-    name = read_name(request.variable("shard"), "shard")
+    name = request.variable("shard")
     acts_on(target_shard=name)
     return name

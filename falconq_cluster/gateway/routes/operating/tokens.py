@@ -15,10 +15,10 @@ from falconq_cluster.auth.caller import ANYONE
 from falconq_cluster.auth.key_pairs import secret_access_key
 from falconq_cluster.auth.roles import Role, read_roles
 from falconq_cluster.broker.api.access import Token, TokenRequest
-from falconq_cluster.broker.broker import Broker
 from falconq_cluster.config.addresses import NAME_PATTERN
 from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.gateway.declarations import (
+    CONSISTENCY,
     JSON,
     MIN_INDEX,
     PROBLEMS_OF_READS,
@@ -32,16 +32,13 @@ from falconq_cluster.gateway.declarations import (
 from falconq_cluster.gateway.http.access import digest_of
 from falconq_cluster.gateway.http.audit import acts_on
 from falconq_cluster.gateway.http.routing import Request, Response, Route
-from falconq_cluster.gateway.parsing.bodies import read_body
-from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
-from falconq_cluster.gateway.parsing.query import Query
+from falconq_cluster.gateway.parsing.fields import read_name
 from falconq_cluster.gateway.parsing.quotas import TokenQuotas, quotas_in, shown_quotas
 from falconq_cluster.gateway.ports import TokenService
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.times import rfc3339
-from falconq_cluster.gateway.routes.consistency import CONSISTENCY, confirm_token, wait_min_index, wait_to_read
+from falconq_cluster.gateway.routes.base import READ, Backend, Routes, refuse_body
 
-READ = ("GET", "HEAD")
 SECRET_BYTES = 32
 PREFIX = "fq_"
 """Every secret begins with this prefix, so that secret scanners can find it."""
@@ -65,7 +62,7 @@ Roles = Annotated[
 ]
 
 
-class TokenBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class TokenBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
     """A new token."""
 
     name: Annotated[str, describe("Name of the token, by which it is listed, logged and revoked.")]
@@ -73,19 +70,17 @@ class TokenBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ttl_ms: Annotated[
         Annotated[int, msgspec.Meta(ge=1, le=TTL_MS_MAX)] | None,
         describe("Time until it expires, in ms; default: it never expires."),
-    ] = msgspec.field(name="ttlMs", default=None)
+    ] = None
     quotas: Annotated[TokenQuotas, describe("The token's quotas.")] = TokenQuotas()
 
 
-class TokenAnswer(msgspec.Struct, frozen=True):
+class TokenAnswer(msgspec.Struct, frozen=True, rename="camel"):
     """A token without its secret."""
 
     name: Annotated[str, describe("Name of the token.")]
     roles: Roles
-    created_at: Annotated[str, describe("Time of creation.", format="date-time")] = msgspec.field(name="createdAt")
-    expires_at: Annotated[str | None, describe("When it expires; null means never.", format="date-time")] = (
-        msgspec.field(name="expiresAt")
-    )
+    created_at: Annotated[str, describe("Time of creation.", format="date-time")]
+    expires_at: Annotated[str | None, describe("When it expires; null means never.", format="date-time")]
     quotas: Annotated[TokenQuotas, describe("The token's quotas.")]
 
 
@@ -174,15 +169,13 @@ TOKEN_KEYS = HttpOperation(
 )
 
 
-class TokenRoutes:
+class TokenRoutes(Routes):
     """Handlers that create, list and revoke tokens."""
 
-    def __init__(self, tokens: TokenService, service: Broker, *, json_depth_max: int, key_secret: str) -> None:
+    def __init__(self, backend: Backend, tokens: TokenService, key_secret: str) -> None:
         """Key pairs are derived from `key_secret`. It is empty if the node has no SQS endpoint."""
-        self._key_secret = key_secret
-        self._tokens = tokens
-        self._service = service
-        self._json_depth_max = json_depth_max
+        super().__init__(backend)
+        self._tokens, self._key_secret = tokens, key_secret
 
     def routes(self) -> list[Route]:
         return [
@@ -193,10 +186,9 @@ class TokenRoutes:
 
     async def tokens(self, request: Request) -> Response:
         """Lists the tokens, or creates one, by method."""
-        query = Query(request.query, request.operation.parameters)
         if request.method == "POST":
             return await self._create(request)
-        await wait_to_read(self._service, request, query)
+        await self._wait_to_read(request)
         tokens = self._tokens.tokens()
         return Response(encode(TokensAnswer([TokenAnswer(*_fields(tokens[name])) for name in sorted(tokens)])))
 
@@ -204,16 +196,15 @@ class TokenRoutes:
         if request.caller is ANYONE:
             text = "access control is off: set admin_token on every node first, and send it with this request"
             raise FalconQError("precondition_failed", text)
-        check_content_type(request.header("Content-Type"), request.header("Content-Encoding"))
-        body = read_body(await request.body(), TokenBody, depth_max=self._json_depth_max, example=_EXAMPLE_TEXT)
+        body = await self._read_body(request, TokenBody)
         name = read_name(body.name, "name")
         if not 1 <= len(body.roles) <= ROLES_MAX:
             text = f"'roles' has {len(body.roles)} entries; it must have 1 to {ROLES_MAX}, such as {_EXAMPLE_TEXT}"
             raise bad_field("roles", text)
         roles = read_roles(body.roles, field="roles")
         acts_on(token_name=name, roles=list(roles))
-        await wait_min_index(self._service, request)
-        await confirm_token(self._service, request)
+        await self._wait_min_index(request)
+        await self._confirm_token(request)
         secret = PREFIX + secrets.token_urlsafe(SECRET_BYTES)
         asked = TokenRequest(
             name=name,
@@ -230,8 +221,7 @@ class TokenRoutes:
 
     async def keys(self, request: Request) -> Response:
         """Shows the key pair of an existing token."""
-        name = read_name(request.variable("token"), "token")
-        Query(request.query, request.operation.parameters)
+        name = request.variable("token")
         await self._service.confirm_read(request.deadline_ms)
         token = self._tokens.tokens().get(name)
         if token is None:
@@ -246,12 +236,10 @@ class TokenRoutes:
 
     async def revoke(self, request: Request) -> Response:
         """Revokes one token."""
-        name = read_name(request.variable("token"), "token")
-        Query(request.query, request.operation.parameters)
-        if await request.body():
-            raise bad_field("body", "a token is revoked without a body; send an empty one")
-        await wait_min_index(self._service, request)
-        await confirm_token(self._service, request)
+        name = request.variable("token")
+        await refuse_body(request)
+        await self._wait_min_index(request)
+        await self._confirm_token(request)
         if name.startswith(PREFIX) and name not in self._tokens.tokens():
             raise FalconQError("token_not_found", "this looks like a token's secret: revoke a token by its name")
         if name in self._tokens.tokens():  # Any other name may be a secret that was sent by mistake.

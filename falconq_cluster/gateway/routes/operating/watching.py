@@ -14,20 +14,16 @@ from functools import partial
 from itertools import dropwhile
 
 from falconq_cluster.auth.roles import Role
-from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.quotas.token_quotas import Usage
-from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import HttpOperation, HttpReply, Name, Number, Scope, Text
 from falconq_cluster.gateway.http.routing import Request, Response, Route
-from falconq_cluster.gateway.parsing.query import Query
-from falconq_cluster.gateway.ports import NodeStatus
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.cluster_shapes import EventsAnswer
+from falconq_cluster.gateway.routes.base import READ, Backend, Routes
 from falconq_cluster.gateway.routes.consuming.events import EVENT_STREAM, HEARTBEAT, RETRY
 from falconq_cluster.gateway.routes.operating.overview import EVENTS_MAX, OverviewAnswer, Overviews, shown_event
 
-READ = ("GET", "HEAD")
 LOOK_MS = 250
 """A new event reaches a stream within this time; a burst of events costs one write."""
 TOKEN_CHECK_MS = 60_000
@@ -69,17 +65,13 @@ OVERVIEW = HttpOperation(
 NextPart = Callable[[], Awaitable[bytes]]
 
 
-class WatchRoutes:
+class WatchRoutes(Routes):
     """Serves the events and the overview of one node, once or as a stream."""
 
-    def __init__(
-        self, service: Broker, node: NodeStatus, clock: Clock, is_draining: Callable[[], bool], streams_max: int
-    ) -> None:
-        self._node = node
-        self._clock = clock
-        self._is_draining = is_draining
-        self._overviews = Overviews(service, node, clock)
-        self._streams_max = streams_max
+    def __init__(self, backend: Backend) -> None:
+        super().__init__(backend)
+        self._overviews = Overviews(backend.service, backend.node, backend.clock)
+        self._streams_max = backend.limits.watchers_max
         self._streams: Counter[Usage | None] = Counter()
         """Counts the open streams of each token. The key is None while access control is off."""
 
@@ -90,7 +82,7 @@ class WatchRoutes:
         ]
 
     async def events(self, request: Request) -> Response:
-        limit = Query(request.query, request.operation.parameters).number_or_default(MAX)
+        limit = request.parameters.number_or_default(MAX)
         past = self._node.events(EVENTS_MAX, request.caller.sees)
         if not _wants_stream(request):
             return Response(encode(EventsAnswer(self._node.node_id, [shown_event(each) for each in past[:limit]])))
@@ -108,7 +100,7 @@ class WatchRoutes:
         return await self._stream(request, new_events)
 
     async def overview(self, request: Request) -> Response:
-        query = Query(request.query, request.operation.parameters)
+        query = request.parameters
         after, topic = query.name(AFTER) or "", query.name(TOPIC)
         self._overviews.forget()  # A client that has just changed something must see it.
         read = partial(self._overviews.read, request.caller, after=after, topic=topic)

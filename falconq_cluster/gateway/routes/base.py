@@ -1,0 +1,128 @@
+"""What all routes share: the node's parts, reading a body, waiting for consistency, and links to the next page.
+
+With `consistency=linearizable`, a read sees everything that any node acknowledged before the request arrived, or it is
+refused. Parameters are validated before anything waits, and the read itself happens in one loop iteration.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from typing import TypeVar
+from urllib.parse import urlencode
+
+import msgspec
+
+from falconq_cluster.broker.broker import Broker
+from falconq_cluster.clock import Clock
+from falconq_cluster.errors import FalconQError, bad_field
+from falconq_cluster.gateway.declarations import CONSISTENCY, LINEARIZABLE, MIN_INDEX, SHARD
+from falconq_cluster.gateway.http.gate import LoadGate, units_of_read
+from falconq_cluster.gateway.http.routing import Request, Route
+from falconq_cluster.gateway.limits import GatewayLimits
+from falconq_cluster.gateway.parsing.bodies import read_body
+from falconq_cluster.gateway.parsing.fields import check_content_type
+from falconq_cluster.gateway.parsing.query import read_number
+from falconq_cluster.gateway.ports import NodeStatus, QueueManager
+
+READ = ("GET", "HEAD")
+Shape = TypeVar("Shape", bound=msgspec.Struct)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Backend:
+    """The parts of a node that handlers work with."""
+
+    service: Broker
+    queues: QueueManager
+    node: NodeStatus
+    clock: Clock
+    limits: GatewayLimits
+    gate: LoadGate
+    is_draining: Callable[[], bool]
+
+
+class Routes(ABC):
+    """A group of routes with their handlers. `Request.handle` has validated the names in the path, and the query."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._service, self._queues, self._node = backend.service, backend.queues, backend.node
+        self._clock, self._limits, self._gate = backend.clock, backend.limits, backend.gate
+        self._is_draining = backend.is_draining
+
+    @abstractmethod
+    def routes(self) -> list[Route]: ...
+
+    async def _read_body(self, request: Request, shape: type[Shape]) -> Shape:
+        return await read_json(request, shape, self._limits.json_depth_max)
+
+    async def _wait_to_read(self, request: Request) -> None:
+        """Waits until the node meets the requested consistency. Raises: bad_request, overloaded, no_leader and more."""
+        choice = request.parameters.choice(CONSISTENCY)
+        await self._wait_min_index(request)
+        if choice == LINEARIZABLE:
+            await self._service.confirm_read(request.deadline_ms)
+            _check_token(request)
+        if request.operation.has_large_responses:
+            self._service.responses.check()
+
+    @asynccontextmanager
+    async def _large_read(self, request: Request, count: int) -> AsyncIterator[None]:
+        """Waits until up to `count` rows may be read. The block builds the response. Raises: as `_wait_to_read`."""
+        await self._wait_to_read(request)
+        async with self._gate.passed(units_of_read(count), deadline_ms=request.deadline_ms):
+            self._service.responses.check()  # The reads that went before this one may have used up the budget.
+            yield
+
+    async def _wait_min_index(self, request: Request) -> None:
+        """Waits until the node has applied `FalconQ-Min-Index`. Raises: bad_request, index_not_reached."""
+        value = request.header(MIN_INDEX.name)
+        if value is not None:
+            await self._service.wait_index(read_number(value, MIN_INDEX), request.deadline_ms)
+            _check_token(request)
+
+    async def _confirm_token(self, request: Request) -> None:
+        """Confirms with the leader that the token is not revoked, before an action whose effect outlasts the token.
+
+        Raises: unauthenticated, no_leader.
+        """
+        if request.caller.is_revoked is not None:
+            await self._service.confirm_read(request.deadline_ms)
+            _check_token(request)
+
+
+async def read_json(request: Request, shape: type[Shape], depth_max: int) -> Shape:
+    """Decodes and validates the request's body. An empty one counts as `{}`. Raises: FalconQError."""
+    assert request.operation.body is not None
+    if data := await request.body():
+        check_content_type(request.header("Content-Type"), request.header("Content-Encoding"))
+    return read_body(data or b"{}", shape, depth_max=depth_max, example=request.operation.body.hint)
+
+
+async def refuse_body(request: Request) -> None:
+    """Raises: bad_request unless the body is empty."""
+    if await request.body():
+        raise bad_field("body", f"{request.method} {request.route.pattern} takes no body; send an empty one")
+
+
+def next_page(request: Request, limit: int, after: str | None) -> dict[str, str]:
+    """Returns the `Link` header for the page after this value, or no header if `after` is None."""
+    return {} if after is None else link_to(request, {"max": limit, "after": after})
+
+
+def link_to(request: Request, parameters: Mapping[str, int | str]) -> dict[str, str]:
+    """Returns the `Link` header for a next page with these parameters, and with the same consistency as this one."""
+    asked, path = request.parameters, request.route.pattern.format_map(request.variables)
+    if asked.text(CONSISTENCY) == LINEARIZABLE:
+        parameters = {**parameters, CONSISTENCY.name: LINEARIZABLE}
+    if asked.has(SHARD):
+        parameters = {**parameters, SHARD.name: asked.text(SHARD) or ""}
+    return {"Link": f'<{path}?{urlencode(parameters, safe=":")}>; rel="next"'}
+
+
+def _check_token(request: Request) -> None:
+    """A node that was behind may have learned of a revocation during the wait."""
+    if request.caller.is_revoked is not None and request.caller.is_revoked():
+        raise FalconQError("unauthenticated", "the token was revoked; nothing was done")
