@@ -351,7 +351,7 @@ class _Process:
         tls = None if settings.raft_tls is None else open_tls("raft", settings.raft_tls, self._clock.monotonic_ms)
 
         def make(
-            events: Callable[[], PeerEvents], hello: Callable[[], Hello], judge: Callable[[Hello], str | None]
+            events: Callable[[], PeerEvents], hello: Callable[[], Hello], check_hello: Callable[[Hello], str | None]
         ) -> PeerTransport:
             others = {name: address for name, address in self._raft_addresses.items() if name != settings.node_id}
             transport = PeerTransport(
@@ -360,7 +360,7 @@ class _Process:
                 peers=others,
                 secrets=[secret.encode() for secret in settings.secrets] or [b""],
                 hello=lambda: replace(hello(), takes_bulletins=True),
-                judge=judge,
+                check_hello=check_hello,
                 events=events,
                 tls=tls,
                 limits=TransportLimits(

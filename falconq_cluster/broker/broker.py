@@ -1,4 +1,4 @@
-"""The broker's API for the gateway: requests in, awaited answers or `FalconQError` out.
+"""The broker's API for the gateway: requests in, awaited results or `FalconQError` out.
 
 Rules:
 - Cancelling a call cancels nothing but its own operation. A settlement goes on.
@@ -111,7 +111,7 @@ class Broker:
         return self._pulls.take_pulling()
 
     def end_waits(self) -> None:
-        """Answers every waiting pull empty: the node stops and its clients move to another one."""
+        """Gives every waiting pull an empty response: the node stops and its clients move to another one."""
         self._is_ending = True
         self._pulls.end_waits()
 

@@ -45,7 +45,7 @@ class BrokerLimits:
     """Messages in one record batch; reading one message reads its whole batch."""
     merge_bytes_max: int = 65_536
     pull_bytes_max: int = 4 * MIB
-    """Message bytes in one answer; one message always fits."""
+    """Message bytes in one response; one message always fits."""
     body_bytes_max: int = MIB
     """The size that a pull assumes for each message when it reserves room for its response."""
     unread_bytes_max: int = 256 * MIB
@@ -62,7 +62,7 @@ class BrokerLimits:
     no_leader_wait_ms: int = 5_000
     """How long requests wait for an election; after that, writes are refused at once until there is a leader."""
     fresh_wait_ms: int = 1_000
-    """How long an empty answer waits for the leader to confirm that it is not stale."""
+    """How long an empty response waits for the leader to confirm that it is not stale."""
     expiry_allowance_ms: int = 250
     """How long after its client's deadline an operation may still take effect: the tolerated clock difference."""
     resend_ms: int = 1_000

@@ -339,7 +339,7 @@ class Sampler:
         shown.rates = consumer.meter.add(flow, self._times[-1], self._times[0])
         if settled > 0 or not backlog:
             consumer.progress_ms = self._times[-1]
-        self._judge(consumer, is_paused=state.is_paused)
+        self._update_status(consumer, is_paused=state.is_paused)
         return flow
 
     def _is_comparable(self, consumer: _Consumer, topic: TopicState, state: ConsumerState) -> bool:
@@ -365,7 +365,7 @@ class Sampler:
             shown.pulled_ms = max(shown.pulled_ms or 0, state.used_ms + self._machine().ahead_ms)
         consumer.used_ms = state.used_ms
 
-    def _judge(self, consumer: _Consumer, *, is_paused: bool) -> None:
+    def _update_status(self, consumer: _Consumer, *, is_paused: bool) -> None:
         shown, now_ms = consumer.shown, self._times[-1]
         if shown.backlog <= shown.rates.acked * GRACE_MS / 1000:
             consumer.kept_up_ms = now_ms

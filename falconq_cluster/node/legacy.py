@@ -32,7 +32,7 @@ MakeTransport = Callable[[Callable[[], PeerEvents], Callable[[], Hello], Callabl
 
 def refusing_legacy_peers(make: MakeTransport) -> MakeNetwork:
     """Returns a factory of networks that refuse members with such a build, whose entries this release can't apply."""
-    return lambda events, hello, judge: make(events, hello, lambda heard: _refusal(heard) or judge(heard))
+    return lambda events, hello, check_hello: make(events, hello, lambda heard: _refusal(heard) or check_hello(heard))
 
 
 def _refusal(hello: Hello) -> str | None:
@@ -62,14 +62,14 @@ async def _greet(make_transport: MakeTransport, node_id: str, others_count: int)
     heard: dict[str, Hello] = {}
     all_heard = asyncio.Event()
 
-    def judge(hello: Hello) -> str:
+    def check_hello(hello: Hello) -> str:
         heard[hello.node] = hello
         if len(heard) == others_count:
             all_heard.set()
         return _refusal(hello) or f"{node_id} is about to convert its data"
 
     own = Hello(node_id, "", "", True, "", {}, 0, 0, reads_version=LATEST_VERSION, release=__version__)
-    transport = make_transport(lambda: cast(PeerEvents, _NoEvents()), lambda: own, judge)
+    transport = make_transport(lambda: cast(PeerEvents, _NoEvents()), lambda: own, check_hello)
     await transport.start()
     try:
         with suppress(TimeoutError):

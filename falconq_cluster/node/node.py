@@ -182,7 +182,7 @@ class Node:
             shard=settings.shard,
         )
         admission = Admission(membership, log=parts.log, now_ms=clock.monotonic_ms, stop=self._stop)
-        network = parts.make_network(lambda: self.driver, self.hello, admission.judge)
+        network = parts.make_network(lambda: self.driver, self.hello, admission.check_hello)
         return Core(
             node_id=settings.node_id,
             times=times,

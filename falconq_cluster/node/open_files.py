@@ -14,7 +14,7 @@ import msgspec
 from falconq_cluster.errors import ConfigurationError
 
 RESERVED = 384
-"""128 for connections beyond the client limit, which get a probe's answer or are being closed; 256 for connections
+"""128 for connections beyond the client limit, which get a probe's response or are being closed; 256 for connections
 between members, the journal, and the store, which maps its first 1,000 tables and needs no file for them."""
 CONNECTIONS_MIN = 64
 """Fewer client connections are useless: such a limit is a mistake."""

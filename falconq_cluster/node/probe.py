@@ -3,7 +3,7 @@
 Rules:
 - The node is asked at a local address, whatever address it listens on.
 - Its certificate is not checked: it is made out to the names by which others know the node.
-- An unreachable node is an answer, not an exception. Every wait has a limit.
+- An unreachable node is a result, not an exception. Every wait has a limit.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class Word:
 
     holds: bool
     reasons: tuple[str, ...]
-    is_answered: bool = True
+    has_responded: bool = True
 
 
 def is_ready(address: Address, *, has_tls: bool) -> Word:
@@ -41,16 +41,16 @@ def may_stop(address: Address, *, has_tls: bool, serve_on_s: float, wait_s: floa
     """Waits until the other members suffice without the node, and at least `serve_on_s`, while clients are redirected.
 
     Once they suffice, they are not asked about again: when all nodes are stopped together, none waits for those already
-    stopped. The only member has no others to wait for. A node that does not answer is not waited for.
+    stopped. The only member has no others to wait for. A node that does not respond is not waited for.
     """
     began = time.monotonic()
     word = _ask(address, "/v1/health/quorum-critical", has_tls=has_tls)
     if word.reasons == (ONLY_MEMBER,):
         word = Word(holds=True, reasons=())
-    while word.is_answered and not word.holds and time.monotonic() - began < wait_s:
+    while word.has_responded and not word.holds and time.monotonic() - began < wait_s:
         time.sleep(PERIOD_SECONDS)
         word = _ask(address, "/v1/health/quorum-critical", has_tls=has_tls)
-    if word.is_answered:
+    if word.has_responded:
         time.sleep(max(0.0, began + serve_on_s - time.monotonic()))
     return word
 
@@ -71,6 +71,6 @@ def _ask(address: Address, path: str, *, has_tls: bool) -> Word:
         return Word(response.status == OK, tuple(map(str, reasons)))
     except (OSError, http.client.HTTPException, ValueError, AttributeError) as error:
         where = Address(near, address.port)
-        return Word(holds=False, reasons=(f"the node does not answer at {where}: {error}",), is_answered=False)
+        return Word(holds=False, reasons=(f"the node does not answer at {where}: {error}",), has_responded=False)
     finally:
         connection.close()

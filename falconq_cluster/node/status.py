@@ -1,7 +1,7 @@
-"""Node status: the body of /v1/cluster, the answers of the probes, and the requests of operators.
+"""Node status: the body of /v1/cluster, the results of the probes, and the requests of operators.
 
 Rules:
-- Answers show this node's view at once, even without a leader; what only a leader knows is null elsewhere.
+- Responses show this node's view at once, even without a leader; what only a leader knows is null elsewhere.
 - A request to move leadership ends in a bounded time.
 """
 

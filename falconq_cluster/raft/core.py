@@ -1,7 +1,7 @@
 """The parts that replication, voting and the driver share, and how they send frames.
 
 Rules:
-- A frame that promises durability (an answer to entries, a vote, a vote request) goes through `promise`. It leaves only
+- A frame that promises durability (a reply to entries, a vote, a vote request) goes through `promise`. It leaves only
   after a sync of everything written before it. Others go to `network` and leave at once.
 """
 

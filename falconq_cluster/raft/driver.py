@@ -215,7 +215,7 @@ class RaftDriver:
         if kind == "append_entries":
             self.replication.library_appends(peer, message)
         elif kind == "next_node_idx":
-            self.replication.library_answers(peer, message)
+            self.replication.library_replies(peer, message)
         elif kind == "request_vote":
             self.voting.library_asks(peer, message)
         elif kind == "response_vote":
@@ -448,7 +448,7 @@ class RaftDriver:
 
     def _reply_received(self, peer: str, frame: f.AppendReply) -> None:
         self.replication.reply_received(peer, frame)
-        self.comparing.answered(peer, frame)
+        self.comparing.append_reply_received(peer, frame)
 
     def _beat(self) -> None:
         if self.is_stopped:

@@ -132,7 +132,7 @@ class PreVoteReply(Frame, frozen=True, tag=7):
 
 
 NO_ROUND = 0
-"""Of a keepalive that needs no answer. Older nodes send one, which confirms no read."""
+"""Of a keepalive that needs no reply. Older nodes send one, which confirms no read."""
 
 
 class Keepalive(Frame, frozen=True, tag=8):
@@ -280,7 +280,7 @@ class ReadIndexQuery(Frame, frozen=True, tag=26):
     """Asks for the commit index, once a quorum has confirmed that the receiver leads (P17)."""
 
     round: int
-    """Starts at random in each process, so that no answer to an earlier process matches."""
+    """Starts at random in each process, so that no reply to an earlier process matches."""
 
 
 class ReadIndex(Frame, frozen=True, tag=27):

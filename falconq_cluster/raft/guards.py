@@ -4,7 +4,7 @@ Rules:
 - Each check names the bug in docs/pysyncobj.md that it guards against.
 - A follower never shortens a log that matches (S2), and never uses a commit index beyond its verified (S1) and synced
   (P2) entries.
-- A leader counts an answer only for its own term, member and reset (S11, S12, L1).
+- A leader counts a reply only for its own term, member and reset (S11, S12, L1).
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ def conflict_next_index(frame: AppendEntries, log: LogView, commit_index: int) -
 
 
 def is_reply_current(reply: AppendReply, *, term: int, epoch: int, last_index: int) -> bool:
-    """Whether an answer belongs to this term (S11) and, if it resets, follows the latest reset (L1)."""
+    """Whether a reply belongs to this term (S11) and, if it resets, follows the latest reset (L1)."""
     if reply.term != term or reply.next_index < 1 or reply.next_index > last_index + 1:
         return False
     return reply.epoch == epoch if reply.reset else True

@@ -196,7 +196,7 @@ class RaftLibrary(SyncObj):
     def deliver(self, peer: str, message: Message) -> None:
         """Pass the library a message that the guards have checked.
 
-        Meanwhile it adds a leader's entries to the journal, and answers through `Replication.library_answers`.
+        Meanwhile it adds a leader's entries to the journal, and answers through `Replication.library_replies`.
         """
         self._SyncObj__onMessageReceived(self._member(peer), message)
 

@@ -142,7 +142,7 @@ class Upcalls(Protocol):
         """Leader, term or the connection to the leader changed, or log time became known; read `RaftView`."""
 
     def broker_frame(self, peer: str, frame: Frame) -> None:
-        """`peer` sent a Forward, an Expected, a Propose, or a query for an index or its answer."""
+        """`peer` sent a Forward, an Expected, a Propose, or a query for an index or its reply."""
 
     def snapshot_installed(self) -> None:
         """The state jumped to a later index; outstanding commands may or may not have been applied."""

@@ -2,7 +2,7 @@
 
 Rules:
 - The checks of guards.py run wherever log messages enter or leave.
-- A learner's answers decide only what is sent to it next (P4).
+- A learner's replies decide only what is sent to it next (P4).
 - A peer is hidden from the library while it needs a snapshot (L3) or its window is full (L13), and this node leads.
 """
 
@@ -41,14 +41,14 @@ class Replication:
         """The highest commit index that a leader has named; entries up to it may still be on their way."""
         self._has_heard_commit = False
         """Whether this process has heard a commit index from a leader whose log joins this node's."""
-        self._answer_epoch = 0
-        """For the answer that the library gives while it takes the message at hand."""
-        self._answer_next_index: int | None = None
+        self._reply_epoch = 0
+        """For the reply that the library gives while it takes the message at hand."""
+        self._reply_next_index: int | None = None
         """The same; None leaves it to the library."""
         self._is_commit_notice = False
         """Whether the message at hand has no entries, and raises the commit index."""
         self._confirmed: tuple[str, int, int, int] | None = None
-        """(leader, term, epoch, next index) of the last answer, if it was a success."""
+        """(leader, term, epoch, next index) of the last reply, if it was a success."""
 
     # Messages of the library.
 
@@ -76,28 +76,28 @@ class Replication:
             if window.is_full:
                 core.library.disconnect(peer)
 
-    def library_answers(self, peer: str, message: Message) -> None:
-        """Send the library's answer after the next sync; it covers verified entries, not the whole log.
+    def library_replies(self, peer: str, message: Message) -> None:
+        """Send the library's reply after the next sync; it covers verified entries, not the whole log.
 
         A notice of a commit gets none that would only repeat the last one: it would cost the leader a step for each
         commit. Heartbeats are always answered.
         """
         core = self._core
-        next_index = message["next_node_idx"] if self._answer_next_index is None else self._answer_next_index
+        next_index = message["next_node_idx"] if self._reply_next_index is None else self._reply_next_index
         before = self._confirmed
-        self._confirmed = (peer, core.library.term, self._answer_epoch, next_index) if message["success"] else None
+        self._confirmed = (peer, core.library.term, self._reply_epoch, next_index) if message["success"] else None
         if before is not None and self._confirmed is not None:
             if self._is_commit_notice and before == self._confirmed:
                 return
             is_waiting = bool(core.promises) and isinstance(core.promises[-1][1], AppendReply)
             if is_waiting and before[:-1] == self._confirmed[:-1] and before[-1] <= next_index:
-                core.promises.pop()  # It waits for the same sync as this answer, which says all that it says.
+                core.promises.pop()  # It waits for the same sync as this reply, which says all that it says.
         machine = core.replica.machine
         core.promise(
             peer,
             AppendReply(
                 term=core.library.term,
-                epoch=self._answer_epoch,
+                epoch=self._reply_epoch,
                 next_index=next_index,
                 reset=message["reset"],
                 success=message["success"],
@@ -124,7 +124,7 @@ class Replication:
             "entries": stripped.entries,
             "commit_index": 0,
         }
-        self._answer_epoch = frame.epoch
+        self._reply_epoch = frame.epoch
         self._is_commit_notice = not frame.entries and self._pending_commit < frame.commit_index <= frame.previous_index
         if stripped.joins:
             if stripped.entries and stripped.previous_index < library.commit_index:
@@ -138,9 +138,9 @@ class Replication:
                 verified_index=stripped.verified_index,
                 synced_index=core.journal.synced_index,
             )
-            self._answer_next_index = stripped.verified_index + 1
+            self._reply_next_index = stripped.verified_index + 1
         else:
-            self._answer_next_index = guards.conflict_next_index(frame, core.journal, library.commit_index)
+            self._reply_next_index = guards.conflict_next_index(frame, core.journal, library.commit_index)
         library.deliver(peer, message)
         if library.leader == peer:
             core.election.leader_heard()
@@ -225,12 +225,12 @@ class Replication:
             self.peer_heard(peer)  # Its keepalives wait behind a whole window.
 
     def _begin_epoch(self, peer: str) -> None:
-        """Ignore the answers to everything that was sent to the peer so far."""
+        """Ignore the replies to everything that was sent to the peer so far."""
         self._epochs[peer] += 1
         self._windows[peer].clear()
 
     def before_tick(self) -> None:
-        """Hide the answers of members that do not count from the library (P4)."""
+        """Hide the replies of members that do not count from the library (P4)."""
         core = self._core
         if not core.library.leads:
             return
@@ -241,7 +241,7 @@ class Replication:
     def caught_up_learners(self) -> list[str]:
         """Learners that hold everything that was committed a moment ago.
 
-        Under a steady load no learner's answer covers the current commit index. The missing entries are safe: the
+        Under a steady load no learner's reply covers the current commit index. The missing entries are safe: the
         entry that puts the disk on record is committed without counting that disk (P4).
         """
         core = self._core
@@ -300,7 +300,7 @@ class Replication:
                 self._marks[peer] = core.library.commit_index, now
 
     def leadership_began(self) -> None:
-        """Forget what the others held: a new leader has no answers yet."""
+        """Forget what the others held: a new leader has no replies yet."""
         self._learner_match.clear()
         self._marks.clear()
 

@@ -36,7 +36,7 @@ from falconq_cluster.machine.operations.dead_letters.dead_letters import read_he
 from falconq_cluster.machine.state.sqs_queues import topic_of
 from falconq_cluster.machine.views.sqs_queues import QueueView
 from falconq_cluster.sqs import requests
-from falconq_cluster.sqs.call import Call, Result
+from falconq_cluster.sqs.context import RequestContext, Result
 from falconq_cluster.sqs.errors import NAMESPACE, text_of, type_of
 from falconq_cluster.sqs.move_actions import MoveActions
 from falconq_cluster.sqs.names import ACCOUNT, DEFAULT_REGION
@@ -59,7 +59,7 @@ _PREFIX = re.compile(r"(?:/[A-Za-z0-9_.~%-]{1,100}){1,10}")
 _JSON_START = re.compile(rb"\s*+\{")
 _KEPT_HEADERS = ("Retry-After", "Connection")
 
-Handler = Callable[[Call, Any], Awaitable[Result | None]]
+Handler = Callable[[RequestContext, Any], Awaitable[Result | None]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -248,7 +248,7 @@ def _run(request: Request) -> Awaitable[Response]:
 
 
 class SqsExchange(Exchange):
-    """One request, from its bytes to its response. It also implements `Call`."""
+    """One request, from its bytes to its response. It also implements `RequestContext`."""
 
     __slots__ = (
         "_action",

@@ -35,8 +35,8 @@ FIRST_STEP_POLLS, POLL_MS = 50, 20
 
 
 @dataclass(slots=True)
-class _Call:
-    """Implements `QueueCall`."""
+class _Context:
+    """Implements `QueueContext`."""
 
     caller: Caller
     queue_name: str
@@ -72,8 +72,8 @@ class NativeQueues:
     async def declare(
         self, caller: Caller, topic: str, attributes: Mapping[str, str], tags: Mapping[str, str], *, deadline_ms: int
     ) -> QueueInfo:
-        call = _Call(caller, queue_name(topic), topic, deadline_ms)
-        check_queue_name(call.queue_name)
+        context = _Context(caller, queue_name(topic), topic, deadline_ms)
+        check_queue_name(context.queue_name)
         while True:
             is_sure = await self._queues.fresh()
             queue = self._queues.views.queue(topic)
@@ -83,9 +83,9 @@ class NativeQueues:
                 settings.with_explained_attributes(old.attributes, attributes), settings.with_tags(old.tags, tags)
             )
             if config.dead_letter_topic != old.dead_letter_topic:
-                self._changes.check_target(call, config, is_sure=is_sure)
-            if await self._changes.store(call, version, config, given=attributes):
-                return replace(await self.queue(caller, topic), index=call.index, is_new=queue is None)
+                self._changes.check_target(context, config, is_sure=is_sure)
+            if await self._changes.store(context, version, config, given=attributes):
+                return replace(await self.queue(caller, topic), index=context.index, is_new=queue is None)
 
     async def redrive(self, caller: Caller, request: RedriveRequest) -> tuple[int, int | None]:
         queues, topic, deadline_ms = self._queues, request.topic, request.deadline_ms

@@ -15,7 +15,7 @@ from falconq_cluster.machine.state.sqs_queues import is_fifo, topic_of
 from falconq_cluster.machine.views.sqs_queues import QueueView
 from falconq_cluster.sqs import queue_settings as settings
 from falconq_cluster.sqs import requests
-from falconq_cluster.sqs.call import Call, Result
+from falconq_cluster.sqs.context import RequestContext, Result
 from falconq_cluster.sqs.errors import QUEUE_EXISTS
 from falconq_cluster.sqs.names import arn_of, page_token, read_page_token
 from falconq_cluster.sqs.queue_changes import QueueChanges, in_force, latest_queue, unconfirmed_queue
@@ -34,73 +34,73 @@ class QueueActions:
         self._changes = QueueChanges(queues)
         self._action_names = action_names
 
-    async def create(self, call: Call, request: requests.CreateQueue) -> Result:
+    async def create(self, context: RequestContext, request: requests.CreateQueue) -> Result:
         """Needs the role `manage` only if the queue is new, because frameworks create their queues at every start."""
-        name, given = call.queue_name, request.attributes or {}
+        name, given = context.queue_name, request.attributes or {}
         if is_fifo(name) != (given.get(settings.FIFO, "").lower() == "true"):
             raise invalid("a queue's name must end in .fifo exactly if its attribute FifoQueue is true")
         tags = settings.with_tags({}, request.tags or {})
         while True:
             is_sure = await self._queues.fresh()
-            if (queue := self._queues.views.queue(call.topic)) is not None:
+            if (queue := self._queues.views.queue(context.topic)) is not None:
                 _check_is_same(queue, given, tags)
                 break
             attributes = settings.with_attributes(settings.default_attributes(is_fifo=is_fifo(name)), given)
-            if not call.caller.may(Role.MANAGE, call.topic):
-                raise forbidden(call.caller, Role.MANAGE, call.topic) if is_sure else unconfirmed_queue(name)
+            if not context.caller.may(Role.MANAGE, context.topic):
+                raise forbidden(context.caller, Role.MANAGE, context.topic) if is_sure else unconfirmed_queue(name)
             config = settings.config_of(attributes, tags)
-            self._changes.check_target(call, config, is_sure=is_sure)
-            if await self._changes.store(call, NO_QUEUE, config, given=given):
+            self._changes.check_target(context, config, is_sure=is_sure)
+            if await self._changes.store(context, NO_QUEUE, config, given=given):
                 break
-        return {"QueueUrl": call.url_of(name)}
+        return {"QueueUrl": context.url_of(name)}
 
     async def _change(
-        self, call: Call, changed: Callable[[QueueConfig], QueueConfig], given: Collection[str] = ()
+        self, context: RequestContext, changed: Callable[[QueueConfig], QueueConfig], given: Collection[str] = ()
     ) -> None:
         """Applies the change to the latest settings, and again whenever another change came between.
 
         `given` names the attributes that the client sets.
         """
         while True:
-            row = (await latest_queue(self._queues, call.queue_name)).row
+            row = (await latest_queue(self._queues, context.queue_name)).row
             config = changed(row.config)
             if config.dead_letter_topic != row.config.dead_letter_topic:
-                self._changes.check_target(call, config, is_sure=True)
-            if await self._changes.store(call, row.version, config, given=given):
+                self._changes.check_target(context, config, is_sure=True)
+            if await self._changes.store(context, row.version, config, given=given):
                 return
 
-    async def delete(self, call: Call, _request: requests.OfQueue) -> None:
-        await latest_queue(self._queues, call.queue_name)
-        call.index = await self._queues.delete_queue(call.topic, deadline_ms=call.deadline_ms)
+    async def delete(self, context: RequestContext, _request: requests.OfQueue) -> None:
+        await latest_queue(self._queues, context.queue_name)
+        context.index = await self._queues.delete_queue(context.topic, deadline_ms=context.deadline_ms)
 
-    async def purge(self, call: Call, _request: requests.OfQueue) -> None:
-        await latest_queue(self._queues, call.queue_name)
-        call.index = await self._queues.purge_queue(call.topic, deadline_ms=call.deadline_ms)
+    async def purge(self, context: RequestContext, _request: requests.OfQueue) -> None:
+        await latest_queue(self._queues, context.queue_name)
+        context.index = await self._queues.purge_queue(context.topic, deadline_ms=context.deadline_ms)
 
-    async def get_url(self, call: Call, _request: requests.GetQueueUrl) -> Result:
-        await latest_queue(self._queues, call.queue_name)
-        return {"QueueUrl": call.url_of(call.queue_name)}
+    async def get_url(self, context: RequestContext, _request: requests.GetQueueUrl) -> Result:
+        await latest_queue(self._queues, context.queue_name)
+        return {"QueueUrl": context.url_of(context.queue_name)}
 
-    async def list_queues(self, call: Call, request: requests.ListQueues) -> Result:
+    async def list_queues(self, context: RequestContext, request: requests.ListQueues) -> Result:
         prefix, after = request.queue_name_prefix or "", read_page_token(request.next_token or "")
         if not await self._queues.fresh():
             raise FalconQError("not_ready", "this node can't confirm that it knows all queues; retry")
         merged = await self._all_shards(prefix, after)
         found = self._queues.views.names(after, least=prefix) if merged is None else merged
         names = takewhile(lambda name: name.startswith(prefix), found)
-        page = _page(call, names, request.max_results, "QueueUrls")
+        page = _page(context, names, request.max_results, "QueueUrls")
         return page if page["QueueUrls"] else {}
 
-    async def list_sources(self, call: Call, request: requests.ListDeadLetterSourceQueues) -> Result:
+    async def list_sources(self, context: RequestContext, request: requests.ListDeadLetterSourceQueues) -> Result:
         after = read_page_token(request.next_token or "")
-        await latest_queue(self._queues, call.queue_name)
-        return _page(call, self._queues.views.sources(call.topic, after), request.max_results, "queueUrls")
+        await latest_queue(self._queues, context.queue_name)
+        return _page(context, self._queues.views.sources(context.topic, after), request.max_results, "queueUrls")
 
-    async def get_attributes(self, call: Call, request: requests.GetQueueAttributes) -> Result:
-        queue = await latest_queue(self._queues, call.queue_name)
-        row, counts = queue.row, self._queues.counts(call.topic)
+    async def get_attributes(self, context: RequestContext, request: requests.GetQueueAttributes) -> Result:
+        queue = await latest_queue(self._queues, context.queue_name)
+        row, counts = queue.row, self._queues.counts(context.topic)
         attributes = {
-            "QueueArn": arn_of(call.queue_name, call.region),
+            "QueueArn": arn_of(context.queue_name, context.region),
             "ApproximateNumberOfMessages": str(counts.visible),
             "ApproximateNumberOfMessagesNotVisible": str(counts.hidden),
             "ApproximateNumberOfMessagesDelayed": str(counts.delayed),
@@ -115,24 +115,27 @@ class QueueActions:
         chosen = attributes if "All" in wanted else {name: attributes[name] for name in wanted if name in attributes}
         return {"Attributes": chosen} if chosen else {}
 
-    async def set_attributes(self, call: Call, request: requests.SetQueueAttributes) -> None:
+    async def set_attributes(self, context: RequestContext, request: requests.SetQueueAttributes) -> None:
         given = request.attributes
         if not given:
             raise missing("Attributes")
-        await self._change_attributes(call, lambda current: settings.with_attributes(current, given), given)
+        await self._change_attributes(context, lambda current: settings.with_attributes(current, given), given)
 
     async def _change_attributes(
-        self, call: Call, changed: Callable[[settings.Attributes], settings.Attributes], given: Collection[str] = ()
+        self,
+        context: RequestContext,
+        changed: Callable[[settings.Attributes], settings.Attributes],
+        given: Collection[str] = (),
     ) -> None:
-        await self._change(call, lambda config: settings.config_of(changed(config.attributes), config.tags), given)
+        await self._change(context, lambda config: settings.config_of(changed(config.attributes), config.tags), given)
 
-    async def tag(self, call: Call, request: requests.TagQueue) -> None:
+    async def tag(self, context: RequestContext, request: requests.TagQueue) -> None:
         given = request.tags
         if not given:
             raise missing("Tags")
-        await self._change(call, lambda old: settings.config_of(old.attributes, settings.with_tags(old.tags, given)))
+        await self._change(context, lambda old: settings.config_of(old.attributes, settings.with_tags(old.tags, given)))
 
-    async def untag(self, call: Call, request: requests.UntagQueue) -> None:
+    async def untag(self, context: RequestContext, request: requests.UntagQueue) -> None:
         keys = set(request.tag_keys or ())
         if not keys:
             raise missing("TagKeys")
@@ -140,26 +143,26 @@ class QueueActions:
         def changed(old: QueueConfig) -> QueueConfig:
             return settings.config_of(old.attributes, {key: old.tags[key] for key in old.tags.keys() - keys})
 
-        await self._change(call, changed)
+        await self._change(context, changed)
 
-    async def list_tags(self, call: Call, _request: requests.OfQueue) -> Result:
-        tags = (await latest_queue(self._queues, call.queue_name)).row.config.tags
+    async def list_tags(self, context: RequestContext, _request: requests.OfQueue) -> Result:
+        tags = (await latest_queue(self._queues, context.queue_name)).row.config.tags
         return {"Tags": dict(sorted(tags.items()))} if tags else {}
 
-    async def add_permission(self, call: Call, request: requests.AddPermission) -> None:
+    async def add_permission(self, context: RequestContext, request: requests.AddPermission) -> None:
         label, accounts, actions = request.label, request.accounts, request.actions
         if not label or not accounts or not actions:
             raise missing("Actions" if label and accounts else "AWSAccountIds" if label else "Label")
         if unknown := set(actions) - self._action_names() - {"*"}:
             raise invalid(f"{quoted(min(unknown))} in Actions is not an action of SQS")
-        arn = arn_of(call.queue_name, call.region)
-        await self._change_attributes(call, lambda old: settings.with_permission(old, arn, label, accounts, actions))
+        arn = arn_of(context.queue_name, context.region)
+        await self._change_attributes(context, lambda old: settings.with_permission(old, arn, label, accounts, actions))
 
-    async def remove_permission(self, call: Call, request: requests.RemovePermission) -> None:
+    async def remove_permission(self, context: RequestContext, request: requests.RemovePermission) -> None:
         label = request.label
         if not label:
             raise missing("Label")
-        await self._change_attributes(call, lambda old: settings.without_permission(old, label))
+        await self._change_attributes(context, lambda old: settings.without_permission(old, label))
 
 
 def _check_is_same(queue: QueueView, attributes: settings.Attributes, tags: dict[str, str]) -> None:
@@ -175,11 +178,11 @@ def _check_is_same(queue: QueueView, attributes: settings.Attributes, tags: dict
         raise AwsError(QUEUE_EXISTS, f"{text} different tags")
 
 
-def _page(call: Call, names: Iterator[str], max_results: int | None, member: str) -> Result:
+def _page(context: RequestContext, names: Iterator[str], max_results: int | None, member: str) -> Result:
     """Lists the queues that the caller may see. As on Amazon, there is a next page only with MaxResults."""
     count = requests.in_range("MaxResults", max_results, 1, PAGE_MAX, default=PAGE_MAX)
-    found = list(islice((name for name in names if call.caller.sees(topic_of(name))), count + 1))
-    page: Result = {member: [call.url_of(name) for name in found[:count]]}
+    found = list(islice((name for name in names if context.caller.sees(topic_of(name))), count + 1))
+    page: Result = {member: [context.url_of(name) for name in found[:count]]}
     if max_results is not None and len(found) > count:
         page["NextToken"] = page_token(found[count - 1])
     return page

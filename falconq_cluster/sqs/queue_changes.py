@@ -13,7 +13,7 @@ from falconq_cluster.machine.commands.sqs import QueueConfig
 from falconq_cluster.machine.state.sqs_queues import is_fifo, queue_name, topic_of
 from falconq_cluster.machine.views.sqs_queues import QueueView
 from falconq_cluster.sqs import queue_settings as settings
-from falconq_cluster.sqs.call import QueueCall
+from falconq_cluster.sqs.context import QueueContext
 from falconq_cluster.sqs.errors import no_such_queue
 
 
@@ -45,32 +45,32 @@ class QueueChanges:
     def __init__(self, queues: QueueService) -> None:
         self._queues = queues
 
-    async def store(self, call: QueueCall, version: int, config: QueueConfig, *, given: Collection[str]) -> bool:
+    async def store(self, context: QueueContext, version: int, config: QueueConfig, *, given: Collection[str]) -> bool:
         """Returns False if the queue no longer has this version. The request's deadline ends the caller's retries.
 
         `given` names the attributes that the client sets.
         """
         if settings.RETENTION in given:
-            await self._queues.apply_retention(call.topic, config.retention_ms, deadline_ms=call.deadline_ms)
-        call.index = await self._queues.set_queue(call.topic, version, config, deadline_ms=call.deadline_ms)
-        return call.index is not None
+            await self._queues.apply_retention(context.topic, config.retention_ms, deadline_ms=context.deadline_ms)
+        context.index = await self._queues.set_queue(context.topic, version, config, deadline_ms=context.deadline_ms)
+        return context.index is not None
 
-    def check_target(self, call: QueueCall, config: QueueConfig, *, is_sure: bool) -> None:
+    def check_target(self, context: QueueContext, config: QueueConfig, *, is_sure: bool) -> None:
         """Raises: FalconQError unless the queue may have the dead-letter queue that its settings name."""
         if not config.dead_letter_topic:
             return
-        check_may_move(call.caller, call.topic, config.dead_letter_topic)
-        self._queues.check_beside(call.topic, config.dead_letter_topic)
+        check_may_move(context.caller, context.topic, config.dead_letter_topic)
+        self._queues.check_beside(context.topic, config.dead_letter_topic)
         name, target = queue_name(config.dead_letter_topic), self._queues.views.queue(config.dead_letter_topic)
-        if name == call.queue_name:
+        if name == context.queue_name:
             problem = "Dead letter target is the queue itself."
         elif target is None:
             if not is_sure:
                 raise unconfirmed_queue(name)
             problem = "Dead letter target does not exist."
-        elif is_fifo(name) != is_fifo(call.queue_name):
+        elif is_fifo(name) != is_fifo(context.queue_name):
             problem = "Dead-letter queue must be same type of queue as the source."
-        elif not settings.allows_source(target.row.config.attributes, call.queue_name):
+        elif not settings.allows_source(target.row.config.attributes, context.queue_name):
             problem = "The RedriveAllowPolicy of the dead-letter queue does not allow this queue."
         else:
             return

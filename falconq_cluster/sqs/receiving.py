@@ -31,7 +31,7 @@ from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.machine.views.sqs_queues import QueueView
 from falconq_cluster.sqs import message_attributes as attributes
 from falconq_cluster.sqs.batches import ENTRIES_MAX, Outcome, batch_result, checked_entries
-from falconq_cluster.sqs.call import Call, Result
+from falconq_cluster.sqs.context import RequestContext, Result
 from falconq_cluster.sqs.errors import INVALID_HANDLE, no_such_queue
 from falconq_cluster.sqs.names import ACCOUNT, arn_of, read_receipt, receipt_handle
 from falconq_cluster.sqs.queue_changes import latest_queue
@@ -52,30 +52,30 @@ class Receiving:
         self._queues = queues
         self._wait_ms_max = wait_ms_max
 
-    async def receive(self, call: Call, request: ReceiveMessage) -> Result:
+    async def receive(self, context: RequestContext, request: ReceiveMessage) -> Result:
         count = in_range("MaxNumberOfMessages", request.max_number_of_messages, 1, ENTRIES_MAX, default=1)
         visibility_s = in_range("VisibilityTimeout", request.visibility_timeout, 0, VISIBILITY_S_MAX, default=-1)
         wait_s = in_range("WaitTimeSeconds", request.wait_time_seconds, 0, WAIT_S_MAX, default=-1)
         check_identifier("ReceiveRequestAttemptId", request.receive_request_attempt_id)
-        queue = self._queues.views.queue(call.topic) or await latest_queue(self._queues, call.queue_name)
+        queue = self._queues.views.queue(context.topic) or await latest_queue(self._queues, context.queue_name)
         if wait_s < 0:
             wait_s = int(queue.row.config.attributes["ReceiveMessageWaitTimeSeconds"])
         if visibility_s < 0 and not queue.row.config.visibility_ms:
             visibility_s = 0  # Any other default is that of the queue's consumer.
         wait_ms = min(wait_s * 1000, self._wait_ms_max)
         pull = PullRequest(
-            topic=call.topic,
+            topic=context.topic,
             consumer=SQS_CONSUMER,
             count=count,
             wait_ms=wait_ms,
-            wait=call.wait,
+            wait=context.wait,
             lease_ms=None if visibility_s < 0 else visibility_s * 1000 or ZERO_LEASE,
             attempt=(request.receive_request_attempt_id or "") if queue.is_fifo else "",
             may_create=False,
             waits_for_room=True,
-            token_quota=call.caller.token_quota,
-            is_revoked=call.caller.is_revoked,
-            deadline_ms=call.deadline_ms + wait_ms,
+            token_quota=context.caller.token_quota,
+            is_revoked=context.caller.is_revoked,
+            deadline_ms=context.deadline_ms + wait_ms,
         )
         try:
             deliveries = await self._service.pull(pull)
@@ -83,39 +83,39 @@ class Receiving:
             if error.code.code == KEY_REUSED:
                 raise invalid_value("ReceiveRequestAttemptId", pull.attempt, error.message) from error
             raise
-        call.index, call.about = deliveries.index, deliveries
+        context.index, context.about = deliveries.index, deliveries
         # The handles need the number of the topic that the pull found, and the queue may have been replaced meanwhile.
-        latest = call.queue = self._queues.views.queue(call.topic)
+        latest = context.queue = self._queues.views.queue(context.topic)
         if latest is None:
             raise no_such_queue()
         messages = [
-            _received(call, request, latest, delivered, message)
+            _received(context, request, latest, delivered, message)
             for delivered in deliveries.slices
             for message in delivered.stored.messages()
         ]
         return {"Messages": messages} if messages and latest.existed_at(deliveries.index) else {}
 
-    async def delete(self, call: Call, request: SettleMessage) -> None:
-        _raise_if_failed(await self._settle(call, (request,), _deletion))
+    async def delete(self, context: RequestContext, request: SettleMessage) -> None:
+        _raise_if_failed(await self._settle(context, (request,), _deletion))
 
-    async def delete_batch(self, call: Call, request: SettleMessageBatch) -> Result:
+    async def delete_batch(self, context: RequestContext, request: SettleMessageBatch) -> Result:
         entries = checked_entries(request.entries)
-        return batch_result(entries, await self._settle(call, entries, _deletion))
+        return batch_result(entries, await self._settle(context, entries, _deletion))
 
-    async def change_visibility(self, call: Call, request: SettleMessage) -> None:
+    async def change_visibility(self, context: RequestContext, request: SettleMessage) -> None:
         if request.visibility_timeout is None:
             raise missing("VisibilityTimeout")
-        _raise_if_failed(await self._settle(call, (request,), _change))
+        _raise_if_failed(await self._settle(context, (request,), _change))
 
-    async def change_visibility_batch(self, call: Call, request: SettleMessageBatch) -> Result:
+    async def change_visibility_batch(self, context: RequestContext, request: SettleMessageBatch) -> Result:
         entries = checked_entries(request.entries)
-        return batch_result(entries, await self._settle(call, entries, _change))
+        return batch_result(entries, await self._settle(context, entries, _change))
 
     async def _settle(
-        self, call: Call, entries: Sequence[SettleMessage], read: Callable[[SettleMessage], Receipt]
+        self, context: RequestContext, entries: Sequence[SettleMessage], read: Callable[[SettleMessage], Receipt]
     ) -> list[Outcome]:
-        if self._queues.views.queue(call.topic) is None:
-            await latest_queue(self._queues, call.queue_name)
+        if self._queues.views.queue(context.topic) is None:
+            await latest_queue(self._queues, context.queue_name)
         outcomes: list[Outcome] = []
         receipts: dict[int, Receipt] = {}
         for index, entry in enumerate(entries):
@@ -126,8 +126,8 @@ class Receiving:
                 outcomes.append(error)
         if receipts:
             sent = list(receipts.values())
-            failed, call.index = await self._queues.settle(call.topic, sent, call.deadline_ms)
-            call.settlement = _settlement(call, sent, failed, call.index)
+            failed, context.index = await self._queues.settle(context.topic, sent, context.deadline_ms)
+            context.settlement = _settlement(context, sent, failed, context.index)
             for number, reason, text in failed:
                 index = list(receipts)[number]
                 outcomes[index] = _failure(entries[index], reason, text)
@@ -167,7 +167,7 @@ def message_id_of(queue: QueueView, native_id: str, headers: Mapping[str, str]) 
 
 
 def _settlement(
-    call: Call, receipts: Sequence[Receipt], failed: Sequence[tuple[int, str, str]], index: int
+    context: RequestContext, receipts: Sequence[Receipt], failed: Sequence[tuple[int, str, str]], index: int
 ) -> Settlement:
     """Describes what was done with the receipts as actions on leases, for traces."""
     actions = [
@@ -178,12 +178,18 @@ def _settlement(
         for each in receipts
     ]
     refused = [FailedAction(actions[number].lease_id, reason, text) for number, reason, text in failed]
-    request = SettleRequest(topic=call.topic, consumer=SQS_CONSUMER, actions=actions, deadline_ms=call.deadline_ms)
+    request = SettleRequest(
+        topic=context.topic, consumer=SQS_CONSUMER, actions=actions, deadline_ms=context.deadline_ms
+    )
     return request, Settled(ok_count=len(actions) - len(refused), failed=refused, index=index)
 
 
 def _received(
-    call: Call, request: ReceiveMessage, queue: QueueView, delivered: DeliveredSlice, message: DeliveredMessage
+    context: RequestContext,
+    request: ReceiveMessage,
+    queue: QueueView,
+    delivered: DeliveredSlice,
+    message: DeliveredMessage,
 ) -> Result:
     headers = dead_letters.read_headers(message.headers)
     body = attributes.as_xml_text(_body_of(message.message))
@@ -195,7 +201,7 @@ def _received(
     }
     if request.attribute_names or request.message_system_attribute_names:
         wanted = {*(request.attribute_names or ()), *(request.message_system_attribute_names or ())}
-        system = _system_attributes(call, queue, delivered, message, headers).items()
+        system = _system_attributes(context, queue, delivered, message, headers).items()
         if shown := {name: text for name, text in system if text and ("All" in wanted or name in wanted)}:
             result["Attributes"] = shown
     names = request.message_attribute_names
@@ -214,7 +220,11 @@ def _body_of(stored_json: bytes) -> str:
 
 
 def _system_attributes(
-    call: Call, queue: QueueView, delivered: DeliveredSlice, message: DeliveredMessage, headers: dict[str, str]
+    context: RequestContext,
+    queue: QueueView,
+    delivered: DeliveredSlice,
+    message: DeliveredMessage,
+    headers: dict[str, str],
 ) -> dict[str, str]:
     """Returns all system attributes, with "" for those that the message does not have."""
     first_ms = stored.number_in(headers, stored.FIRST_RECEIVE_MS, delivered.first_ms)
@@ -232,7 +242,7 @@ def _system_attributes(
             "SenderId": headers.get(stored.SENDER, ACCOUNT),
             "MessageDeduplicationId": headers.get(stored.DEDUPLICATION_ID, ""),
             TRACE_HEADER: headers.get(stored.TRACE, ""),
-            "DeadLetterQueueSourceArn": arn_of(queue_name(source), call.region) if source else "",
+            "DeadLetterQueueSourceArn": arn_of(queue_name(source), context.region) if source else "",
         }
         system |= {name: attributes.as_xml_text(text) for name, text in stored_texts.items()}
     return system

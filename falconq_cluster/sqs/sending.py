@@ -22,7 +22,7 @@ from falconq_cluster.machine.operations.sqs.fifo_delays import FIFO_KEY_PREFIX
 from falconq_cluster.machine.views.sqs_queues import QueueView
 from falconq_cluster.sqs import message_attributes as attributes
 from falconq_cluster.sqs.batches import Outcome, batch_result, checked_entries
-from falconq_cluster.sqs.call import Call, Result
+from falconq_cluster.sqs.context import RequestContext, Result
 from falconq_cluster.sqs.errors import BATCH_TOO_LONG, INVALID_CONTENTS
 from falconq_cluster.sqs.queue_changes import latest_queue
 from falconq_cluster.sqs.queue_settings import DELAY_S_MAX, MESSAGE_BYTES_MAX
@@ -62,58 +62,58 @@ class Sending:
         self._service = service
         self._queues = queues
 
-    async def send(self, call: Call, request: SendMessage) -> Result:
-        (outcome,) = await self._send(call, (request,), is_batch=False)
+    async def send(self, context: RequestContext, request: SendMessage) -> Result:
+        (outcome,) = await self._send(context, (request,), is_batch=False)
         if isinstance(outcome, FalconQError):
             raise outcome
         return outcome
 
-    async def send_batch(self, call: Call, request: SendMessageBatch) -> Result:
+    async def send_batch(self, context: RequestContext, request: SendMessageBatch) -> Result:
         entries = checked_entries(request.entries)
         size = sum(map(_size_of, entries))
         if size > MESSAGE_BYTES_MAX:
             text = f"Batch requests cannot be longer than {MESSAGE_BYTES_MAX} bytes. You have sent {size} bytes."
             raise AwsError(BATCH_TOO_LONG, text)
-        outcomes = await self._send(call, entries, is_batch=True)
-        call.about = PublishedBatch(len(entries))
+        outcomes = await self._send(context, entries, is_batch=True)
+        context.about = PublishedBatch(len(entries))
         return batch_result(entries, outcomes)
 
-    async def _send(self, call: Call, entries: Sequence[SendMessage], *, is_batch: bool) -> list[Outcome]:
-        queue = self._queues.views.queue(call.topic)
-        draft = None if queue is None else _Draft(call, queue, entries, self._queues)
+    async def _send(self, context: RequestContext, entries: Sequence[SendMessage], *, is_batch: bool) -> list[Outcome]:
+        queue = self._queues.views.queue(context.topic)
+        draft = None if queue is None else _Draft(context, queue, entries, self._queues)
         if draft is None or draft.batch.errors:
             # The queue may just have been created or changed through another node.
-            draft = _Draft(call, await latest_queue(self._queues, call.queue_name), entries, self._queues)
+            draft = _Draft(context, await latest_queue(self._queues, context.queue_name), entries, self._queues)
         if is_batch and draft.incomplete is not None:
             raise invalid(draft.incomplete.message)
         batch, queue = draft.batch, draft.queue
         if len(batch.errors) == len(entries):
             return list(batch.errors.values())
-        call.queue = queue
+        context.queue = queue
         # Receivers see the trace context as two more attributes, and may send all attributes on.
-        if "traceparent" in call.all_headers and all(map(_has_room_for_trace, entries)):
-            batch.traceparent = read_traceparent(call.all_headers.getall("traceparent"))
-            batch.tracestate = read_tracestate(call.all_headers.getall("tracestate", ()))
+        if "traceparent" in context.all_headers and all(map(_has_room_for_trace, entries)):
+            batch.traceparent = read_traceparent(context.all_headers.getall("traceparent"))
+            batch.tracestate = read_tracestate(context.all_headers.getall("tracestate", ()))
         if not queue.is_fifo and not queue.row.has_groups and any(batch.partition_keys):
-            await self._queues.use_groups(call.topic, deadline_ms=call.deadline_ms)
-        outcome = await self._service.publish(batch, account=call.caller, deadline_ms=call.deadline_ms)
+            await self._queues.use_groups(context.topic, deadline_ms=context.deadline_ms)
+        outcome = await self._service.publish(batch, account=context.caller, deadline_ms=context.deadline_ms)
         if not outcome.ranges:
             # SDKs retry a request that failed for lack of a leader or quota, but not the entries of a response.
             raise outcome.errors[min(outcome.errors.keys() - batch.errors.keys())]
         if len(entries) == 1:
-            return [_sent(call, queue, outcome.ranges[0].first, draft.results[0])]
+            return [_sent(context, queue, outcome.ranges[0].first, draft.results[0])]
         return [
-            each if isinstance(each, FalconQError) else _sent(call, queue, each, result)
+            each if isinstance(each, FalconQError) else _sent(context, queue, each, result)
             for each, result in zip(outcome.each(), draft.results, strict=True)
         ]
 
 
-def _sent(call: Call, queue: QueueView, published: Published, result: Result) -> Result:
+def _sent(context: RequestContext, queue: QueueView, published: Published, result: Result) -> Result:
     assert published.id is not None, "only a producer's retry can lack an id"
     result["MessageId"] = queue.message_id(published.id)
     if queue.is_fifo:
         result["SequenceNumber"] = sequence_number(published.id)
-    call.index, call.about = published.index, published
+    context.index, context.about = published.index, published
     return result
 
 
@@ -131,9 +131,11 @@ class _Draft:
 
     __slots__ = ("_call", "_queues", "batch", "incomplete", "queue", "results")
 
-    def __init__(self, call: Call, queue: QueueView, entries: Sequence[SendMessage], queues: QueueService) -> None:
-        self._call, self.queue, self._queues = call, queue, queues
-        self.batch = PublishBatch(call.topic, may_create=False)
+    def __init__(
+        self, context: RequestContext, queue: QueueView, entries: Sequence[SendMessage], queues: QueueService
+    ) -> None:
+        self._call, self.queue, self._queues = context, queue, queues
+        self.batch = PublishBatch(context.topic, may_create=False)
         self.results: list[Result] = []
         """The digests of each message."""
         self.incomplete: AwsError | None = None
@@ -146,7 +148,7 @@ class _Draft:
                 self.batch.add_error(error)
 
     def _add(self, entry: SendMessage) -> Result:
-        call, queue, text = self._call, self.queue, entry.message_body
+        context, queue, text = self._call, self.queue, entry.message_body
         if not text:
             raise missing("MessageBody")
         if not text.isprintable() and NOT_XML.search(text):  # The first check is much faster, and usually enough.
@@ -163,15 +165,15 @@ class _Draft:
             own = attributes.read_attributes(entry.message_attributes)
             result["MD5OfMessageAttributes"] = attributes.digest_of(own)
             headers, level = attributes.as_headers(own), self._level(own)
-        trace = call.trace_header
+        trace = context.trace_header
         if entry.message_system_attributes:
             system = attributes.read_attributes(entry.message_system_attributes)
             result["MD5OfMessageSystemAttributes"] = attributes.digest_of(system)
             trace = _trace_in(system)
         if trace and not NOT_XML.search(trace):
             headers[stored.TRACE] = trace
-        if call.caller is not ANYONE:
-            headers[stored.SENDER] = call.caller.name
+        if context.caller is not ANYONE:
+            headers[stored.SENDER] = context.caller.name
         check_identifier("MessageGroupId", entry.message_group_id)
         options = self._fifo_options(entry, body, headers) if queue.is_fifo else self._standard_options(entry)
         if options is not None and (options.delay_ms or options.due_ms):

@@ -1,1 +1,1 @@
-"""Requests and answers between gateway and broker, as data."""
+"""Requests and results between gateway and broker, as data."""

@@ -1,4 +1,4 @@
-"""Requests and answers between gateway and broker, with the field meanings of the HTTP contract.
+"""Requests and results between gateway and broker, with the field meanings of the HTTP contract.
 
 Rules:
 - A request carries its deadline in `Clock.monotonic_ms`.
@@ -259,7 +259,7 @@ class TopicRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 class TopicInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """The answer to requests about a topic."""
+    """The result of a request about a topic."""
 
     topic: str
     config: TopicConfig

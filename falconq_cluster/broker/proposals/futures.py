@@ -1,4 +1,4 @@
-"""Proposals for code that awaits: callbacks become answers, and a cancelled wait cancels what it began."""
+"""Proposals for code that awaits: callbacks become results, and a cancelled wait cancels what it began."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class AwaitedProposals:
         await asyncio.sleep(ms / 1000)
 
     async def result_of(self, begin: Callable[[Callable[[T], None]], Cancellable | None]) -> T:
-        """Awaits the answer that `begin` passes to its callback; cancelling this cancels what `begin` returned."""
+        """Awaits the result that `begin` passes to its callback; cancelling this cancels what `begin` returned."""
         future: asyncio.Future[T] = self._loop.create_future()
         begun = begin(partial(_set_result, future))
         try:

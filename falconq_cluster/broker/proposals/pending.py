@@ -361,7 +361,7 @@ class Outbox:
         for batched, result in zip(outstanding.operations, results, strict=True):
             if isinstance(result, Refused) and result.code == PARTITIONS_CHANGED and self._take_back(batched):
                 continue
-            self._answer(batched, result, index)
+            self._report(batched, result, index)
         self._release_misrouted()
 
     def _take_back(self, batched: BatchedOperation) -> bool:
@@ -375,7 +375,7 @@ class Outbox:
         self._held_up_to = self._next_sequence - 1
         return True
 
-    def _answer(self, batched: BatchedOperation, result: Result, index: int) -> None:
+    def _report(self, batched: BatchedOperation, result: Result, index: int) -> None:
         self._metrics.count_appended(result, self._config_of)
         for position, waiter in enumerate(batched.waiters):
             if waiter.is_over:

@@ -188,7 +188,7 @@ class Proposals:
             if not self._is_running or not self._raft.is_serving:
                 raise FalconQError("not_ready", "this node is starting, catching up or stopping; ask another one")
             self._disks_low = self._raft.disks_low()
-            self._turn_soon()  # It forgets this answer, even if the operation is refused.
+            self._turn_soon()  # It forgets this reading, even if the operation is refused.
         if operation.adds_messages:
             if self._disks_low:
                 raise disk_low(self._disks_low)
@@ -302,7 +302,7 @@ class Proposals:
             self.linearizable.leadership_changed()
             self.upkeep.consider()
         elif header.origin == self._raft.node_id and header.epoch == self.outbox.epoch and not applied.is_repeat:
-            self._answer(header.sequence, applied)
+            self._report(header.sequence, applied)
             if self.outbox.waiting_count and not self._gathering.is_waiting:
                 self._turn_soon()
         self.index_waits.applied(applied.index)
@@ -311,7 +311,7 @@ class Proposals:
             if not kinds.isdisjoint(heard):
                 listener(applied.events)
 
-    def _answer(self, sequence: int, applied: Applied) -> None:
+    def _report(self, sequence: int, applied: Applied) -> None:
         """Pulls of one entry mostly read neighbouring messages, so they share their scans of the store."""
         views = self.views()
         views.readings = {}
@@ -380,13 +380,13 @@ class Proposals:
                     self._queue.offer_opening(peer, frame.command)
                     self._raft.request_step()
             case FreshIndexQuery():
-                self.freshness.answer(peer, frame)
+                self.freshness.query_received(peer, frame)
             case FreshIndex():
-                self.freshness.answered(peer, frame)
+                self.freshness.reply_received(peer, frame)
             case ReadIndexQuery():
-                self.linearizable.answer(peer, frame)
+                self.linearizable.query_received(peer, frame)
             case ReadIndex():
-                self.linearizable.answered(frame)
+                self.linearizable.reply_received(frame)
             case _:
                 pass  # For consensus.
 

@@ -27,7 +27,7 @@ class _Origin:
 
     epoch: int
     next_sequence: int
-    is_gap_answered: bool = False
+    is_gap_reported: bool = False
 
 
 class ProposalQueue:
@@ -81,16 +81,16 @@ class ProposalQueue:
             return None
         if sequence == known.next_sequence:
             known.next_sequence += 1
-            known.is_gap_answered = False
+            known.is_gap_reported = False
             self._queue.append(self._appendable(origin, epoch, sequence, command))
             return None
         if sequence < known.next_sequence:
             self._metrics.repeat_count += 1
             return None
         self._metrics.gap_count += 1
-        if known.is_gap_answered:
+        if known.is_gap_reported:
             return None
-        known.is_gap_answered = True
+        known.is_gap_reported = True
         return known.next_sequence
 
     def _appendable(self, origin: str, epoch: int, sequence: int, command: bytes) -> bytes:
@@ -106,9 +106,9 @@ class ProposalQueue:
             self._queue.append(command)
 
     def connections_changed(self) -> None:
-        """Reports the next gap of each origin again: frames and answers may have been lost."""
+        """Reports the next gap of each origin again: frames and replies may have been lost."""
         for known in self._origins.values():
-            known.is_gap_answered = False
+            known.is_gap_reported = False
 
     def origin_opened(self, node: str) -> None:
         """Forgets the origin's old epoch; later commands under it are dropped."""

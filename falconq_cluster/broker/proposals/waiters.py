@@ -48,7 +48,7 @@ def accepted(outcome: Outcome, kind: type[ResultT]) -> ResultT:
     if isinstance(result, Refused):
         raise error_of(result)
     if not isinstance(result, kind):
-        message = f"an operation was answered with {type(result).__name__}, not {kind.__name__}"
+        message = f"an operation has the result {type(result).__name__}, not {kind.__name__}"
         raise TypeError(message)
     return result
 
@@ -216,7 +216,7 @@ T = TypeVar("T")
 
 
 class Pending(ABC, Generic[T]):
-    """A wait that ends with an answer or is cancelled."""
+    """A wait that ends with a result or is cancelled."""
 
     __slots__ = ("done",)
 
@@ -225,13 +225,13 @@ class Pending(ABC, Generic[T]):
         """None once it is over."""
 
     def finish(self, result: T) -> None:
-        """Answers, once."""
+        """Reports the result, once."""
         done, self.done = self.done, None
         if done is not None:
             done(result)
 
     def cancel(self) -> None:
-        """Cancels the wait; it is never answered."""
+        """Cancels the wait; it gets no result."""
         if self.done is not None:
             self.done = None
             self._given_up()

@@ -2,7 +2,7 @@
 
 Rules:
 - A publish of any size enters while a slot is free.
-- A publish enters once its body is here, and leaves before its answer is sent: slow clients hold no slot.
+- A publish enters once its body is here, and leaves before its response is sent: slow clients hold no slot.
 - A token with less than an equal share of the slots enters even when all are taken.
 - Refusals take turns, so clients that repeat at once can't keep the loop busy.
 """
@@ -64,7 +64,7 @@ class AdmissionControl:
             del self._taken[token]
 
     async def refusal(self) -> FalconQError:
-        """The answer to a publish without a slot, when its turn has come; `requests_max` bounds the wait."""
+        """The refusal of a publish without a slot, when its turn has come; `requests_max` bounds the wait."""
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._refused[turn] = None
         if not self._is_turn_due:

@@ -107,7 +107,7 @@ class Counted(Protocol):
     """The token among whose connections it counts."""
 
     def dismiss(self) -> None:
-        """Closes it, once its client has had time to read an answer."""
+        """Closes it, once its client has had time to read a response."""
 
 
 class Usages:

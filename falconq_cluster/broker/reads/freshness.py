@@ -116,12 +116,12 @@ class Freshness:
         self._next.append((give_up_ms, done))
         self._ask()
 
-    def answer(self, peer: str, query: FreshIndexQuery) -> None:
+    def query_received(self, peer: str, query: FreshIndexQuery) -> None:
         """Sends the commit index to a member, if this node leads."""
         if self._raft.is_leader:
             self._raft.send(peer, FreshIndex(query.round, self._raft.term, self._raft.commit_index))
 
-    def answered(self, peer: str, result: FreshIndex) -> None:
+    def reply_received(self, peer: str, result: FreshIndex) -> None:
         """Handles the leader's reply."""
         if result.round != self._round or not self._asking or peer != self._raft.leader:
             return

@@ -79,7 +79,7 @@ class LinearizableReads:
         self._ask()
         return read
 
-    def answer(self, peer: str, query: ReadIndexQuery) -> None:
+    def query_received(self, peer: str, query: ReadIndexQuery) -> None:
         """Sends the read index to a member once a quorum has confirmed that this node leads."""
 
         def confirmed(index: int | None) -> None:
@@ -89,7 +89,7 @@ class LinearizableReads:
         if self._raft.is_leader:
             self._raft.ask_read_index(confirmed)
 
-    def answered(self, result: ReadIndex) -> None:
+    def reply_received(self, result: ReadIndex) -> None:
         """Handles a reply, whose sender was the leader after the query was sent."""
         self._confirmed(result.round, result.index)
 

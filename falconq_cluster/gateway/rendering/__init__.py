@@ -1,1 +1,1 @@
-"""From broker answers to JSON."""
+"""Renders the broker's results as responses."""

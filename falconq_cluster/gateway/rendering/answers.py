@@ -38,18 +38,18 @@ _encoder = msgspec.json.Encoder()
 
 
 def encode(response: object) -> bytes:
-    """The answer as JSON with a line break, so that terminals show the next prompt on a line of its own."""
+    """The response as JSON with a line break, so that terminals show the next prompt on a line of its own."""
     return _encoder.encode(response) + b"\n"
 
 
 def published_response(published: Published) -> Response:
-    """The answer of /topic/{topic}/publish."""
+    """The response of /topic/{topic}/publish."""
     replayed = REPLAYED if published.duplicate else NO_HEADERS
     return Response(encode(_published(published)), index=published.index, headers=replayed, about=published)
 
 
 def created_response(published: Published) -> Response:
-    """The answer of /v1/topics/{topic}/messages."""
+    """The response of /v1/topics/{topic}/messages."""
     headers = dict(REPLAYED) if published.duplicate else {}
     if published.id is not None:
         headers["Location"] = f"/v1/topics/{published.topic}/messages/{published.id}"
@@ -59,7 +59,7 @@ def created_response(published: Published) -> Response:
 
 
 def encode_results(results: Sequence[Published | FalconQError]) -> bytes:
-    """Part of a batch's answer: a JSON array with a publish result or a problem per message."""
+    """Part of a batch's response: a JSON array with a publish result or a problem per message."""
     return _encoder.encode([_problem(each) if isinstance(each, FalconQError) else _published(each) for each in results])
 
 

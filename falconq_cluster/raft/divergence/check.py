@@ -1,7 +1,7 @@
 """The vote on a difference between replicas, by their rolling hashes at one index (P18).
 
 Rules:
-- Replicas report (index, rolling hash) with their answers; the hashes of all members at one index decide.
+- Replicas report (index, rolling hash) with their replies; the hashes of all members at one index decide.
 - A member that restarted or came back by snapshot has no earlier hash, so later ones decide too.
 - The majority continues, and the minority stops.
 - Until there is a majority, the leader accepts no commands.

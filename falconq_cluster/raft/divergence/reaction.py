@@ -1,7 +1,7 @@
 """Hash reports between members, and the stop of a node that diverged (P18).
 
 Rules:
-- The leader compares the hashes in all answers of its followers.
+- The leader compares the hashes in all replies of its followers.
 - A follower that the leader reports as diverged asks the other members itself. It stops only when a majority wrote the
   same changes and this node others: no single member, not even the leader, can stop another.
 """
@@ -17,7 +17,7 @@ from falconq_cluster.raft.frames import AppendReply, Diverged, HashQuery, HashRe
 from falconq_cluster.raft.leadership.leader import LeaderDuties
 
 ASK_AGAIN_MS = 500
-"""Answers take a round trip; after this long, the leader's next report makes this node ask again."""
+"""Replies take a round trip; after this long, the leader's next report makes this node ask again."""
 
 
 class DivergenceReaction:
@@ -32,8 +32,8 @@ class DivergenceReaction:
         """This node's own vote, after its leader reported a difference."""
         self._asked_ms = 0
 
-    def answered(self, peer: str, frame: AppendReply) -> None:
-        """Compare the hash in a follower's answer to entries."""
+    def append_reply_received(self, peer: str, frame: AppendReply) -> None:
+        """Compare the hash in a follower's reply to entries."""
         self._compare(peer, frame.applied_index, frame.applied_hash)
 
     def query_received(self, peer: str, frame: HashQuery) -> None:

@@ -121,7 +121,7 @@ class Election:
         return self._round
 
     def grant_received(self, *, voter: str, round_number: int, term: int) -> int:
-        """Count a grant; returns the number of grants in this round, 0 for another round's answer."""
+        """Count a grant; returns the number of grants in this round, 0 for another round's reply."""
         if round_number != self._round or term != self._asks_term:
             return 0
         self._granted.add(voter)
@@ -136,7 +136,7 @@ class Election:
             self._asks_term, self._has_given_way = 0, True
 
     def round_is_over(self) -> None:
-        """The campaign begins: ignore later answers to the current round."""
+        """The campaign begins: ignore later replies to the current round."""
         self._asks_term = 0
         self.deadline_ms += min(self._campaigns_count * BACKOFF_MS, BACKOFF_MAX_MS)
         self._campaigns_count += 1

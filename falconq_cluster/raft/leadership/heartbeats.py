@@ -70,7 +70,7 @@ class BeatTimer:
 
 
 class Heartbeats:
-    """One node's periodic tasks, and its answers to those of others."""
+    """One node's periodic tasks, and its replies to those of others."""
 
     def __init__(self, core: Core, leading: LeaderDuties, rest: LeaderRest, *, observe: Callable[[], None]) -> None:
         """`observe` is called when what this node knows of the leader may have changed outside a step."""
@@ -82,7 +82,7 @@ class Heartbeats:
         self._last_status_ms = 0
         self._stamp: object = None
         self._probed_ms = 0
-        self._answered_ms = 0
+        self._replied_ms = 0
         """When the bytes of a leader were last answered in place of its keepalives."""
 
     def beat(self, *, is_syncing: bool) -> None:
@@ -93,7 +93,7 @@ class Heartbeats:
             core.library.step_down()
             self._observe()
         self._rest.beat()
-        self._leading.beat(wants_answers=self._rest.wants_answers)
+        self._leading.beat(wants_replies=self._rest.wants_replies)
         self._send_status()
         if not is_syncing:
             self._probe_disk()
@@ -126,7 +126,7 @@ class Heartbeats:
         self._core.request_step()
 
     def bytes_arrived(self, peer: str) -> None:
-        """The peer is alive; its keepalives, or its answers to them, wait behind a large frame."""
+        """The peer is alive; its keepalives, or its replies to them, wait behind a large frame."""
         core = self._core
         if core.library.leads:
             if core.membership.counts(peer):
@@ -134,8 +134,8 @@ class Heartbeats:
         elif core.library.leader == peer:
             core.election.leader_heard()
             now = core.clock.monotonic_ms()
-            if now - self._answered_ms >= core.times.election_timeout_min_ms and not core.disk_health.is_hung():
-                self._answered_ms = now
+            if now - self._replied_ms >= core.times.election_timeout_min_ms and not core.disk_health.is_hung():
+                self._replied_ms = now
                 core.network.send(peer, KeepaliveReply(core.library.term, NO_ROUND))  # It confirms no read.
 
     def keepalive_received(self, peer: str, frame: Keepalive) -> None:

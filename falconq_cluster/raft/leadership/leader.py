@@ -69,7 +69,7 @@ class LeaderDuties:
         self.is_active = True
         self._has_proposed_to_form = False
         self._raised = 0
-        self._divergence.settled()  # A dispute of an earlier term may be too old to decide; answers raise it anew.
+        self._divergence.settled()  # A dispute of an earlier term may be too old to decide; replies raise it anew.
         core.log("leader_elected", term=core.library.term, last_index=core.journal.last_index)
         core.log_time.begin_leading(
             term=core.library.term,
@@ -209,27 +209,27 @@ class LeaderDuties:
 
     # Keepalives.
 
-    def beat(self, *, wants_answers: bool = True) -> None:
+    def beat(self, *, wants_replies: bool = True) -> None:
         """Send keepalives, unless this leader's disk stalls."""
         core = self._core
         if not core.library.leads or core.disk_health.is_stalled():
             return
         self._replication.note_lag()
         log_time_ms, elapsed_ms = core.log_time.lead_ms(), core.log_time.elapsed_ms()
-        number = self.confirming.begin_round() if wants_answers else NO_ROUND
+        number = self.confirming.begin_round() if wants_replies else NO_ROUND
         core.send_to_others(Keepalive(core.library.term, number, log_time_ms, elapsed_ms))
         self.confirming.settle()
         if self._divergence.is_disputed:
             core.send_to_others(HashQuery(self._divergence.disputed_index))
 
     def keepalive_reply_received(self, peer: str, frame: Frame) -> None:
-        """Count a follower's answer for the quorum and for read index rounds."""
+        """Count a follower's reply for the quorum and for read index rounds."""
         core = self._core
         assert isinstance(frame, KeepaliveReply)  # by the handler table
         self._replication.peer_heard(peer)
         if core.library.leads and frame.term == core.library.term and core.membership.counts(peer):
             core.library.mark_alive(peer)
-            self.confirming.answered(peer, frame.round)
+            self.confirming.reply_received(peer, frame.round)
             self.confirming.settle()
             self.begin_wanted_round()
 

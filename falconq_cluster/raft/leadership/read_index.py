@@ -36,7 +36,7 @@ class ReadIndexRounds:
         self._counts = counts
         self._self_counts = self_counts
         self._round = 0
-        self._answered: dict[str, int] = {}
+        self._replied: dict[str, int] = {}
         self._questions: deque[_Question] = deque()
         """In the order of arrival, so their rounds and indexes never decrease."""
 
@@ -54,10 +54,10 @@ class ReadIndexRounds:
         self._round += 1
         return self._round
 
-    def answered(self, peer: str, round_number: int) -> None:
-        """Note a peer's answer to a round of this term; a peer whose disk is not on record is ignored (P4)."""
+    def reply_received(self, peer: str, round_number: int) -> None:
+        """Note a peer's reply to a round of this term; a peer whose disk is not on record is ignored (P4)."""
         if self._counts(peer):
-            self._answered[peer] = max(self._answered.get(peer, 0), round_number)
+            self._replied[peer] = max(self._replied.get(peer, 0), round_number)
 
     def settle(self) -> None:
         """Answer the requests whose round a majority has confirmed."""
@@ -69,16 +69,16 @@ class ReadIndexRounds:
             question.told(question.index)
 
     def end(self) -> None:
-        """Fail all requests: earlier answers prove nothing after leadership ends."""
-        self._answered = {}
+        """Fail all requests: earlier replies prove nothing after leadership ends."""
+        self._replied = {}
         questions, self._questions = self._questions, deque()
         for question in questions:
             question.told(None)
 
     def _confirmed_round(self) -> int:
-        """The last round that a majority has answered; this node's own answer counts at once."""
+        """The last round that a majority has answered; this node's own reply counts at once."""
         voters = self._voters()
         rounds = [self._round] if self._self_counts() else []
-        rounds += [self._answered[voter] for voter in voters if voter in self._answered]
+        rounds += [self._replied[voter] for voter in voters if voter in self._replied]
         needed = len(voters) // 2 + 1
         return sorted(rounds, reverse=True)[needed - 1] if len(rounds) >= needed else 0

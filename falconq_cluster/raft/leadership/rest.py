@@ -29,7 +29,7 @@ class LeaderRest:
         timeout_ms = min(core.times.election_timeout_min_ms, core.times.leader_fallback_ms)
         self.interval_ms = max(core.times.heartbeat_ms, timeout_ms // SIGNS)
         """Between two heartbeats at rest."""
-        self._beats_per_answer = max(1, core.times.leader_fallback_ms // SIGNS // self.interval_ms)
+        self._beats_per_reply = max(1, core.times.leader_fallback_ms // SIGNS // self.interval_ms)
         self._calm_count = 0
         self._last_index = 0
         self._stamp: object = None
@@ -39,12 +39,12 @@ class LeaderRest:
         return self._calm_count >= CALM_BEATS
 
     @property
-    def wants_answers(self) -> bool:
-        return not self.is_resting or self._calm_count % self._beats_per_answer == 0
+    def wants_replies(self) -> bool:
+        return not self.is_resting or self._calm_count % self._beats_per_reply == 0
 
     @property
     def wants_step(self) -> bool:
-        """In a step the library sends its own heartbeat, whose answers carry the replicas' hashes (P18)."""
+        """In a step the library sends its own heartbeat, whose replies carry the replicas' hashes (P18)."""
         return not self.is_resting or self._calm_count % BEATS_PER_STEP == 0
 
     def beat(self) -> None:
@@ -56,7 +56,7 @@ class LeaderRest:
 
     def _is_calm(self) -> bool:
         core = self._core
-        since_ms = core.clock.monotonic_ms() - self._beats_per_answer * self.interval_ms - core.times.heartbeat_ms
+        since_ms = core.clock.monotonic_ms() - self._beats_per_reply * self.interval_ms - core.times.heartbeat_ms
         return (
             self._leading.may_take_commands
             and not self._leading.is_paused

@@ -55,7 +55,7 @@ class Admission:
         self.rivals_count = 0
         """Connections that were refused because another process of the name is connected."""
 
-    def judge(self, hello: Hello) -> str | None:
+    def check_hello(self, hello: Hello) -> str | None:
         """The reason to refuse this peer, or None; stops this node when the hello shows that it has no place."""
         membership = self._membership
         if hello.shard != membership.shard:

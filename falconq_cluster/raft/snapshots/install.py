@@ -31,7 +31,7 @@ from falconq_cluster.raft.snapshots.witnesses import Witnesses
 from falconq_cluster.storage.disk_errors import stop_for
 
 SECOND_OPINION_MS = 500
-"""Members have this long to report their hash of a snapshot; then the answers so far decide."""
+"""Members have this long to report their hash of a snapshot; then the replies so far decide."""
 CUT_AGAIN_MS = 1000
 JOURNAL_PINNED_TIMES = 4
 """Followers and transfers keep the journal up to this many times its usual size, or, while the disk has
@@ -169,7 +169,7 @@ class SnapshotInstall:
             core.library.follow(peer)
         core.election.leader_heard()
         if self.puller.pull is None and frame.index <= core.library.last_applied:
-            # The leader has missed this node's answers, and would offer a snapshot that is too late for ever.
+            # The leader has missed this node's replies, and would offer a snapshot that is too late for ever.
             core.promise(peer, SnapshotInstalled(frame.term, frame.index))
             core.request_step()
             return

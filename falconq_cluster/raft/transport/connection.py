@@ -238,17 +238,17 @@ class PeerConnection(asyncio.Protocol):
 
     def _handshake_received(self, message: bytes) -> None:
         try:
-            answer = self.handshake.receive(message)
+            reply = self.handshake.receive(message)
         except HandshakeError as error:
             if error.is_from_peer:
                 self.end(REFUSED_BY_PEER + error.reason)
             else:
-                self._refuse(error.reason, error.answer)
+                self._refuse(error.reason, error.reply)
             return
         if self._is_impostor():
             return
-        if answer is not None:
-            self._write(answer)
+        if reply is not None:
+            self._write(reply)
         if self.handshake.is_done:
             self._cancel_timer()
             self._watch_silence()
@@ -264,10 +264,10 @@ class PeerConnection(asyncio.Protocol):
         self._refuse(f"the certificate of {self.peer} is made out to {shown}")
         return True
 
-    def _refuse(self, reason: str, answer: bytes = b"") -> None:
+    def _refuse(self, reason: str, reply: bytes = b"") -> None:
         """End the connection; during the handshake the reason is also sent to the peer."""
         if not self.handshake.is_done:
-            self._write(answer or encode_refusal(reason))
+            self._write(reply or encode_refusal(reason))
         self.end(reason, is_abrupt=self.handshake.is_done)
 
     def _handshake_too_slow(self) -> None:

@@ -44,12 +44,12 @@ _REASON_CHARS_MAX = 300
 class HandshakeError(Exception):
     """The connection must not be used; `reason` says why."""
 
-    def __init__(self, reason: str, *, is_from_peer: bool = False, answer: bytes = b"") -> None:
+    def __init__(self, reason: str, *, is_from_peer: bool = False, reply: bytes = b"") -> None:
         super().__init__(reason)
         self.reason = reason
         self.is_from_peer = is_from_peer
         """Whether the peer refused; then it needs no refusal in return."""
-        self.answer = answer or encode_refusal(reason)
+        self.reply = reply or encode_refusal(reason)
         """The message for the peer, unless the peer refused."""
 
 
@@ -106,7 +106,7 @@ class PeerIdentity:
     """The other members."""
     hello: Callable[[], Hello]
     """Returns this node's current hello."""
-    judge: Callable[[Hello], str | None]
+    check_hello: Callable[[Hello], str | None]
     """The reason to refuse a member with this hello, or None."""
 
     def may_be_new(self, name: str) -> bool:
@@ -118,7 +118,7 @@ class PeerIdentity:
 
 
 class Referee(Protocol):
-    """Decides which of several connections to a peer is kept; each answer is a reason to close this one, or None."""
+    """Decides which of several connections to a peer is kept; each result is a reason to close this one, or None."""
 
     def may_prove(self) -> str | None:
         """Asked by the dialler after the challenge, before it proves itself."""
@@ -142,7 +142,7 @@ class Handshake(Protocol):
         """The first message, if this side sends it."""
 
     def receive(self, message: bytes) -> bytes | None:
-        """The answer to a message, or None. Raises: HandshakeError."""
+        """The reply to a message, or None. Raises: HandshakeError."""
 
 
 class DiallerHandshake:
@@ -176,7 +176,7 @@ class DiallerHandshake:
                 self._transcript.add(hello)
                 self._transcript.check(mac, "acceptor")
                 theirs = _read_hello(hello, self.peer)
-                _obey(self._identity.judge(theirs))
+                _obey(self._identity.check_hello(theirs))
                 self.hello = theirs
                 _obey(self._referee.may_take())
                 self.is_done = True
@@ -185,8 +185,8 @@ class DiallerHandshake:
                 if hello and self._has_proven and not self.is_done:
                     self._transcript.add(hello)
                     self._transcript.check(mac, "refuser")
-                    # The connection stays refused, but `judge` stops this node if the hello shows that it must.
-                    self._identity.judge(_read_hello(hello, self.peer))
+                    # The connection stays refused, but `check_hello` stops this node if the hello shows that it must.
+                    self._identity.check_hello(_read_hello(hello, self.peer))
                 raise _refused_by_peer(reason)
             case other:
                 raise HandshakeError(f"{type(other).__name__[1:]} came out of turn")
@@ -220,15 +220,15 @@ class AcceptorHandshake:
                 self._transcript.add(hello)
                 self._transcript.check(mac, "dialler")
                 theirs = _read_hello(hello, self.peer)
-                # This node may have been down while the dialler was added; `judge` knows whose record is newer.
+                # This node may have been down while the dialler was added; `check_hello` knows whose record is newer.
                 is_added = theirs.changes is not None and self.peer in theirs.changes.addresses
                 if self.peer not in self._identity.members and not is_added:
                     raise _no_member(self.peer)
-                refusal = self._identity.judge(theirs)
+                refusal = self._identity.check_hello(theirs)
                 own_hello = self._transcript.add(encode_frame(self._identity.hello()))
                 if refusal is not None:
                     shown = _Refusal(refusal[:_REASON_CHARS_MAX], own_hello, self._transcript.mac("refuser"))
-                    raise HandshakeError(refusal, answer=msgspec.msgpack.encode(shown))
+                    raise HandshakeError(refusal, reply=msgspec.msgpack.encode(shown))
                 self.hello = theirs
                 _obey(self._may_welcome(self.peer, self.channel))
                 return msgspec.msgpack.encode(_Welcome(own_hello, self._transcript.mac("acceptor")))

@@ -64,13 +64,13 @@ class PeerTransport:
         peers: Mapping[str, str],
         secrets: Sequence[bytes],
         hello: Callable[[], Hello],
-        judge: Callable[[Hello], str | None],
+        check_hello: Callable[[Hello], str | None],
         events: Callable[[], PeerEvents],
         limits: TransportLimits | None = None,
         resolve: Resolve | None = None,
         tls: Tls | None = None,
     ) -> None:
-        """`peers` maps members to "host:port" and is read at each dial; `judge` returns a reason to refuse a hello.
+        """`peers` maps members to "host:port" and is read at each dial; `check_hello` returns a reason for refusal.
 
         `secrets`: the first is this node's proof; the others are accepted from members that still use them.
         `events` returns the receiver, which may be made after this.
@@ -84,7 +84,7 @@ class PeerTransport:
         self._names = set(peers) - {node_id}
         self._added: Mapping[str, str] = {}
         """Addresses of peers that `peers` may not have."""
-        self._identity = PeerIdentity(node_id, secrets, self._names, hello, judge)
+        self._identity = PeerIdentity(node_id, secrets, self._names, hello, check_hello)
         self._peers = {name: self._make_peer(name) for name in sorted(self._names)}
         """Former peers stay: the ends of their connections are still to be reported."""
         self._is_started = False

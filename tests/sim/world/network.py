@@ -85,13 +85,13 @@ class NodeNetwork:
         process: Process,
         events: Callable[[], PeerEvents],
         hello: Callable[[], Hello],
-        judge: Callable[[Hello], str | None],
+        check_hello: Callable[[Hello], str | None],
     ) -> None:
         self._network = network
         self.process = process
         self.events = events
         self.hello = hello
-        self.judge = judge
+        self.check_hello = check_hello
 
     def send(self, peer: str, frame: Frame) -> None:
         self.process.touch("send")
@@ -343,7 +343,7 @@ class SimNetwork:
 
     def _accepts(self, node: NodeNetwork, hello: Hello) -> bool:
         reasons: list[str | None] = []
-        self.world.enter(node.process, lambda: reasons.append(node.judge(hello)))
+        self.world.enter(node.process, lambda: reasons.append(node.check_hello(hello)))
         if not reasons or not node.process.is_alive:
             return False
         if reasons[0] is not None:

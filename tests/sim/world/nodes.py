@@ -119,8 +119,8 @@ def build_node(cluster: SimCluster, host: Host, process: Process) -> RunningNode
     files = cluster.files(host, process)
     networks: list[NodeNetwork] = []
 
-    def make_network(events: Callable[[], PeerEvents], hello: object, judge: object) -> NodeNetwork:
-        networks.append(NodeNetwork(cluster.network, process, events, hello, judge))  # type: ignore[arg-type]
+    def make_network(events: Callable[[], PeerEvents], hello: object, check_hello: object) -> NodeNetwork:
+        networks.append(NodeNetwork(cluster.network, process, events, hello, check_hello))  # type: ignore[arg-type]
         return networks[0]
 
     def log(event: str, **fields: object) -> None:

@@ -16,10 +16,10 @@ OWN_SECRET = b"secret"
 def identity(name: str, *, secret: bytes = OWN_SECRET, hello: Hello | None = None) -> PeerIdentity:
     """A member of the cluster c1, which has the members a, b and c."""
 
-    def judge(theirs: Hello) -> str | None:
+    def check_hello(theirs: Hello) -> str | None:
         return None if theirs.cluster_id == "c1" else f"cluster {theirs.cluster_id} is not ours"
 
-    return PeerIdentity(name, [secret], {"a", "b", "c"} - {name}, lambda: hello or make_hello(name), judge)
+    return PeerIdentity(name, [secret], {"a", "b", "c"} - {name}, lambda: hello or make_hello(name), check_hello)
 
 
 def framed(message: bytes) -> bytes:

@@ -138,9 +138,12 @@ class Bench:
         self.settle()
 
     def _make_network(
-        self, events: Callable[[], PeerEvents], hello: Callable[[], f.Hello], judge: Callable[[f.Hello], str | None]
+        self,
+        events: Callable[[], PeerEvents],
+        hello: Callable[[], f.Hello],
+        check_hello: Callable[[f.Hello], str | None],
     ) -> HandNetwork:
-        self.judge = judge
+        self.check_hello = check_hello
         return self.network
 
     def restart(self, *, is_power_loss: bool = False) -> None:

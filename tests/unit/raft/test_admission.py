@@ -35,14 +35,14 @@ def formed() -> Hand:
 
 def refusal(hand: Hand, hello: f.Hello) -> str:
     """Of a peer; this node goes on."""
-    reason = hand.admission.judge(hello)
+    reason = hand.admission.check_hello(hello)
     assert not hand.stops
     return reason or ""
 
 
 def stop(hand: Hand, hello: f.Hello) -> str:
     """Of this node, for the hello that it hears."""
-    assert hand.admission.judge(hello)
+    assert hand.admission.check_hello(hello)
     (reason,) = hand.stops
     assert reason.exit_code == 78
     return reason.reason
@@ -101,7 +101,7 @@ def test_an_empty_node_that_listens_alone_forms_only_if_no_member_of_its_cluster
     if is_dialled:
         grown = MembersRecord("c", FORMED, 7, changes=MemberChanges(7, {"n2": "there:2", "n3": "there:3"}))
         hello = Hand().hello("n2", "d2", grown)
-        assert bench.judge(hello) is None
+        assert bench.check_hello(hello) is None
         bench.driver.core.membership.heard_hello("n2", hello)
     for _ in range(20):
         bench.advance(100)
@@ -323,7 +323,7 @@ def test_an_empty_disk_that_was_told_three_of_five_members_ends_with_78(make_ben
     bench = make_bench(is_formed=False)
     five = {f"n{number}": disk(f"n{number}") for number in range(1, 6)}
     hello = f.Hello("n2", CLUSTER, disk("n2"), False, "", five, 2, bench.clock.wall_ms())
-    assert "consists of n1, n2, n3, n4, n5" in (bench.judge(hello) or "")
+    assert "consists of n1, n2, n3, n4, n5" in (bench.check_hello(hello) or "")
     assert bench.stop.exit_code == 78
     assert bench.driver.is_stopped
 

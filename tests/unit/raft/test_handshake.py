@@ -29,11 +29,11 @@ def identity(
     secret: bytes = b"secret",
     second: bytes | None = None,
     hello: Hello | None = None,
-    judge: Callable[[Hello], str | None] = lambda _: None,
+    check_hello: Callable[[Hello], str | None] = lambda _: None,
 ) -> PeerIdentity:
     members = {"a", "b", "c"} - {name}
     secrets = [secret] if second is None else [secret, second]
-    return PeerIdentity(name, secrets, members, lambda: hello or make_hello(name), judge)
+    return PeerIdentity(name, secrets, members, lambda: hello or make_hello(name), check_hello)
 
 
 def dialler(
@@ -139,21 +139,21 @@ def _knowing(name: str, words: tuple[str, str | None]) -> PeerIdentity:
 
 def test_the_judge_of_either_side_can_refuse_with_its_reason():
     stern = "cluster c2 is not ours"
-    assert refused(dialler(), acceptor(who=identity("b", judge=lambda _: stern))) == stern
-    assert refused(dialler(who=identity("a", judge=lambda _: stern)), acceptor()) == stern
+    assert refused(dialler(), acceptor(who=identity("b", check_hello=lambda _: stern))) == stern
+    assert refused(dialler(who=identity("a", check_hello=lambda _: stern)), acceptor()) == stern
     assert refused(dialler(), acceptor(answer="another one goes on")) == "another one goes on"
 
 
 @pytest.mark.parametrize(("said", "shown"), [(b"disk-b", ["disk-b"]), (b"disk-x", [])])
 def test_a_dialler_that_is_refused_sees_the_proven_hello_of_who_refuses_it(said: bytes, shown: list[str]):
     seen: list[str] = []
-    one = dialler(who=identity("a", judge=lambda hello: seen.append(hello.disk_id)))
-    other = acceptor(who=identity("b", judge=lambda _: "no place"))
+    one = dialler(who=identity("a", check_hello=lambda hello: seen.append(hello.disk_id)))
+    other = acceptor(who=identity("b", check_hello=lambda _: "no place"))
     proof = answered(one, answered(other, opened(one)))
     with pytest.raises(HandshakeError, match="no place") as caught:
         other.receive(proof)
     with pytest.raises(HandshakeError):
-        one.receive(caught.value.answer.replace(b"disk-b", said))
+        one.receive(caught.value.reply.replace(b"disk-b", said))
     assert seen == shown
 
 

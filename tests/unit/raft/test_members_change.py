@@ -105,8 +105,8 @@ def test_settings_that_name_other_members_are_right_once_members_have_changed():
     hand = heard(JOINING, "n2")
     hand.record = MembersRecord("c", {"n1": "d1", "n4": "d4"}, 9, ("d2", "d3"), MemberChanges(9, {"n4": "there:1"}))
     hand.admission.check_self()
-    assert hand.admission.judge(hand.hello("n4", "d4", hand.record)) is None
-    assert "not another member" in str(hand.admission.judge(hand.hello("n3", "new", hand.record)))
+    assert hand.admission.check_hello(hand.hello("n4", "d4", hand.record)) is None
+    assert "not another member" in str(hand.admission.check_hello(hand.hello("n3", "new", hand.record)))
 
 
 @pytest.mark.parametrize(
@@ -119,20 +119,20 @@ def test_an_unknown_node_is_admitted_by_a_newer_record_of_this_cluster_that_name
     disks = {name: f"d{name[1:]}" for name in members.split()}
     record = MembersRecord(cluster_id, disks, index, (), MemberChanges(index, {"n4": "there:1"}))
     hand = heard(LEAVING)
-    assert (hand.admission.judge(hand.hello("n4", "d4", record)) is None) == is_admitted
+    assert (hand.admission.check_hello(hand.hello("n4", "d4", record)) is None) == is_admitted
 
 
 def test_a_removed_node_ends_when_it_hears_so():
     hand = heard(JOINING)
     newer = MembersRecord("c", {"n2": "d2", "n3": "d3"}, 9, ("d1",), MemberChanges(9, {}))
-    assert hand.admission.judge(hand.hello("n2", "d2", newer)) is not None
+    assert hand.admission.check_hello(hand.hello("n2", "d2", newer)) is not None
     assert (hand.stops[0].exit_code, "n1 was removed from the cluster" in hand.stops[0].reason) == (78, True)
 
 
 def test_a_node_that_is_not_added_yet_waits():
     hand = Hand(members=("n1", "n2", "n3", "n4"))
     record = MembersRecord("c", {"n2": "d2", "n3": "d3", "n4": "d4"}, 5)
-    assert "give all nodes the same" in str(hand.admission.judge(hand.hello("n2", "d2", record)))
+    assert "give all nodes the same" in str(hand.admission.check_hello(hand.hello("n2", "d2", record)))
     assert not hand.stops
 
 

@@ -122,7 +122,7 @@ def test_a_forming_node_says_why_a_member_can_not_connect_and_whom_to_start(form
 
 def test_two_processes_of_one_name_are_told_while_both_run(forming: Hand):
     forming.hear("n2", "d2")
-    assert forming.admission.judge(forming.hello("n2", "other"))
+    assert forming.admission.check_hello(forming.hello("n2", "other"))
     assert "two processes say that they are n2, with the disks d2 and other" in explain(forming.membership)[1]
     forming.now_ms += 10_000
     assert len(explain(forming.membership)) == 1

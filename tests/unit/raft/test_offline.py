@@ -152,5 +152,5 @@ def test_recovering_twice_is_the_same_as_once(stopped: Bench):
 def test_a_member_of_the_old_cluster_is_refused_by_the_recovered_one(stopped: Bench):
     run_recover(stopped)
     stopped.start()
-    refusal = stopped.judge(stopped.hello("n2")) or ""
+    refusal = stopped.check_hello(stopped.hello("n2")) or ""
     assert "belongs to cluster c1, n1 to the restored data r1" in refusal

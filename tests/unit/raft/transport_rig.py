@@ -119,7 +119,9 @@ class Member:
             peers=self.peers,
             secrets=[secret],
             hello=lambda: msgspec.structs.replace(make_hello(name, cluster_id=cluster_id), changes=changes),
-            judge=lambda hello: None if hello.cluster_id == cluster_id else f"cluster {hello.cluster_id} is not ours",
+            check_hello=lambda hello: (
+                None if hello.cluster_id == cluster_id else f"cluster {hello.cluster_id} is not ours"
+            ),
             events=lambda: self.events,
             limits=limits,
             resolve=resolve,

@@ -15,7 +15,7 @@ Result = dict[str, object]
 """The members of a response, by their names in the JSON protocol."""
 
 
-class QueueCall(Protocol):
+class QueueContext(Protocol):
     """One authenticated request about a queue, on any port."""
 
     caller: Caller
@@ -27,7 +27,7 @@ class QueueCall(Protocol):
     """The handler may set this, as in `Response`."""
 
 
-class Call(QueueCall, Protocol):
+class RequestContext(QueueContext, Protocol):
     """One authenticated request at the SQS port."""
 
     about: Subject | None
