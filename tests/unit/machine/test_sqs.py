@@ -175,6 +175,11 @@ def test_one_message_returns_out_of_turn_and_the_others_keep_their_order(suffix,
     assert problems_of(node) == []
 
 
+def test_the_receive_after_which_a_message_moves_counts_as_a_failure():
+    node, _ = with_dead_letters("", 5)
+    assert node.views.consumers.consumer("q", "sqs").failed_count == 5
+
+
 def test_a_limited_task_moves_the_oldest_messages():
     node, _ = with_dead_letters("", 5)
     node.command(StartLimitedMove(0, "dead", "task", "", 0, 2), Expire([], ["dead"]))

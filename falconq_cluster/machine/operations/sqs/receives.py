@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.deliver import DEAD_PER_ENTRY_MAX, Leased, LeasedRange
 from falconq_cluster.machine.delivery.consumers import add_in_flight
+from falconq_cluster.machine.delivery.failures import count_failures
 from falconq_cluster.machine.delivery.queue import Taken
 from falconq_cluster.machine.delivery.repeated_pulls import remember
 from falconq_cluster.machine.delivery.retries import recall, unsettled
@@ -38,6 +39,7 @@ def dead_letter_exhausted(tx: Transaction, topic: TopicState, consumer: Consumer
         if failed_count < topic.sqs.config.receives_max:
             continue
         del taken.returned[position]
+        count_failures(tx, topic, consumer, 1 if row.nonce else 0)
         taken.ranges = [found for found in taken.ranges if (found.partition, found.offset) != position]
         dead = replace(row, nonce=b"", until_ms=tx.elapsed_ms, failed_count=failed_count, reason=TOO_OFTEN, number=0)
         add_in_flight(tx, topic, consumer, position, dead)
