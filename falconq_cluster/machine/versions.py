@@ -71,6 +71,8 @@ SETTLED_GAPS_VERSION = 9
 """With `retention.acked`, settled messages count toward no limit, and become gaps while older ones are unsettled."""
 LONG_TURNS_VERSION = 9
 """In a large pull, a key delivers several messages in its turn."""
+LINK_LAST_VERSION = 9
+"""A topic's settings are checked before the shard of its dead-letter topic, so a refused request moves no family."""
 UNGROUPED_ORDER_VERSION = 9
 """In a fair SQS queue, messages without a group go before later messages."""
 PARTIAL_MOVES_VERSION = 9

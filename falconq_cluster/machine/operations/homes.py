@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from falconq_cluster.machine.commands.base import Refused, TopicRequest
 from falconq_cluster.machine.commands.codec import AnyOperation
 from falconq_cluster.machine.commands.directory import FIRST, NOWHERE, Entry, Home, Shard, ShardState
+from falconq_cluster.machine.commands.topics import SetTopic
 from falconq_cluster.machine.events import DirectoryChanged
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import DirectoryRow
@@ -22,6 +23,7 @@ from falconq_cluster.machine.state.directory import FAMILY_CHARS_MAX
 from falconq_cluster.machine.state.names import is_name
 from falconq_cluster.machine.state.state import State
 from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.machine.versions import LINK_LAST_VERSION
 
 WRONG_SHARD, FAMILY_MOVING, OTHER_SHARD = "wrong_shard", "family_moving", "other_shard"
 HOMES_MAX = 100_000
@@ -39,6 +41,8 @@ def fence(tx: Transaction, operation: AnyOperation) -> Refused | None:
             place(tx, topic, beside=linked)
         elif topic in state.topics and operation.deletes_topic:
             place(tx, topic)  # If it is created again, it must still be beside the topics that it worked with.
+    if isinstance(operation, SetTopic) and state.cluster.version >= LINK_LAST_VERSION:
+        linked = ""  # `set_topic` checks it after everything else.
     return misplaced(state, topic) or (not_beside(state, topic, linked) if linked else None)
 
 

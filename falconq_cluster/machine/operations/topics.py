@@ -26,6 +26,7 @@ from falconq_cluster.machine.commands.topics import (
 from falconq_cluster.machine.events import TopicChanged, TopicDeleted
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import AdditionRow
+from falconq_cluster.machine.operations.homes import not_beside
 from falconq_cluster.machine.state.names import is_name
 from falconq_cluster.machine.state.state import Deletion, State, TopicState, new_topic
 from falconq_cluster.machine.stored_settings import (
@@ -98,7 +99,8 @@ def set_topic(tx: Transaction, operation: SetTopic) -> TopicSet | Refused:
         mistakes = change_mistakes(topic.config, config)
     if mistakes:
         return Refused("bad_request", " ".join(sentence for _, sentence in mistakes))
-    refusal = _claim_dead_letter_topic(tx, config) if operation.given.dead_letter_topic else None
+    if named := operation.given.dead_letter_topic:
+        refusal = not_beside(tx.state, operation.topic, named) or _claim_dead_letter_topic(tx, config)
     if refusal is not None:
         return refusal
     quotas = NO_QUOTAS if topic is None else topic.quotas
