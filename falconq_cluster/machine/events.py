@@ -145,7 +145,7 @@ class MembersChanged(msgspec.Struct, frozen=True, gc=False):
 
 
 class DirectoryChanged(msgspec.Struct, frozen=True, gc=False):
-    """The directory of shards, or this group's copy of it, has changed."""
+    """The directory of shards, this group's copy of it, or the families that are to move here have changed."""
 
 
 Event = (

@@ -41,6 +41,7 @@ from falconq_cluster.machine.commands.deliver import (
 )
 from falconq_cluster.machine.commands.directory import ChangeDirectory, CopyDirectory, DeleteForeign, PlaceFamily
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveFromQueue, RedriveMessage
+from falconq_cluster.machine.commands.imports import ExpectFamilies, FinishImport, ImportRows
 from falconq_cluster.machine.commands.sqs import QueueCommand
 from falconq_cluster.machine.commands.topics import (
     ApplyRetention,
@@ -67,6 +68,7 @@ from falconq_cluster.machine.operations.edit import cancel_message, change_messa
 from falconq_cluster.machine.operations.erasure import erase_deleted
 from falconq_cluster.machine.operations.gaps import remove_settled
 from falconq_cluster.machine.operations.homes import fence
+from falconq_cluster.machine.operations.imports.imports import manage_import
 from falconq_cluster.machine.operations.leases.ack_and_append import ack_and_append
 from falconq_cluster.machine.operations.leases.ack_ranges import ack_ranges
 from falconq_cluster.machine.operations.leases.pull_and_settle import lease_each, lease_pull, settle
@@ -78,7 +80,8 @@ from falconq_cluster.machine.operations.sqs.queues import manage_queue
 from falconq_cluster.machine.operations.stream import open_stream
 from falconq_cluster.machine.operations.topics import delete_topic, set_topic
 from falconq_cluster.machine.rolling_hash import DIGEST_BYTES, hash_of_entry, hash_of_positions
-from falconq_cluster.machine.state.state import OriginState, State, read_state
+from falconq_cluster.machine.state.loading import read_state
+from falconq_cluster.machine.state.state import OriginState, State
 from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import FIRST_VERSION, KEY_QUEUES_VERSION, SORTED_CHANGES_VERSION
 from falconq_cluster.storage.store import Change, Reader
@@ -145,6 +148,11 @@ class Machine:
     @property
     def applied_index(self) -> int:
         return self._meta.applied_index
+
+    @property
+    def id_index(self) -> int:
+        """No message id or number was issued with a higher `Transaction.id_index`."""
+        return self._meta.applied_index + self._state.imports.id_shift
 
     @property
     def applied_term(self) -> int:
@@ -322,6 +330,8 @@ def _apply_operation(tx: Transaction, operation: AnyOperation) -> Result:
             return manage_token(tx, operation)
         case ChangeDirectory() | PlaceFamily() | CopyDirectory() | DeleteForeign():
             return manage_directory(tx, operation)
+        case ExpectFamilies() | ImportRows() | FinishImport():
+            return manage_import(tx, operation)
         case Expire():
             expire(tx, operation)
         case ReleaseScheduled():

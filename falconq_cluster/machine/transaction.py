@@ -32,7 +32,7 @@ _READS_PER_MESSAGE = 12
 
 
 def index_of(number: int) -> int:
-    """Log index of the entry that issued the number."""
+    """Returns `Transaction.id_index` of the entry that issued the number."""
     return number >> _ORDINAL_BITS
 
 
@@ -85,6 +85,7 @@ class Transaction:
         "elapsed_ms",
         "events",
         "grown",
+        "id_index",
         "index",
         "limits",
         "log_time_ms",
@@ -106,6 +107,8 @@ class Transaction:
         self.reader = reader
         self.limits = limits
         self.index = index
+        self.id_index = index + state.imports.id_shift
+        """This stands for the entry in message ids and numbers. It is the log index until a family has moved here."""
         self.log_time_ms = log_time_ms
         """For times that people compare with their clocks: timestamps, due times, ages. It may step forward."""
         self.elapsed_ms = elapsed_ms
@@ -165,13 +168,13 @@ class Transaction:
         if self._ordinal >> _ORDINAL_BITS:
             message = f"entry {self.index} issues more than {1 << _ORDINAL_BITS} numbers"
             raise ValueError(message)
-        number = self.index << _ORDINAL_BITS | self._ordinal
+        number = self.id_index << _ORDINAL_BITS | self._ordinal
         self._ordinal += 1
         return number
 
     def made(self, number: int) -> bool:
         """Whether this entry issued the number: its rows are not in the store yet."""
-        return index_of(number) == self.index
+        return index_of(number) == self.id_index
 
     def is_expired(self, not_after_ms: int) -> bool:
         """Whether the operation's deadline has passed (P10); 0 is no deadline."""

@@ -73,6 +73,8 @@ LONG_TURNS_VERSION = 9
 """In a large pull, a key delivers several messages in its turn."""
 LINK_LAST_VERSION = 9
 """A topic's settings are checked before the shard of its dead-letter topic, so a refused request moves no family."""
+FAMILY_MOVES_VERSION = 9
+"""A shard can import a family of topics from another one, and leases don't run out while a family is fenced."""
 UNGROUPED_ORDER_VERSION = 9
 """In a fair SQS queue, messages without a group go before later messages."""
 PARTIAL_MOVES_VERSION = 9

@@ -253,7 +253,7 @@ class Sampler:
 
     def _is_new(self, number: int) -> bool:
         """Whether the topic or consumer with this number was created after the previous sample began."""
-        return index_of(number) > self._read_index
+        return index_of(number) > self._read_index + self._machine().state.imports.id_shift
 
     def _read_topic(self, topic: _Topic, state: TopicState) -> Iterator[int]:
         shown, published = topic.shown, 0

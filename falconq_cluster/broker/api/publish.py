@@ -168,11 +168,11 @@ class PublishedRange(msgspec.Struct, frozen=True, gc=False):
         if count == 1:
             return [self.first]
         topic, partition, offset, priority, first_id, index, time_ms, due_ms, duplicate, level = astuple(self.first)
-        start = int(first_id.partition(".")[2])
+        head, _, start = first_id.partition(".")
         offsets = [None] * count if offset is None else range(offset, offset + count)
         return [
-            Published(topic, partition, own, priority, f"{index}.{number}", index, time_ms, due_ms, duplicate, level)
-            for number, own in enumerate(offsets, start)
+            Published(topic, partition, own, priority, f"{head}.{number}", index, time_ms, due_ms, duplicate, level)
+            for number, own in enumerate(offsets, int(start))
         ]
 
 

@@ -173,16 +173,16 @@ class Submission:
     def _record(self, result: Result | FalconQError, log_index: int, indexes: Sequence[int]) -> None:
         """Adds the outcome of the messages of one operation to the batch's result."""
         if type(result) is Appended or isinstance(result, AppendedMany):
-            self._add_ranges(result, log_index, indexes, is_duplicate=False)
+            self._add_ranges(result, log_index, indexes)
         elif isinstance(result, AppendedKeyed):
             others = result.others
             if result.appended is not None:
                 new = [index for number, index in enumerate(indexes) if number not in others] if others else indexes
-                self._add_ranges(result.appended, log_index, new, is_duplicate=False)
+                self._add_ranges(result.appended, log_index, new)
             for number, other in others.items():
                 self._record(other, log_index, indexes[number : number + 1])
         elif isinstance(result, Duplicate) and result.first is not None:
-            self._add_ranges(result.first, result.first_index, indexes, is_duplicate=True)
+            self._add_ranges(result.first, log_index, indexes, result.first_index)
         elif isinstance(result, Duplicate):
             forgotten = Published(result.topic, None, None, None, None, log_index, None, duplicate=True)
             self._result.ranges.append(PublishedRange(forgotten, indexes))
@@ -192,8 +192,10 @@ class Submission:
             self._result.errors.update(dict.fromkeys(indexes, error))
 
     def _add_ranges(
-        self, appended: Appended | AppendedMany, log_index: int, indexes: Sequence[int], *, is_duplicate: bool
+        self, appended: Appended | AppendedMany, log_index: int, indexes: Sequence[int], first_index: int = 0
     ) -> None:
+        """`first_index` is the first part of the ids if an earlier publish has appended the messages."""
+        id_index = first_index or log_index + self._proposals.views().state.imports.id_shift
         start = 0
         for part in appended.places if isinstance(appended, AppendedMany) else (appended,):
             first = Published(
@@ -201,11 +203,11 @@ class Submission:
                 part.partition,
                 None if part.due_ms else part.base_offset,
                 self._plan.config.levels[part.level],
-                f"{log_index}.{appended.first_id + start}",
-                log_index,
+                f"{id_index}.{appended.first_id + start}",
+                min(log_index, id_index),
                 appended.timestamp_ms,
                 part.due_ms or None,
-                is_duplicate,
+                first_index > 0,
                 part.level,
             )
             self._result.ranges.append(PublishedRange(first, indexes[start : start + part.count]))

@@ -56,6 +56,7 @@ from falconq_cluster.machine.commands.deliver import (
 )
 from falconq_cluster.machine.commands.directory import DirectoryOperation
 from falconq_cluster.machine.commands.edit import EditOperation, MessageChanged
+from falconq_cluster.machine.commands.imports import ImportOperation
 from falconq_cluster.machine.commands.sqs import SqsOperation
 from falconq_cluster.machine.commands.topics import (
     ApplyRetention,
@@ -99,6 +100,7 @@ ClientOperation = (
     | TokenOperation
     | MemberOperation
     | DirectoryOperation
+    | ImportOperation
     | SqsOperation
 )
 """Asked for by clients; these expire, and each says its size and the keys it may write."""

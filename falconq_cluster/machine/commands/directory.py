@@ -142,7 +142,7 @@ class CopiedToken(msgspec.Struct, frozen=True, array_like=True):
     quotas: Quotas
 
 
-class _DirectoryOperation(Operation, frozen=True):
+class ShardOperation(Operation, frozen=True):
     since: ClassVar[int] = SHARDS_VERSION
     topic: ClassVar[str] = ""
     not_after_ms: int
@@ -151,7 +151,7 @@ class _DirectoryOperation(Operation, frozen=True):
         return len(msgspec.msgpack.encode(self))
 
 
-class ChangeDirectory(_DirectoryOperation, frozen=True, tag=100):
+class ChangeDirectory(ShardOperation, frozen=True, tag=100):
     """Writes all entries in shard 0, or none if one of them has changed since it was read."""
 
     entries: tuple[Entry, ...]
@@ -160,7 +160,7 @@ class ChangeDirectory(_DirectoryOperation, frozen=True, tag=100):
         return KeysWritten(len(self.entries) + 1)
 
 
-class PlaceFamily(_DirectoryOperation, frozen=True, tag=101):
+class PlaceFamily(ShardOperation, frozen=True, tag=101):
     """Chooses a home for a topic's family in shard 0, unless it has one."""
 
     name: str
@@ -169,7 +169,7 @@ class PlaceFamily(_DirectoryOperation, frozen=True, tag=101):
         return KeysWritten(1)
 
 
-class CopyDirectory(_DirectoryOperation, frozen=True, tag=102):
+class CopyDirectory(ShardOperation, frozen=True, tag=102):
     """Adds entries to a group's copy, unless another copy was applied since this one was prepared."""
 
     state: CopyState
@@ -181,7 +181,7 @@ class CopyDirectory(_DirectoryOperation, frozen=True, tag=102):
         return KeysWritten(len(self.entries) + len(self.tokens) + 1)
 
 
-class DeleteForeign(_DirectoryOperation, frozen=True, tag=103):
+class DeleteForeign(ShardOperation, frozen=True, tag=103):
     """Deletes those of these topics whose families live in another shard."""
 
     topics: tuple[str, ...]

@@ -112,7 +112,7 @@ class RetentionScan(msgspec.Struct, frozen=True, array_like=True, gc=False):
     number: int
     """Of the topic."""
     index: int
-    """Applied when the scan began: it saw every consumer that had its number by then."""
+    """`Machine.id_index` when the scan began: it saw every consumer that had its number by then."""
     acked: list[tuple[int, int, int]]
     """(partition, level, offset before which every consumer has settled everything)."""
     erasable: list[tuple[int, int, int]]

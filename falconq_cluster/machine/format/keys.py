@@ -6,6 +6,9 @@
     04 token name                                                access token: digest, roles
     0a key of the entry                                          entry of the shards' directory
     0b                                                           state of this group's copy of that directory
+    0c family                                                    family that is to move to this shard
+    0d family                                                    time since which a family is paused by its fence
+    0e                                                           imports: the shift of ids, and the copy in progress
     10 topic name                                                topic: number, configuration
     11 topic number, partition                                   partition: offsets and counts per level
     12 topic number, consumer name                               consumer: number, settings, scheduling position
@@ -27,6 +30,7 @@
     41 topic number, log index, first number, count, due time    scheduled messages
     42 topic number, log index, first number, count              position of messages that entered with existing ids
     43 topic number, partition, level, offset, consumer number   message that the consumer dead-lettered
+    44 topic number, due key                                     due key that was reached while its topic was copied
     60 topic number, generation, 00 and key or 01 and producer   deduplicated append and its result
     61 topic number                                              generations of its deduplicated appends
     68 deletion number                                           topic or consumer being erased
@@ -49,6 +53,9 @@ ORIGIN = b"\x03"
 TOKEN = b"\x04"
 DIRECTORY = b"\x0a"
 DIRECTORY_COPY = b"\x0b"
+ARRIVAL = b"\x0c"
+PAUSE = b"\x0d"
+IMPORTS = b"\x0e"
 TOPIC = b"\x10"
 PARTITION = b"\x11"
 CONSUMER = b"\x12"
@@ -70,11 +77,13 @@ DUE = b"\x40"
 DELAYED = b"\x41"
 PLACED = b"\x42"
 DEAD_LETTERED = b"\x43"
+PARKED = b"\x44"
 DEDUPE = b"\x60"
 GENERATIONS = b"\x61"
 DELETION = b"\x68"
 
 OF_RETRIES = (RETRY, RETRY_DUE, RETRY_TALLY, ERRORS)
+OF_VERSION_9 = (*OF_RETRIES, PARKED)
 OF_TOPICS = (
     PARTITION,
     CONSUMER,
@@ -92,6 +101,7 @@ OF_TOPICS = (
     DELAYED,
     PLACED,
     DEAD_LETTERED,
+    PARKED,
     DEDUPE,
     GENERATIONS,
 )
@@ -242,6 +252,11 @@ def read_topic_number(key: bytes) -> int:
     return int.from_bytes(key[1:9], "big")
 
 
+def with_topic_number(key: bytes, topic: int) -> bytes:
+    """Returns the same key for another topic number. An empty key stays empty."""
+    return key and key[:1] + topic.to_bytes(8, "big") + key[9:]
+
+
 def partition_key(topic: int, partition: int) -> bytes:
     return PARTITION + _TOPIC_PART.pack(topic, partition)
 
@@ -340,6 +355,12 @@ def read_retry_due_key(key: bytes) -> DueRetry:
     return ready_ms, partition, offset
 
 
+def with_due_time(key: bytes, ready_ms: int) -> bytes:
+    """Returns the due key of the same retry at another time."""
+    topic, consumer, priority, _, partition, offset = _RETRY_DUE.unpack_from(key, 1)
+    return retry_due_key(topic, consumer, priority, (ready_ms, partition, offset))
+
+
 def retry_tally_key(topic: int, consumer: int, key: bytes) -> bytes:
     return RETRY_TALLY + _TOPIC_THING.pack(topic, consumer) + key
 
@@ -367,6 +388,14 @@ def due_key(waiting: Waiting) -> bytes:
 
 def read_due_key(key: bytes) -> Waiting:
     return Waiting._make(_DUE.unpack_from(key, 1))
+
+
+def parked_key(waiting: Waiting) -> bytes:
+    return PARKED + waiting.topic.to_bytes(8, "big") + due_key(waiting)
+
+
+def read_parked_key(key: bytes) -> Waiting:
+    return read_due_key(key[9:])
 
 
 def due_value(topic: str, size: int) -> bytes:

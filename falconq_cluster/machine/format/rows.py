@@ -114,6 +114,40 @@ class CopyRow(Row, frozen=True):
     state: CopyState
 
 
+class ArrivalRow(Row, frozen=True):
+    """A family that this shard is to fetch from its home."""
+
+    number: int
+    """Families with the same number move together, and the lowest number goes first."""
+
+
+class PauseRow(Row, frozen=True):
+    """A family whose topics this shard has, and which is fenced."""
+
+    since_ms: int
+    """The elapsed time at which its leases stopped running."""
+    position: int
+    """The position of the fence in the directory."""
+
+
+class Staging(msgspec.Struct, frozen=True, array_like=True):
+    """A copy in progress. Its rows are in the store, under topic numbers that no topic has yet."""
+
+    families: tuple[str, ...]
+    attempt: bytes
+    page_count: int
+    shift_ms: int
+    """This turns an elapsed time of the source into one of this shard."""
+    numbers: dict[int, int]
+    """The number of each topic here, by its number in the source."""
+
+
+class ImportsRow(Row, frozen=True):
+    id_shift: int = 0
+    """This is added to the log index in ids and numbers, so that new ones are above all that were imported."""
+    staging: Staging | None = None
+
+
 class RedriveRow(Row, frozen=True):
     """The pace of a redrive, and its end."""
 
@@ -173,7 +207,7 @@ class QueueRow(Row, frozen=True):
 
 
 class TopicRow(Row, frozen=True):
-    later_count: ClassVar[int] = 7
+    later_count: ClassVar[int] = 8
     number: int
     created_ms: int
     config: TopicConfig
@@ -197,6 +231,8 @@ class TopicRow(Row, frozen=True):
     sqs: QueueRow | None = None
     queue_ends: tuple[int, ...] = ()
     """The end of each partition when the topic's last SQS queue was deleted. The next queue starts there."""
+    first_number: int = 0
+    """The number that it had in the shard that created it, which SQS receipts name. It is 0 if it has never moved."""
 
 
 class DeletionRow(Row, frozen=True):

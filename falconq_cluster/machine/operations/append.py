@@ -217,7 +217,7 @@ def store(
     partition = topic.partitions[part.partition]
     level = partition.levels[part.level]
     base, count, size = partition.next_offset, part.count, len(part.records)
-    log_index, number = (tx.index, tx.message_count) if first_id is None else first_id
+    log_index, number = (tx.id_index, tx.message_count) if first_id is None else first_id
     header = BatchHeader(count, log_index, number, tx.log_time_ms, level.appended_count)
     value = pack_batch(header, part.records)
     expires_ms = 0
@@ -226,7 +226,7 @@ def store(
     if first_id is None:
         batch = RecordBatch(base, count, size, tx.log_time_ms, expires_ms)
     else:
-        entered = log_index, number, tx.index, tx.message_count
+        entered = log_index, number, tx.id_index, tx.message_count
         batch = RecordBatch(base, count, size, tx.log_time_ms, expires_ms, *entered)
         tx.put(keys.placed_key(topic.number, batch), PlacedRow(part.partition, part.level, base))
     tx.changes.append((keys.batch_key(level.prefix, batch), value))

@@ -114,7 +114,7 @@ def remember(
     row = DedupeRow(
         made_ms=tx.log_time_ms,
         sequence=dedupe_id.sequence,
-        log_index=tx.index,
+        log_index=tx.id_index,
         digest=_digest(operation, dedupe_id),
         partition=first.partition,
         level=first.level,
@@ -143,7 +143,7 @@ def remember_each(
     until_ms = tx.elapsed_ms + topic.config.dedupe_window_ms
     generation = _generation_until(tx, topic, until_ms)
     prefix = keys.dedupe_key(topic.number, generation.number, "", is_producer=False)
-    made_ms, index = tx.log_time_ms, tx.index
+    made_ms, index = tx.log_time_ms, tx.id_index
     partition, level, due_ms = appended.partition, appended.level, appended.due_ms
     offset, first_id, weight = appended.base_offset, appended.first_id, 0
     for name, digest in zip(names, digests, strict=True):

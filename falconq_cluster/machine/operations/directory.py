@@ -28,6 +28,7 @@ from falconq_cluster.machine.events import DirectoryChanged, TopicChanged
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import ConsumerRow, CopyRow, TokenRow, TopicRow, decode_row
 from falconq_cluster.machine.operations.homes import is_foreign, place, topics_of, write, write_next
+from falconq_cluster.machine.operations.imports.imports import see_home
 from falconq_cluster.machine.operations.topics import delete_topic
 from falconq_cluster.machine.state.state import State, add_consumer, add_topic
 from falconq_cluster.machine.transaction import Transaction
@@ -71,7 +72,7 @@ def _change(tx: Transaction, entries: tuple[Entry, ...]) -> Done | Refused:
     for entry in entries:
         old = directory.entries.get(entry.key)
         write_next(tx, entry)
-        _plant(tx, old, entry)
+        _follow(tx, old, directory.entries[entry.key])
     return Done()
 
 
@@ -94,7 +95,7 @@ def _copy(tx: Transaction, operation: CopyDirectory) -> Done | Refused:
         old = directory.entries.get(entry.key)
         if old is None or old.position < entry.position:
             write(tx, entry)
-            _plant(tx, old, entry)
+            _follow(tx, old, entry)
     if operation.tokens:
         tokens = tx.state.tokens = dict(tx.state.tokens)
         for name, token in sorted(operation.tokens.items()):
@@ -118,9 +119,15 @@ def _set_copy(tx: Transaction, copy: CopyState) -> None:
     tx.events.append(DirectoryChanged())
 
 
-def _plant(tx: Transaction, old: Entry | None, entry: Entry) -> None:
-    """Creates the topics of a family that has just moved here without messages."""
-    if not isinstance(entry, Home) or entry.seeds is None or entry.shard != tx.state.directory.copy.number:
+def _follow(tx: Transaction, old: Entry | None, entry: Entry) -> None:
+    if isinstance(entry, Home):
+        _plant(tx, old, entry)
+        see_home(tx, entry)
+
+
+def _plant(tx: Transaction, old: Entry | None, entry: Home) -> None:
+    """Creates the topics of a family that release 0.2.0 has moved here without messages."""
+    if entry.seeds is None or entry.shard != tx.state.directory.copy.number:
         return
     if isinstance(old, Home) and old.move_id == entry.move_id:
         return

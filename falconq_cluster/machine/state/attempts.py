@@ -73,6 +73,10 @@ class Attempts:
         self._known[_name(attempt.row.attempt, attempt.row.worker)] = attempt
         self._add(attempt.count)
 
+    def update(self, attempt: Attempt) -> None:
+        """Replaces a known attempt by one with the same ranges and expiry."""
+        self._known[_name(attempt.row.attempt, attempt.row.worker)] = attempt
+
     def drop(self, attempt: Attempt) -> None:
         del self._known[_name(attempt.row.attempt, attempt.row.worker)]
         self._add(-attempt.count)

@@ -47,6 +47,9 @@ class References:
                 self._unlinked.add((row.topic, row.consumer))
             elif not row.purged_to:
                 self._deleted.add(row.topic)
+        imports = reader.get(keys.IMPORTS)
+        if imports is not None and (staging := rows.decode_row(imports, rows.ImportsRow).staging) is not None:
+            self._deleted.update(staging.numbers.values())  # An unfinished copy need not be consistent.
 
     def see(self, key: bytes, row: rows.Row | BatchHeader | None) -> Iterator[str]:
         """What is wrong with the next pair, which `format.pairs` has read."""

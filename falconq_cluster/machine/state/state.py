@@ -8,46 +8,35 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection
 from dataclasses import dataclass, field
 
-from falconq_cluster.errors import CorruptionError
 from falconq_cluster.machine.commands.consumers import ConsumerConfig
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import (
-    AdditionRow,
-    AttemptRow,
+    ArrivalRow,
     ClusterRow,
     ConsumerRow,
-    CopyRow,
-    CursorRow,
     DeletionRow,
-    DirectoryRow,
-    GenerationsRow,
-    InFlightRow,
+    ImportsRow,
     KeyIndex,
-    LeaseRunRow,
-    OriginRow,
-    PartitionRow,
+    PauseRow,
     QueueRow,
     RedriveRow,
     RetryLine,
     TokenRow,
     TopicRow,
-    decode_row,
 )
-from falconq_cluster.machine.state.attempts import Attempt, AttemptCount, Attempts
+from falconq_cluster.machine.state.attempts import AttemptCount, Attempts
 from falconq_cluster.machine.state.dedupe_table import DedupeTable
 from falconq_cluster.machine.state.directory import Directory
-from falconq_cluster.machine.state.lease_runs import LeaseRun
 from falconq_cluster.machine.state.leases_in_flight import InFlight, InFlightCount
-from falconq_cluster.machine.state.levels import Cursor, PartitionState, read_cursors
+from falconq_cluster.machine.state.levels import Cursor, PartitionState
 from falconq_cluster.machine.state.names import Named
 from falconq_cluster.machine.state.sorted_table import SortedTable
 from falconq_cluster.machine.state.sqs_queues import SqsQueues
 from falconq_cluster.machine.stored_settings import NO_FAIRNESS, NO_QUOTAS, Fairness, Quotas, Retention, TopicConfig
-from falconq_cluster.storage.store import Reader
 
 
 @dataclass(slots=True)
@@ -183,7 +172,8 @@ class TopicState:
     fairness: Fairness = NO_FAIRNESS
     edited_ms: int = 0
     queue_ends: tuple[int, ...] = ()
-    """These ten are as in `rows.TopicRow`."""
+    first_number: int = 0
+    """These eleven are as in `rows.TopicRow`."""
     sqs: QueueRow | None = None
     """If this is set, the topic has the consumer `SQS_CONSUMER`."""
     retained_count: int = 0
@@ -197,6 +187,11 @@ class TopicState:
     """This grows with each change of its settings, messages and consumers since this process started."""
     last_erased: tuple[int, int] = field(default=(0, 0), compare=False)
     """The (partition, level) at which the next scan resumes erasure. It is not stored, and only guides scans."""
+
+    @property
+    def receipt_number(self) -> int:
+        """The number that SQS receipts name. It stays the same when the topic moves to another shard."""
+        return self.first_number or self.number
 
     @property
     def has_unerased(self) -> bool:
@@ -244,6 +239,7 @@ class TopicState:
             self.edited_ms,
             self.sqs,
             self.queue_ends,
+            self.first_number,
         )
 
     def configure(self, config: TopicConfig, version: int) -> None:
@@ -316,6 +312,10 @@ class State:
     """Access tokens by name: another mapping after each change."""
     topics: Named[TopicState] = field(default_factory=Named)
     directory: Directory = field(default_factory=Directory)
+    arrivals: Named[ArrivalRow] = field(default_factory=Named)
+    pauses: dict[str, PauseRow] = field(default_factory=dict)
+    """Both are by family."""
+    imports: ImportsRow = field(default_factory=ImportsRow)
     dedupe: DedupeTable = field(default_factory=DedupeTable)
     deletions: SortedTable[int, Deletion] = field(default_factory=SortedTable)
     """deletion number -> what is to be erased, oldest first."""
@@ -342,6 +342,15 @@ class State:
         """The number of the shard that this group serves as. It is NOWHERE without shards, or before it is accepted."""
         return self.directory.own_number(self.cluster.cluster_id)
 
+    def is_paused(self, topic: str) -> bool:
+        """Whether the topic's family is fenced, so that none of its leases and consumers may expire."""
+        return bool(self.pauses) and self.directory.family_of(topic) in self.pauses
+
+    @property
+    def staged_numbers(self) -> Collection[int]:
+        """The numbers of the topics that are being copied into the store."""
+        return () if self.imports.staging is None else self.imports.staging.numbers.values()
+
     def watch(self, topic: TopicState) -> None:
         """Update `trimmable` after the topic or its settings have changed."""
         if topic.config.retention != Retention() or topic.has_unerased or topic.may_have_trimmed_in_flight:
@@ -359,48 +368,6 @@ def new_topic(name: str, number: int, created_ms: int, config: TopicConfig, held
     return topic
 
 
-def read_state(reader: Reader) -> State:
-    """The state as the store holds it. Raises: CorruptionError."""
-    state = State()
-    cluster = reader.get(keys.CLUSTER)
-    if cluster is not None:
-        state.cluster = decode_row(cluster, ClusterRow)
-    for key, value in reader.scan(keys.ORIGIN, keys.prefix_end(keys.ORIGIN)):
-        origin = decode_row(value, OriginRow)
-        state.origins[key[1:].decode()] = OriginState(origin.epoch, origin.last_sequence, origin.nonce)
-    for key, value in reader.scan(keys.TOKEN, keys.prefix_end(keys.TOKEN)):
-        state.tokens[key[1:].decode()] = decode_row(value, TokenRow)
-    _read_directory(reader, state.directory)
-    topics: dict[int, TopicState] = {}
-    for key, value in reader.scan(keys.TOPIC, keys.prefix_end(keys.TOPIC)):
-        row = decode_row(value, TopicRow)
-        topics[row.number] = add_topic(state, key[1:].decode(), row)
-    for key, value in reader.scan(keys.DELETION, keys.prefix_end(keys.DELETION)):
-        deletion = decode_row(value, DeletionRow)
-        state.deletions[keys.read_deletion_key(key)] = Deletion(
-            deletion.topic, deletion.next_key, deletion.consumer, deletion.generation, deletion.purged_to
-        )
-    deleted = {deletion.topic for deletion in state.deletions.values() if deletion.is_topic}
-    _read_partitions(reader, topics, deleted)
-    for key, value in _scan_known(reader, keys.ADDITION, topics, deleted):
-        number, partition = keys.read_partition_key(key)
-        topics[number].additions[partition] = decode_row(value, AdditionRow).ends
-    for key, value in _scan_known(reader, keys.GENERATIONS, topics, deleted):
-        state.dedupe.read(keys.read_topic_number(key), decode_row(value, GenerationsRow))
-    _read_consumers(reader, topics, state)
-    for topic in state.topics.values():
-        state.watch(topic)
-        if sum(consumer.key_index is not None for consumer in topic.consumers.values()) > 1:
-            state.is_hash_ambiguous = True
-    for key, value in reader.scan(keys.DUE, keys.prefix_end(keys.DUE)):
-        waiting = keys.read_due_key(key)
-        state.delays.added(waiting.record_count, key)
-        if waiting.topic in topics and not keys.is_purged(waiting, topics[waiting.topic].purged_to):
-            topics[waiting.topic].delayed_count += waiting.record_count
-            topics[waiting.topic].delayed_bytes += keys.read_due_value(value)[1]
-    return state
-
-
 def add_topic(state: State, name: str, row: TopicRow) -> TopicState:
     """Adds the topic of a row to the state, without partitions and consumers."""
     topic = new_topic(name, row.number, row.created_ms, row.config, state.held_count)
@@ -409,6 +376,7 @@ def add_topic(state: State, name: str, row: TopicRow) -> TopicState:
     topic.redrive_left, topic.redrive_to, topic.redrive = row.redrive_left, row.redrive_to, row.redrive
     topic.quotas, topic.purged_to, topic.queue_ends = row.quotas, row.purged_to, row.queue_ends
     topic.tombstone_count, topic.fairness, topic.edited_ms = row.tombstone_count, row.fairness, row.edited_ms
+    topic.first_number = row.first_number
     state.set_queue(topic, row.sqs)
     state.topics[name] = topic
     return topic
@@ -435,70 +403,3 @@ def add_consumer(state: State, topic: TopicState, name: str, row: ConsumerRow) -
     topic.retry_count += consumer.retry_count
     topic.consumers[name] = consumer
     return consumer
-
-
-def _read_directory(reader: Reader, directory: Directory) -> None:
-    for _, value in reader.scan(keys.DIRECTORY, keys.prefix_end(keys.DIRECTORY)):
-        directory.put(decode_row(value, DirectoryRow).entry)
-    if (copy := reader.get(keys.DIRECTORY_COPY)) is not None:
-        directory.copy = decode_row(copy, CopyRow).state
-
-
-def _scan_known(
-    reader: Reader, prefix: bytes, topics: dict[int, TopicState], deleted: set[int]
-) -> Iterator[tuple[bytes, bytes]]:
-    """Rows below a prefix of `keys.OF_TOPICS`, except those of deleted topics. Raises: CorruptionError."""
-    for key, value in reader.scan(prefix, keys.prefix_end(prefix)):
-        number = keys.read_topic_number(key)
-        if number in topics:
-            yield key, value
-        elif number not in deleted:
-            raise CorruptionError(f"key {key.hex()} belongs to a topic that is neither there nor deleted")
-
-
-def _read_partitions(reader: Reader, topics: dict[int, TopicState], deleted: set[int]) -> None:
-    for key, value in _scan_known(reader, keys.PARTITION, topics, deleted):
-        number, partition_number = keys.read_partition_key(key)
-        row = decode_row(value, PartitionRow)
-        partition = topics[number].partitions[partition_number]
-        partition.next_offset = row.next_offset
-        for level, gap_count in zip(partition.levels, row.gap_counts, strict=False):
-            level.gap_count = gap_count
-        for level, counts in zip(partition.levels, row.levels, strict=False):
-            level.appended_count, level.appended_bytes = counts.appended_count, counts.appended_bytes
-            level.trimmed_count, level.trimmed_bytes = counts.trimmed_count, counts.trimmed_bytes
-            level.trimmed_to, level.trimmed_base = counts.trimmed_to, counts.trimmed_base
-            level.first_offset, level.first_ms = counts.first_offset, counts.first_ms
-            level.erased_to = counts.erased_to
-            level.tail_from = row.next_offset
-            topics[number].retained_count += level.retained_count
-            topics[number].retained_bytes += level.retained_bytes
-
-
-def _read_consumers(reader: Reader, topics: dict[int, TopicState], state: State) -> None:
-    consumers: dict[tuple[int, int], ConsumerState] = {}
-    deleted = {deletion.topic for deletion in state.deletions.values() if deletion.is_topic}
-    unlinked = {(deletion.topic, deletion.consumer) for deletion in state.deletions.values()}
-    for key, value in _scan_known(reader, keys.CONSUMER, topics, deleted):
-        topic_number, name = keys.read_consumer_key(key)
-        row = decode_row(value, ConsumerRow)
-        consumers[topic_number, row.number] = add_consumer(state, topics[topic_number], name, row)
-    for key, value in _scan_known(reader, keys.CURSOR, topics, deleted):
-        topic_number, consumer_number, partition = keys.read_cursor_key(key)
-        if (topic_number, consumer_number) in unlinked:
-            continue
-        consumers[topic_number, consumer_number].cursors[partition] = read_cursors(decode_row(value, CursorRow))
-    for key, value in _scan_known(reader, keys.ATTEMPT, topics, deleted):
-        topic_number, consumer_number, number = keys.read_attempt_key(key)
-        if (topic_number, consumer_number) in unlinked:
-            continue
-        consumers[topic_number, consumer_number].attempts.add(Attempt(number, decode_row(value, AttemptRow)))
-    for key, value in _scan_known(reader, keys.LEASE, topics, deleted):
-        topic_number, consumer_number, partition, offset = keys.read_lease_key(key)
-        if (topic_number, consumer_number) not in unlinked:
-            consumers[topic_number, consumer_number].in_flight.put(partition, offset, decode_row(value, InFlightRow))
-    for key, value in _scan_known(reader, keys.LEASE_RUN, topics, deleted):
-        topic_number, consumer_number, partition, base = keys.read_lease_key(key)
-        if (topic_number, consumer_number) not in unlinked:
-            run = LeaseRun.of_row(partition, base, decode_row(value, LeaseRunRow))
-            consumers[topic_number, consumer_number].in_flight.put_run(run)

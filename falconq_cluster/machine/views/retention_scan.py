@@ -44,7 +44,7 @@ class RetentionScanner:
         self.is_over = False
         """Whether the topic exceeds its limit of age or size."""
         self.is_done = False
-        self._index, self._limits = machine.applied_index, machine.limits
+        self._index, self._limits = machine.id_index, machine.limits
         self._log_time_ms, self._elapsed_ms = log_time_ms, elapsed_ms
         self._may_erase_gaps = machine.cluster.version >= ERASURE_GAPS_VERSION
         self._trimmed: dict[_Place, int] = {}

@@ -60,7 +60,7 @@ class SettledScan:
     machine: Machine
     topic: TopicState
     index: int
-    """The applied index at which `consumers` were listed."""
+    """`Machine.id_index` when `consumers` were listed."""
     consumers: list[ConsumerState]
     elapsed_ms: int
     found: list[SettledBatches] = field(default_factory=list)

@@ -21,18 +21,21 @@ class QueueView(msgspec.Struct, frozen=True, gc=False):
 
     row: QueueRow
     number: int
+    """The number that its receipts name."""
     levels: tuple[str, ...]
     is_fifo: bool
     has_delayed: bool
     retention_ms: int
     """The topic's retention, or 0 if it has no limit of time."""
+    created_index: int = 0
+    """The log index from which the topic has had its name, or a lower one."""
 
     def message_id(self, native_id: str) -> str:
         return message_id(self.row.id_seed, native_id)
 
     def existed_at(self, log_index: int) -> bool:
         """Whether this is the topic that had its name at that index, and not a later one."""
-        return index_of(self.number) <= log_index
+        return self.created_index <= log_index
 
 
 class QueueCounts(msgspec.Struct, frozen=True, gc=False):
@@ -53,9 +56,10 @@ class QueueViews:
         found = self._state.topics.get(topic)
         if found is None or found.sqs is None:
             return None
-        config = found.config
+        levels, retention_ms, has_delayed = found.config.levels, found.config.retention.ms, found.delayed_count > 0
+        created_index = index_of(found.number) - self._state.imports.id_shift
         return QueueView(
-            found.sqs, found.number, config.levels, is_fifo(topic), found.delayed_count > 0, config.retention.ms
+            found.sqs, found.receipt_number, levels, is_fifo(topic), has_delayed, retention_ms, created_index
         )
 
     def names(self, after: str, *, least: str = "") -> Iterator[str]:

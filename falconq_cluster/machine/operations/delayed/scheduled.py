@@ -74,7 +74,7 @@ def delay(tx: Transaction, topic: TopicState, part: Part) -> BatchPosition:
     """Schedules the part. The caller has validated it."""
     due_ms = due_ms_of(tx, part)
     ttl_ms = part.expires_ms - due_ms if part.expires_ms else part.ttl_ms
-    waiting = Waiting(due_ms, topic.number, tx.index, tx.message_count, part.count)
+    waiting = Waiting(due_ms, topic.number, tx.id_index, tx.message_count, part.count)
     wait(tx, topic, waiting, DelayedRow(part.partition, part.level, part.records, ttl_ms))
     tx.message_count += part.count
     return BatchPosition(part.partition, part.level, -1, part.count, due_ms)
@@ -105,7 +105,7 @@ def purge_delayed(tx: Transaction, topic: TopicState) -> None:
     """Removes all scheduled messages of the topic at once. Their keys are erased later, in bounded steps."""
     # Ids only rise, so one key separates the purged messages from those that are scheduled later.
     deletion = Deletion(
-        topic.number, topic.purged_to, purged_to=keys.delayed_from(topic.number, tx.index, tx.message_count)
+        topic.number, topic.purged_to, purged_to=keys.delayed_from(topic.number, tx.id_index, tx.message_count)
     )
     number = tx.next_number()
     tx.state.deletions[number] = deletion

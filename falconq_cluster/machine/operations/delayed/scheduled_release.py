@@ -43,6 +43,8 @@ def release_scheduled(tx: Transaction) -> None:
         if topic is not None and topic.number == waiting.topic and not keys.is_purged(waiting, topic.purged_to):
             topic.delayed_bytes -= size
             bytes_left -= _enter(tx, topic, waiting)
+        elif waiting.topic in tx.state.staged_numbers:
+            tx.changes.append((keys.parked_key(waiting), value))
     delays.next_ms, delays.front = next_ms, front
 
 

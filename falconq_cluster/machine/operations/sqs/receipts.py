@@ -52,7 +52,7 @@ def settle_receipts(tx: Transaction, topic: TopicState, receipts: Sequence[Recei
 
 def _settle(tx: Transaction, topic: TopicState, consumer: ConsumerState, receipt: Receipt) -> tuple[str, str] | None:
     """Returns the reason and the explanation if the receipt fails."""
-    if receipt.topic_number != topic.number:
+    if receipt.topic_number != topic.receipt_number:
         return FOREIGN_RECEIPT, "The receipt handle is not valid for this queue."
     held = unsettled(tx.key_store.rows, topic, consumer, receipt.partition, receipt.offset)
     if held is not None and not (held.is_stored and is_fifo(topic.name)):

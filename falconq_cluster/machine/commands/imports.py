@@ -1,0 +1,82 @@
+"""The operations with which a shard imports families of topics from their home (machine/operations/imports/)."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+import msgspec
+
+from falconq_cluster.machine.commands.base import KeysWritten
+from falconq_cluster.machine.commands.directory import Home, ShardOperation
+from falconq_cluster.machine.versions import FAMILY_MOVES_VERSION
+
+EXPECTED_MAX = 400
+"""The most families that move together."""
+
+
+class _ImportOperation(ShardOperation, frozen=True):
+    since: ClassVar[int] = FAMILY_MOVES_VERSION
+    travels_alone: ClassVar[bool] = True
+    """It reads the store, which must have all earlier changes."""
+    families: tuple[str, ...]
+
+    def keys_written(self, _partitions: int) -> KeysWritten:
+        return KeysWritten(len(self.families) + 1)
+
+
+class ExpectFamilies(_ImportOperation, frozen=True, tag=104):
+    """Record that these families are to move here together, or that they no longer are."""
+
+    is_expected: bool
+
+
+class _PageOperation(_ImportOperation, frozen=True):
+    attempt: bytes
+    """Random bytes that stand for one copy from its first page on."""
+    sequence: int
+    """The number of earlier pages. A first page ends any other attempt."""
+    log_time_ms: int
+    elapsed_ms: int
+    """Both are the source's times when it made the page."""
+
+
+class ImportRows(_PageOperation, frozen=True, tag=105):
+    """Store rows of the source, under topic numbers of this shard that no topic has yet."""
+
+    adds_messages: ClassVar[bool] = True
+    rows: list[tuple[bytes, bytes | None]]
+    """The keys are distinct. None deletes a row."""
+
+    def size_bytes(self) -> int:
+        names = sum(len(family) + 8 for family in self.families)
+        return 128 + names + sum(len(key) + len(value or b"") + 8 for key, value in self.rows)
+
+    def keys_written(self, _partitions: int) -> KeysWritten:
+        return KeysWritten(len(self.rows) + 1)
+
+
+class MovedTopic(msgspec.Struct, frozen=True, array_like=True):
+    """What the source has of a topic outside the rows below its number."""
+
+    name: str
+    row: bytes
+    """Its stored `TopicRow`."""
+    delayed_count: int
+    delayed_bytes: int
+    deletions: tuple[bytes, ...]
+    """A stored `DeletionRow` for each part of it that is not erased yet."""
+
+
+class FinishImport(_PageOperation, frozen=True, tag=106):
+    """Turn a complete copy into topics. They stay fenced until the directory names this shard as their home."""
+
+    fences: tuple[Home, ...]
+    """The source's entry of each family when it made the last page."""
+    paused_ms: tuple[int, ...]
+    """The source's elapsed time at which each family was fenced."""
+    id_index: int
+    """The source's `Machine.id_index`."""
+    topics: tuple[MovedTopic, ...]
+
+
+ImportOperation = ExpectFamilies | ImportRows | FinishImport

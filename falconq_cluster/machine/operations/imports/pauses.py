@@ -1,0 +1,61 @@
+"""Pauses: a fence stops a family's clients, so it must stop the clocks of their leases too.
+
+The pause begins when the family's home learns of the fence, and travels with the family. Wherever the family serves
+next, the leases that were running get the whole pause added.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from falconq_cluster.machine.commands.directory import NOWHERE, Home
+from falconq_cluster.machine.delivery.consumers import add_in_flight
+from falconq_cluster.machine.events import InFlightChanged
+from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.rows import PauseRow
+from falconq_cluster.machine.operations.homes import topics_of
+from falconq_cluster.machine.state.attempts import Attempt
+from falconq_cluster.machine.state.lease_runs import LeaseRun
+from falconq_cluster.machine.state.state import ConsumerState, TopicState
+from falconq_cluster.machine.transaction import Transaction
+
+
+def follow_fence(tx: Transaction, home: Home) -> None:
+    """Begins or ends the family's pause, after its entry in the directory has changed."""
+    state, is_own = tx.state, home.shard == tx.state.directory.copy.number
+    known = state.pauses.get(home.family)
+    if home.moving_to != NOWHERE:
+        if is_own and known is None:
+            pause(tx, home, tx.elapsed_ms)
+    elif known is not None:
+        del state.pauses[home.family]
+        tx.delete(keys.PAUSE + home.family.encode())
+        for name in topics_of(state, home.family) if is_own else ():
+            for consumer in state.topics[name].consumers.values():
+                _resume(tx, state.topics[name], consumer, known.since_ms)
+
+
+def pause(tx: Transaction, fence: Home, since_ms: int) -> None:
+    row = tx.state.pauses[fence.family] = PauseRow(since_ms, fence.position)
+    tx.put(keys.PAUSE + fence.family.encode(), row)
+
+
+def _resume(tx: Transaction, topic: TopicState, consumer: ConsumerState, since_ms: int) -> None:
+    in_flight, pause_ms = consumer.in_flight, max(tx.elapsed_ms - since_ms, 0)
+    singles = [held for held in in_flight if not in_flight.runs.find(held.partition, held.offset)]
+    for held in sorted(singles, key=lambda held: (held.partition, held.offset)):
+        if held.row.nonce and held.row.until_ms > since_ms:
+            extended = replace(held.row, until_ms=held.row.until_ms + pause_ms)
+            add_in_flight(tx, topic, consumer, (held.partition, held.offset), extended)
+    for run in [run for run in in_flight.runs if run.lease.until_ms > since_ms]:
+        lease = replace(run.lease, until_ms=run.lease.until_ms + pause_ms)
+        longer = LeaseRun(run.partition, run.base, lease, run.members)
+        while run.members:
+            in_flight.drop_from_run(run, run.first_offset, run.count_from(run.first_offset))
+        in_flight.put_run(longer)
+        tx.run_changed(topic, consumer, longer)
+    for attempt in [each for each in consumer.attempts if each.row.leased_until_ms > since_ms]:
+        row = replace(attempt.row, leased_until_ms=attempt.row.leased_until_ms + pause_ms)
+        consumer.attempts.update(Attempt(attempt.number, row))
+        tx.put(keys.attempt_key(topic.number, consumer.number, attempt.number), row)
+    tx.events.append(InFlightChanged(topic.name, consumer.name))
