@@ -78,6 +78,16 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         os.nice(NICE - os.nice(0))
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport():
+    """A worker can't send a lone surrogate, so one in the output of a test for bad text would end the whole run."""
+    report = yield
+    report.sections = [(title, text.encode(errors="backslashreplace").decode()) for title, text in report.sections]
+    if report.failed and report.longreprtext.encode(errors="replace").decode() != report.longreprtext:
+        report.longrepr = report.longreprtext.encode(errors="backslashreplace").decode()
+    return report
+
+
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """Shows the seconds of all tests of a folder, with their fixtures, the longest first."""
     seconds: defaultdict[str, float] = defaultdict(float)

@@ -19,7 +19,15 @@ from tempfile import TemporaryDirectory
 from msgspec.structs import replace
 
 from falconq_cluster.machine.commands.access import CreateLimitedToken, CreateToken
-from falconq_cluster.machine.commands.append import Append, AppendDeduped, AppendEach, AppendMany, DedupeId, Part
+from falconq_cluster.machine.commands.append import (
+    Append,
+    AppendDeduped,
+    AppendEach,
+    AppendMany,
+    DedupeId,
+    Part,
+    ReleaseScheduled,
+)
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.cluster import AddMember, Form, OpenOrigin, RaiseVersion
 from falconq_cluster.machine.commands.codec import AnyOperation, Command, encode_command, encode_entry
@@ -67,6 +75,7 @@ from falconq_cluster.machine.commands.directory import (
     TopicSeed,
 )
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveMessage
+from falconq_cluster.machine.commands.imports import ExpectFamilies, FinishImport, ImportRows, MovedTopic
 from falconq_cluster.machine.commands.sqs import (
     CancelMove,
     DeleteQueue,
@@ -102,6 +111,7 @@ from falconq_cluster.machine.stored_settings import (
     TopicSettings,
 )
 from falconq_cluster.machine.versions import LATEST_VERSION
+from falconq_cluster.machine.views.export import Export
 from falconq_cluster.machine.views.retention_scan import remove_settled_now, trim_now
 from falconq_cluster.raft.journal.journal import Journal
 from falconq_cluster.raft.membership.disk_identity import load_or_create_identity
@@ -112,6 +122,7 @@ from falconq_cluster.sqs.queue_settings import config_of, default_attributes
 from falconq_cluster.storage.files import RealFileSystem
 from falconq_cluster.storage.leveldb import LevelStore
 from tests.stored.opened import archive_of, without_owner
+from tests.unit.machine.helpers import Node
 
 RELEASED_VERSION = 8
 """The cluster version of the latest release."""
@@ -260,8 +271,32 @@ def queue(name: str, target: str = "", delay_ms: int = 0) -> SetQueue:
     return SetQueue(0, name, 0, config)
 
 
+def _import(machine: Machine) -> Iterator[bytes]:
+    """Yields the entries that import one family, which stays fenced, and begin to copy a second one."""
+    source, directory = Node(), machine.state.directory
+    source.command(append("imported", "100", "101"), lease("imported", "c", 1))
+    source.command(AppendMany(0, "staged", [Part(0, 0, 1, records("102"), delay_ms=1)], may_create=True))
+    source.stepped_ms = 1000
+
+    def entry(operation: AnyOperation) -> bytes:
+        return encode_entry(encode_command(Command("", 0, 0, [operation])), machine.log_time_ms, machine.elapsed_ms)
+
+    def page(family: str) -> ImportRows:
+        return Export(source.machine, (family,), family.encode()).next_page(source.elapsed_ms)[0]
+
+    yield entry(ChangeDirectory(0, (Home(0, "imported", 3, moving_to=FIRST), Home(0, "staged", 3))))
+    yield entry(ExpectFamilies(0, ("imported", "staged"), is_expected=True))
+    yield entry(first := page("imported"))
+    topic = MovedTopic("imported", encode_row(source.machine.state.topics["imported"].row()), 0, 0, ())
+    head = 0, first.families, first.attempt, 1, first.log_time_ms, first.elapsed_ms
+    yield entry(FinishImport(*head, (directory.moving["imported"],), (first.elapsed_ms,), 1000, (topic,)))
+    yield entry(page("staged"))
+    yield entry(ReleaseScheduled())
+
+
 def _erasure(machine: Machine) -> Iterator[bytes]:
     """Yields the last entries, which depend on the state that the others leave."""
+    yield from _import(machine)
     for scan in (partial(trim_now, machine, ["gaps"]), partial(remove_settled_now, machine, "straggler")):
         command = Command("", 0, 0, [scan(machine.log_time_ms)])
         yield encode_entry(encode_command(command), machine.log_time_ms, machine.elapsed_ms)

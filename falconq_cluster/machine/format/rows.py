@@ -138,8 +138,8 @@ class Staging(msgspec.Struct, frozen=True, array_like=True):
     page_count: int
     shift_ms: int
     """This turns an elapsed time of the source into one of this shard."""
-    numbers: dict[int, int]
-    """The number of each topic here, by its number in the source."""
+    numbers: tuple[tuple[int, int], ...]
+    """Each topic's number in the source, and its number here."""
 
 
 class ImportsRow(Row, frozen=True):

@@ -111,8 +111,8 @@ def _settled_count(state: State, topic: TopicState, coming_count: int = 0) -> in
     needed_count = 0
     for consumer in consumers.values():
         needed_count += topic.retained_count + consumer.unsettled_count
-        for number, cursors in consumer.cursors.items():
-            for cursor, level in zip(cursors, topic.partitions[number].levels, strict=False):
+        for partition in topic.partitions:
+            for cursor, level in zip(consumer.cursors.get(partition.number, ()), partition.levels, strict=False):
                 needed_count -= level.retained_count - cursor.left_count(level)
     return max(topic.retained_count - needed_count, 0)
 

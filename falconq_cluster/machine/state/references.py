@@ -49,7 +49,7 @@ class References:
                 self._deleted.add(row.topic)
         imports = reader.get(keys.IMPORTS)
         if imports is not None and (staging := rows.decode_row(imports, rows.ImportsRow).staging) is not None:
-            self._deleted.update(staging.numbers.values())  # An unfinished copy need not be consistent.
+            self._deleted.update(dict(staging.numbers).values())  # An unfinished copy need not be consistent.
 
     def see(self, key: bytes, row: rows.Row | BatchHeader | None) -> Iterator[str]:
         """What is wrong with the next pair, which `format.pairs` has read."""

@@ -349,7 +349,7 @@ class State:
     @property
     def staged_numbers(self) -> Collection[int]:
         """The numbers of the topics that are being copied into the store."""
-        return () if self.imports.staging is None else self.imports.staging.numbers.values()
+        return () if self.imports.staging is None else [own for _, own in self.imports.staging.numbers]
 
     def watch(self, topic: TopicState) -> None:
         """Update `trimmable` after the topic or its settings have changed."""

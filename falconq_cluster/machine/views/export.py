@@ -91,7 +91,7 @@ class Export:
             yield key, reader.get(key)
         for topic in self._topics():
             number = topic.number.to_bytes(8, "big")
-            for prefix in keys.OF_TOPICS:
+            for prefix in () if self._scanned_to.get(number) == _END else keys.OF_TOPICS:
                 start, stop = keys.topic_range(prefix, topic.number)
                 for key, value in reader.scan(max(start, self._scanned_to.get(number, b"")), stop):
                     self._scanned_to[number] = key + b"\0"

@@ -71,7 +71,7 @@ class Reference:
         self._queues = QueueModel(QUEUES)
         self.kept = KeepModel(self.store)
         self.orders = OrderModel(ORDERED_TOPICS)
-        self.tenants = TenantModel()
+        self.tenants = TenantModel(self.store)
         self._sequences: set[tuple[str, int, int]] = set()
         for number, (entry, term) in enumerate(zip(committed.entries, committed.terms, strict=True)):
             self._apply(number + 1, term, entry)

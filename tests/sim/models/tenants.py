@@ -18,12 +18,13 @@ from falconq_cluster.machine.commands.codec import AnyOperation, Result
 from falconq_cluster.machine.commands.consumers import ConsumerSet, Seek
 from falconq_cluster.machine.commands.deliver import Leased, LeasePull, LeaseSettled, Pulled, Range, Settle, SettleKind
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, MessageChanged
-from falconq_cluster.machine.commands.topics import Purged, TopicSet
+from falconq_cluster.machine.commands.topics import Purged, RemoveSettled, TopicSet
 from falconq_cluster.machine.format.records import iter_records
 from falconq_cluster.machine.machine import Applied
 from falconq_cluster.machine.state.state import State, TopicState
 from falconq_cluster.machine.stored_settings import BY_KEY, NO_FAIRNESS, Fairness
 from falconq_cluster.machine.views.topics import Views
+from falconq_cluster.storage.store import Reader
 from tests.sim.clients.tenants import FIFO, MESSAGES_PER_KEY, TENANTS
 from tests.sim.world.time import Violation
 from tests.unsettled import all_unsettled
@@ -62,11 +63,13 @@ class Consumer:
 class TenantModel:
     """Follows the topic `TENANTS`."""
 
-    def __init__(self) -> None:
+    def __init__(self, store: Reader) -> None:
+        self._store = store
         self._stored: dict[Position, Message] = {}
         self._consumers: dict[str, Consumer] = {}
         self._fairness = NO_FAIRNESS
-        self._edit_count = 0
+        self._skipped_count = 0
+        """The tombstones of edits and the messages in gaps, which a consumer may count as lost."""
         self.delivered_count = 0
 
     def applied(self, applied: Applied, operations: Sequence[AnyOperation], state: State, views: Views) -> None:
@@ -80,7 +83,7 @@ class TenantModel:
                     self._applied(applied, operation, result)
                 except Violation as violation:
                     raise Violation(f"entry {applied.index}: {operation} -> {result}: {violation}") from violation
-        self._check_trimming(topic)
+        self._check_trimming(topic, any(isinstance(each, RemoveSettled) for each in operations))
         for name, consumer in self._consumers.items():
             self._check_counts(views, topic, name, consumer)
 
@@ -132,7 +135,7 @@ class TenantModel:
             if message not in consumer.waiting:
                 raise Violation(f"{message} is edited after a consumer has received it")
             consumer.waiting.remove(message)
-        self._edit_count += 1
+        self._skipped_count += 1
         self._forget_turns()
         return message
 
@@ -141,9 +144,15 @@ class TenantModel:
         for consumer in self._consumers.values():
             consumer.owed.clear()
 
-    def _check_trimming(self, topic: TopicState) -> None:
-        stored = self._stored.values()
-        gone = [each for each in stored if topic.partitions[each.partition].levels[each.level].is_trimmed(each.offset)]
+    def _check_trimming(self, topic: TopicState, has_new_gaps: bool) -> None:
+        def is_gone(message: Message) -> bool:
+            level = topic.partitions[message.partition].levels[message.level]
+            return level.is_trimmed(message.offset) or (
+                has_new_gaps and level.last_batch(self._store, message.offset).is_gap
+            )
+
+        gone = list(filter(is_gone, self._stored.values()))
+        self._skipped_count += len(gone) if has_new_gaps else 0
         for name, consumer in self._consumers.items() if topic.config.retention.acked else ():
             if needed := [each for each in gone if each in consumer.waiting or each in consumer.unsettled]:
                 raise Violation(f"retention has removed {needed}, which {name} has not settled")
@@ -171,7 +180,7 @@ class TenantModel:
             for level, cursor in zip(partition.levels, topic.consumers[name].cursors_of(partition), strict=True):
                 lag += cursor.left_count(level)
                 lost_count += cursor.lost_count
-        if lag < len(consumer.waiting) or lost_count > consumer.lost_max + self._edit_count:
+        if lag < len(consumer.waiting) or lost_count > consumer.lost_max + self._skipped_count:
             raise Violation(f"{name} has a lag of {lag} and has lost {lost_count}: {consumer}")
 
     def _pulled(self, consumer: Consumer, ranges: Sequence[Range], lease: LeasePull | None) -> None:

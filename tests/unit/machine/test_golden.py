@@ -371,6 +371,14 @@ ROWS = [
     ),
     (rows.RetryTallyRow(2, ((0, 1), (0, 3))), "01920292920001920003"),
     (rows.ErrorsRow((rows.LastError("e", 7, 2),)), "01919193a1650702"),
+    (rows.ArrivalRow(5), "019105"),
+    (rows.PauseRow(7, 3), "01920703"),
+    (rows.ImportsRow(9, rows.Staging(("f",), b"a", 2, -5, ((1, 4),))), "0192099591a166c4016102fb91920104"),
+    (rows.PartitionRow(0, 3, [], (2,)), "01940003909102"),
+    (
+        rows.ConsumerRow(1, 2, -1, open_turns=((0, 3),)),
+        "01dc00100102ff9090959200000000ce240c840000c20000c4000001c0900091920003",
+    ),
 ]
 
 

@@ -29,6 +29,7 @@ def release_scheduled(tx: Transaction) -> None:
     if tx.changes:
         return
     keys_left, bytes_left = tx.limits.release_keys_max, tx.limits.release_bytes_max
+    staged = frozenset(tx.state.staged_numbers)
     delays, next_ms, front = tx.state.delays, None, keys.prefix_end(keys.DUE)
     for key, value in tx.reader.scan(delays.front, front):
         waiting = keys.read_due_key(key)
@@ -43,7 +44,7 @@ def release_scheduled(tx: Transaction) -> None:
         if topic is not None and topic.number == waiting.topic and not keys.is_purged(waiting, topic.purged_to):
             topic.delayed_bytes -= size
             bytes_left -= _enter(tx, topic, waiting)
-        elif waiting.topic in tx.state.staged_numbers:
+        elif waiting.topic in staged:
             tx.changes.append((keys.parked_key(waiting), value))
     delays.next_ms, delays.front = next_ms, front
 

@@ -59,7 +59,7 @@ def manage_import(tx: Transaction, operation: ImportOperation) -> Done | Refused
             return _SUPERSEDED
         _discard(tx)
         # The page is older than this entry, so the shift is too large if anything, and ends no promise early.
-        staging = Staging(operation.families, operation.attempt, 0, tx.elapsed_ms - operation.elapsed_ms, {})
+        staging = Staging(operation.families, operation.attempt, 0, tx.elapsed_ms - operation.elapsed_ms, ())
     if operation.sequence != staging.page_count:
         return Done() if operation.sequence < staging.page_count else _SUPERSEDED
     return _stage(tx, staging, operation) if isinstance(operation, ImportRows) else _finish(tx, staging, operation)
@@ -138,7 +138,7 @@ def _stage(tx: Transaction, staging: Staging, operation: ImportRows) -> Done:
         else:
             tx.delete(keys.parked_key(waiting := waiting._replace(topic=numbers[of_source])))
             _schedule(tx, waiting, value)
-    _set_staging(tx, replace(staging, page_count=staging.page_count + 1, numbers=numbers))
+    _set_staging(tx, replace(staging, page_count=staging.page_count + 1, numbers=tuple(numbers.items())))
     return Done()
 
 
@@ -166,20 +166,21 @@ def _finish(tx: Transaction, staging: Staging, operation: FinishImport) -> Done 
         for left_over in list(topics_of(state, fence.family)):
             delete_topic(tx, DeleteTopic(NO_DEADLINE, left_over, ANY_VERSION))
         pause(tx, fence, since_ms + staging.shift_ms)
-    _discard(tx, kept={_load(tx, staging, moved) for moved in operation.topics})
+    numbers = dict(staging.numbers)
+    _discard(tx, kept={_load(tx, moved, numbers, staging.shift_ms) for moved in operation.topics})
     tx.events.append(DirectoryChanged())
     return Done()
 
 
-def _load(tx: Transaction, staging: Staging, moved: MovedTopic) -> int:
+def _load(tx: Transaction, moved: MovedTopic, numbers: dict[int, int], shift_ms: int) -> int:
     """Adds the topic to the state, and returns its number."""
     row = decode_row(moved.row, TopicRow)
-    number = staging.numbers.get(row.number) or tx.next_number()
+    number = numbers.get(row.number) or tx.next_number()
     # The rows of deleted consumers must be known as such before they are read.
     deletions = (decode_row(each, DeletionRow) for each in moved.deletions)
     purged = keys.with_topic_number
     _erase(tx, (Deletion(number, b"", d.consumer, d.generation, purged(d.purged_to, number)) for d in deletions))
-    topic = read_topic(tx.reader, tx.state, moved.name, translated_topic(row, number, staging.shift_ms))
+    topic = read_topic(tx.reader, tx.state, moved.name, translated_topic(row, number, shift_ms))
     topic.delayed_count, topic.delayed_bytes = moved.delayed_count, moved.delayed_bytes
     for key, value in tx.reader.scan(*keys.topic_range(keys.PARKED, number)):
         tx.delete(key)

@@ -74,7 +74,8 @@ def _shifted(row: rows.Row, shift_ms: int) -> rows.Row:
             return replace(row, until_ms=_later(row.until_ms, shift_ms))
         case rows.GenerationsRow():
             return rows.GenerationsRow(tuple((n, end_ms + shift_ms, weight) for n, end_ms, weight in row.generations))
-    raise AssertionError(f"a {type(row).__name__} has no elapsed time")
+        case _:
+            raise AssertionError(f"a {type(row).__name__} has no elapsed time")
 
 
 def _in_flight(row: rows.InFlightRow, shift_ms: int) -> rows.InFlightRow:

@@ -16,15 +16,18 @@ from typing import Annotated
 import typer
 
 from tests.sim.ablations.ablations import guard_disabled
-from tests.unit.machine.mixed.run import OPERATIONS, Run
+from tests.unit.machine.mixed.moved import MovedRun
+from tests.unit.machine.mixed.run import OPERATIONS, Run, StragglerRun
 
 SHOWN_FAILURES = 3
+RUNS = {0: MovedRun, 5: StragglerRun}
+"""The special runs, by the last digit of the seed."""
 
 
 def run_seed(disabled, seed):
     """Returns the seed, how often each operation took effect, and the traceback of its failure, if any."""
     with guard_disabled(disabled):
-        run, failure = Run(seed), ""
+        run, failure = RUNS.get(seed % 10, Run)(seed), ""
         try:
             run.run()
         except Exception:  # noqa: BLE001 - A crash of the machine is a finding, and the other seeds go on.

@@ -171,12 +171,16 @@ class Run:
     def _generate(self, kind):
         return GENERATORS[kind].generate(self.workload, kind)
 
-    def _set_up(self):
+    def _form(self):
         w = self.workload
         version = w.pick(
             *[LATEST_VERSION] * 4, LATEST_VERSION - 1, LATEST_VERSION - 2, w.random.randint(1, LATEST_VERSION)
         )
         self._apply(self._generate(Form), *map(RaiseVersion, range(2, version + 1)))
+
+    def _set_up(self):
+        w = self.workload
+        self._form()
         for name in w.topic_names:
             w.topic = name
             kinds = [SetQueue] * w.often("queues") + [SetFairTopic if self._is_supported(SetFairTopic) else SetTopic]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.sim.ablations.ablations import guard_disabled
+from tests.unit.machine.mixed.moved import OF_MOVES, MovedRun
 from tests.unit.machine.mixed.operations import GENERATORS
 from tests.unit.machine.mixed.replicas import DivergenceError
 from tests.unit.machine.mixed.run import OPERATIONS, Run
@@ -18,12 +19,19 @@ def run_until_a_seed_fails():
 
 
 def test_every_operation_of_the_codec_has_a_generator():
-    assert set(GENERATORS) == set(OPERATIONS)
+    assert {*GENERATORS, *OF_MOVES} == set(OPERATIONS)
 
 
 @pytest.mark.parametrize("seed", range(1, 9))
 def test_a_restarting_twin_writes_the_same_rows_and_every_promise_holds(seed):
     Run(seed).run()
+
+
+@pytest.mark.parametrize("seed", range(1, 4))
+def test_a_family_that_moves_between_shards_behaves_like_an_unmoved_twin(seed):
+    run = MovedRun(seed)
+    run.run()
+    assert run.replicas.effects["FinishImport"] > 2
 
 
 def test_a_seed_repeats_exactly():

@@ -1,0 +1,144 @@
+"""A run whose topics have a twin that keeps moving between two shards. Both must give the same results."""
+
+from __future__ import annotations
+
+from typing import get_args
+from unittest.mock import patch
+
+from msgspec.structs import replace
+
+from falconq_cluster.machine.commands import cluster
+from falconq_cluster.machine.commands.append import ReleaseScheduled
+from falconq_cluster.machine.commands.base import Refused, TopicRequest
+from falconq_cluster.machine.commands.consumers import Expire
+from falconq_cluster.machine.commands.deliver import Leased, Pulled
+from falconq_cluster.machine.commands.imports import ImportOperation
+from falconq_cluster.machine.commands.topics import ApplyRetention, ApplyRetentionWithGaps, EraseDeleted, RemoveSettled
+from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.pairs import name_of
+from falconq_cluster.machine.limits import MachineLimits
+from falconq_cluster.machine.state.directory import family_of
+from falconq_cluster.machine.state.invariants import broken
+from falconq_cluster.machine.versions import LATEST_VERSION
+from falconq_cluster.machine.views import export
+from tests.unit.machine.helpers import Node, problems_of
+from tests.unit.machine.mixed.replicas import _without_estimate
+from tests.unit.machine.mixed.run import Run
+from tests.unit.machine.mixed.workload import TOPICS
+from tests.unit.machine.shard_pair import CLOCK_OFFSET_MS, ShardPair
+
+OF_MOVES = get_args(ImportOperation)
+"""These operations need a second shard, so only this run makes them."""
+_UPKEEP = Expire, ApplyRetention, RemoveSettled, ReleaseScheduled, EraseDeleted
+FAMILIES = sorted({family_of(name, 0) for name in (*TOPICS, "failed", "billing")})
+
+
+class MovedRun(Run):
+    def __init__(self, seed):
+        super().__init__(seed)
+        # Limits that all topics of a shard share would be reached at different times.
+        self.node.limits = self.replicas.twin.limits = MachineLimits()
+        self.node.reload()
+        self.replicas.twin.reload()
+        self.pair = ShardPair(FAMILIES)
+        self.weights = {kind: n for kind, n in self.weights.items() if issubclass(kind, (TopicRequest, *_UPKEEP))}
+
+    def run(self):
+        with patch.object(export, "PAGE_ROWS_MAX", self.workload.pick(5, 40, 800)):
+            super().run()
+        self.replicas.effects += self.pair.effects
+
+    def _form(self):
+        self.replicas.apply(
+            cluster.Form("cluster", {"n1": "d1"}), *map(cluster.RaiseVersion, range(2, LATEST_VERSION + 1))
+        )
+        self._align()
+
+    def _header(self):
+        return {}
+
+    def _align(self):
+        """Gives both twins the same time and the same next id."""
+        for node, offset_ms in zip(self.pair.nodes, (0, CLOCK_OFFSET_MS), strict=True):
+            node.now_ms, node.stepped_ms = self.node.now_ms, self.node.stepped_ms + offset_ms
+        home = self.pair.home
+        while self.node.machine.id_index < home.machine.id_index:
+            self.replicas.apply(cluster.Tick())
+        while home.machine.id_index < self.node.machine.id_index:
+            home.command(cluster.Tick())
+
+    def _apply(self, *operations, **header):
+        self._align()
+        home = self.pair.home
+        mirrored = [self._renumbered(operation, home) for operation in operations]
+        results = super()._apply(*operations, **header)
+        theirs = home.command(*mirrored).results
+        assert list(map(_comparable, theirs)) == list(map(_comparable, results))
+        for result in results:
+            if isinstance(result, Pulled | Leased) and self._outlives_entry(result.topic):
+                ranges = [getattr(each, "messages", each) for each in result.ranges]
+                assert home.views.read_ranges(result.topic, ranges) == self.node.views.read_ranges(result.topic, ranges)
+        return results
+
+    def _outlives_entry(self, name):
+        topic = self.node.machine.state.topics.get(name)
+        return topic is not None and topic.number >> 20 < self.node.machine.id_index
+
+    def _renumbered(self, operation, home):
+        """The leader's scans name topics by their numbers, which a move changes."""
+        numbers = {topic.receipt_number: topic.number for topic in home.machine.state.topics.values()}
+        if isinstance(operation, ApplyRetention):
+            scans = tuple(replace(scan, number=numbers.get(scan.number, 0)) for scan in operation.scans)
+            operation = replace(operation, scans=scans)
+        if isinstance(operation, ApplyRetentionWithGaps | RemoveSettled):
+            levels = [replace(each, topic_number=numbers.get(each.topic_number, 0)) for each in operation.levels]
+            operation = replace(operation, levels=levels)
+        for each in operation.levels if isinstance(operation, RemoveSettled) else ():
+            renumbered = [(keys.with_topic_number(key, each.topic_number), bits) for key, bits in each.batches]
+            operation.levels[operation.levels.index(each)] = replace(each, batches=renumbered)
+        return operation
+
+    def _step(self):
+        super()._step()
+        self._align()
+        w, pair = self.workload, self.pair
+        if w.random.random() < self.restart_rate:
+            pair.other.reload()
+        pair.other.command(w.pick(ReleaseScheduled(), EraseDeleted()))
+        if pair.home.export is None:
+            if w.random.random() < self.restart_rate:
+                pair.home.reload()
+            pair.begin()
+        elif w.random.random() < 0.8:
+            pair.copy_page()
+        else:
+            self._end_move()
+        assert [problem for node in pair.nodes for problem in broken(node.machine.state)] == []
+
+    def _end_move(self):
+        """Takes no time, because a pause would lengthen the leases of the moved twin alone."""
+        steps = [self.pair.fence, self.pair.finish_copy, self.pair.switch]
+        steps = steps[: self.workload.pick(0, 1, 2, 3, 3, 3, 3, 3)]
+        for step in steps if len(steps) == 3 else [*steps, self.pair.abort]:
+            step()
+        assert [problem for node in self.pair.nodes for problem in problems_of(node)] == []
+
+    def _delete_everything(self):
+        self.pair.abort()
+        super()._delete_everything()
+        for node in self.pair.nodes:
+            node.now_ms += 10**7
+            for operation in [ReleaseScheduled()] * 10 + [EraseDeleted()] * 200:
+                node.command(operation)
+            state = node.machine.state
+            assert [name_of(key) for key in node.store.scan_keys(keys.TOPIC, b"\xff")] == []
+            assert (state.delays.count, len(state.arrivals), state.pauses) == (0, 0, {})
+            replica = Node()
+            for entry in node.entries:
+                replica.apply(entry)
+            assert replica.machine.digest == node.machine.digest, "a replica that never restarted differs"
+
+
+def _comparable(result):
+    """A refusal may count what all topics of the shard have."""
+    return result.code if isinstance(result, Refused) else _without_estimate(result)

@@ -1,0 +1,113 @@
+"""What a move between shards does with time, and with steps that come late. `mixed/moved.py` checks the rest."""
+
+import pytest
+from msgspec.structs import replace
+
+from falconq_cluster.broker.shards import changes
+from falconq_cluster.machine.commands.append import AppendMany, Part, ReleaseScheduled
+from falconq_cluster.machine.commands.base import Done, Refused
+from falconq_cluster.machine.commands.consumers import Expire
+from falconq_cluster.machine.commands.deliver import LeasePull, Settle, SettleItem, SettleKind
+from falconq_cluster.machine.commands.topics import SetTopic
+from falconq_cluster.machine.format.records import pack_record
+from falconq_cluster.machine.operations.imports.imports import has_imported
+from falconq_cluster.machine.stored_settings import TopicSettings
+from tests.unit.machine.helpers import problems_of
+from tests.unit.machine.shard_pair import ShardPair
+
+NONCE = bytes(16)
+
+
+def lease(node, count):
+    return node.result(LeasePull(0, "t", "c", count, 1 << 20, 1000, 0, NONCE, 0))
+
+
+def ack(node, offset):
+    return not node.result(Settle(0, "t", "c", [SettleItem(SettleKind.ACK, 0, offset, NONCE)])).failed
+
+
+@pytest.mark.parametrize("deliveries_max", [1, 20], ids=["last delivery", "lease run"])
+@pytest.mark.parametrize("end", ["switch", "abort"])
+def test_a_lease_has_as_much_time_left_after_the_pause_as_before(end, deliveries_max):
+    pair = ShardPair(["t"])
+    pair.home.result(SetTopic(0, "t", 0, False, TopicSettings(deliveries_max=deliveries_max)))
+    pair.home.publish("a", "b")
+    lease(pair.home, 2)
+    pair.begin()
+    pair.copy_page()
+    pair.wait(400)
+    pair.fence()
+    for step in (pair.finish_copy, getattr(pair, end)):
+        pair.wait(60_000)
+        for node in pair.nodes:
+            node.command(Expire([("t", "c")], []))
+            node.reload()
+        step()
+    assert pair.home is pair.nodes[end == "switch"]
+    pair.wait(599)
+    assert ack(pair.home, 0)
+    pair.wait(1)
+    assert not ack(pair.home, 1)
+
+
+def test_a_message_that_becomes_due_during_the_copy_is_released_once():
+    pair = ShardPair(["t"])
+    pair.home.result(AppendMany(0, "t", [Part(0, 0, 1, pack_record(b"1"), delay_ms=100)], may_create=True))
+    pair.begin()
+    pair.copy_page()
+    pair.wait(100)
+    pair.other.command(ReleaseScheduled())
+    pair.fence()
+    pair.finish_copy()
+    pair.switch()
+    pair.home.command(ReleaseScheduled())
+    assert pair.home.consume() == ["1"]
+    assert (pair.home.machine.state.delays.count, problems_of(pair.home)) == (0, [])
+
+
+def test_ids_and_times_go_on_rising_in_a_shard_that_is_behind():
+    pair = ShardPair(["t"])
+    pair.home.step(5000)
+    for number in range(30):
+        pair.home.publish(str(number))
+    pair.move()
+    pair.home.publish("30")
+    messages = pair.home.views.peek("t", partition=0, offset=0, count=100)
+    stamps = [(int(each.id.partition(".")[0]), each.timestamp_ms) for each in messages]
+    assert stamps[-1][0] > stamps[-2][0]
+    assert stamps[-1][1] >= stamps[-2][1]
+    found = [[at.offset for at in pair.home.views.messages.locate("t", index, 0) if at] for index, _ in stamps]
+    assert found == [[offset] for offset in range(31)]
+
+
+def test_a_copy_from_under_an_earlier_fence_never_becomes_topics():
+    pair = ShardPair(["t"])
+    pair.home.publish("a")
+    pair.begin()
+    pair.fence()
+    finish = pair.copy_page()
+    pair.change(*changes.lifted(pair.directory.moving.values()))
+    pair.home.publish("b")
+    pair.fence()
+    assert isinstance(pair.other.result(finish), Refused)
+    assert not has_imported(pair.other.machine.state, pair.directory.moving["t"])
+    pair.finish_copy()
+    assert has_imported(pair.other.machine.state, pair.directory.moving["t"])
+    pair.switch()
+    assert pair.home.consume() == ["a", "b"]
+
+
+def test_pages_apply_once_and_in_order_and_a_late_one_leaves_the_topics_alone():
+    pair = ShardPair(["t"])
+    pair.home.publish("a")
+    pair.begin()
+    first, _ = pair.home.export.next_page(pair.home.elapsed_ms)
+    assert pair.other.result(first) == pair.other.result(first) == Done()
+    assert isinstance(pair.other.result(replace(first, sequence=2)), Refused)
+    pair.fence()
+    pair.finish_copy()
+    assert pair.other.result(replace(first, attempt=b"of a deposed leader")) == Done()
+    pair.switch()
+    assert isinstance(pair.home.result(first), Refused)
+    assert pair.home.consume() == ["a"]
+    assert pair.home.machine.state.imports.staging is None
