@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
+import msgspec
 import pytest
 
 from falconq_cluster.client import AsyncClient, Client, NewMessage, RejectMessage
@@ -46,6 +47,36 @@ def topic_with(client, messages):
 
 def dead(client, topic):
     return [each.message for each in client.pull(f"{topic}.dead", "reader", count=10)]
+
+
+def test_jobs_from_binary_records_equal_the_messages_of_a_json_pull(client):
+    odd = [msgspec.Raw(b"[1e400, 19.90]"), NewMessage("ä", "high", "käy", {"a": "ü"}), None, b"base64"]
+    topic, jobs = topic_with(client, [1, {"a": [2.5]}, *odd]), []
+    client.publish_bytes(topic, [b"\x00\xff", b""])
+    worker = client.worker(topic, "worker", concurrency=100)
+    worker.batch_handler(jobs.extend)
+    assert worker.drain() == 8
+
+    def shown(message):
+        fields = msgspec.structs.asdict(message) | {"lease": None, "topic": None, "consumer": None}
+        return fields, message.raw, message.lease.id.rpartition(".")[0], len(message.lease.expires_at)
+
+    assert list(map(shown, jobs)) == list(map(shown, client.pull(topic, "json", count=100)))
+    consumer = client.consumer(topic, "worker")
+    assert (consumer.in_flight, consumer.lag_count) == (0, 0)
+
+
+def test_a_pull_that_prefers_binary_records_gets_json_when_they_would_hide_something(node, client):
+    def content_type(consumer, **body):
+        headers = {"Content-Type": "application/json", "Prefer": "wait=1, compact"}
+        url = f"{node.url}/v1/topics/{topic}/consumers/{consumer}/pull"
+        with urlopen(Request(url, json.dumps(body).encode(), headers), timeout=DEADLINE_SECONDS) as response:
+            return response.headers["Content-Type"]
+
+    topic = topic_with(client, [1, 2])
+    client.put_consumer(topic, "ordered", {"ordering": "partition"})
+    assert content_type("plain") == "application/vnd.falconq.records"
+    assert content_type("plain", ack=[f"0.0.{'0' * 32}"]) == content_type("ordered") == "application/json"
 
 
 def test_a_batch_is_acknowledged_except_for_the_jobs_that_fail_alone(client):
@@ -124,7 +155,7 @@ async def test_a_stop_cancels_a_slow_async_batch_and_releases_its_jobs(node, cli
 def test_a_worker_gets_the_leases_of_a_pull_whose_response_was_lost(node, client):
     topic, handled = topic_with(client, list(range(5))), []
     with relay(node.http_port) as proxy, Client(proxy.url, timeout_s=DEADLINE_SECONDS) as behind:
-        proxy.actions.append(cut_at(b'"deliveries"'))
+        proxy.actions.append(cut_at(b"\0"))  # This is within the binary body.
         worker = behind.worker(topic, "c", concurrency=3, lease_ms=LONG_MS)
         worker.handler(lambda job: handled.append((job.message, job.delivery_count)))
         assert worker.drain() == 5

@@ -188,7 +188,7 @@ class Proposals:
             if not self._is_running or not self._raft.is_serving:
                 raise FalconQError("not_ready", "this node is starting, catching up or stopping; ask another one")
             self._disks_low = self._raft.disks_low()
-            self._turn_soon()  # It forgets this reading, even if the operation is refused.
+            self._turn_soon()  # It takes all that is submitted until then, and forgets this reading.
         if operation.adds_messages:
             if self._disks_low:
                 raise disk_low(self._disks_low)
@@ -202,8 +202,6 @@ class Proposals:
             operation, deadline_ms=deadline_ms, done=done, partitions=cursors, is_promised=is_promised
         )
         self._gathering.submitted(is_of_worker=operation.is_of_worker)
-        if not self._gathering.is_waiting:
-            self._turn_soon()
         return waiter
 
     def join(self, waiter: Waiter, size_bytes: int, *, goes_last: bool = False) -> None:

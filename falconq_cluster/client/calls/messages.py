@@ -93,7 +93,9 @@ def new_message(message: Any, **options: Any) -> NewMessage:
 
 def encode_message(new: NewMessage) -> bytes:
     """Returns the JSON that publishes the message. Raises: TypeError or ValueError if JSON cannot carry it."""
-    if isinstance(new.message, BINARY):
+    if type(new.message) is str:
+        pass  # Any text is valid.
+    elif isinstance(new.message, BINARY):
         # A node shows a binary message in the same way: in base64, which is how msgspec encodes bytes.
         headers = {"contentType": "application/octet-stream", **(new.headers or {}), "encoding": "base64"}
         new = replace(new, headers=headers)

@@ -16,7 +16,6 @@ from bisect import bisect_right
 from collections.abc import Callable, Generator, Sequence
 from itertools import accumulate, chain
 from types import CoroutineType
-from typing import cast
 
 import msgspec
 
@@ -115,7 +114,7 @@ class Reports:
         if inspect.iscoroutinefunction(on_delivery):
             raise TypeError("on_delivery is called and not awaited, so it must not be an async function")
         self._topic = topic
-        self._on_delivery = on_delivery
+        self._on_delivery: Callable[[NewMessage, ProblemError | None], object] | None = on_delivery
         self._process_id = os.getpid()
         self.unreported_count = 0
         """The producer adds each message that it accepts."""
@@ -124,25 +123,21 @@ class Reports:
 
     def __call__(self, new: NewMessage, error: ProblemError | None) -> None:
         self.unreported_count -= 1
-        if not self._call_back(new, error) and error is not None:
-            self._failed_count += 1
-            self._first = self._first or error
-
-    def _call_back(self, new: NewMessage, error: ProblemError | None) -> bool:
-        """Returns whether there is a callback that has taken the result."""
-        if self._on_delivery is None:
-            return False
-        try:
-            result = cast(object, self._on_delivery(new, error))
-        except (Exception, CancelledError):
-            # The other messages must still be reported. Nothing is awaited here, so this task was not cancelled.
-            log.exception("a delivery callback failed")
-            return True
-        if isinstance(result, CoroutineType) and inspect.getcoroutinestate(result) == inspect.CORO_CREATED:
+        if self._on_delivery is not None:
+            try:
+                result: object = self._on_delivery(new, error)
+            except (Exception, CancelledError):
+                # The other messages must still be reported. Nothing is awaited here, so this task was not cancelled.
+                log.exception("a delivery callback failed")
+                return
+            if not isinstance(result, CoroutineType) or inspect.getcoroutinestate(result) != inspect.CORO_CREATED:
+                return
             result.close()
             self._on_delivery = None
             log.error("on_delivery returned a coroutine, which never runs. Errors are raised by flush() instead.")
-        return self._on_delivery is not None
+        if error is not None:
+            self._failed_count += 1
+            self._first = self._first or error
 
     @property
     def is_finished(self) -> bool:

@@ -15,7 +15,7 @@ from contextlib import closing, suppress
 from types import TracebackType
 from typing import Any, Self, Unpack
 
-from falconq_cluster.client.calls.messages import Beside, new_message
+from falconq_cluster.client.calls.messages import Beside, NewMessage, new_message
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import ProblemError
 from falconq_cluster.client.producers.accumulator import Collected, Failures, OnDelivery, Reports, Waiting, deliver
@@ -73,7 +73,8 @@ class AsyncProducer:
         """Collects a message, with the same options as `Client.publish`. Its result is reported later."""
         while self._collected.byte_count + self._sent_bytes >= self._bytes_max:
             await self._next_batch()
-        self._collected.add(new_message(message, **beside))
+        is_value = not isinstance(message, NewMessage)
+        self._collected.add(NewMessage(message, **beside) if is_value else new_message(message, **beside))
         self._published_count += 1
         self._reports.unreported_count += 1
         if self._collected.fills_a_batch:

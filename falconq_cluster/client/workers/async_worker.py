@@ -16,18 +16,19 @@ import signal
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Generic, Protocol, TypeVar, overload
 
 from falconq_cluster.client.answers import Batch, Message, Settled
-from falconq_cluster.client.calls.messages import forward_encoded
+from falconq_cluster.client.calls.messages import COMPACT, forward_encoded
 from falconq_cluster.client.calls.queues import LEASES_MAX, next_batch, pull_topics
-from falconq_cluster.client.connections.exchange import Call
+from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.errors import ProblemError
 from falconq_cluster.client.spread import Spread
 from falconq_cluster.client.tracing import in_trace_of_message
 from falconq_cluster.client.workers.batches import Batches
+from falconq_cluster.client.workers.compact import read_compact
 from falconq_cluster.client.workers.handler_threads import Ended, HandlerThreads
 from falconq_cluster.client.workers.job import Body, Job, encoded_forward, job_of
 from falconq_cluster.client.workers.key_order import KeyOrder
@@ -236,8 +237,9 @@ class AsyncWorker(Generic[Body]):
                 continue
             finally:
                 self._requested_count -= free_count
-            lease_ids = [lease_of(message) for message in last.deliveries]
-            self._receive(list(map(job_of, last.deliveries)), lease_ids)
+            jobs = [each if type(each) is Job else job_of(each) for each in last.deliveries]
+            lease_ids = [job.lease.id for job in jobs]
+            self._receive(jobs, lease_ids)
             if lease_ids:  # Quick handlers end meanwhile, and then the next pull carries their acks.
                 self._has_moved.clear()
                 self._gather()
@@ -265,7 +267,7 @@ class AsyncWorker(Generic[Body]):
         if self._spread is not None:
             of_all = partial(pull_topics, self._spread.topics, self._source.consumer, count=count, fair=True)
             return Batch(await self._ask(of_all(wait_ms=wait_ms, lease_ms=options.lease_ms), self._timeout_s))
-        pull = partial(next_batch, *self._source, count=count, lease_ms=options.lease_ms)
+        pull = partial(_next_jobs, *self._source, count=count, lease_ms=options.lease_ms)
         if not (last.leases and self._leases.take_acks(self._source, done)):
             return await self._ask(pull(ack=(), wait_ms=wait_ms), self._timeout_s)
         batch = None
@@ -312,7 +314,7 @@ class AsyncWorker(Generic[Body]):
 
     def _begin(self, messages: Sequence[Job]) -> None:
         if (runner := self._threads or self._batches) is not None:
-            self._running.update(dict.fromkeys(map(lease_of, messages)))
+            self._running.update(dict.fromkeys([message.lease.id for message in messages]))
             runner.begin(messages)
             return
         assert self._handle is not None
@@ -341,9 +343,10 @@ class AsyncWorker(Generic[Body]):
         topic, acks, logged = self._source.topic, [], None
         following: list[Job] = []
         for message, raised in ended:
-            lease_id, error = lease_of(message), raised if message.failure is None else message.failure
+            state = message.__dict__  # Its properties would cost as much as the rest of this loop.
+            lease_id, error = message.lease.id, state.get("failure", raised)
             del self._running[lease_id]
-            if error is None and message.forwarded is not None and lease_id in self._leases:
+            if error is None and state["forwarded"] is not None and lease_id in self._leases:
                 self._begin_forward(message)
                 continue
             if message.ordering is not None:
@@ -436,3 +439,14 @@ class AsyncWorker(Generic[Body]):
                 while not condition():
                     self._has_moved.clear()
                     await self._has_moved.wait()
+
+
+def _next_jobs(topic: str, consumer: str, **options: Any) -> Call[Batch]:
+    """Works like `next_batch`, and lets the node respond in the compact form."""
+    call = next_batch(topic, consumer, **options)
+
+    def read(reply: Reply) -> Batch:
+        is_compact = reply.headers.get("content-type") == COMPACT["Content-Type"]
+        return read_compact(reply.body) if is_compact else call.read(reply)
+
+    return replace(call, read=read, headers={**call.headers, "Prefer": "compact"})

@@ -44,7 +44,7 @@ class KeyOrder:
         outdated: list[Job] = []
         pulled: set[OrderingKey] = set()
         for message in messages:
-            key = ordering_key(message)
+            key = None if message.ordering is None else ordering_key(message)
             if key is None:
                 ready.append(message)
                 continue

@@ -67,7 +67,8 @@ class _Chain:
     def handle(self, message: Job) -> None:
         results: list[object] = []
         self._call(results, 0, message)
-        _check_started(results, "an async handler needs async decorators and middleware, and no handler may yield")
+        if results:
+            _check_started(results, "an async handler needs async decorators and middleware, and no handler may yield")
 
     async def handle_async(self, message: Job) -> None:
         results: list[object] = []

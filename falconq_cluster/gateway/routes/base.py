@@ -107,6 +107,14 @@ async def refuse_body(request: Request) -> None:
         raise bad_field("body", f"{request.method} {request.route.pattern} takes no body; send an empty one")
 
 
+def prefers(request: Request, preference: str) -> bool:
+    """Returns whether `Prefer` (RFC 7240) has this preference. One header may list several, with commas."""
+    if not (values := request.headers("Prefer")):
+        return False
+    preferences = ",".join(values).lower().replace(" ", "").replace('"', "").split(",")
+    return any(each.partition(";")[0] == preference for each in preferences)
+
+
 def next_page(request: Request, limit: int, after: str | None) -> dict[str, str]:
     """Returns the `Link` header for the page after this value, or no header if `after` is None."""
     return {} if after is None else link_to(request, {"max": limit, "after": after})

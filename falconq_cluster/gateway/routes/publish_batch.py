@@ -59,7 +59,7 @@ from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.parsing.raw import level_of_text
 from falconq_cluster.gateway.rendering import answers
 from falconq_cluster.gateway.rendering.shapes import BatchResultsAnswer
-from falconq_cluster.gateway.routes.base import Backend, Routes
+from falconq_cluster.gateway.routes.base import Backend, Routes, prefers
 from falconq_cluster.gateway.routes.publish import (
     PROBLEMS_OF_PUBLISHES,
     PUBLISH_EXAMPLE,
@@ -222,7 +222,7 @@ class BatchRoutes(Routes):
         firsts = [each.first for each in result.ranges]
         index, about = max((each.index for each in firsts), default=None), PublishedBatch(len(batch.records))
         if (
-            _prefers_minimal(request)
+            prefers(request, "return=minimal")
             and not result.errors
             and not any(each.duplicate or each.due_ms for each in firsts)
         ):
@@ -259,9 +259,3 @@ def _check_form(request: Request, kind: str, query: Query) -> None:
         check_structured(content_type or "", CLOUDEVENT_BATCH_JSON)
     elif kind != COMPACT and kind not in _LINES:
         check_content_type(content_type, None)
-
-
-def _prefers_minimal(request: Request) -> bool:
-    """Whether `return=minimal` is among the preferences, which one header may list with commas."""
-    preferences = ",".join(request.headers(PREFER.name)).lower().replace(" ", "").replace('"', "").split(",")
-    return any(each.partition(";")[0] == "return=minimal" for each in preferences)

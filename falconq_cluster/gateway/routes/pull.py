@@ -60,7 +60,7 @@ from falconq_cluster.gateway.rendering.formats import (
 )
 from falconq_cluster.gateway.rendering.shapes import BatchAnswer, MessageAnswer
 from falconq_cluster.gateway.routes.ack import LEASES_MAX, FailedAnswer, LeaseId, LeaseMs, Level, failed_leases
-from falconq_cluster.gateway.routes.base import Backend, Routes, read_json
+from falconq_cluster.gateway.routes.base import Backend, Routes, prefers, read_json
 from falconq_cluster.gateway.routes.basic import BATCH, MAX, read_count
 
 BYTES_MAX = 2**31 - 1
@@ -220,6 +220,11 @@ PULL_RETRY = Choice(
     text="`true` if an earlier try with this `Pull-Id` got no response: the leases of that try are returned, renewed.",
     choices=("false", "true"),
 )
+PREFER = Text(
+    name="Prefer",
+    text="With `compact`, messages come as binary records (docs/compact.md) in place of JSON, unless the response has "
+    "`failed` or an `ordering`.",
+)
 _PULL_ID = re.compile(PULL_ID.pattern)
 
 PULL = HttpOperation(
@@ -232,7 +237,7 @@ PULL = HttpOperation(
     may_wait=True,
     text="Leases the consumer's next messages. A leased message is not delivered to the consumer's other clients "
     "until it is nacked or its lease expires. A missing consumer is created, as the topic's `consumerStart` says.",
-    headers=(ACCEPT, MIN_INDEX, PULL_ID, PULL_RETRY),
+    headers=(ACCEPT, MIN_INDEX, PULL_ID, PULL_RETRY, PREFER),
     body=Body(content={JSON: PullBody}, is_required=False, examples={JSON: PULL_EXAMPLE}, hint=_HINT),
     replies=(
         HttpReply(text="The next messages.", body=DeliveriesAnswer, headers=MESSAGE_HEADERS),
@@ -371,6 +376,8 @@ class PullRoutes(Routes):
         failed = failed_leases(settlement[1]) if settlement and settlement[1].failed else []
         if not taken.slices and (not failed or form is not Form.JSON):
             form = Form.RAW  # An empty pull gets the 204 of that form, whichever form it accepts.
+        elif form is Form.JSON and not failed and taken.ordering is None and prefers(request, "compact"):
+            form = Form.COMPACT
 
         def envelope(_: Deliveries, messages: list[Any]) -> DeliveriesAnswer:
             return DeliveriesAnswer(messages, taken.lease_ids, failed or msgspec.UNSET)

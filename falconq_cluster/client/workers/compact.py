@@ -1,0 +1,95 @@
+"""Reads a pull's response in the compact form (docs/compact.md) into jobs.
+
+A node sends this form as it has stored it, and it is half as long as JSON. The jobs equal those of a JSON response.
+"""
+
+from __future__ import annotations
+
+import struct
+from base64 import b64encode
+from datetime import UTC, datetime, timedelta
+from functools import lru_cache
+from typing import Any
+
+import msgspec
+
+from falconq_cluster.client.answers import Batch, Lease, Message
+from falconq_cluster.client.reading import reader
+from falconq_cluster.client.workers.job import Job
+
+_GROUP, _RECORD = struct.Struct("<IIIQQIQIQ16sB"), struct.Struct("<IHI")
+_NO_KEY, _NO_HEADERS = 0xFFFF, 0xFFFFFFFF
+_EPOCH = datetime.fromtimestamp(0, UTC)
+
+_read_value = reader(object)
+_decode_value = msgspec.json.Decoder().decode
+_decode_headers = msgspec.json.Decoder(dict[str, str]).decode
+
+
+def read_compact(body: bytes) -> Batch:
+    """Returns the jobs, and a few ids for all their leases. Raises: ValueError if the body is not in this form."""
+    jobs: list[Message] = []
+    ranges: list[tuple[int, int, int, str]] = []
+    position = 0
+    try:
+        while position < len(body):
+            position = _read_group(body, position, jobs, ranges)
+    except (struct.error, IndexError) as error:
+        raise ValueError("the response ends within a record") from error
+    return Batch(jobs, _lease_ids(ranges))
+
+
+def _read_group(body: bytes, position: int, jobs: list[Message], ranges: list[tuple[int, int, int, str]]) -> int:
+    """Adds the group's jobs and its range of leases, and returns the position after it."""
+    size, count, partition, first, index, first_id, time_ms, deliveries, expires_ms, secret, name_size = (
+        _GROUP.unpack_from(body, position)
+    )
+    position += _GROUP.size + name_size
+    priority, nonce, end = body[position - name_size : position].decode(), secret.hex(), position + size
+    timestamp, expires_at, unpack = _time(time_ms), _time(expires_ms), _RECORD.unpack_from
+    for number, offset in enumerate(range(first, first + count), first_id):
+        message_size, key_size, headers_size = unpack(body, position)
+        start = position + _RECORD.size
+        position = start + message_size
+        raw = body[start:position]
+        key = headers = None
+        if key_size != _NO_KEY:
+            key = body[position : (position := position + key_size)].decode()
+        if headers_size != _NO_HEADERS:
+            headers = _decode_headers(body[position : (position := position + headers_size)])
+        if not raw[0]:  # A binary message is shown in base64.
+            raw = b'"%b"' % b64encode(raw[1:])
+            headers = {"contentType": "application/octet-stream", **(headers or {}), "encoding": "base64"}
+        try:
+            value: Any = _decode_value(raw)
+        except msgspec.ValidationError:
+            value = _read_value(raw)  # It is slower, but reads any number.
+        lease = Lease(f"{partition}.{offset}.{nonce}", expires_at)
+        job: Job = Job(
+            f"{index}.{number}", value, priority, offset, partition, timestamp, headers, key, deliveries, lease
+        )
+        state = job.__dict__
+        state["raw"], state["forwarded"] = raw, None
+        jobs.append(job)
+    if not position == end <= len(body):
+        raise ValueError("the records of a group do not have its length")
+    ranges.append((partition, first, first + count - 1, nonce))
+    return position
+
+
+def _lease_ids(ranges: list[tuple[int, int, int, str]]) -> list[str]:
+    """Returns one id for each run of successive offsets."""
+    joined: list[tuple[int, int, int, str]] = []
+    for partition, first, last, nonce in sorted(ranges):
+        if joined and (joined[-1][0], joined[-1][2] + 1, joined[-1][3]) == (partition, first, nonce):
+            joined[-1] = partition, joined[-1][1], last, nonce
+        else:
+            joined.append((partition, first, last, nonce))
+    return [
+        f"{partition}.{first}{f'-{last}' if last > first else ''}.{nonce}" for partition, first, last, nonce in joined
+    ]
+
+
+@lru_cache(maxsize=256)
+def _time(time_ms: int) -> str:
+    return (_EPOCH + timedelta(milliseconds=time_ms)).isoformat(timespec="milliseconds").replace("+00:00", "Z")
