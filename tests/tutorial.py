@@ -19,8 +19,7 @@ import pytest
 from falconq_cluster.testing.node import running_node
 from tests.cluster.processes import free_ports
 from tests.cluster.waiting import until
-from tests.deploy.test_packages import built
-from tests.deploy.tools import ROOT, run, running, tool
+from tests.deploy.tools import ROOT, built, run, running, tool
 
 INSTALL_SECONDS = 600
 FENCED = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)

@@ -6,11 +6,11 @@ Rules: the counts are those of the promise; every round ends with the killed nod
 
 from __future__ import annotations
 
-import statistics
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 from tests.cluster.clients import Http, Publishers
+from tests.cluster.figures import show
 from tests.cluster.harness import Cluster
 from tests.cluster.ledger import Ledger
 
@@ -21,11 +21,6 @@ PACE_SECONDS = 0.02
 """Between two publishes of one publisher: two cores also run three nodes and this test."""
 FLOW = 100
 """Acknowledgements before all three are killed: every publisher is at work again."""
-
-
-def show(what: str, seconds: Sequence[float]) -> None:
-    in_ms = sorted(1000 * value for value in seconds)
-    print(f"\n{what}: median {statistics.median(in_ms):.0f} ms, worst {in_ms[-1]:.0f} ms, of {len(in_ms)}")
 
 
 async def test_killing_the_leader_twenty_times_under_publishers_loses_nothing_acknowledged(

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -15,17 +13,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.cluster.make_run import DEMO_END, FRESH, LEADER, NODES, ROOT, STOP_SECONDS, curl, ports_in_a_row
 from tests.cluster.pages import put_program
-from tests.cluster.processes import free_ports
 
-ROOT = Path(__file__).parents[2]
-NODES = 3
-LEADER = re.compile(r"leader\W+http://127.0.0.1:(?P<port>\d+)\W+\S+\W+(?P<pid>\d+)")
-DEMO_END = "Ctrl-C stops all nodes."
 START_SECONDS = 180
-STOP_SECONDS = 60
-FRESH = {name: value for name, value in os.environ.items() if not name.startswith(("MAKE", "MFLAGS", "ARGS", "JOBS"))}
-"""The environment without what `make test ARGS=... JOBS=...` would pass on to another `make`."""
 
 
 def test_a_local_cluster_serves_and_ends_with_ctrl_c(tmp_path: Path) -> None:
@@ -81,30 +72,6 @@ def test_make_says_for_which_python_there_are_packages(tmp_path: Path, version: 
 
 def _environment() -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": str(ROOT)}
-
-
-def curl(line: str) -> str:
-    command = ["bash", "-c", f"{line} --silent --show-error --fail"]
-    return subprocess.run(command, capture_output=True, text=True, check=True).stdout
-
-
-def ports_in_a_row(count: int) -> int:
-    """The first of so many free ports behind each other."""
-    while True:
-        (first,) = free_ports(1)
-        following = range(first + 1, first + count)
-        if all(_is_free(port) for port in following):
-            return first
-
-
-def _is_free(port: int) -> bool:
-    with socket.socket() as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            probe.bind(("127.0.0.1", port))
-        except OSError:
-            return False
-    return True
 
 
 def _wait_ready(up: subprocess.Popen[bytes], output: Path) -> None:

@@ -16,9 +16,9 @@ from typer.testing import CliRunner
 
 from falconq_cluster.cli.main import app
 from tests.cluster.clients import Http, Publishers
+from tests.cluster.figures import show
 from tests.cluster.harness import Cluster
 from tests.cluster.ledger import Ledger
-from tests.cluster.test_kill import show
 from tests.cluster.waiting import until
 
 

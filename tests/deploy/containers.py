@@ -22,6 +22,8 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
+from tests.cluster.clients import Http
+from tests.cluster.waiting import until
 from tests.deploy.tools import ROOT, run, running, tool
 
 BASE = "docker.io/library/python:3.11-slim-bookworm"
@@ -206,3 +208,11 @@ def cluster_of(podman: Podman, *names: str) -> list[Container]:
         "FALCONQ_CLUSTER_SECRET": "made-for-this-test-alone",
     }
     return [Container(podman, name, {**shared, "FALCONQ_NODE_ID": name}) for name in names]
+
+
+async def wait_ready(http: Http, nodes: list[Container]) -> None:
+    async def probe() -> bool:
+        answers = [await http.ask(node, "/readyz") for node in nodes]
+        return all(answer is not None and answer.status == 200 for answer in answers)
+
+    await until(f"{[node.name for node in nodes]} are ready", probe)

@@ -11,7 +11,7 @@ import pytest
 from tests.cluster.clients import Http, Publishers
 from tests.cluster.ledger import Ledger
 from tests.cluster.waiting import until
-from tests.deploy.containers import BASE, IMAGE, Container, Podman, cluster_of
+from tests.deploy.containers import BASE, IMAGE, Container, Podman, cluster_of, wait_ready
 
 TOPIC = "t"
 PAGE = 1000
@@ -40,14 +40,6 @@ async def running(members: list[Container], http: Http) -> AsyncIterator[list[Co
         for node in members:
             state = node.podman.inspect(node.name)["State"]
             print(f"--- {node.name} at {node.address}: {state['Status']}, {state['ExitCode']}\n{node.log[-2000:]}")
-
-
-async def wait_ready(http: Http, nodes: list[Container]) -> None:
-    async def probe() -> bool:
-        answers = [await http.ask(node, "/readyz") for node in nodes]
-        return all(answer is not None and answer.status == 200 for answer in answers)
-
-    await until(f"{[node.name for node in nodes]} are ready", probe)
 
 
 async def leader_of(http: Http, nodes: list[Container]) -> Container:

@@ -14,10 +14,9 @@ from chaos.judge.history import read_history
 from chaos.judge.judge import judge
 from tests.cluster.clients import Http
 from tests.cluster.waiting import until
-from tests.deploy.containers import HARDENED, JUDGE, Container, Podman
+from tests.deploy.containers import HARDENED, JUDGE, Container, Podman, wait_ready
 from tests.deploy.pods import SECRETS
 from tests.deploy.podspec import VARIABLE, pod_spec
-from tests.deploy.test_containers import wait_ready
 from tests.deploy.tools import only, render
 
 SECONDS = 20

@@ -4,21 +4,18 @@ from __future__ import annotations
 
 import copy
 import os
-import re
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
-from prometheus_client import CollectorRegistry
 
 from deploy.prometheus import copy_alerts
-from falconq_cluster.telemetry import Metrics
 from tests.deploy import crds
+from tests.deploy.exported_metrics import METRIC, exported
 from tests.deploy.tools import ROOT, only, render, run, tool
 
 CASES = [path.with_name(f"{path.stem}_test.yaml") for path in copy_alerts.RULES]
-METRIC = re.compile(r"[\w:]*\bfalconq_[\w:]+")
 COMPONENT = ROOT / "k8s/components/monitoring"
 
 
@@ -28,19 +25,6 @@ def rules() -> list[dict[str, Any]]:
 
 def alerts() -> list[dict[str, Any]]:
     return [rule for rule in rules() if "alert" in rule]
-
-
-def exported() -> set[str]:
-    """Names of all samples that a node shows."""
-    registry = CollectorRegistry()
-    metrics = Metrics(registry)
-    metrics.http_requests.labels("GET", "/", "200", "fast").value += 1
-    metrics.http_latency.labels("GET", "/").observe(1)
-    metrics.topic_dead_letters.add("t", value=1)
-    metrics.consumer_is_failing.add("t", "c", value=1)
-    metrics.consumer_lag.add("t", "c", "low", value=1)
-    metrics.consumer_oldest_age.add("t", "c", "low", value=1)
-    return {sample.name for metric in registry.collect() for sample in metric.samples}
 
 
 @pytest.fixture

@@ -5,25 +5,16 @@ What lives here: the wheel and the source distribution, built as `pip` builds th
 
 from __future__ import annotations
 
-import sys
 import tarfile
 import zipfile
 from pathlib import Path
 
 import pytest
 
-from falconq_cluster import __version__
-from tests.deploy.tools import ROOT, run, tool
+from tests.deploy.tools import ROOT, built, run, tool
 
 FOLDERS = (".ci", "bench", "chaos", "clients/typescript/src", "deploy", "docs", "falconq_cluster", "k8s", "tests")
 TOP = ("CHANGELOG.md", "CONTRIBUTING.md", "LICENSE", "Makefile", "README.md", "mkdocs.yml", "pyproject.toml")
-
-
-def built(directory: Path) -> tuple[Path, Path]:
-    """The wheel and the source distribution."""
-    run(sys.executable, "-m", "hatchling", "build", "--directory", directory)
-    name = f"falconq_cluster-{__version__}"
-    return directory / f"{name}-py3-none-any.whl", directory / f"{name}.tar.gz"
 
 
 @pytest.fixture(scope="module")

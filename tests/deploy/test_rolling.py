@@ -20,12 +20,11 @@ from tests.cluster.ledger import Ledger
 from tests.cluster.releases import next_release
 from tests.cluster.waiting import until
 from tests.deploy.pods import Pod, Pods
+from tests.deploy.rolling import TOPIC, check_everywhere
 from tests.deploy.service import Service, Traffic
 from tests.deploy.tools import only, settings_of
 
 MakePods = Callable[[str], Pods]
-TOPIC = "t"
-PAGE = 1000
 RETRYING_RATE = int(os.environ.get("ROLLING_RATE", "100"))
 """Publishes a second; `make rolling-update` has 500."""
 PLAIN_RATE = 50
@@ -66,23 +65,6 @@ async def drain(pods: Pods, pod: Pod) -> float:
     assert await pod.delete() == 0
     await pods.wait_ready([pods.add(int(pod.spec.name.rpartition("-")[2]))])
     return waited
-
-
-async def check_everywhere(http: Http, pods: Pods, ledger: Ledger) -> None:
-    """Every pod has what was acknowledged, once."""
-    nodes = list(pods.pods.values())
-    views = [(await http.call("GET", f"{pod.url}/v1/cluster")).body for pod in nodes]
-    last = str(max(view["commitIndex"] for view in views))
-    for pod in nodes:
-        messages: list[dict[str, Any]] = []
-        while True:
-            url = f"{pod.url}/topic/{TOPIC}/peek?offset={len(messages)}&batch={PAGE}"
-            page = await http.call("GET", url, headers={"FalconQ-Min-Index": last})
-            assert page.status == 200, page
-            if not page.body["messages"]:
-                break
-            messages += page.body["messages"]
-        ledger.check(TOPIC, messages, reader=pod.spec.name)
 
 
 async def test_pods_get_the_next_release_go_back_and_get_it_again_under_load_and_nothing_fails_or_is_lost(

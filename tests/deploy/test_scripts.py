@@ -15,8 +15,8 @@ from tests.cluster.clients import Http
 from tests.cluster.ledger import Ledger
 from tests.deploy.fake_kubectl import FakeKubectl
 from tests.deploy.pods import Pods
+from tests.deploy.rolling import TOPIC, check_everywhere
 from tests.deploy.service import Service, Traffic
-from tests.deploy.test_rolling import TOPIC, check_everywhere
 from tests.deploy.tools import ROOT, rendered_with
 
 SCALE = ROOT / "k8s/scripts/scale.sh"

@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from tests.clients.tools import MODULES
-from tests.deploy.test_monitoring import METRIC, exported
+from tests.deploy.exported_metrics import METRIC, exported
 from tests.deploy.tools import ROOT, leave_out, only, render, run, tool
 
 EXAMPLE = ROOT / "k8s/examples/workers"

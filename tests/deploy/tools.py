@@ -18,6 +18,8 @@ from typing import IO, Any, cast
 import pytest
 import yaml
 
+from falconq_cluster import __version__
+
 ROOT = Path(__file__).parents[2]
 RUN_SECONDS = 900.0
 STOP_SECONDS = 60.0
@@ -113,3 +115,10 @@ def peers_of(resources: list[dict[str, Any]]) -> str:
     """FALCONQ_PEERS of the nodes."""
     (container,) = only(resources, "StatefulSet")["spec"]["template"]["spec"]["containers"]
     return str(next(one["value"] for one in container["env"] if one["name"] == "FALCONQ_PEERS"))
+
+
+def built(directory: Path) -> tuple[Path, Path]:
+    """The wheel and the source distribution."""
+    run(sys.executable, "-m", "hatchling", "build", "--directory", directory)
+    name = f"falconq_cluster-{__version__}"
+    return directory / f"{name}-py3-none-any.whl", directory / f"{name}.tar.gz"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 from dataclasses import asdict
-from pathlib import Path
 from typing import get_args
 
 import aiohttp
@@ -26,12 +25,10 @@ from falconq_cluster.machine.commands.topics import SetTopic, TopicSet
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.stored_settings import TopicSettings
 from falconq_cluster.telemetry import Metrics
+from tests.unit.doc_tables import DOCS, ROOT, rows_of
 from tests.unit.gateway.rig import running_gateway
 from tests.unit.machine.helpers import Node
 
-ROOT = Path(__file__).parents[2]
-DOCS = ROOT / "docs"
-CELLS = re.compile(r"(?<!\\)\|")
 DOCUMENTS = [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", *DOCS.rglob("*.md")]
 HEADING = re.compile(r"^#+ (.*)$", re.MULTILINE)
 ANCHOR = re.compile(r"\]\((?!https?:)([^)#]*)#([^)]+)\)")
@@ -40,16 +37,6 @@ CODE_PATH = re.compile(r"`([a-z_.][\w./-]*/[\w.-]*)`")
 OF_THE_CODE = ("CONTRIBUTING.md", "architecture.md")
 """Other pages name folders of their readers, too."""
 LINK = re.compile(r"\]\((?!https?:)([^)#]+)")
-
-
-def rows_of(document: str) -> dict[str, list[str]]:
-    """First cell, without its ticks, -> the other cells of each table row."""
-    rows = {}
-    for line in (DOCS / document).read_text().splitlines():
-        cells = [cell.strip() for cell in CELLS.split(line)[1:-1]]
-        if len(cells) > 1 and cells[0].startswith("`"):
-            rows[cells[0].strip("`")] = cells[1:]
-    return rows
 
 
 def shown_default(value: object) -> str:

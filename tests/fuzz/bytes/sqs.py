@@ -18,7 +18,7 @@ from falconq_cluster.sqs.endpoint import SqsEndpoint, SqsSettings
 from falconq_cluster.sqs.names import TaskHandle, page_token, receipt_handle
 from falconq_cluster.sqs.requests import VOCABULARY
 from tests.fuzz.bytes.opened import Opened
-from tests.unit.aws.test_signatures import read_signature, signed
+from tests.unit.aws.signing import read_signature, signed
 from tests.unit.broker.service_rig import Rig
 
 CASES_PER_NODE = 500

@@ -61,3 +61,8 @@ class Script:
             except StopIteration as end:
                 assert next(left, None) is None, "the script goes on"
                 return end.value  # type: ignore[no-any-return]
+
+
+def delivery(number: int) -> dict[str, Any]:
+    message = {"id": f"{number}.0", "message": number, "priority": "low", "offset": number, "partitionID": 0}
+    return message | {"timestamp": "-", "lease": {"id": str(number), "expiresAt": "-"}}

@@ -11,8 +11,7 @@ import pytest
 from falconq_cluster.client import AsyncClient, Client
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import NoLeader
-from tests.unit.client.script import reply
-from tests.unit.client.test_worker import delivery
+from tests.unit.client.script import delivery, reply
 
 
 @pytest.mark.parametrize("kind", [Client, AsyncClient])

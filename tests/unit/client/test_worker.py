@@ -16,7 +16,7 @@ from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import NoLeader
 from falconq_cluster.client.workers.async_worker import AsyncWorker, WorkerOptions
 from falconq_cluster.client.workers.outcomes import Outcomes, RejectMessage, RetryLater
-from tests.unit.client.script import reply
+from tests.unit.client.script import delivery, reply
 
 T = TypeVar("T")
 
@@ -41,11 +41,6 @@ class Queue:
         if not self.waiting and self.worker is not None:
             self.worker.stop()
         return call.read(reply({"ok": 1, "failed": []}))
-
-
-def delivery(number: int) -> dict[str, Any]:
-    message = {"id": f"{number}.0", "message": number, "priority": "low", "offset": number, "partitionID": 0}
-    return message | {"timestamp": "-", "lease": {"id": str(number), "expiresAt": "-"}}
 
 
 def worker_of(queue: Queue, *, concurrency: int = 10) -> AsyncWorker:

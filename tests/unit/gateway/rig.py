@@ -255,3 +255,20 @@ async def exchange(address: Address, data: bytes) -> bytes:
     finally:
         writer.close()
         await writer.wait_closed()
+
+
+async def ask(rig: Rig, method: str, path: str, body: object = None, **headers: str) -> tuple[int, dict[str, Any], Any]:
+    data = body if isinstance(body, bytes) else b"" if body is None else json.dumps(body).encode()
+    sent = {"Content-Type": "application/json"} if data else {}
+    sent |= {name.replace("_", "-"): value for name, value in headers.items()}
+    async with rig.session.request(method, rig.url + path, data=data, headers=sent) as response:
+        raw = await response.read()
+        return response.status, json.loads(raw) if raw else {}, response.headers
+
+
+def request(method: str, path: str, body: bytes | None = None, **headers: str) -> bytes:
+    named = {"Host": "localhost", "User-Agent": "test"} | {name.replace("_", "-"): to for name, to in headers.items()}
+    if body is not None:
+        named |= {"Content-Length": str(len(body))}
+    lines = "".join(f"{name}: {value}\r\n" for name, value in named.items())
+    return f"{method} {path} HTTP/1.1\r\n{lines}\r\n".encode() + (body or b"")

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 from structlog.testing import capture_logs
@@ -15,30 +13,16 @@ from falconq_cluster.auth.caller import Caller
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.gateway.routes.openapi import each_operation
 from tests.unit.gateway.rig import Rig, exchange, running_gateway
+from tests.unit.gateway.token_requests import ADMIN, SECRET, Ask, asked, status
 
-SECRET = "a-secret-of-an-administrator"
-ADMIN = {"Authorization": f"Bearer {SECRET}"}
 MESSAGE = {"message": 1}
 PUBLISH = "/v1/topics/orders/messages"
-Ask = tuple[str, str, Any]
 
 
 @pytest.fixture(params=[True, False], ids=["lane", "aiohttp"])
 async def guarded(request: pytest.FixtureRequest) -> AsyncIterator[Rig]:
     async with running_gateway(admin_tokens=[SECRET], has_lane=request.param) as rig:
         yield rig
-
-
-async def asked(rig: Rig, method: str, path: str, headers: dict[str, str], body: Any = None) -> tuple[int, Any]:
-    async with rig.session.request(method, rig.url + path, json=body, headers=headers) as response:
-        if response.status == 401:
-            assert response.headers["WWW-Authenticate"] == "Bearer"
-        text = await response.text()
-        return response.status, json.loads(text) if response.content_type.endswith("json") else text
-
-
-async def status(rig: Rig, ask: Ask, headers: dict[str, str]) -> int:
-    return (await asked(rig, ask[0], ask[1], headers, ask[2]))[0]
 
 
 async def test_without_a_valid_token_nothing_but_probes_and_the_contract_is_answered(guarded: Rig) -> None:

@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 from falconq_cluster.errors import FalconQError
 from tests.unit.broker.manual_clock import ManualClock
 from tests.unit.gateway.rig import Rig, running_gateway
-from tests.unit.gateway.test_access import ADMIN, SECRET, Ask, asked, status
+from tests.unit.gateway.token_requests import ADMIN, SECRET, Ask, asked, status
 
 OF_EVERY_LINE = ("event", "log_level", "request", "caller", "address", "status")
 FORWARD = {"ack": ["0.4." + "ab" * 16], "topic": "bills", "messages": [{"message": 1}]}

@@ -8,8 +8,7 @@ from falconq_cluster.broker.api.consumers import ConsumerRequest, SeekRequest
 from falconq_cluster.broker.api.messages import ActionKind, SettleRequest
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.consumers import ConsumerSettings, Ordering, Start, StartKind
-from tests.unit.gateway.rig import Rig
-from tests.unit.gateway.test_topics import ask
+from tests.unit.gateway.rig import Rig, ask
 
 ONE = "/v1/topics/orders/consumers/billing"
 SHOWN = {

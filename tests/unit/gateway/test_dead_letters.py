@@ -7,8 +7,7 @@ from unittest.mock import ANY
 import pytest
 
 from falconq_cluster.broker.api.dead_letters import DeadLettersRequest
-from tests.unit.gateway.rig import Rig
-from tests.unit.gateway.test_topics import ask
+from tests.unit.gateway.rig import Rig, ask
 
 PATH = "/v1/topics/orders/dead-letters"
 PUBLISHED = {

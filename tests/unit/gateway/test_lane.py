@@ -10,19 +10,11 @@ import struct
 import pytest
 
 from falconq_cluster.errors import FalconQError
-from tests.unit.gateway.rig import Rig, exchange, running_gateway, until
-from tests.unit.gateway.test_bad_input import CASES, Case
+from tests.unit.gateway.bad_input import CASES, Case
+from tests.unit.gateway.rig import Rig, exchange, request, running_gateway, until
 
 DATE = re.compile(rb"Date: [^\r]+\r\n")
 PUBLISH = b'{"message": {"a": 1}, "priority": "high", "partitionKey": "k"}'
-
-
-def request(method: str, path: str, body: bytes | None = None, **headers: str) -> bytes:
-    named = {"Host": "localhost", "User-Agent": "test"} | {name.replace("_", "-"): to for name, to in headers.items()}
-    if body is not None:
-        named |= {"Content-Length": str(len(body))}
-    lines = "".join(f"{name}: {value}\r\n" for name, value in named.items())
-    return f"{method} {path} HTTP/1.1\r\n{lines}\r\n".encode() + (body or b"")
 
 
 def of_case(case: Case) -> bytes:

@@ -8,8 +8,7 @@ from msgspec.structs import replace
 from falconq_cluster.broker.api.message import ChangeRequest, ExplainRequest, MessageId
 from falconq_cluster.errors import FalconQError
 from tests.unit.gateway.message_service import EXPLAINED
-from tests.unit.gateway.rig import Rig
-from tests.unit.gateway.test_topics import ask
+from tests.unit.gateway.rig import Rig, ask
 
 ONE = "/v1/topics/orders/messages/9.0"
 SHOWN = {

@@ -13,8 +13,7 @@ from falconq_cluster.config.addresses import Address
 from falconq_cluster.gateway.routes.openapi import each_operation
 from tests.unit.gateway.node_status import SetStatus
 from tests.unit.gateway.recording_service import RecordingService
-from tests.unit.gateway.rig import CheckedGateway, exchange, make_gateway
-from tests.unit.gateway.test_lane import request
+from tests.unit.gateway.rig import CheckedGateway, exchange, make_gateway, request
 
 ANYWHERE = Address("127.0.0.1", 0)
 CLIENTS = {Role.PUBLISH, Role.CONSUME, Role.ANY, Role.EVERYBODY}

@@ -8,8 +8,8 @@ import pytest
 
 from falconq_cluster.gateway.rendering.times import rfc3339
 from tests.unit.broker.manual_clock import START_MS
+from tests.unit.doc_tables import rows_of
 from tests.unit.gateway.real_broker import PULL, Http, Sent
-from tests.unit.test_docs import rows_of
 
 TOPIC = "/v1/topics/t"
 SAME = "the same"

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import json
-from typing import Any
-
 import pytest
 
 from falconq_cluster.broker.api.messages import TopicRequest
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.stored_settings import Retention, Retry, Scheduler
 from tests.unit.gateway.recording_service import TOPIC
-from tests.unit.gateway.rig import Rig
+from tests.unit.gateway.rig import Rig, ask
 
 ETAG = f'"{TOPIC.version:x}"'
 SHOWN = {
@@ -38,15 +35,6 @@ SHOWN = {
     "deadLetters": 0,
     "holdsDeadLetters": False,
 }
-
-
-async def ask(rig: Rig, method: str, path: str, body: object = None, **headers: str) -> tuple[int, dict[str, Any], Any]:
-    data = body if isinstance(body, bytes) else b"" if body is None else json.dumps(body).encode()
-    sent = {"Content-Type": "application/json"} if data else {}
-    sent |= {name.replace("_", "-"): value for name, value in headers.items()}
-    async with rig.session.request(method, rig.url + path, data=data, headers=sent) as response:
-        raw = await response.read()
-        return response.status, json.loads(raw) if raw else {}, response.headers
 
 
 def asked(rig: Rig) -> TopicRequest:

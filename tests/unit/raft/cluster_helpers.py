@@ -15,6 +15,7 @@ import pysyncobj.syncobj
 import pytest
 
 from falconq_cluster.errors import StopProcess
+from falconq_cluster.machine.commands.base import Operation
 from falconq_cluster.machine.commands.cluster import Form
 from falconq_cluster.machine.commands.codec import Command, encode_command, encode_entry
 from falconq_cluster.machine.machine import NO_OP, Machine
@@ -332,3 +333,14 @@ def library_time(clock: ManualClock) -> Iterator[None]:
         patch.setattr(pysyncobj.syncobj, "monotonicTime", now_s)
         patch.setattr(pysyncobj.syncobj, "random", Random(7))
         yield
+
+
+def publish(bench: Bench, *texts: str) -> None:
+    for text in texts:
+        bench.broker.publish(text)
+        bench.driver.request_step()
+        bench.settle()
+
+
+def logged(*operations: Operation, origin: str = "") -> bytes:
+    return encode_entry(encode_command(Command(origin, 1, 1, list(operations))), 1000, 1000)  # type: ignore[arg-type]

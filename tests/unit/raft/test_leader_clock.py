@@ -8,9 +8,8 @@ from falconq_cluster.machine.commands.codec import decode_entry
 from falconq_cluster.raft import frames as f
 from falconq_cluster.raft.log_time import LogTime
 from tests.unit.broker.manual_clock import START_MS
-from tests.unit.raft.cluster_helpers import Bench
+from tests.unit.raft.cluster_helpers import Bench, publish
 from tests.unit.raft.conftest import MakeBench
-from tests.unit.raft.test_leading import publish
 
 HOUR_MS = 3_600_000
 LOG_TIME_MS = START_MS + HOUR_MS

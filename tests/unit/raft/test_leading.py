@@ -9,16 +9,9 @@ from falconq_cluster.machine.commands.codec import Command, decode_command, deco
 from falconq_cluster.raft import frames as f
 from falconq_cluster.raft.core import RaftTimes
 from falconq_cluster.raft.leadership.leader import LeaderDuties
-from tests.unit.raft.cluster_helpers import BASE, CLUSTER, Bench, disk, entries
+from tests.unit.raft.cluster_helpers import BASE, CLUSTER, Bench, disk, entries, publish
 from tests.unit.raft.conftest import MakeBench
 from tests.unit.raft.hand_parts import HandStore
-
-
-def publish(bench: Bench, *texts: str) -> None:
-    for text in texts:
-        bench.broker.publish(text)
-        bench.driver.request_step()
-        bench.settle()
 
 
 def keep_alive(bench: Bench, ms: int) -> None:

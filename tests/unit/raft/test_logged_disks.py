@@ -4,25 +4,19 @@ from __future__ import annotations
 
 import pytest
 
-from falconq_cluster.machine.commands.base import Operation
 from falconq_cluster.machine.commands.cluster import Form, SetDisk, Tick
-from falconq_cluster.machine.commands.codec import Command, encode_command, encode_entry
 from falconq_cluster.machine.machine import NO_OP
 from falconq_cluster.raft.membership.logged_disks import LoggedDisks
 from falconq_cluster.raft.membership.membership import Membership
 from falconq_cluster.raft.membership.record import MembersRecord
 from tests.sim.clients.publishers import DONE
 from tests.sim.world.time import Violation
-from tests.unit.raft.cluster_helpers import Bench, disk, entry
+from tests.unit.raft.cluster_helpers import Bench, disk, entry, logged
 from tests.unit.raft.conftest import MakeBench
 from tests.unit.raft.membership_hand import FORMED, Hand
 from tests.unit.raft.quiet_cluster import QuietCluster
 
 NEW = "a new disk"
-
-
-def logged(*operations: Operation, origin: str = "") -> bytes:
-    return encode_entry(encode_command(Command(origin, 1, 1, list(operations))), 1000, 1000)  # type: ignore[arg-type]
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ from falconq_cluster.machine.format.rows import MemberChanges
 from falconq_cluster.raft.membership.explanation import explain
 from falconq_cluster.raft.membership.record import MembersRecord
 from falconq_cluster.raft.membership.succession import must_hand_over, next_change
+from tests.unit.raft.cluster_helpers import logged
 from tests.unit.raft.membership_hand import FORMED, Hand
-from tests.unit.raft.test_logged_disks import logged
 
 JOINING = MembersRecord("c", FORMED, 5, (), MemberChanges(5, {"n4": "there:1"}))
 LEAVING = MembersRecord("c", FORMED, 5, (), MemberChanges(5, {}, ("n3",)))

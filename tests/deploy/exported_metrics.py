@@ -1,0 +1,24 @@
+"""The metrics that nodes export, for tests of what refers to them."""
+
+from __future__ import annotations
+
+import re
+
+from prometheus_client import CollectorRegistry
+
+from falconq_cluster.telemetry import Metrics
+
+METRIC = re.compile(r"[\w:]*\bfalconq_[\w:]+")
+
+
+def exported() -> set[str]:
+    """Names of all samples that a node shows."""
+    registry = CollectorRegistry()
+    metrics = Metrics(registry)
+    metrics.http_requests.labels("GET", "/", "200", "fast").value += 1
+    metrics.http_latency.labels("GET", "/").observe(1)
+    metrics.topic_dead_letters.add("t", value=1)
+    metrics.consumer_is_failing.add("t", "c", value=1)
+    metrics.consumer_lag.add("t", "c", "low", value=1)
+    metrics.consumer_oldest_age.add("t", "c", "low", value=1)
+    return {sample.name for metric in registry.collect() for sample in metric.samples}
