@@ -10,7 +10,7 @@ To add a setting, follow `quotas`:
 1. Store it in a new last field of `TopicRow` (machine/format/rows.py), with a default, and raise the row's
    `later_count`. A row is then written without the field as long as the field has its default.
 2. Set it with a new subclass of `SetTopic` whose `since` is the new cluster version, like `SetLimitedTopic`, and pass
-   it through `TopicRequest` and `TopicInfo` (broker/api/messages.py).
+   it through broker/api/topic_settings.py.
 3. Declare it once in gateway/parsing/topic_settings.py. Its validation, schemas and shown form follow from that.
 4. Add it to tests/stored/make.py and to the manual.
 """

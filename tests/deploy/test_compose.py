@@ -69,7 +69,7 @@ def test_nodes_name_each_other_and_prometheus_scrapes_them_all() -> None:
 def test_the_default_file_is_valid_and_so_are_its_examples() -> None:
     text = (COMPOSE.parent / "topics.yaml").read_text()
     assert read_topic_file(text, "topics.yaml") == []
-    assert len(read_topic_file(text.replace("  # ", "  "), "topics.yaml")) == 4
+    assert len(read_topic_file(text.replace("#  ", "  "), "topics.yaml")) == 4
 
 
 def test_what_is_mounted_is_there() -> None:

@@ -464,7 +464,7 @@ def named_consumers(
 def _read_pull_id(request: Request, *, auto_commit: bool) -> tuple[str, bool]:
     """Returns the pull's id, or "", and whether the request is a retry. Raises: bad_request."""
     pull_id, retry = request.header(PULL_ID.name), request.header(PULL_RETRY.name)
-    if pull_id is None and retry is None:
+    if pull_id is None and retry in (None, "false"):  # Generated clients send the default.
         return "", False
     if pull_id is None or not _PULL_ID.fullmatch(pull_id):
         raise bad_field(PULL_ID.name, "header 'Pull-Id' must have 32 random hexadecimal digits, in lower case")

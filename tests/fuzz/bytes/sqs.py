@@ -14,6 +14,7 @@ from multidict import CIMultiDict
 from falconq_cluster.aws.errors import AwsError
 from falconq_cluster.broker.sqs_queues import QueueService
 from falconq_cluster.errors import FalconQError
+from falconq_cluster.gateway.http.routing import Response
 from falconq_cluster.sqs.endpoint import SqsEndpoint, SqsSettings
 from falconq_cluster.sqs.names import TaskHandle, page_token, receipt_handle
 from falconq_cluster.sqs.requests import VOCABULARY
@@ -124,12 +125,13 @@ class _Node:
         async def body():
             return data
 
-        route, before = self._endpoint.route, self._contents()
-        call = SimpleNamespace(method="POST", query="", deadline_ms=self._rig.deadline_ms, route=route, body=body)
-        call.operation, call.variable = route.operation("POST"), lambda _name: "/"
-        exchange = self._endpoint.exchange(call, headers)
+        before, connection = self._contents(), SimpleNamespace(hop=None, wait=None)
+        request = SimpleNamespace(connection=connection, method="POST", route=self._endpoint.route, body=body)
+        request.raw_path, request.query, request.all_headers = "/", "", headers
+        request.started_ns, request.deadline_ms = 0, self._rig.deadline_ms
+        exchange = self._endpoint.exchange(request)
         try:
-            await exchange.identify("", None)
+            await exchange.identify()
             task = asyncio.ensure_future(exchange.run())
             for _ in range(100):
                 await asyncio.sleep(0)
@@ -138,7 +140,7 @@ class _Node:
                 self._rig.cluster.settle()
             response = task.result()
         except FalconQError as error:
-            response = exchange.failure(error, {})
+            response = exchange.failure(error, Response(b""))
         assert response.status < 500, response
         assert response.status == 200 or self._contents() == before, f"a refusal has changed something: {response}"
         (json.loads if is_json else ET.fromstring)(response.body)
