@@ -50,6 +50,8 @@ MINUTE_S = 60
 BACKLOG_GROWTH_S = 1.0
 """The median backlog is level if it grows by fewer messages than are due in this time."""
 MEMORY_GROWTH = 1.25
+LATENCY_MS_MAX = 3_000
+"""No timed message may take longer from when it is due until it is handled, not even after a kill."""
 
 
 def minutes(counts: Sequence[Counts]) -> list[Point]:
@@ -107,9 +109,11 @@ def failures(report: Report) -> list[str]:
     plan = report.plan
     backlog, memory = backlogs(report), sizes_mib(report, "resident_bytes")
     urgent, normal = (report.latencies[level].operations() for level in (URGENT, NORMAL))
+    whole = report.latencies["handled-from-due"].operations()
     goal = MINUTE_S * plan.rate
     goals = {
         f"fewer than {goal:,} messages a minute were held": held_a_minute(report) >= goal,
+        f"a message took longer than {LATENCY_MS_MAX:,} ms": all(each.max_ms <= LATENCY_MS_MAX for each in whole),
         "the backlog grew": backlog[1] <= backlog[0] + BACKLOG_GROWTH_S * plan.rate,
         "the nodes' memory grew": memory[1] <= MEMORY_GROWTH * memory[0],
         # Priorities matter only while there is a backlog, which the 99th percentile shows and the median does not.

@@ -161,7 +161,8 @@ class Plan:
         for index in indexes:
             options, priority = all_options.get(index), priorities[index]
             try:
-                partition = 0 if has_one_partition and options is None else self._partition(index, options)
+                is_first = has_one_partition and (options is None or options.partition is None)
+                partition = 0 if is_first else self._partition(index, options)
                 level = levels.get(priority)
                 if level is None:
                     level = levels[priority] = level_of(priority, config.levels)

@@ -7,8 +7,10 @@ a message costs no objects. `MessageAnswer` and its subclasses describe the outp
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable
-from itertools import count
+from binascii import hexlify
+from collections.abc import Iterable, Iterator
+from functools import lru_cache
+from itertools import count, repeat
 from typing import Any
 
 import msgspec
@@ -22,7 +24,7 @@ _MESSAGE = (
     b'"headers":%%b,"deliveryCount":%d%b}'
 )
 """The template is filled twice: with what a slice has in common, and then for each message."""
-_LEASE = b',"lease":{"id":"%d.%%d.%b","expiresAt":"%b"}'
+_LEASE = b',"lease":{"id":"%d.%%d.%%b","expiresAt":"%b"}'
 _KEY = b',"partitionKey":'
 _BARE = b"null" + _KEY + b"null"
 _GROUP = struct.Struct("<IIIQQIQIQ16sB")
@@ -35,7 +37,10 @@ def json_messages(deliveries: Deliveries, *, shows_leases: bool, shows_consumer:
     names = b"" if deliveries.ordering is None else b',"ordering":"%b"' % deliveries.ordering.encode()
     if shows_consumer:
         names += b"," + _encoder.encode({"topic": deliveries.topic, "consumer": deliveries.consumer})[1:-1]
-    return [text for each in deliveries.slices for text in _json_objects(each, names, shows_leases=shows_leases)]
+    texts: list[bytes] = []
+    for each in deliveries.slices:
+        texts += _json_objects(each, names, shows_leases=shows_leases)
+    return texts
 
 
 def json_array(messages: list[bytes]) -> list[Any]:
@@ -43,19 +48,34 @@ def json_array(messages: list[bytes]) -> list[Any]:
     return [msgspec.Raw(b",".join(messages))] if messages else []
 
 
-def _json_objects(delivered: DeliveredSlice, names: bytes, *, shows_leases: bool) -> list[bytes]:
-    stored = delivered.stored
-    lease = b',"lease":null' if shows_leases else b""
-    if delivered.expires_ms:
-        lease = _LEASE % (stored.partition, delivered.nonce.hex().encode(), rfc3339(delivered.expires_ms).encode())
-    last = lease + names.replace(b"%", b"%%")
-    priority, time = _encoder.encode(delivered.priority).replace(b"%", b"%%"), rfc3339(stored.timestamp_ms).encode()
-    common = stored.log_index, priority, stored.level, stored.partition, time, delivered.delivery_count, last
-    template = _MESSAGE % common
+def _json_objects(delivered: DeliveredSlice, names: bytes, *, shows_leases: bool) -> Iterator[bytes]:
+    stored, expires_ms = delivered.stored, delivered.expires_ms
+    common = stored.log_index, delivered.priority, stored.level, stored.partition, stored.timestamp_ms
+    template = _template(*common, delivered.delivery_count, expires_ms, names, shows_leases)
     messages, metadata = _json_parts(stored.records)
     offsets = range(stored.offset, stored.offset + stored.count)
-    columns = [count(stored.first_id), messages, offsets, metadata, *([offsets] if delivered.expires_ms else [])]
-    return [template % values for values in zip(*columns, strict=False)]
+    lease = (offsets, repeat(hexlify(delivered.nonce))) if expires_ms else ()
+    return map(template.__mod__, zip(count(stored.first_id), messages, offsets, metadata, *lease))
+
+
+@lru_cache(maxsize=64)
+def _template(
+    log_index: int,
+    priority: str,
+    level: int,
+    partition: int,
+    timestamp_ms: int,
+    delivery_count: int,
+    expires_ms: int,
+    names: bytes,
+    shows_leases: bool,  # noqa: FBT001
+) -> bytes:
+    """Fills in what a slice has in common. The pulls that have shared an operation mostly share the result too."""
+    lease = b',"lease":null' if shows_leases else b""
+    if expires_ms:
+        lease = _LEASE % (partition, rfc3339(expires_ms).encode())
+    name, time = _encoder.encode(priority).replace(b"%", b"%%"), rfc3339(timestamp_ms).encode()
+    return _MESSAGE % (log_index, name, level, partition, time, delivery_count, lease + names.replace(b"%", b"%%"))
 
 
 def _json_parts(records: bytes) -> tuple[list[bytes], list[bytes]]:
@@ -70,7 +90,7 @@ def _json_parts(records: bytes) -> tuple[list[bytes], list[bytes]]:
         position = start + length
         messages.append(records[start:position])
     metadata = [_BARE] * len(messages)
-    for record in map(as_json, iter_records(records[position:])):
+    for record in map(as_json, iter_records(records[position:])) if position < end else ():
         messages.append(record.message)
         metadata.append((record.headers or b"null") + _KEY + _encoder.encode(record.key))
     return messages, metadata

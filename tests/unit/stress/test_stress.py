@@ -49,10 +49,10 @@ def test_counts_include_messages_behind_a_gap():
     assert made.counts() == (3, 3)
 
 
-def report(*, rate=100, last_backlog=10, last_mib=100, urgent_s=0.008):
+def report(*, rate=100, last_backlog=10, last_mib=100, urgent_s=0.008, slowest_s=0.5):
     latencies = {name: Figures(120) for name in LATENCIES}
     for name, figures in latencies.items():
-        figures.answered(name, began_s=0.0, now_s=urgent_s if name == URGENT else 0.5)
+        figures.answered(name, began_s=0.0, now_s=urgent_s if name == URGENT else slowest_s)
     counts = [
         Counts(0, 10, 0, 0, Costs(1, 1, 10, 1)),
         Counts(60, 6010, 6000, 6000, Costs(1.6, 1.6, 110, 1.02)),
@@ -66,6 +66,7 @@ def report(*, rate=100, last_backlog=10, last_mib=100, urgent_s=0.008):
     ("change", "failure"),
     [
         ({"rate": 101}, "fewer than 6,060 messages a minute were held"),
+        ({"slowest_s": 3.1}, "a message took longer than 3,000 ms"),
         ({"last_backlog": 300}, "the backlog grew"),
         ({"last_mib": 130}, "the nodes' memory grew"),
         ({"urgent_s": 0.5}, "urgent messages did not wait less than others"),
