@@ -149,7 +149,7 @@ class Pollers(Workload):
             cancel = TopicsPull(dispatcher, proposals, both, done).cancel
         elif request.kind == SINGLE:
             poll = dispatcher.pull(replace(options, count=1, lease_ms=SINGLE_LEASE_MS), done)
-            self._by_nonce[poll._nonce], cancel = request, poll.cancel
+            self._by_nonce[poll.nonce], cancel = request, poll.cancel
         else:
             cancel = dispatcher.pull(options, done).cancel
         if random.random() < GIVES_UP:

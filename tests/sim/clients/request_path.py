@@ -37,7 +37,14 @@ from falconq_cluster.machine.commands.append import (
 )
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Refused
 from falconq_cluster.machine.commands.codec import ClientOperation
-from falconq_cluster.machine.commands.deliver import AckAndAppend, LeasePull, LeasePullExisting, Pull, StreamKind
+from falconq_cluster.machine.commands.deliver import (
+    AckAndAppend,
+    LeasedEach,
+    LeasePull,
+    LeasePullExisting,
+    Pull,
+    StreamKind,
+)
 from falconq_cluster.machine.delivery.scheduler import ALL_PARTITIONS
 from falconq_cluster.machine.format.records import iter_records
 from tests.sim.world.time import Violation
@@ -51,6 +58,7 @@ class _ObservedProposals:
 
     def __init__(self, proposals: Proposals) -> None:
         self._proposals = proposals
+        self.operation: ClientOperation | None = None
         self.outcome: Outcome | None = None
         self.nonce = b""
 
@@ -63,13 +71,14 @@ class _ObservedProposals:
 
     def submit(self, operation, *, done, **options):
         def observed(outcome: Outcome) -> None:
-            self.outcome = outcome
+            self.operation, self.outcome = waiter.operation, outcome
             try:
                 done(outcome)
             finally:
                 self.outcome = None
 
-        return self._proposals.submit(operation, done=observed, **options)
+        waiter = self._proposals.submit(operation, done=observed, **options)
+        return waiter
 
 
 class RequestPath:
@@ -84,7 +93,9 @@ class RequestPath:
         append = operation.append if isinstance(operation, AckAndAppend) else operation
         if isinstance(operation, Pull) or (isinstance(operation, LeasePull) and not operation.in_flight_max):
             self._proposals.nonce = getattr(operation, "nonce", b"")
-            self._dispatcher.pull(_pull_request(operation, deadline_ms), partial(self._pulled, done))
+            self._dispatcher.pull(
+                _pull_request(operation, deadline_ms), partial(self._pulled, self._proposals.nonce, done)
+            )
         elif isinstance(append, Append) or (isinstance(append, AppendMany) and _keeps_its_parts(append)):
             wrap = None if append is operation else lambda planned: replace(operation, append=planned)
             published = partial(self._published, append, done)
@@ -92,17 +103,25 @@ class RequestPath:
         else:
             self._proposals.submit(operation, deadline_ms=deadline_ms, done=done)
 
-    def _failure(self, error: FalconQError) -> Outcome:
-        """Returns the machine's refusal if the error stands for one."""
+    def _outcome(self, nonce: bytes = b"") -> Outcome | None:
+        """Returns the outcome that is being reported. Of a shared operation, that is the part for this nonce."""
         outcome = self._proposals.outcome
+        if outcome is None or not isinstance(outcome.result, LeasedEach):
+            return outcome
+        own = dict(zip(self._proposals.operation.nonces, outcome.result.results, strict=True)).get(nonce)
+        return None if own is None else replace(outcome, result=own)
+
+    def _failure(self, error: FalconQError, nonce: bytes = b"") -> Outcome:
+        """Returns the machine's refusal if the error stands for one."""
+        outcome = self._outcome(nonce)
         is_refusal = outcome is not None and isinstance(outcome.result, Refused)
         return outcome if is_refusal and outcome.result.code == error.code.code else Outcome(error, 0)
 
-    def _pulled(self, done: Done, response: Deliveries | FalconQError) -> None:
+    def _pulled(self, nonce: bytes, done: Done, response: Deliveries | FalconQError) -> None:
         if isinstance(response, FalconQError):
-            done(self._failure(response))
+            done(self._failure(response, nonce))
             return
-        outcome = self._proposals.outcome if response.slices else None
+        outcome = self._outcome(nonce) if response.slices else None
         if outcome is not None:
             delivered = self._proposals.views().read_ranges(response.topic, ranges_of(outcome.result))
             if [(each.id, each.message) for each in response.messages] != [(e.id, e.message) for e in delivered]:
