@@ -53,7 +53,7 @@ class Sending:
     async def send(self, shard: Shard, request: Request) -> Response:
         """Returns the shard's response. Raises: wrong_shard if it is not the home, and other FalconQErrors."""
         if self._peers.is_own(shard):
-            return await request.route.handler(request)
+            return await request.handle()
         operation, body = request.operation, await request.body()
         hop = Hop(
             request.connection.address,

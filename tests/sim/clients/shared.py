@@ -28,6 +28,7 @@ from falconq_cluster.broker.api.messages import (
 )
 from falconq_cluster.broker.api.publish import ForwardRequest, Options, PublishBatch, Published, PublishResult
 from falconq_cluster.broker.api.token_quota import TokenLimits, TokenQuota
+from falconq_cluster.broker.api.topic_settings import LaterSettings
 from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.proposals.futures import AwaitedProposals
 from falconq_cluster.broker.proposals.pipeline import Proposals
@@ -254,11 +255,11 @@ class SharedTopics(Workload):
 
     def _set_fairness(self, host: Host, topic: _Topic) -> None:
         fairness, limit = self._random.choice((BY_KEY,) * 7 + (UNFAIR,)), self._random.choice((0, 0, 2))
-        self._request(host, _set_topic(topic, fairness=fairness, in_flight_per_key_max=limit), uses=["fairness"])
+        self._request(host, _set_topic(topic, later=LaterSettings(None, fairness, limit)), uses=["fairness"])
 
     def _set_quotas(self, host: Host, topic: _Topic) -> None:
         quotas = self._random.choice((Quotas(), Quotas(publishes_per_second=40), Quotas(stored_bytes=20_000)))
-        self._request(host, _set_topic(topic, quotas=quotas), uses=["tokens"])
+        self._request(host, _set_topic(topic, later=LaterSettings(quotas)), uses=["tokens"])
 
     def _set_batching(self, host: Host, topic: _Topic) -> None:
         name, count = self._random.choice(CONSUMERS), self._random.choice((1, 3))
