@@ -397,7 +397,10 @@ class SharedTopics(Workload):
         async def request(node: _Node, deadline_ms: int) -> object:
             page = await node.broker.dead_letters(DeadLettersRequest(topic=name, after=(0, -1), limit=1))
             if is_single and page.letters:
-                return await node.broker.redrive_message(name, _message_id(page.letters[0].id), deadline_ms=deadline_ms)
+                letter = _message_id(page.letters[0].id)
+                return await node.broker.redrive_message(
+                    name, letter, deadline_ms=deadline_ms, check_queue=lambda _: None
+                )
             return await node.broker.redrive(RedriveRequest(topic=name, count_max=3, rate=0, deadline_ms=deadline_ms))
 
         self._request(host, request, uses=["leases"])
