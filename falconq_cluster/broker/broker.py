@@ -248,6 +248,13 @@ class Broker:
             NO_DEADLINE, request.topic, request.if_version, is_change=request.is_change, given=request.given
         )
         operation = request.later.added_to(operation, self._proposals.views().version)
+        homes, named = self._proposals.homes, request.given.dead_letter_topic or ""
+        # The machine would refuse it too, but only after a family has moved to bring the two topics together.
+        if named and (target := await homes.elsewhere(named)) and (target.is_ordinary or target.queue_attributes):
+            text = f"'deadLetterTopic' is {named!r}, an SQS queue or a topic that has held ordinary messages"
+            raise FalconQError("bad_request", f"{text}; name a new topic or an existing dead-letter topic")
+        if not request.is_change:
+            await homes.place(request.topic, named, request.deadline_ms)
         outcome = await self._waits.outcome(operation, request.deadline_ms)
         return with_queue(self._proposals.views().state, topic_info(accepted(outcome, TopicSet), outcome.index))
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import cached_property, partial
 
 from msgspec.structs import replace
@@ -13,6 +14,7 @@ from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done, Refused
 from falconq_cluster.machine.commands.deliver import LeaseSettled
 from falconq_cluster.machine.commands.sqs import (
+    NO_QUEUE,
     CancelMove,
     DeleteQueue,
     PurgeQueue,
@@ -54,6 +56,17 @@ class QueueService(AwaitedProposals):
         if (refused := misplaced(state, topic) or not_beside(state, topic, other)) is not None:
             raise FalconQError(refused.code, refused.detail, details=dict(refused.details))
 
+    async def target_attributes(self, topic: str, target: str) -> Mapping[str, str] | None:
+        """Returns the attributes of the queue that is to get a topic's messages, or None if there is no such queue.
+
+        Its own shard is asked, so that a request can be refused before `check_beside` makes a family move.
+        """
+        if (found := await self._proposals.homes.elsewhere(target)) is not None:
+            return found.queue_attributes
+        self.check_beside(topic, target)
+        queue = self.views.queue(target)
+        return None if queue is None else queue.row.config.attributes
+
     def now_ms(self) -> int:
         """Returns the cluster's time, or this node's if that is unknown."""
         return self._proposals.raft.log_time_ms() or self._proposals.clock.wall_ms()
@@ -64,6 +77,8 @@ class QueueService(AwaitedProposals):
 
     async def set_queue(self, topic: str, if_version: int, config: QueueConfig, *, deadline_ms: int) -> int | None:
         """Returns None if the queue does not have this version."""
+        if if_version == NO_QUEUE:
+            await self._proposals.homes.place(topic, config.dead_letter_topic, deadline_ms)
         outcome = await self.outcome(SetQueue(NO_DEADLINE, topic, if_version, config), deadline_ms)
         if isinstance(outcome.result, Refused) and outcome.result.code == "precondition_failed":
             return None

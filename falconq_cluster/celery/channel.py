@@ -22,8 +22,10 @@ from kombu.transport import virtual
 from kombu.utils import json as kombu_json
 
 from falconq_cluster.celery.names import CONSUMER, name_of
+from falconq_cluster.celery.outages import Step, Unavailable, briefly
 from falconq_cluster.celery.session import ConnectionLost, Session
-from falconq_cluster.client import Message, ProblemError
+from falconq_cluster.client import Client, Message, ProblemError
+from falconq_cluster.client.calls.building import new_key
 from falconq_cluster.client.calls.queues import describe
 from falconq_cluster.client.errors import ConsumerNotFound, Forbidden, TopicNotFound, UnknownPriority
 from falconq_cluster.client.workers.leases import Source
@@ -46,6 +48,12 @@ MAILBOX = ".pidbox"
 """The names of kombu's exchanges for remote control end with this."""
 DELAY_MS_MAX = 31_536_000_000
 """A year is the longest delay of the cluster. After that, a worker holds the task until it is due."""
+DECLARE_S = 3.0
+"""A worker waits this long for a queue before it goes on without it."""
+EVENT_S = 1.0
+"""An event or a reply that takes longer is sent in the background, and so are those that follow it."""
+TRANSIENT = 1
+"""AMQP's delivery mode for a message that may be lost."""
 FAILURE = "falconq_failure"
 """The attribute of a kombu message that tells why it failed."""
 
@@ -114,9 +122,27 @@ class TopicChannel(virtual.Channel):
         if options.get("exclusive") or options.get("auto_delete") or not options.get("durable", True):
             session.temporary.add(queue)
         elif queue not in session.durable:
-            self._ensure_queue(session.names.topic_of(queue), session.names.settings_for(queue, QUEUE_SETTINGS))
-            session.names.warn_of_stranded_tasks(queue)
+            self._prepare(queue, partial(self._create, queue))
             session.durable.add(queue)
+
+    def _prepare(self, queue: str, step: Step) -> None:
+        """Runs a step that a queue needs. A worker leaves the queue out until the step has succeeded."""
+        if not self.connection.is_of_worker:
+            step()
+        elif not self.session.left_out.run(queue, step, DECLARE_S):
+            self.connection.check()
+
+    def _create(self, queue: str) -> None:
+        names = self.session.names
+        self._ensure_queue(names.topic_of(queue), names.settings_for(queue, QUEUE_SETTINGS))
+        names.warn_of_stranded_tasks(queue)
+
+    def leave_out_if_unavailable(self, queue: str) -> None:
+        def probe() -> None:
+            with suppress(TopicNotFound, Forbidden):
+                self.session.client.topic(self.source_of(queue).topic)
+
+        self.session.left_out.run(queue, probe, DECLARE_S)
 
     def _has_queue(self, queue: str, **_options: Any) -> bool:
         try:
@@ -131,7 +157,7 @@ class TopicChannel(virtual.Channel):
         """Subscribes the queue to the exchange, unless the queue has a topic of its own."""
         is_fanout = bool(exchange) and self.typeof(exchange).type == "fanout"
         if exchange and (is_fanout or queue not in self.session.durable):
-            self._subscribe(queue, exchange)
+            self._prepare(queue, partial(self._subscribe, queue, exchange))
         super().queue_bind(queue, exchange, routing_key, arguments, **options)
 
     def _subscribe(self, queue: str, exchange: str) -> None:
@@ -172,7 +198,9 @@ class TopicChannel(virtual.Channel):
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> None:  # noqa: FBT001, FBT002 (kombu)
         """Deletes the queue with its messages. `if_unused` always keeps it, because its other users are unknown."""
         source = self.source_of(queue)
-        if queue in self.session.subscriptions:
+        if queue in self.session.temporary and self.session.left_out.cancel(queue):
+            pass  # If its consumer exists, it expires.
+        elif queue in self.session.subscriptions:
             self.session.client.delete_consumer(*source)
         elif not if_unused and not (if_empty and count_unfinished(self.session.client, source, with_leased=True)):
             self.session.client.delete_topic(source.topic)
@@ -188,7 +216,15 @@ class TopicChannel(virtual.Channel):
             self.queue_unbind(queue, binding.exchange, binding.routing_key, binding.arguments)
 
     def _size(self, queue: str) -> int:
-        """Returns the number of waiting messages, without leased and delayed ones."""
+        """Returns the number of waiting messages, without leased and delayed ones. A worker may get 0 instead."""
+        if not self.connection.is_of_worker:
+            return self._count_waiting(queue)
+        with suppress(Unavailable), briefly(DECLARE_S):
+            if queue not in self.session.left_out:
+                return self._count_waiting(queue)
+        return 0
+
+    def _count_waiting(self, queue: str) -> int:
         source = self.source_of(queue)
         try:
             consumer = self.session.client.consumer(*source)
@@ -220,7 +256,7 @@ class TopicChannel(virtual.Channel):
     # Publishing.
 
     def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **options: Any) -> None:
-        """Returns once a majority of nodes has the message on disk."""
+        """Returns once a majority of nodes has the message on disk. Events and replies to commands don't wait."""
         self._inplace_augment_message(message, exchange, routing_key)
         timeout_s = options.get("timeout")
         client = self.session.client.within(timeout_s) if timeout_s else self.session.client
@@ -229,8 +265,22 @@ class TopicChannel(virtual.Channel):
             headers[KEY_OPTION] = message["properties"][KEY_OPTION] = key  # A retry keeps only the headers.
         # Kombu's JSON keeps the types of dates, UUIDs, decimals and bytes, as it does with other brokers.
         encoded = message | {"headers": json.loads(kombu_json.dumps(headers))}
-        priority = self._get_message_priority(message)
-        for topic in self._targets(exchange, routing_key, is_task="task" in headers):
+        if not is_dispensable(message, exchange):
+            self._publish(client, encoded, message, self._targets(exchange, routing_key, is_task="task" in headers))
+            return
+        # The channel may be closed by the time that the message is sent, so its bindings are read now.
+        durable, key = self._durable_targets(exchange, routing_key), new_key()
+        self.session.unsent.run(
+            exchange,
+            lambda: self._publish(client, encoded, message, durable or [self._exchange_topic(exchange)], key),
+            EVENT_S,
+        )
+
+    def _publish(
+        self, client: Client, encoded: object, message: dict[str, Any], topics: list[str], key: str | None = None
+    ) -> None:
+        headers, priority = message["headers"], self._get_message_priority(message)
+        for topic in topics:
             publish = partial(
                 client.publish,
                 topic,
@@ -238,6 +288,7 @@ class TopicChannel(virtual.Channel):
                 delay_ms=delay_ms_of(headers),
                 ttl_ms=ttl_ms_of(message),
                 partition_key=key_of(headers),
+                idempotency_key=key,
             )
             try:
                 publish(priority=self._level(topic, priority))
@@ -256,10 +307,9 @@ class TopicChannel(virtual.Channel):
         declared = self.state.exchanges.get(exchange, {})
         if not exchange:
             return [self.source_of(routing_key).topic]
-        bound = self._bound(exchange, routing_key)
-        if durable := bound - self.session.subscriptions.keys():
-            return [self.source_of(queue).topic for queue in sorted(durable)]
-        kind = declared.get("type", "direct")
+        if durable := self._durable_targets(exchange, routing_key):
+            return durable
+        bound, kind = self._bound(exchange, routing_key), declared.get("type", "direct")
         if not bound and declared.get("durable", True) and (kind == "direct" or (kind == "topic" and is_task)):
             # Nobody would ever read the message, because bindings are known only where they were declared.
             text = (
@@ -267,6 +317,11 @@ class TopicChannel(virtual.Channel):
             )
             raise ChannelError(text)
         return [self._exchange_topic(exchange)]
+
+    def _durable_targets(self, exchange: str, routing_key: str) -> list[str]:
+        durable = self._bound(exchange, routing_key) - self.session.subscriptions.keys()
+        # A subscription that is postponed is not known as one yet.
+        return [self.source_of(queue).topic for queue in sorted(durable - self.session.temporary)]
 
     def _bound(self, exchange: str, routing_key: str) -> set[str]:
         """Returns the queues of this connection whose bindings match."""
@@ -294,7 +349,7 @@ class TopicChannel(virtual.Channel):
                 self.session.leases.finish(message.delivery_tag)
             return callback(message)
 
-        self._keep_consumer(queue)
+        self._prepare(queue, partial(self._keep_consumer, queue))
         super().basic_consume(queue, no_ack, take, consumer_tag, **options)
 
     def basic_cancel(self, consumer_tag: str) -> None:
@@ -339,8 +394,9 @@ class TopicChannel(virtual.Channel):
         return queue in self._active_queues and not self.is_stopping and self.connection is not None
 
     def open_queues(self) -> Iterator[str]:
-        """Returns the queues that have a consumer, unless the channel has reached its prefetch limit."""
-        return iter(self._active_queues if self.qos.can_consume() and not self.is_stopping else ())
+        """Returns the available queues with a consumer, unless the channel has reached its prefetch limit."""
+        queues = self._active_queues if self.qos.can_consume() and not self.is_stopping else ()
+        return (queue for queue in queues if queue not in self.session.left_out)
 
     @property
     def is_full(self) -> bool:
@@ -353,6 +409,12 @@ class TopicChannel(virtual.Channel):
         is_own = queue not in self.session.subscriptions
         is_named = not info["exchange"] and info["routing_key"] == queue
         return is_own or is_named or queue in self._bound(info["exchange"], info["routing_key"])
+
+
+def is_dispensable(message: Mapping[str, Any], exchange: str) -> bool:
+    """Returns whether the message is one of Celery's events, or a worker's reply to a command."""
+    is_event = message["headers"].keys() == {"hostname"} and message["properties"].get("delivery_mode") == TRANSIENT
+    return bool(exchange) and (is_event or (exchange.startswith("reply.") and exchange.endswith(MAILBOX)))
 
 
 def delay_ms_of(headers: Mapping[str, Any]) -> int | None:

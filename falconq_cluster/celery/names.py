@@ -14,6 +14,7 @@ from contextlib import suppress
 from functools import cache
 from typing import Any
 
+from falconq_cluster.celery.outages import Unavailable, briefly
 from falconq_cluster.client import Client, Topic
 from falconq_cluster.client.errors import Forbidden, TopicNotFound
 from falconq_cluster.client.workers.leases import Source
@@ -25,6 +26,8 @@ CONSUMER = "celery"
 """The consumer that all workers of a durable queue share."""
 NAME_CHARS_MAX = 200
 DIGEST_CHARS = 8
+WARNING_S = 1.0
+"""The old topic may be in another shard, whose outage must not stop this queue."""
 NOT_IN_NAMES = re.compile(r"[^A-Za-z0-9._-]")
 EXACT_NAME_LEASE_MS = 60_001
 """This `leaseMs` marks a new topic such as `build_large` as belonging to exactly that name, so that the queue
@@ -60,9 +63,9 @@ class TopicNames:
     def warn_of_stranded_tasks(self, queue: str) -> None:
         """Warns if the queue is in a virtual host, and the topic that 0.1.0 used for it still has tasks."""
         topic, old = self.topic_of(queue), _without_digest(queue)
-        if not self._prefix or self._old_topic(queue) is None:
-            return
-        with suppress(Forbidden):
+        with suppress(Forbidden, Unavailable), briefly(WARNING_S):
+            if not self._prefix or self._old_topic(queue) is None:
+                return
             if count := count_unfinished(self._client, Source(old, CONSUMER), with_leased=True):
                 log.warning(
                     "The queue %r uses the topic %s, but the topic %s has %d unfinished tasks. If this application "

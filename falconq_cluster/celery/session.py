@@ -8,12 +8,16 @@ from http import HTTPStatus
 from typing import TypeVar
 
 from falconq_cluster.celery.names import TopicNames
+from falconq_cluster.celery.outages import Postponed, Unavailable, patience_s
 from falconq_cluster.client import Client, ProblemError
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.workers.leases import Source, is_transient
 from falconq_cluster.tasks.leases import LeaseKeeper
 
 T = TypeVar("T")
+
+OF_WORKER = "falconq_is_of_worker"
+"""The attribute that marks a `kombu.Connection` through which a worker consumes."""
 
 
 class ConnectionLost(ProblemError):
@@ -26,11 +30,13 @@ class KombuClient(Client):
     """A client that raises transient errors as `ConnectionLost`, because kombu tells errors apart by their class."""
 
     def ask(self, call: Call[T]) -> T:
+        brief_s = patience_s.get()
         try:
-            return super().ask(call)
+            return Client.ask(self if brief_s is None else self.within(brief_s), call)
         except ProblemError as error:
             if is_transient(error) or error.code.status == HTTPStatus.INTERNAL_SERVER_ERROR:
-                raise ConnectionLost(error.message, code=error.code, details=error.details) from error
+                kind = ConnectionLost if brief_s is None else Unavailable
+                raise kind(error.message, code=error.code, details=error.details) from error
             raise
 
 
@@ -53,5 +59,9 @@ class Session:
     """For each queue without a topic of its own, its consumer of an exchange's topic."""
     levels: dict[str, int] = field(default_factory=dict)
     """The number of priority levels of each topic that was looked up."""
+    left_out: Postponed = field(default_factory=Postponed)
+    """The queues that a worker does not pull from, with the requests that must succeed first."""
+    unsent: Postponed = field(default_factory=Postponed)
+    """The events and replies that wait for their exchange."""
     has_room: threading.Event = field(default_factory=threading.Event)
     """This is set when a message is settled, so that another one can be pulled."""

@@ -11,7 +11,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any
 from urllib.parse import quote, unquote, urlsplit
@@ -22,7 +22,8 @@ from falconq_cluster import __version__
 from falconq_cluster.celery.background import Background
 from falconq_cluster.celery.channel import TopicChannel, payload_of
 from falconq_cluster.celery.names import TopicNames
-from falconq_cluster.celery.session import ConnectionLost, KombuClient, Session
+from falconq_cluster.celery.outages import Unavailable, briefly
+from falconq_cluster.celery.session import OF_WORKER, ConnectionLost, KombuClient, Session
 from falconq_cluster.client import Client, Message, ProblemError, RejectMessage
 from falconq_cluster.client.errors import ConsumerNotFound, TopicNotFound
 from falconq_cluster.client.workers.leases import Source, lease_of
@@ -34,6 +35,8 @@ BACKGROUND_WAIT_S = 1.0
 """This long poll is short, because a worker waits for it when it stops or adds a queue."""
 CONTROL_S = 0.5
 """How often the channels with room are polled while another one is full."""
+PULL_S = 5.0
+"""After a worker's pull has failed for this long, the worker looks for queues to leave out."""
 COUNT_MAX = 100
 DEFAULT_PORT = 8080
 CONNECT_S = 5
@@ -79,7 +82,7 @@ def session_of(connection: Any) -> Session:
             text = f"the transport option {name} is not supported; put a prefix in the URL: falconq://host:8080/prefix"
             raise ValueError(text)
     timeout_s = options.get("visibility_timeout")
-    leases = LeaseKeeper(client_of(url, options), LEASE_MS if timeout_s is None else float(timeout_s) * 1000)
+    leases = LeaseKeeper(partial(client_of, url, options), LEASE_MS if timeout_s is None else float(timeout_s) * 1000)
     client = client_of(url, options)
     return Session(client, leases, TopicNames(client, virtual_host_of(connection)))
 
@@ -112,6 +115,14 @@ class Transport(virtual.Transport):
         """A signal handler may enter this lock again."""
         self._background: Background | None = None
 
+    @property
+    def is_of_worker(self) -> bool:
+        return getattr(self.client, OF_WORKER, False)
+
+    def check(self) -> None:
+        """Raises `ConnectionLost` unless a node responds, so that kombu can fail over to another address."""
+        self.session.client.cluster()
+
     def driver_version(self) -> str:
         return __version__
 
@@ -132,6 +143,8 @@ class Transport(virtual.Transport):
     def close_connection(self, connection: Any) -> None:
         """Releases the messages that are still held, and waits until the cluster knows every outcome."""
         super().close_connection(connection)
+        self.session.left_out.close()
+        self.session.unsent.close()
         if self._background is not None:
             self._background.leave_loop()
             self._background.join(self.client.connect_timeout or CONNECT_S)
@@ -141,6 +154,8 @@ class Transport(virtual.Transport):
     def _collect(self, _connection: Any) -> None:
         """Drops the connection after a failure or a fork, without sending a request."""
         self.session.leases.abandon()
+        self.session.left_out.close()
+        self.session.unsent.close()
         if self._background is not None:
             self._background.leave_loop()
         self._callbacks.clear()
@@ -232,12 +247,18 @@ class Transport(virtual.Transport):
         """Sends one pull. Any thread may call this."""
         session = self.session
         try:
-            pulled = session.leases.pull(
-                session.client, list(receivers), count=count, wait_s=wait_s, is_fair=self._is_fair
-            )
+            with briefly(PULL_S) if self.is_of_worker else nullcontext():
+                pulled = session.leases.pull(
+                    session.client, list(receivers), count=count, wait_s=wait_s, is_fair=self._is_fair
+                )
         except ProblemError as error:
             if not all(channel.is_consuming(queue) for channel, queue in receivers.values()):
                 return  # A queue was cancelled meanwhile, and perhaps deleted. The next pull covers the others.
+            if isinstance(error, Unavailable):
+                self.check()
+                for channel, queue in receivers.values():
+                    channel.leave_out_if_unavailable(queue)
+                return
             if isinstance(error, TopicNotFound | ConsumerNotFound):
                 # A new connection declares the queue again.
                 raise ConnectionLost(error.message, code=error.code) from error
@@ -248,7 +269,9 @@ class Transport(virtual.Transport):
 
     def get(self, channel: TopicChannel, queue: str) -> dict[str, Any] | None:
         """Returns the next message of one queue, if there is one now."""
-        self.session.leases.wait_until_settled()  # A message that was just requeued must be found.
+        self.session.leases.wait_until_settled(
+            channel.source_of(queue)
+        )  # A message that was just requeued must be found.
         while pulled := self.session.leases.pull(self.session.client, [channel.source_of(queue)]):
             if (payload := self._payload(pulled[0][1], channel, queue)) is not None:
                 return payload

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+from functools import partial
 from typing import Any
 
 from celery import bootsteps, signals
@@ -9,16 +11,51 @@ from celery.concurrency.thread import TaskPool as ThreadPool
 from celery.worker import state
 from celery.worker.consumer.mingle import Mingle
 
+from falconq_cluster.celery.channel import DECLARE_S
 from falconq_cluster.celery.failures import ReportFailures
+from falconq_cluster.celery.outages import Unavailable, briefly
+from falconq_cluster.celery.session import OF_WORKER
+
+log = logging.getLogger(__name__)
 
 
 def prepare(worker: Any) -> None:
     """Adapts a worker before its boot steps are created."""
     worker.app.steps["worker"].add(ReleasePrefetched)
     worker.app.steps["consumer"].add(ReportFailures)
+    worker.app.steps["consumer"].add(OutliveOutages)
     if worker.app.conf.worker_enable_remote_control:
         # Mingle is how a new worker learns which tasks are revoked.
         Mingle.compatible_transports.add("falconq")
+
+
+class OutliveOutages(bootsteps.Step):
+    """A step of the worker's consumer, which lets it start and go on while some of its topics are unavailable."""
+
+    requires = (Mingle,)
+
+    def __init__(self, consumer: Any, **options: Any) -> None:
+        super().__init__(consumer, **options)
+        consumer.connection_for_read = partial(_connect_for_worker, consumer.connection_for_read)
+
+    def create(self, consumer: Any) -> None:
+        for step in consumer.steps:
+            if isinstance(step, Mingle):
+                step.sync = partial(_mingle_briefly, step.sync)
+
+
+def _connect_for_worker(connect: Any, *args: Any, **kwargs: Any) -> Any:
+    connection = connect(*args, **kwargs)
+    setattr(connection, OF_WORKER, True)
+    return connection
+
+
+def _mingle_briefly(sync: Any, consumer: Any) -> None:
+    try:
+        with briefly(DECLARE_S):
+            sync(consumer)
+    except Unavailable as error:
+        log.warning("The worker starts without asking the others for revoked tasks: %s", error)
 
 
 class ReleasePrefetched(bootsteps.StartStopStep):

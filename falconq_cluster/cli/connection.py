@@ -115,11 +115,16 @@ class Connection:
                 return "there is no token with that name; 'falconq token list' shows the names"
             case "bad_request" if error.details.get("field") == "partitionID" and self._is_partition_missing():
                 return f"topic {quoted(topic or '')} has several partitions; choose one with --partition, starting at 0"
+            case "bad_request" if error.details.get("field") == "shard" and self._is_shard_missing():
+                return "the cluster has several shards; name one with --shard, as 'falconq shard list' shows them"
             case _:
                 return self._with_flags(error.message)
 
     def _is_partition_missing(self) -> bool:
         return "--partition" in self.flags and self.arguments.get("partition") is None
+
+    def _is_shard_missing(self) -> bool:
+        return "--shard" in self.flags and self.arguments.get("shard") is None
 
     def _with_flags(self, message: str) -> str:
         for field, flags in FLAGS.items():

@@ -9,6 +9,7 @@ from __future__ import annotations
 import shlex
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -18,6 +19,7 @@ from falconq_cluster.cli import backups
 from falconq_cluster.cli.connection import Connection, with_connection
 from falconq_cluster.cli.options import AsJson, FamilyDots, duration_option
 from falconq_cluster.cli.output import EXIT_UNKNOWN, EXIT_USAGE, echo, show, stop
+from falconq_cluster.cli.shard_consent import with_consent
 from falconq_cluster.config.shards import FIRST_SHARD
 
 if TYPE_CHECKING:
@@ -42,6 +44,7 @@ def split(
     ] = None,
     wait_s: Annotated[float, duration_option("--wait", "How long to wait for the new members.")] = 1800,
     family_dots: FamilyDots = None,
+    force: Annotated[bool, typer.Option("--force", help="Accept fewer members than the source has.")] = False,
     as_json: AsJson = False,
     connection: Connection,
 ) -> None:
@@ -56,7 +59,7 @@ def split(
     """
     file = file or Path(f"{shard}.backup")
     with connection.client() as client:
-        splitting = _Split(client, shard, connection.timeout_s)
+        splitting = _Split(client, shard, connection.timeout_s, force=force)
         known = client.shards().named(shard)
         if known is None and not families:
             raise stop(f"no split into {shard} is in progress; name the families to begin one", EXIT_USAGE)
@@ -93,8 +96,9 @@ def _check_new_file(file: Path) -> None:
 class _Split:
     """The steps of one split. Progress goes to stderr."""
 
-    def __init__(self, client: Client, name: str, timeout_s: float) -> None:
+    def __init__(self, client: Client, name: str, timeout_s: float, *, force: bool) -> None:
         self._client = client
+        self._force = force
         self._name = name
         self._timeout_s = timeout_s
         self._is_paused = False
@@ -139,8 +143,8 @@ class _Split:
         echo(
             f"[3/4] Waiting for {self._name}. On each of its members, run:",
             f"        falconq node restore {shlex.quote(str(file))} --data-dir DIR",
-            f"        falconq serve --data-dir DIR --shard {self._name} --shard-address HOST:PORT "
-            f"--directory {directory or 'ADDRESSES'} ...",
+            f"        falconq serve --data-dir DIR --shard {self._name} --node-id NAME --peers NAME=HOST:PORT,... "
+            f"--shard-address HOST:PORT --directory {directory or 'ADDRESSES'} ...",
             err=True,
         )
 
@@ -160,10 +164,11 @@ class _Split:
             if pending.name != self._name or (refused_at and time.monotonic() < refused_at + RETRY_REFUSED_S):
                 continue
             try:
-                self._client.accept_shard(self._name)
+                with_consent(partial(self._client.accept_shard, self._name), force=self._force, yes=True)
             except PreconditionFailed as error:
                 if refused_at is None:
-                    echo(f"      The running members of {self._name} can't be used: {error.message}", err=True)
+                    reason = error.message.replace("'force'", "--force")
+                    echo(f"      The running members of {self._name} can't be used: {reason}", err=True)
                 self._refused_at[pending.cluster_id] = time.monotonic()
             else:
                 return True
@@ -190,8 +195,15 @@ class _Split:
 
 
 def _wait(is_done: Callable[[], bool], timeout_s: float, otherwise: str) -> None:
+    if not holds_within(is_done, timeout_s):
+        raise stop(otherwise, EXIT_UNKNOWN)
+
+
+def holds_within(is_done: Callable[[], bool], timeout_s: float) -> bool:
+    """Polls a condition, and returns whether it has come true in time."""
     deadline = time.monotonic() + timeout_s
     while not is_done():
         if time.monotonic() >= deadline:
-            raise stop(otherwise, EXIT_UNKNOWN)
+            return False
         time.sleep(POLL_S)
+    return True

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -12,17 +13,22 @@ from falconq_cluster.cli import shard_split
 from falconq_cluster.cli.connection import Connection, with_connection
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.options import AsJson, FamilyDots, Yes
-from falconq_cluster.cli.output import confirm, echo, print_json, show, warn
+from falconq_cluster.cli.output import EXIT_UNKNOWN, confirm, echo, print_json, show, stop, warn
+from falconq_cluster.cli.shard_consent import Force, with_consent
 from falconq_cluster.cli.tables import table
+from falconq_cluster.config.shards import FIRST_SHARD
 
 if TYPE_CHECKING:
+    from falconq_cluster.client import Client
     from falconq_cluster.client.answers import Cluster
-    from falconq_cluster.client.calls.shards import Shard
+    from falconq_cluster.client.calls.shards import Shard, Shards
 
 app = App(help="Add shards, and choose which topics they hold.")
 
 Name = Annotated[str, typer.Argument(metavar="SHARD", help="Name of the shard.")]
-Force = Annotated[bool, typer.Option("--force", help="Delete its topics whose families live elsewhere now.")]
+OLD_COPY_MS = 5000
+FOLLOW_S = 10.0
+"""How long `adopt` waits for the shards to copy the directory."""
 SEPARATED = (
     "new families may now get different homes; topics that are joined by forward or deadLetterTopic need the same "
     "one, so name them alike or use 'falconq shard place'"
@@ -43,17 +49,42 @@ def list_shards(*, as_json: AsJson = False, connection: Connection) -> None:
         print_json(found)
         return
     table(("shard", "state", "placement", "members", "leader", "topics", "messages", "bytes"), map(_row, found.shards))
+    for notice in _notices(found):
+        echo(notice)
+
+
+def _notices(found: Shards) -> Iterator[str]:
+    """Yields what needs an operator, with the command that leads on."""
+    if found.unavailable:
+        yield f"This node does not serve: {found.unavailable}."
+        return  # Its directory may be out of date.
     for shard in found.shards:
+        name, status = shard.name, shard.status
         if shard.split is not None:
-            echo(
+            yield (
                 f"Paused in {shard.split.source}: {', '.join(shard.split.families)}. Continue with "
-                f"'falconq shard split {shard.name}', or abort with 'falconq shard remove {shard.name}'."
+                f"'falconq shard split {name}', or abort with 'falconq shard remove {name}'."
             )
+        elif status is None and name != FIRST_SHARD and all(each.name != name for each in found.pending):
+            yield (
+                f"{name} does not respond. Start it, restore it and run 'falconq shard accept {name}', or give it up "
+                f"with 'falconq shard remove {name} --force'."
+            )
+        elif status is not None and (status.copy_age_ms or 0) > OLD_COPY_MS:
+            yield f"{name} has an old copy of the directory, and accepts revoked tokens; {_reconnect(found)}."
     for pending in found.pending:
         known = found.named(pending.name)
-        if known is None or known.split is None:
+        if known is not None and known.status is not None:
+            yield f"Another group calls itself {pending.name}, at {pending.shard_address}. It does not serve; stop it."
+        elif known is None or known.split is None:
             command = "add" if known is None else "accept"
-            echo(f"{pending.name} is running and waits for 'falconq shard {command} {pending.name}'.")
+            yield f"{pending.name} is running and waits for 'falconq shard {command} {pending.name}'."
+
+
+def _reconnect(found: Shards) -> str:
+    first = found.named(FIRST_SHARD)
+    addresses = ",".join(filter(None, (member.shard_address for member in first.members))) if first else "ADDRESSES"
+    return f"check that it reaches {FIRST_SHARD}, or restart it with --directory {addresses}"
 
 
 def _row(shard: Shard) -> Sequence[object]:
@@ -236,8 +267,12 @@ def _reachable_hosts(shard: Shard, cluster: Cluster) -> dict[str, str]:
 
 @app.command()
 @with_connection
-def remove(shard: Name, *, yes: Yes = False, as_json: AsJson = False, connection: Connection) -> None:
+def remove(
+    shard: Name, *, force: Force = False, yes: Yes = False, as_json: AsJson = False, connection: Connection
+) -> None:
     """Remove a shard that has no topics, or abort its split.
+
+    With --force, it gives up a shard that does not serve. Its families return to shards that have kept a copy.
 
     Examples:
         falconq shard remove shard-1
@@ -246,9 +281,14 @@ def remove(shard: Name, *, yes: Yes = False, as_json: AsJson = False, connection
         known = client.shards().named(shard)
         if known is not None and known.state == "lost":
             confirm(f"Give up {shard} and all of its messages?", yes=yes)
-        client.remove_shard(shard)
-    text = f"removed {shard}" if known is None or known.split is None else f"aborted the split into {shard}"
-    show({"status": "removed", "name": shard}, as_json=as_json, text=f"{text}; stop its members and delete their data")
+        with_consent(partial(client.remove_shard, shard), force=force, yes=yes)
+    if known is not None and known.split is not None:
+        text = f"aborted the split into {shard}; stop its members and delete their data"
+    elif known is not None and known.status is not None and known.status.leader:
+        text = f"removed {shard}; stop its members and delete their data"
+    else:
+        text = f"removed {shard}; if its data turns up, start it and run 'falconq shard accept {shard}'"
+    show({"status": "removed", "name": shard}, as_json=as_json, text=text)
 
 
 @app.command()
@@ -257,6 +297,7 @@ def accept(
     shards: Annotated[list[str], typer.Argument(metavar="SHARD", help="Names of the shards.")],
     *,
     force: Force = False,
+    yes: Yes = False,
     as_json: AsJson = False,
     connection: Connection,
 ) -> None:
@@ -267,7 +308,8 @@ def accept(
     """
     with connection.client() as client:
         for shard in shards:
-            show(client.accept_shard(shard, force=force), as_json=as_json, text=f"{shard} serves again")
+            found = with_consent(partial(client.accept_shard, shard), force=force, yes=yes)
+            show(found, as_json=as_json, text=f"{shard} serves again")
 
 
 @app.command()
@@ -278,6 +320,7 @@ def adopt(
         list[str] | None, typer.Option(metavar="SHARD", help="Mark this shard as lost instead of waiting for it.")
     ] = None,
     force: Force = False,
+    yes: Yes = False,
     as_json: AsJson = False,
     connection: Connection,
 ) -> None:
@@ -289,7 +332,26 @@ def adopt(
         falconq shard adopt
     """
     with connection.client() as client:
-        found = client.adopt_shards(without=without or (), force=force)
+        adopted = with_consent(partial(client.adopt_shards, without=without or ()), force=force, yes=yes)
+        found, late = _await_copies(client, adopted, min(FOLLOW_S, connection.timeout_s))
     show(
         found, as_json=as_json, text="shard-0 serves again; 'falconq shard list' shows shards that wait to be accepted"
     )
+    if late:
+        raise stop(f"the directory has not reached {', '.join(late)}; for each, {_reconnect(found)}", EXIT_UNKNOWN)
+
+
+def _await_copies(client: Client, adopted: Shards, timeout_s: float) -> tuple[Shards, list[str]]:
+    """Returns the latest list of shards, and those that respond but have not copied the adoption in time."""
+    found = adopted
+
+    def late() -> list[str]:
+        return [shard.name for shard in found.shards if shard.status and shard.status.position < adopted.position]
+
+    def is_copied() -> bool:
+        nonlocal found
+        found = client.shards()
+        return not late()
+
+    shard_split.holds_within(is_copied, timeout_s)
+    return found, late()

@@ -9,7 +9,7 @@ import typer
 from falconq_cluster.cli.connection import Connection, with_connection
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.options import AsJson, duration_option, size_option, to_ms
-from falconq_cluster.cli.output import EXIT_USAGE, echo, print_json, show, stop
+from falconq_cluster.cli.output import EXIT_USAGE, echo, print_json, show, stop, warn
 from falconq_cluster.cli.tables import table
 from falconq_cluster.client.answers import KeyPair
 from falconq_cluster.config.units import DAY_MS
@@ -75,6 +75,8 @@ def create(
         ttl_ms = to_ms(ttl_s) if days is None else int(days * DAY_MS)
         made = client.create_token(name, role, ttl_ms=ttl_ms, quotas=given or None)
     show(made, as_json=as_json, text=made.token)
+    if made.late_shards:
+        warn(f"the token is refused by {', '.join(made.late_shards)} until shard-0 is heard there")
     if made.keys is not None and not as_json:
         echo("For SQS clients:", *_variables(made.keys), err=True)  # Scripts capture stdout as the token.
 
@@ -134,5 +136,7 @@ def revoke(name: Name, *, as_json: AsJson = False, connection: Connection) -> No
         falconq token revoke billing
     """
     with connection.client() as client:
-        client.revoke_token(name)
-    show({"name": name}, as_json=as_json, text=f"revoked token {name}")
+        late = client.revoke_token(name)
+    show({"name": name} | ({"lateShards": late} if late else {}), as_json=as_json, text=f"revoked token {name}")
+    if late:
+        warn(f"the token is still accepted by {', '.join(late)} until shard-0 is heard there; see 'falconq shard list'")

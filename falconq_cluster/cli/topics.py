@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
@@ -10,13 +11,14 @@ import typer
 
 from falconq_cluster.cli.connection import Connection, Topic, with_connection
 from falconq_cluster.cli.help import App
-from falconq_cluster.cli.options import AsJson, Yes
-from falconq_cluster.cli.output import as_text, confirm, counted, echo, print_json, show, warn
+from falconq_cluster.cli.options import AsJson, ShardName, Yes
+from falconq_cluster.cli.output import EXIT_UNAVAILABLE, as_text, confirm, counted, echo, print_json, show, stop, warn
 from falconq_cluster.cli.responses import with_verb
 from falconq_cluster.cli.tables import fields, table
 from falconq_cluster.cli.values import settings_of_arguments
 
 if TYPE_CHECKING:
+    from falconq_cluster.client import Client
     from falconq_cluster.client.answers import Topic as TopicAnswer
 
 app = App(help="List, create, change and delete topics.")
@@ -34,20 +36,48 @@ Settings = Annotated[list[str] | None, typer.Argument(metavar="NAME=VALUE", help
 
 @app.command("list")
 @with_connection
-def list_topics(*, as_json: AsJson = False, connection: Connection) -> None:
+def list_topics(*, shard: ShardName = None, as_json: AsJson = False, connection: Connection) -> None:
     """List all topics.
+
+    While a shard is down, it lists those of the others, and exits with 69.
 
     Examples:
         falconq topic list
     """
     with connection.client() as client:
-        found = page = client.topics(count=PAGE, fresh=True)
-        while len(page) == PAGE:
-            page = client.topics(after=page[-1].name, count=PAGE, fresh=True)
-            found += page
+        asked, missing = _reachable_shards(client) if shard is None else ([shard], [])
+        by_name = {each.name: each for name in asked for each in _topics_of(client, name)}
+    found = [by_name[name] for name in sorted(by_name)]
     if as_json:
         print_json(found)
-        return
+    else:
+        _show_topics(found)
+    if missing:
+        raise stop(f"the topics of {', '.join(missing)} are missing; 'falconq shard list' shows why", EXIT_UNAVAILABLE)
+
+
+def _reachable_shards(client: Client) -> tuple[Sequence[str | None], list[str]]:
+    """Returns the shards that serve and those that don't. If all or none do, one request covers the cluster."""
+    from falconq_cluster.client.errors import RouteNotFound
+
+    try:
+        shards = [shard for shard in client.shards().shards if shard.state != "splitting"]
+    except RouteNotFound:  # The node runs a release without shards.
+        shards = []
+    serving = [each.name for each in shards if each.state == "active" and each.status and each.status.leader]
+    missing = [each.name for each in shards if each.name not in serving]
+    return (serving, missing) if serving and missing else ([None], [])
+
+
+def _topics_of(client: Client, shard: str | None) -> list[TopicAnswer]:
+    found = page = client.topics(count=PAGE, fresh=True, shard=shard)
+    while len(page) == PAGE:
+        page = client.topics(after=page[-1].name, count=PAGE, fresh=True, shard=shard)
+        found = found + page
+    return found
+
+
+def _show_topics(found: list[TopicAnswer]) -> None:
     rows = [
         (
             each.name,

@@ -326,3 +326,5 @@ class NewToken(Token, frozen=True, kw_only=True):
     token: str
     keys: KeyPair | None = None
     """The key pair is None unless the node has an SQS endpoint."""
+    late_shards: list[str] = []
+    """The shards that refuse the token until they hear from the first one."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import itertools
+import logging
 import random
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -22,6 +23,8 @@ from falconq_cluster.client.values import Key
 
 P = TypeVar("P")
 
+log = logging.getLogger("falconq.client")
+
 TOPICS_MAX = 100
 """One pull can wait on this many topics."""
 _JUMP_MULTIPLIER = 2862933555777941757
@@ -34,6 +37,12 @@ class Spread:
         """Raises: ValueError."""
         if not 1 <= count <= TOPICS_MAX:
             raise ValueError(f"a stream is spread over 1 to {TOPICS_MAX} topics, not {count}")
+        if "." in name and count > 1:
+            log.warning(
+                "The stream %r has a dot in its name, so its topics are one family and share one shard, unless the "
+                "cluster's familyDots allows that dot. Name it %r to spread it.",
+                *(name, name.replace(".", "-")),
+            )
         self.name = name
         self.topics = tuple(f"{name}-{number}" for number in range(count))
 

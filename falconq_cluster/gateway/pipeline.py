@@ -120,7 +120,7 @@ class Pipeline:
             return None
         try:
             self._check(request, is_plain=True)
-            route = self._relay.route_of(request.topic)
+            route = self._relay.route_of(request.topic, request.hop)
             if not route or not self._access.authorize_at_once(request):
                 return None
             if route is not True:

@@ -107,7 +107,7 @@ class Gateway:
             service=service,
             node=node,
             access=self.access,
-            relay=Relay(shards.local, shards.peers, self.access, limits, self._recorder.span_of),
+            relay=Relay(shards, self.access, limits, self._recorder.span_of),
             origins=self._origins,
             metrics=metrics,
             limits=limits,

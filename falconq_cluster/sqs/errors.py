@@ -8,6 +8,7 @@ from __future__ import annotations
 from falconq_cluster.aws.errors import AwsError, ErrorType, type_of_status
 from falconq_cluster.aws.json_protocol import LoneSurrogateError
 from falconq_cluster.errors import FalconQError
+from falconq_cluster.machine.state.sqs_queues import queue_name
 
 NAMESPACE = "com.amazonaws.sqs"
 
@@ -47,6 +48,12 @@ def type_of(error: FalconQError) -> ErrorType:
 def text_of(error: FalconQError, *, is_query: bool) -> str:
     if type_of(error) is NO_SUCH_QUEUE:
         return f"The specified queue does not exist{' for this wsdl version' if is_query else ''}."
+    if error.code.code == "other_shard":
+        first, second = (queue_name(str(error.details[name])) for name in ("topic", "other"))
+        return (
+            f"The queues {first} and {second} live in different shards, and neither can move to the other. Create a "
+            "new dead-letter queue or destination for this queue, and connect the two before you send to it."
+        )
     return error.message
 
 

@@ -42,12 +42,13 @@ class MoveActions:
             raise invalid("Source queue must be configured as a Dead Letter Queue.")
         if destination:
             check_may_move(context.caller, context.topic, topic_of(destination))
-            self._queues.check_beside(context.topic, topic_of(destination))
-            await latest_queue(self._queues, destination, "DestinationArn")
+            if await self._queues.target_attributes(context.topic, topic_of(destination)) is None:
+                await latest_queue(self._queues, destination, "DestinationArn")
             if destination == context.queue_name:
                 raise invalid("Source queue arn and destination queue arn cannot be the same.")
             if is_fifo(destination) != is_fifo(context.queue_name):
                 raise invalid("The source queue and destination queue must be of the same queue type.")
+            self._queues.check_beside(context.topic, topic_of(destination))
         else:
             for source in sources:
                 check_may_return(context.caller, context.topic, topic_of(source))

@@ -83,7 +83,7 @@ class NativeQueues:
                 settings.with_explained_attributes(old.attributes, attributes), settings.with_tags(old.tags, tags)
             )
             if config.dead_letter_topic != old.dead_letter_topic:
-                self._changes.check_target(context, config, is_sure=is_sure)
+                await self._changes.check_target(context, config, is_sure=is_sure)
             if await self._changes.store(context, version, config, given=attributes):
                 return replace(await self.queue(caller, topic), index=context.index, is_new=queue is None)
 

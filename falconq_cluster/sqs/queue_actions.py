@@ -49,7 +49,7 @@ class QueueActions:
             if not context.caller.may(Role.MANAGE, context.topic):
                 raise forbidden(context.caller, Role.MANAGE, context.topic) if is_sure else unconfirmed_queue(name)
             config = settings.config_of(attributes, tags)
-            self._changes.check_target(context, config, is_sure=is_sure)
+            await self._changes.check_target(context, config, is_sure=is_sure)
             if await self._changes.store(context, NO_QUEUE, config, given=given):
                 break
         return {"QueueUrl": context.url_of(name)}
@@ -65,7 +65,7 @@ class QueueActions:
             row = (await latest_queue(self._queues, context.queue_name)).row
             config = changed(row.config)
             if config.dead_letter_topic != row.config.dead_letter_topic:
-                self._changes.check_target(context, config, is_sure=True)
+                await self._changes.check_target(context, config, is_sure=True)
             if await self._changes.store(context, row.version, config, given=given):
                 return
 

@@ -55,13 +55,13 @@ class QueueChanges:
         context.index = await self._queues.set_queue(context.topic, version, config, deadline_ms=context.deadline_ms)
         return context.index is not None
 
-    def check_target(self, context: QueueContext, config: QueueConfig, *, is_sure: bool) -> None:
+    async def check_target(self, context: QueueContext, config: QueueConfig, *, is_sure: bool) -> None:
         """Raises: FalconQError unless the queue may have the dead-letter queue that its settings name."""
         if not config.dead_letter_topic:
             return
         check_may_move(context.caller, context.topic, config.dead_letter_topic)
-        self._queues.check_beside(context.topic, config.dead_letter_topic)
-        name, target = queue_name(config.dead_letter_topic), self._queues.views.queue(config.dead_letter_topic)
+        name = queue_name(config.dead_letter_topic)
+        target = await self._queues.target_attributes(context.topic, config.dead_letter_topic)
         if name == context.queue_name:
             problem = "Dead letter target is the queue itself."
         elif target is None:
@@ -70,8 +70,9 @@ class QueueChanges:
             problem = "Dead letter target does not exist."
         elif is_fifo(name) != is_fifo(context.queue_name):
             problem = "Dead-letter queue must be same type of queue as the source."
-        elif not settings.allows_source(target.row.config.attributes, context.queue_name):
+        elif not settings.allows_source(target, context.queue_name):
             problem = "The RedriveAllowPolicy of the dead-letter queue does not allow this queue."
         else:
+            self._queues.check_beside(context.topic, config.dead_letter_topic)
             return
         raise invalid_value(settings.REDRIVE, config.attributes[settings.REDRIVE], problem)

@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from functools import partial
 from pathlib import Path
 from queue import Empty
 from typing import Any
@@ -58,7 +59,7 @@ class DramatiqBroker(dramatiq.Broker):
     ) -> None:
         super().__init__(middleware)
         self._client = Client(urls, token=token, ca_file=ca_file)
-        self._leases = LeaseKeeper(Client(urls, token=token, ca_file=ca_file), lease_ms)
+        self._leases = LeaseKeeper(partial(Client, urls, token=token, ca_file=ca_file), lease_ms)
         self._ensured: set[Source] = set()
 
     def declare_queue(self, queue_name: str) -> None:
@@ -209,7 +210,7 @@ class _QueueConsumer(dramatiq.Consumer):
             self._settle(message, Released())
 
     def close(self) -> None:
-        self._leases.wait_until_settled()
+        self._leases.wait_until_settled(self._source)
 
     def _decode(self, pulled: Message) -> dramatiq.Message[Any]:
         """Returns a message that the worker will settle, or raises the outcome of one that it must not get."""

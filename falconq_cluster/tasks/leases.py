@@ -1,7 +1,8 @@
-"""Pulls for the task brokers, and the thread that extends and settles their leases.
+"""Pulls for the task brokers, and the threads that extend and settle their leases.
 
-The thread is an operating system thread even under gevent and eventlet, so a task that blocks keeps its lease. It
-therefore shares no lock and no socket that those libraries replace.
+Each queue has its own thread, so a queue whose shard is down delays no other. It is an operating system thread even
+under gevent and eventlet, so a task that blocks keeps its lease. It therefore shares no lock and no socket that those
+libraries replace.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ import weakref
 from _queue import Empty, SimpleQueue
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 
 from falconq_cluster.client import Client, Extend, Message
 from falconq_cluster.client.answers import Settled
@@ -37,29 +38,36 @@ LINGER_S = 0.02
 POLL_S = 0.002
 
 
+class _Lane:
+    """The leases of one source, and the state of their thread."""
+
+    def __init__(self, lease_ms: int) -> None:
+        self.leases = Leases(lease_ms, linger_s=LINGER_S)
+        self.wakeups: SimpleQueue[None] = SimpleQueue()
+        self.is_idle = False
+        self.idle_ends_at = 0.0
+        """From this time on, the thread ends when it has no leases."""
+        self.ends_at = math.inf
+        """At this time the thread ends in any case."""
+
+
 class LeaseKeeper:
     """Pulls messages and keeps their leases until `finish` is called. Any thread or signal handler may call that."""
 
-    def __init__(self, client: Client, lease_ms: float) -> None:
-        """The keeper's thread uses `client`, which must not be shared with other code."""
+    def __init__(self, new_client: Callable[[], Client], lease_ms: float) -> None:
+        """Each of the keeper's threads gets a client of its own from `new_client`."""
         self.lease_ms = _valid_lease_ms(lease_ms)
-        self._client = client
+        self._new_client = new_client
         self._batching: set[Source] = set()
         """The ordered consumers that have delivered several messages of a key in one pull."""
         self.reset()
         _KEEPERS.add(self)
 
     def reset(self) -> None:
-        """Forgets everything, as a forked process must: the leases and the thread belong to its parent."""
-        self._leases = Leases(self.lease_ms, linger_s=LINGER_S)
+        """Forgets everything, as a forked process must: the leases and the threads belong to its parent."""
         self._lock = _thread.RLock()
-        self._wakeups: SimpleQueue[None] = SimpleQueue()
-        self._is_running = False
-        self._is_idle = False
-        self._idle_ends_at = 0.0
-        """From this time on, the thread ends when it has no leases."""
-        self._ends_at = math.inf
-        """At this time the thread ends in any case."""
+        self._lanes: dict[Source, _Lane] = {}
+        """A lane is here for as long as its thread runs."""
 
     def pull(
         self, client: Client, sources: Sequence[Source], *, count: int = 1, wait_s: float = 0, is_fair: bool = True
@@ -87,14 +95,16 @@ class LeaseKeeper:
         if time.monotonic() - started_at > self.lease_ms / 2000:
             # The response may have been waiting while a task blocked this greenlet, and its leases may have expired.
             pulled = [(source, each) for source, each in pulled if self._renew(client, source, each)]
+        starting = []
         with self._lock:
             for source, each in pulled:
-                self._leases.hold(source, [lease_of(each)])
-            if pulled:
-                self._idle_ends_at, self._ends_at = time.monotonic() + self.lease_ms / 1000, math.inf
-                if not self._is_running:
-                    _start_os_thread(self._run)
-                    self._is_running = True
+                if (lane := self._lanes.get(source)) is None:
+                    lane = self._lanes[source] = _Lane(self.lease_ms)
+                    starting.append(partial(self._run, source, lane, self._new_client()))
+                lane.leases.hold(source, [lease_of(each)])
+                lane.idle_ends_at, lane.ends_at = time.monotonic() + self.lease_ms / 1000, math.inf
+        for run in starting:
+            _start_os_thread(run)
         return self._first_of_each_key(pulled)
 
     def _first_of_each_key(self, pulled: list[tuple[Source, Message]]) -> list[tuple[Source, Message]]:
@@ -116,57 +126,55 @@ class LeaseKeeper:
 
     def finish(self, lease_id: str, error: BaseException | None = None) -> None:
         """Reports the outcome of a message, as `Outcomes.add` reads it. Only the first report counts."""
-        self._leases.finish(lease_id, error)
-        if self._is_idle:
-            self._is_idle = False
-            self._wakeups.put(None)
+        for lane in list(self._lanes.values()):
+            if lease_id in lane.leases:
+                lane.leases.finish(lease_id, error)
+                if lane.is_idle:
+                    lane.is_idle = False
+                    lane.wakeups.put(None)
 
-    def wait_until_settled(self) -> None:
-        """Waits until the cluster knows every outcome, or for as long as one request may take."""
-        self._flush_and_wait(lambda: self._leases.is_settled, None)
+    def wait_until_settled(self, source: Source) -> None:
+        """Waits until the cluster knows every outcome of this source, or for as long as one request may take."""
+        if (lane := self._lanes.get(source)) is not None:
+            _flush_and_wait([lane], lambda: lane.leases.is_settled, None)
 
     def abandon(self) -> None:
-        """Stops the thread once everything is settled, and at the latest after one more lease duration."""
-        self._idle_ends_at = 0.0
-        self._ends_at = min(self._ends_at, time.monotonic() + self.lease_ms / 1000)
+        """Stops the threads once everything is settled, and at the latest after one more lease duration."""
+        for lane in list(self._lanes.values()):
+            lane.idle_ends_at = 0.0
+            lane.ends_at = min(lane.ends_at, time.monotonic() + self.lease_ms / 1000)
 
     def close(self, timeout_s: float | None = None) -> None:
         """Settles the reported outcomes, and lets the other leases expire."""
-        self._leases.clear()
+        lanes = list(self._lanes.values())
+        for lane in lanes:
+            lane.leases.clear()
         self.abandon()
-        self._flush_and_wait(lambda: not self._is_running, timeout_s)
-
-    def _flush_and_wait(self, condition: Callable[[], bool], timeout_s: float | None) -> None:
-        """Polls, because no kind of event lets an operating system thread wake both threads and greenlets."""
-        if condition():
-            return
-        self._leases.flush()
-        self._wakeups.put(None)
-        deadline = time.monotonic() + (timeout_s or self._leases.timeout_s)
-        while not condition() and time.monotonic() < deadline:
-            time.sleep(POLL_S)
+        _flush_and_wait(lanes, lambda: not self._lanes, timeout_s)
 
     def _ack_and_pull(self, client: Client, source: Source, count: int, wait_s: float) -> list[Message]:
         """A pull that carries acks does not wait, because only its response tells whether they worked."""
-        failed = acks = self._leases.take_acks(source)
+        lane = self._lanes.get(source)
+        failed = acks = [] if lane is None else lane.leases.take_acks(source)
         wait_ms = 0 if acks else int(wait_s * 1000)
         try:
             batch = client.ask(next_batch(*source, ack=acks, count=count, wait_ms=wait_ms, lease_ms=self.lease_ms))
             failed = [each.id for each in batch.failed]
         finally:
-            self._leases.acks_sent(source, acks, failed=failed)
-            if failed or (acks and not self._idle_ends_at):
-                self._wakeups.put(None)
+            if lane is not None:
+                lane.leases.acks_sent(source, acks, failed=failed)
+                if failed or (acks and not lane.idle_ends_at):
+                    lane.wakeups.put(None)
         return batch.deliveries
 
     def _renew(self, client: Client, source: Source, message: Message) -> bool:
         return not client.settle(*source, extend=[Extend(lease_of(message), self.lease_ms)]).failed
 
-    def _run(self) -> None:
-        leases = self._leases
-        client = self._client.within(leases.timeout_s)
+    def _run(self, source: Source, lane: _Lane, client: Client) -> None:
+        leases = lane.leases
+        client = client.within(leases.timeout_s)
         while True:
-            while time.monotonic() < self._ends_at and (request := leases.next_request()):
+            while time.monotonic() < lane.ends_at and (request := leases.next_request()):
                 result: Settled | Exception
                 try:
                     result = client.ask(request.call)
@@ -174,16 +182,28 @@ class LeaseKeeper:
                     result = error
                 leases.complete(request, result)
             with self._lock:
-                if time.monotonic() >= (self._ends_at if leases else self._idle_ends_at):
+                if time.monotonic() >= (lane.ends_at if leases else lane.idle_ends_at):
                     client.close()
-                    self._is_running = False
+                    del self._lanes[source]
                     return
             # The flag is set before the outcomes are checked, so that `finish` can't slip between the two.
-            self._is_idle = True
+            lane.is_idle = True
             if leases.has_outcomes:
-                self._is_idle = False
+                lane.is_idle = False
             with suppress(Empty):
-                self._wakeups.get(timeout=leases.idle_s())
+                lane.wakeups.get(timeout=leases.idle_s())
+
+
+def _flush_and_wait(lanes: Sequence[_Lane], condition: Callable[[], bool], timeout_s: float | None) -> None:
+    """Polls, because no kind of event lets an operating system thread wake both threads and greenlets."""
+    if not lanes or condition():
+        return
+    for lane in lanes:
+        lane.leases.flush()
+        lane.wakeups.put(None)
+    deadline = time.monotonic() + (timeout_s or lanes[0].leases.timeout_s)
+    while not condition() and time.monotonic() < deadline:
+        time.sleep(POLL_S)
 
 
 _KEEPERS: weakref.WeakSet[LeaseKeeper] = weakref.WeakSet()

@@ -11,6 +11,7 @@ import logging
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -52,7 +53,7 @@ class TaskiqBroker(AsyncBroker):
         self._client = AsyncClient(urls, token=token, ca_file=ca_file)
         # Threads pull tasks and extend their leases, so a task that blocks the event loop loses no lease.
         self._blocking_client = Client(urls, token=token, ca_file=ca_file)
-        self._leases = LeaseKeeper(Client(urls, token=token, ca_file=ca_file), lease_ms)
+        self._leases = LeaseKeeper(partial(Client, urls, token=token, ca_file=ca_file), lease_ms)
         self._has_topic = False
 
     async def startup(self) -> None:

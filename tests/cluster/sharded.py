@@ -61,14 +61,14 @@ class Sharded(Shards):
         shard.kill_all()
         for node in shard.nodes.values():
             node.wipe()
-        await _invoke(["node", "restore", str(file), "--data-dir", str(shard["n1"].data)], 0)
+        await invoke(["node", "restore", str(file), "--data-dir", str(shard["n1"].data)], 0)
         shard.start()
 
     async def run(self, *words: str | Path, code: int = 0, at: str = FIRST) -> Result:
         """Runs a command against the members of one shard, and checks its exit code."""
         urls = ",".join(node.url for node in self[at].running)
         patience = [] if "--timeout" in words else ["--timeout", str(DEADLINE_SECONDS)]
-        return await _invoke([*map(str, words), "--url", urls, *patience], code)
+        return await invoke([*map(str, words), "--url", urls, *patience], code)
 
     def cut_off(self, name: str) -> None:
         """Breaks and refuses the connections of other shards to this one, until `heal`."""
@@ -80,11 +80,11 @@ class Sharded(Shards):
 
 
 async def check_backup(file: str | Path, *options: str) -> str:
-    return (await _invoke(["backup", "check", str(file), *options], 0)).stdout
+    return (await invoke(["backup", "check", str(file), *options], 0)).stdout
 
 
-async def _invoke(words: list[str], code: int) -> Result:
-    result = await asyncio.to_thread(CliRunner().invoke, app, words, catch_exceptions=False)
+async def invoke(words: list[str], code: int, **environment: str) -> Result:
+    result = await asyncio.to_thread(CliRunner().invoke, app, words, env=environment, catch_exceptions=False)
     assert result.exit_code == code, result.output
     return result
 

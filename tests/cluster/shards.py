@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -109,7 +110,9 @@ class Shards:
                 answer = await self.call(self.node(shard), method, path, body)
             except aiohttp.ClientError:
                 return None
-            is_early = answer.status in (501, 503, 504) or "is in contact" in answer.body.get("detail", "")
+            is_early = answer.status in (501, 503, 504) or re.search(
+                "is in contact|on record, but", answer.body.get("detail", "")
+            )
             assert answer.status < 300 or is_early, answer
             return None if is_early else answer
 
@@ -126,10 +129,13 @@ class Shards:
             assert response.status == 200, await response.text()
             return await response.read()
 
-    async def split(self, name: str, source: str, *families: str, count: int = 1) -> None:
-        """Runs all steps of a split."""
+    async def split(self, name: str, source: str, *families: str, count: int = 1, file: Path | None = None) -> None:
+        """Runs all steps of a split, and leaves its backup in `file`."""
         await self.insist("POST", f"/v1/shards/{name}/split", {"from": source, "families": families})
-        self.make(name, count=count, backup=await self.backup(source)).start()
+        backup = await self.backup(source)
+        if file is not None:
+            await asyncio.to_thread(file.write_bytes, backup)
+        self.make(name, count=count, backup=backup).start()
         await self.insist("POST", f"/v1/shards/{name}/accept")
         await self[name].wait_ready()
 

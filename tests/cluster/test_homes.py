@@ -257,6 +257,28 @@ async def test_a_topic_and_its_dead_letter_topic_end_up_together(shards: Shards,
     assert await home(shards, topic) == await home(shards, failed)
 
 
+@pytest.mark.parametrize(
+    ("settings", "version", "is_target_used", "status"),
+    [({}, '"fff"', False, 412), ({"partitions": 1}, "*", False, 400), ({}, "*", True, 400)],
+    ids=["version", "setting", "target"],
+)
+async def test_a_refused_request_moves_no_family(shards, request, settings, version, is_target_used, status) -> None:
+    topic, failed = (f"{name}-{request.node.callspec.id}" for name in ("kept", "failed"))
+    await shards.place(**{topic: "shard-2", failed: "shard-0"})
+    await shards.insist("PUT", f"/v1/topics/{topic}", {"partitions": 2})
+    if is_target_used:
+        await publish(shards, failed)
+    body, headers = settings | {"deadLetterTopic": failed}, AS_ADMIN | {"If-Match": version}
+    assert (await shards.call(shards.node(), "PATCH", f"/v1/topics/{topic}", body, headers=headers)).status == status
+    assert [await home(shards, name) for name in (topic, failed)] == ["shard-2", "shard-0"]
+
+
+async def test_the_topics_of_a_stream_are_dealt_out_in_turn_however_full_the_shards_are(shards: Shards) -> None:
+    await shards.place(**{f"full{number}{name}": name for number in range(9) for name in NAMES[:2]})
+    answers = await asyncio.gather(*(publish(shards, f"clicks-{number}") for number in range(9)))
+    assert sorted(answer.headers["FalconQ-Shard"] for answer in answers) == sorted(NAMES * 3)
+
+
 async def test_a_token_holds_in_every_shard_until_it_is_revoked(shards: Shards) -> None:
     await shards.place(mine="shard-2")
     body = {"name": "app", "roles": ["publish:mine", "consume:mine"], "quotas": {"requests": 1}}

@@ -1,13 +1,13 @@
-"""A cluster of the real release 0.1.0 becomes shard 0, gets another shard, and has a family split off."""
+"""Real earlier releases are upgraded: 0.1.0 gets shards afterwards, and 0.2.0 has them already."""
 
 from __future__ import annotations
 
-from falconq_cluster.client import AsyncClient
+from falconq_cluster.client import AsyncClient, Spread
 from falconq_cluster.machine.versions import LATEST_VERSION
 from tests.cluster.releases import earlier_release
 from tests.cluster.sharded import sharded
 from tests.cluster.waiting import DEADLINE_SECONDS, until
-from tests.history import RELEASE_0_1_0
+from tests.history import RELEASE_0_1_0, RELEASE_0_2_0
 
 
 async def test_messages_leases_keys_and_dead_letters_of_0_1_0_survive_an_upgrade_and_a_split(tmp_path, http):
@@ -49,7 +49,7 @@ async def test_messages_leases_keys_and_dead_letters_of_0_1_0_survive_an_upgrade
             assert "Paused in shard-0: shop" in (await cluster.run("shard", "list")).stdout
             cluster.make("shard-2")
             await cluster.restore("shard-2", file)
-            await cluster.run("shard", "split", "shard-2", "--file", file)
+            await cluster.run("shard", "split", "shard-2", "--file", file, "--force")
 
             homes = [(await client.home(topic)).shard for topic in ("mail", "new", "shop.orders.dead")]
             assert homes == ["shard-0", "shard-1", "shard-2"]
@@ -62,3 +62,27 @@ async def test_messages_leases_keys_and_dead_letters_of_0_1_0_survive_an_upgrade
             assert [each.message for each in pulled] == ["waiting", "after n1", "after n2", "after n3", "stays"]
             (letter,) = (await client.dead_letters("shop.orders")).dead_letters
             assert (letter.message, letter.reason) == ("rejected", "no such article")
+
+
+async def test_shards_of_0_2_0_and_of_this_release_relay_place_and_join_for_each_other(tmp_path, http):
+    old, names = earlier_release(RELEASE_0_2_0, tmp_path), ("shard-0", "shard-1", "shard-2")
+    with sharded(tmp_path, http) as cluster:
+        for name in names:
+            cluster.make(name)["n1"].start(**old.environment)
+        for name in names[1:]:
+            await cluster.add(name)
+        for upgraded in ("shard-1", "shard-0"):
+            assert cluster.node(upgraded).terminate() == 0
+            cluster[upgraded].start()
+            await cluster[upgraded].wait_ready()
+            topics = Spread(f"after-{upgraded}", 3).topics
+            for entrance in names:
+                async with AsyncClient(cluster.node(entrance).url, direct=False, timeout_s=DEADLINE_SECONDS) as client:
+                    for topic in topics:
+                        await client.publish(topic, entrance)
+                    assert {(await client.home(topic)).shard for topic in topics} == set(names)
+                    pulled = await client.pull_topics([f"after-{upgraded}*"], "reader", count=9)
+                    assert [each.message for each in pulled] == [entrance] * 3
+                    await client.place_family(failed := f"failed-{upgraded}-{entrance}", "shard-2")
+                    await client.put_topic(topics[names.index(entrance)], {"deadLetterTopic": failed})
+            assert len((await cluster.run("shard", "list")).stdout.splitlines()) == 1 + len(names)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from tests.cluster.clients import Answer, Http
-from tests.cluster.sharded import check_backup
+from tests.cluster.sharded import check_backup, invoke
 from tests.cluster.shards import FIRST, Shards, running_shards
 from tests.cluster.waiting import until
 
@@ -85,7 +85,14 @@ async def test_added_shards_change_nothing_until_they_are_opened(tmp_path: Path,
         for topic in ("a", "b", "c"):
             assert (await publish(shards, topic, 1, through="shard-1")).headers["FalconQ-Shard"] == FIRST
         assert (await shards.insist("GET", "/v1/shards")).body["position"] == position
+        # A dead-letter topic that is deleted and created again must stay beside its topic.
+        await shards.insist("PUT", "/v1/topics/a", {"deadLetterTopic": "failed"})
+        await shards.insist("DELETE", "/v1/topics/failed")
+        assert (await shards.call(shards.node(), "PUT", "/v1/families/failed", {"shard": "shard-1"})).status == 409
         await shards.insist("PATCH", "/v1/shards/shard-1", {"open": True})
+        # The families from before the shard was opened count too.
+        assert [(await publish(shards, topic, 1)).headers["FalconQ-Shard"] for topic in "xyz"] == ["shard-1"] * 3
+        assert (await shards.insist("PUT", "/v1/topics/failed", {})).headers["FalconQ-Shard"] == FIRST
         await shards.insist("PATCH", "/v1/shards/shard-0", {"open": False})
         await shards.insist("DELETE", "/v1/topics/b")
         homes = [(await publish(shards, topic, 1)).headers["FalconQ-Shard"] for topic in ("a", "a.more", "b", "new")]
@@ -97,6 +104,7 @@ async def test_restored_shards_serve_once_they_are_adopted_and_accepted(tmp_path
         token = (await shards.insist("POST", "/v1/tokens", {"name": "old", "roles": ["admin"]})).body["token"]
         for topic in ("stays", "leaves"):
             await publish(shards, topic, 1)
+        await shards.insist("POST", "/v1/tokens", {"name": "other", "roles": ["admin"]})
         early = await shards.backup(FIRST)
         await shards.place(later="shard-1")
         await shards.place(later="shard-1")
@@ -123,6 +131,8 @@ async def test_restored_shards_serve_once_they_are_adopted_and_accepted(tmp_path
         adopted = await adopt(without=["shard-1"], force=True)
         assert [each["state"] for each in adopted.body["shards"]] == ["active", "lost", "active"]
         assert (await adopt()).status == 200
+        revoked = await invoke(["token", "revoke", "other", "--url", shards.node().url], 0, FALCONQ_TOKEN=ADMIN)
+        assert "still accepted by shard-1" in revoked.stderr
         as_revoked = {"Authorization": f"Bearer {token}"}
         assert (await shards.call(shards.node(), "GET", "/v1/cluster", headers=as_revoked)).status == 401
         assert await stored(shards, "leaves") == [1, 2]

@@ -126,7 +126,18 @@ def test_queues_that_have_both_held_messages_stay_apart_and_say_so(clients):
     target.send()
     with refused(INVALID) as caught:
         source.set(RedrivePolicy=target.as_target())
-    assert "live in different shards" in str(caught.value)
+    assert f"The queues {source.name} and {target.name} live in different shards" in str(caught.value)
+    assert ".next" not in str(caught.value)
+
+
+def test_a_refused_redrive_policy_moves_no_queue(clients):
+    source, target = apart(clients[0])
+    target.set(RedriveAllowPolicy='{"redrivePermission": "denyAll"}')
+    homes = home(source), home(target)
+    with refused(INVALID) as caught:
+        source.set(RedrivePolicy=target.as_target())
+    assert "does not allow" in str(caught.value)
+    assert (home(source), home(target)) == homes
 
 
 def test_a_move_task_gets_its_destination_into_its_shard(clients):

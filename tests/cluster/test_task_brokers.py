@@ -159,7 +159,7 @@ async def test_a_worker_makes_its_consumer_permanent(url, client, queue, library
 def test_a_forked_process_keeps_its_own_leases_and_not_those_of_its_parent(url, client, queue):
     source = Source(queue, "worker")
     client.publish_batch(queue, ["parent", "child"])
-    keeper = LeaseKeeper(Client(url, token=ADMIN), 600_000)
+    keeper = LeaseKeeper(lambda: Client(url, token=ADMIN), 600_000)
     [(_, held)] = keeper.pull(client, [source])
     with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
         pid = os.fork()

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Coroutine
+from random import Random
 from typing import Any
 
 import pytest
@@ -11,14 +13,18 @@ from msgspec.structs import replace
 from falconq_cluster.broker.shards import changes
 from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.errors import FalconQError
+from falconq_cluster.gateway.shards import accepting, adoption
+from falconq_cluster.gateway.shards.health import Health
 from falconq_cluster.gateway.shards.pool import Pool
 from falconq_cluster.gateway.shards.pulls import ShardedPull
+from falconq_cluster.gateway.shards.standing import Standing
 from falconq_cluster.machine import machine
 from falconq_cluster.machine.operations import directory
-from falconq_cluster.machine.state import state
+from falconq_cluster.machine.state import loading
 from tests.sim.profiles import QUIET
 from tests.sim.shards import stories
 from tests.sim.shards.groups import Groups
+from tests.sim.shards.restores import Restores
 from tests.sim.world.loop import AsyncWorld
 from tests.sim.world.time import Violation
 
@@ -45,7 +51,8 @@ GUARDS: list[tuple[Story, object, str, object, str]] = [
     (stories.a_pull_takes_from_three_shards, ShardedPull, "_take_from", _take_all, "has leased"),
     (stories.a_pull_loses_the_response_of_a_shard, Pool, "_unknown", _unknown_as_refused, "has leased"),
     (stories.a_shard_hangs_under_many_requests, Pool, "_is_full", lambda *_, **__: False, "stops the others"),
-    (stories.a_shard_restarts_while_shard_0_is_dead, state, "_read_directory", lambda *_: None, "stops another"),
+    (stories.pulls_name_a_shard_that_hangs, Health, "failure", lambda *_: None, "delays the pulls"),
+    (stories.a_shard_restarts_while_shard_0_is_dead, loading, "_read_directory", lambda *_: None, "stops another"),
 ]
 
 
@@ -64,6 +71,31 @@ def test_an_invariant_holds_with_its_guard_and_fails_without(
     monkeypatch.setattr(owner, guard, stand_in)
     with pytest.raises(Violation, match=violation):
         play(story)
+
+
+def restore(seed: int) -> None:
+    groups = Groups(AsyncWorld(f"restores/{seed}"), QUIET)
+    groups.run(Restores(groups, Random(seed)).play())
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("RESTORE_SEEDS", "4"))))
+def test_restores_keep_their_three_rules(seed: int) -> None:
+    restore(seed)
+
+
+@pytest.mark.parametrize(
+    ("owners", "guard", "stand_in", "violation"),
+    [
+        ((Standing,), "_silent_shards", lambda _: [], "two groups serve|no command leads out|not converged"),
+        ((accepting, adoption), "require_consent", lambda *_, **__: None, "deleted without consent"),
+    ],
+    ids=["asking other shards", "consent"],
+)
+def test_restores_break_a_rule_without_its_guard(monkeypatch, owners, guard, stand_in, violation) -> None:
+    for owner in owners:
+        monkeypatch.setattr(owner, guard, stand_in)
+    with pytest.raises(Violation, match=violation):
+        list(map(restore, range(30)))
 
 
 def test_a_linearizable_list_has_all_shards_even_on_a_node_that_knew_of_none() -> None:

@@ -77,7 +77,7 @@ async def split(world: World, shards: Shards) -> Cluster:
         outcome = await world.retry("POST", path, "administrative request", headers=world.admin, allowed=refusals)
         if outcome.status < 300:
             break
-        if "is in contact" not in outcome.body["detail"]:
+        if not any(words in outcome.body["detail"] for words in ("is in contact", "does not serve")):
             raise RuntimeError(f"the split was refused: {outcome.body}")
         await asyncio.sleep(0.2)
     await _administer(world, "PATCH", f"/v1/shards/{TARGET}", {"open": True})

@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from falconq_cluster.broker.limits import BrokerLimits, BrokerMetrics, disk_low
 from falconq_cluster.broker.proposals.batching import cursors_max
 from falconq_cluster.broker.proposals.gathering import Gathering
+from falconq_cluster.broker.proposals.homes import Homes
 from falconq_cluster.broker.proposals.leaderless import Leaderless
 from falconq_cluster.broker.proposals.pending import Outbox
 from falconq_cluster.broker.proposals.queue import ProposalQueue, has_header
@@ -70,6 +71,7 @@ class Proposals:
         self.clock = clock
         self._limits = limits
         self.random_bytes = random_bytes
+        self.homes = Homes()
         self.metrics = BrokerMetrics() if metrics is None else metrics
         self.outbox = Outbox(
             raft=raft,

@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable, Sequence
 
 from msgspec.structs import replace
 
+from falconq_cluster.broker.shards.inspection import FamilySize
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.directory import (
     FIRST,
@@ -106,6 +107,30 @@ def removal(directory: Directory, shard: Shard) -> Entries:
     return gone, *lifted(moving_to(directory, shard.number))
 
 
+def loss(directory: Directory, shard: Shard) -> Entries:
+    """Marks a shard as lost. A split into it counts as finished, since it may have confirmed messages since."""
+    homes = moving_to(directory, shard.number) if shard.state is ShardState.SPLITTING else []
+    return finish_move(replace(shard, state=ShardState.LOST, cluster_id="", members=()), homes)
+
+
+def unknown_shard(directory: Directory, name: str) -> Entries:
+    """Records as lost a shard that was removed, or that a restored shard 0 has forgotten."""
+    return directory.shards[FIRST], new_shard(directory, name, ShardState.LOST)
+
+
+def overwriting(directory: Directory, copy: Directory) -> list[Entry]:
+    """Returns entries that replace those of a copy which a restored shard 0 has never seen, so that both agree."""
+    entries: list[Entry] = []
+    for entry in later_entries(directory, copy):
+        if isinstance(entry, Home):
+            entries.append(directory.home(entry.family) or replacing(directory, Home(0, entry.family, FIRST)))
+        elif entry.key in directory.entries:
+            entries.append(directory.entries[entry.key])
+        elif isinstance(entry, Shard):
+            entries.append(Shard(0, entry.name, entry.number, ShardState.REMOVED))
+    return entries
+
+
 def later_entries(directory: Directory, copy: Directory) -> list[Entry]:
     """Returns the entries of a copy that the directory lacks, or has in an earlier form."""
     known = directory.entries
@@ -121,7 +146,6 @@ def merged(*copies: Directory) -> Directory:
     return result
 
 
-def foreign_families(directory: Directory, number: int, families: Iterable[str]) -> list[str]:
+def foreign_sizes(directory: Directory, number: int, sizes: Iterable[FamilySize]) -> list[FamilySize]:
     """Returns those of a group's families that it would delete if it served as this shard."""
-    homes = ((family, directory.home(family)) for family in families)
-    return [family for family, home in homes if (FIRST if home is None else home.shard) != number]
+    return [size for size in sizes if directory.shard_of(size.family) != number]

@@ -36,3 +36,5 @@ class Hop(msgspec.Struct, array_like=True):
     """Whether the relaying node is stopping, so that a long poll must end."""
     traceparent: str = ""
     """It names the span of the relaying node, if that node traces the request."""
+    origin: str = ""
+    """The cluster id of the relaying node. Release 0.2.0 sends none."""

@@ -6,10 +6,11 @@ from collections.abc import Collection, Iterator
 
 import msgspec
 
-from falconq_cluster.machine.commands.directory import NOWHERE, TopicSeed
+from falconq_cluster.broker.proposals.homes import Target
+from falconq_cluster.machine.commands.directory import FIRST, NOWHERE, Shard, ShardState, TopicSeed
 from falconq_cluster.machine.format.rows import MoveStatus, encode_row
 from falconq_cluster.machine.operations.homes import is_foreign, topics_of
-from falconq_cluster.machine.state.directory import family_of
+from falconq_cluster.machine.state.directory import Directory, family_of
 from falconq_cluster.machine.state.state import State, TopicState
 
 SEEDED_MAX = 100
@@ -51,11 +52,36 @@ def family_sizes(state: State, family_dots: int) -> list[FamilySize]:
     return sorted(sizes, key=lambda size: (-size.bytes, size.family))
 
 
-def foreign_topics(state: State) -> list[str]:
-    """Returns the topics that were left here when their families moved, or that came with a backup."""
-    if state.shard_number == NOWHERE:
-        return []
-    return [name for name in state.topics.sorted_names if is_foreign(state, name)]
+def foreign_topics(state: State) -> dict[int, list[str]]:
+    """Returns the topics to delete, by their home. They were left when their families moved, or came with a backup.
+
+    Those of a lost shard are not among them, because they may be the only copy.
+    """
+    found: dict[int, list[str]] = {}
+    for name in () if state.shard_number == NOWHERE else state.topics.sorted_names:
+        if is_foreign(state, name):
+            found.setdefault(state.directory.shard_of(name), []).append(name)
+    return {home: names for home, names in found.items() if state.directory.shards[home].state is not ShardState.LOST}
+
+
+def shards_with_prefixes(directory: Directory, prefixes: Collection[str]) -> list[Shard]:
+    """Returns the shards that may have a topic whose name begins with one of the prefixes."""
+    families = directory.homes.matching([prefix + "*" for prefix in prefixes])
+    numbers = {directory.homes[family].shard for family in families} | set(map(directory.shard_of, prefixes))
+    for prefix in prefixes:
+        family = directory.family_of(prefix)
+        if directory.family_of(prefix + "x") != family or directory.home(family) is None:
+            numbers.add(FIRST)  # The prefix spans families, and those without an entry live there.
+        numbers.add(directory.shard_of(prefix.rpartition(".")[0] or prefix))  # "a.de" also fits "a.dead".
+    return [shard for number, shard in directory.shards.items() if number in numbers]
+
+
+def target_of(state: State, name: str) -> Target:
+    topic = state.topics.get(name)
+    if topic is None:
+        return Target(None, is_ordinary=False)
+    attributes = None if topic.sqs is None else dict(topic.sqs.config.attributes)
+    return Target(attributes, is_ordinary=not topic.is_dead_letters and not _is_unused(topic))
 
 
 def crossing_link(state: State, families: Collection[str], family_dots: int) -> tuple[str, str] | None:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from falconq_cluster.broker.proposals.futures import AwaitedProposals
+from falconq_cluster.broker.proposals.homes import Homes
 from falconq_cluster.broker.proposals.pipeline import Proposals
 from falconq_cluster.broker.proposals.waiters import accepted
 from falconq_cluster.config.shards import FIRST_SHARD
@@ -35,6 +36,9 @@ class LocalShard(AwaitedProposals):
         self.has_shards = False
         """Whether requests need routing. It is False in a cluster that has only shard 0."""
         self.position = self.moved_position = 0
+        self.cluster_id = ""
+        """The group's id as of the last change of the directory."""
+        self._doubted_serial: int | None = None
         self.is_swept = False
         """Whether this group is known to have no topics that belong elsewhere."""
         self.on_change: Callable[[], None] = lambda: None
@@ -59,25 +63,47 @@ class LocalShard(AwaitedProposals):
     def is_first(self) -> bool:
         return self.name == FIRST_SHARD
 
+    def use_homes(self, homes: Homes) -> None:
+        self._proposals.homes = homes
+
     def refresh(self, _events: Sequence[Event] = ()) -> None:
         """Takes note of a changed directory, and wakes those who wait for one."""
         directory = self.directory
-        self.has_shards = directory.layout is not None or not self.is_first
+        self.has_shards = directory.layout is not None or not self.is_first or self.is_doubted
+        self.cluster_id = self.state.cluster.cluster_id
         self.is_swept = self.is_swept and self.moved_position == directory.moved_position
         self.position, self.moved_position = directory.position, directory.moved_position
         self.on_change()
         self._changed.set()
         self._changed = asyncio.Event()
 
+    def doubt(self) -> None:
+        """Stops this member of shard 0 at once, until the log records that the group was replaced."""
+        if not self.is_doubted:
+            self._doubted_serial = self.directory.copy.serial
+            self.refresh()
+
+    @property
+    def is_doubted(self) -> bool:
+        return self._doubted_serial is not None and self._doubted_serial == self.directory.copy.serial
+
     def why_unavailable(self) -> str | None:
-        """Returns why this group does not serve as a shard, or None if it does."""
-        if not self.has_shards or self.state.shard_number != NOWHERE:
+        """Returns why this group does not serve as a shard, and the way out, or None if it does."""
+        name = self.name
+        if not self.has_shards or (self.state.shard_number != NOWHERE and not self.is_doubted):
             return None
+        if self.directory.layout is None and self.raft.leader is None and not self.is_doubted:
+            text = f"this member of {name} has no data and no leader: start the other members"
+            return f"{text}, or run 'falconq node recover' if a majority has lost its data"
         if self.is_first:
-            return f"{self.name} was restored, and may have forgotten where topics live: run 'falconq shard adopt'"
+            text = f"{name} was restored or replaced, and may not know where topics live"
+            return f"{text}: run 'falconq shard adopt', unless another {name} serves"
         if self.directory.layout is None:
-            return f"{self.name} is not in the directory of shards yet: run 'falconq shard add {self.name}'"
-        return f"the directory does not name this group as {self.name}: finish its split, or run 'falconq shard accept'"
+            text = f"this group is not in the directory of shards: run 'falconq shard add {name}'"
+            return f"{text}, or 'falconq shard accept {name}' if it replaces a shard of that name"
+        return (
+            f"the directory does not name this group as {name}: finish its split, or run 'falconq shard accept {name}'"
+        )
 
     def check_available(self) -> None:
         """Raises: shard_unavailable."""

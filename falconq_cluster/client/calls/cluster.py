@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from falconq_cluster.client.answers import Cluster, KeyPair, NewToken, Token
-from falconq_cluster.client.calls.building import JSON, body, listed, nothing, path, reads
-from falconq_cluster.client.connections.exchange import Call
+from falconq_cluster.client.calls.building import JSON, body, listed, path, reads
+from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.values import Duration, milliseconds
 
 
@@ -59,7 +59,15 @@ def create_token(
     that case, revoke the token and create it again.
     """
     sent = body(name=name, roles=listed(roles, "roles"), ttlMs=milliseconds(ttl_ms), quotas=quotas)
-    return Call("POST", path("v1", "tokens"), reads(NewToken), sent, JSON, is_repeatable=False)
+    return Call("POST", path("v1", "tokens"), _new_token, sent, JSON, is_repeatable=False)
+
+
+def _new_token(reply: Reply) -> NewToken:
+    return msgspec.structs.replace(reads(NewToken)(reply), late_shards=_late_shards(reply))
+
+
+def _late_shards(reply: Reply) -> list[str]:
+    return [name for name in reply.headers.get("falconq-late-shards", "").split(",") if name]
 
 
 def token_keys(name: str) -> Call[KeyPair]:
@@ -67,6 +75,6 @@ def token_keys(name: str) -> Call[KeyPair]:
     return Call("GET", path("v1", "tokens", name, "keys"), reads(KeyPair))
 
 
-def revoke_token(name: str) -> Call[None]:
-    """Revokes the token on all nodes."""
-    return Call("DELETE", path("v1", "tokens", name), nothing, done_codes=frozenset({"token_not_found"}))
+def revoke_token(name: str) -> Call[list[str]]:
+    """Revokes the token on all nodes. Returns the shards that accept it until they hear from the first one."""
+    return Call("DELETE", path("v1", "tokens", name), _late_shards, done_codes=frozenset({"token_not_found"}))

@@ -75,6 +75,8 @@ class Shards(Answer, frozen=True):
     """The shard of the responding node."""
     shards: list[Shard]
     pending: list[PendingShard]
+    unavailable: str | None = None
+    """Why the shard of the responding node does not serve, and what to do about it."""
 
     def named(self, name: str) -> Shard | None:
         return next((shard for shard in self.shards if shard.name == name), None)
@@ -136,9 +138,11 @@ def update_shard(name: str, *, is_open: bool) -> Call[Shard]:
     return Call("PATCH", path("v1", "shards", name), reads(Shard), body(open=is_open), JSON)
 
 
-def remove_shard(name: str) -> Call[None]:
-    """Removes a shard that has no topics, or aborts the split that is creating it."""
-    return Call("DELETE", path("v1", "shards", name), nothing, done_codes=frozenset({"shard_not_found"}))
+def remove_shard(name: str, *, force: bool = False) -> Call[None]:
+    """Removes a shard that has no topics, or aborts its split. `force` gives up a shard that does not serve."""
+    return Call(
+        "DELETE", path("v1", "shards", name, force=force or None), nothing, done_codes=frozenset({"shard_not_found"})
+    )
 
 
 def split_shard(name: str, source: str, moving: Sequence[str], *, family_dots: int | None = None) -> Call[Shard]:
@@ -148,7 +152,7 @@ def split_shard(name: str, source: str, moving: Sequence[str], *, family_dots: i
 
 
 def accept_shard(name: str, *, force: bool = False) -> Call[Shard]:
-    """Finishes a split, or accepts a shard that was restored."""
+    """Finishes a split, or accepts a restored shard. `force` agrees to the losses that a refusal names."""
     return Call("POST", path("v1", "shards", name, "accept"), reads(Shard), body(force=force), JSON)
 
 

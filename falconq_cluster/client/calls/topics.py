@@ -15,9 +15,14 @@ from falconq_cluster.client.values import setting
 NOT_SETTINGS = frozenset({"topic", "version", "createdAt", "stored", "deadLetters", "holdsDeadLetters", "sqsQueue"})
 
 
-def topics(*, after: str | None = None, count: int = 1000, fresh: bool = False) -> Call[list[Topic]]:
-    """Lists topics by name. `after` is the last name of the previous page, and `fresh` makes the read linearizable."""
-    target = path("v1", "topics", after=after, max=count, consistency="linearizable" if fresh else None)
+def topics(
+    *, after: str | None = None, count: int = 1000, fresh: bool = False, shard: str | None = None
+) -> Call[list[Topic]]:
+    """Lists topics by name. `after` is the last name of the previous page, and `fresh` makes the read linearizable.
+
+    With `shard`, it lists only the topics of that shard, which works while others are down.
+    """
+    target = path("v1", "topics", after=after, max=count, consistency="linearizable" if fresh else None, shard=shard)
     return Call("GET", target, lambda reply: [_topic(each) for each in msgspec.json.decode(reply.body)["topics"]])
 
 

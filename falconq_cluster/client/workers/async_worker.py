@@ -32,7 +32,7 @@ from falconq_cluster.client.workers.compact import read_compact
 from falconq_cluster.client.workers.handler_threads import Ended, HandlerThreads
 from falconq_cluster.client.workers.job import Body, Job, encoded_forward, job_of
 from falconq_cluster.client.workers.key_order import KeyOrder
-from falconq_cluster.client.workers.leases import PAUSE_S, Leases, Source, is_transient, lease_of
+from falconq_cluster.client.workers.leases import PAUSE_S, Leases, Source, SpreadLeases, is_transient, lease_of
 from falconq_cluster.client.workers.middleware import Handle, Handling
 from falconq_cluster.client.workers.outcomes import CHOSEN_OUTCOMES, Released
 from falconq_cluster.client.workers.signals import handle_signals
@@ -101,6 +101,8 @@ class AsyncWorker(Generic[Body]):
         self._threads: HandlerThreads | None = None
         self._batches: Batches | None = None
         self._leases = Leases(options.lease_ms)
+        if self._spread is not None:
+            self._leases = SpreadLeases(options.lease_ms, (Source(each, consumer) for each in self._spread.topics))
         self._order = KeyOrder(options.lease_ms)
         self._running: dict[str, asyncio.Task[None] | None] = {}
         """The task of each running handler, by lease id. A handler in a thread has none, nor has a batch."""
@@ -392,8 +394,16 @@ class AsyncWorker(Generic[Body]):
         self._gather()
 
     async def _keep_leases(self) -> None:
+        parts = self._leases.parts.values() if isinstance(self._leases, SpreadLeases) else [self._leases]
+        keeping = [asyncio.create_task(self._keep(leases)) for leases in parts]
+        try:
+            await asyncio.gather(*keeping)
+        finally:
+            for task in keeping:
+                task.cancel()
+
+    async def _keep(self, leases: Leases) -> None:
         """Sends the requests that extend and settle leases, and cancels the handlers whose leases are lost."""
-        leases = self._leases
         while True:
             while request := leases.next_request():
                 result: Settled | ProblemError

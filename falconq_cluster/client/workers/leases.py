@@ -216,6 +216,36 @@ class Leases:
                 self._unsettled_count -= len(outcomes)
 
 
+class SpreadLeases(Leases):
+    """The leases of several topics. Each has its own requests, so a topic whose shard is down delays no other."""
+
+    def __init__(self, lease_ms: int, sources: Iterable[Source]) -> None:
+        super().__init__(lease_ms)
+        self.parts = {source: Leases(lease_ms) for source in sources}
+
+    def __len__(self) -> int:
+        return sum(map(len, self.parts.values()))
+
+    def __contains__(self, lease_id: str) -> bool:
+        return any(lease_id in part for part in self.parts.values())
+
+    @property
+    def is_settled(self) -> bool:
+        return all(part.is_settled for part in self.parts.values())
+
+    def hold(self, source: Source, lease_ids: Iterable[str]) -> None:
+        self.parts[source].hold(source, lease_ids)
+
+    def finish(self, lease_id: str, error: BaseException | None) -> None:
+        for part in self.parts.values():
+            if lease_id in part:
+                part.finish(lease_id, error)
+
+    def forget(self, lease_id: str) -> None:
+        for part in self.parts.values():
+            part.forget(lease_id)
+
+
 def is_transient(error: ProblemError) -> bool:
     """Returns whether the error may go away by itself, as an outage or an overload does."""
     return error.code.is_retryable or error.code.code == UnknownOutcome.kind

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
 from msgspec.structs import replace
 
 from falconq_cluster.broker.shards import changes
 from falconq_cluster.broker.shards.changes import Entries, refused
-from falconq_cluster.broker.shards.inspection import Examination
+from falconq_cluster.broker.shards.consent import families_named, require_consent
+from falconq_cluster.broker.shards.copying import PAGE_ENTRIES_MAX
+from falconq_cluster.broker.shards.inspection import Examination, FamilySize, crossing_link
 from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.shards.calls import Candidate, Examine, GetStatus, Reach, Status
+from falconq_cluster.gateway.shards.calls import Candidate, Examine, GetFamilies, GetStatus, Reach, Status
+from falconq_cluster.gateway.shards.copies import kept_copies
+from falconq_cluster.gateway.shards.health import PROBE_MS
 from falconq_cluster.gateway.shards.peers import Peers
-from falconq_cluster.machine.commands.directory import FIRST, Home, Shard, ShardState
+from falconq_cluster.machine.commands.directory import FIRST, NOWHERE, Entry, Home, Shard, ShardState
 from falconq_cluster.machine.operations.directory import OUTDATED
 from falconq_cluster.machine.operations.homes import OTHER_SHARD, topics_of
 from falconq_cluster.machine.state.directory import Directory
@@ -36,6 +40,15 @@ class Admin:
         """Plans a change and applies it, again if another one came first. Raises: FalconQError."""
         while not await self._local.try_change(plan(self._local.directory), deadline_ms):
             pass  # The refusal came from the log, so this node has the other change by now.
+
+    async def change_all(self, plan: Callable[[Directory], list[Entry]]) -> None:
+        """Applies a plan that may be too large for one change, until nothing is left of it. Raises: FalconQError."""
+        local, last = self._local, None
+        while entries := plan(local.directory)[:PAGE_ENTRIES_MAX]:
+            if entries == last:
+                raise refused(OUTDATED.detail)
+            last = entries
+            await local.try_change(tuple(entries), local.clock.monotonic_ms() + CALL_MS)
 
     async def catch_up(self) -> None:
         """Raises: not_ready, shard_unavailable."""
@@ -95,13 +108,19 @@ class Admin:
         """Adds an empty shard, and returns whether it is new."""
         await self.catch_up()
         known = self._local.directory.shard_named(name)
+        if known is not None and (
+            known.state is ShardState.LOST or (known.cluster_id and await self.running_candidates(name))
+        ):
+            text = f"{name} is already a shard, but another group is on record for it, or none"
+            raise FalconQError("already_exists", f"{text}; 'falconq shard accept {name}' puts a new one in its place")
         if name == self._local.name or (known is not None and known.state is not ShardState.ACTIVE):
-            raise FalconQError("already_exists", f"{name} is already a shard; GET /v1/shards shows its state")
+            raise FalconQError("already_exists", f"{name} is already a shard; 'falconq shard list' shows its state")
         if known is None:
             candidate, status = await self.candidate(name)
             if status.topics or status.copy.serial:
                 raise refused(
-                    f"{name} has data of an earlier shard; start it with empty data directories, or accept it"
+                    f"{name} has data of an earlier shard; start it with empty data directories, or run "
+                    f"'falconq shard accept {name}'"
                 )
             await self._begin_directory(family_dots, deadline_ms)
 
@@ -133,24 +152,95 @@ class Admin:
             raise refused(f"{name} is {shard.state.name.lower()}, so it takes no families")
         return shard
 
-    async def remove(self, name: str, deadline_ms: int) -> None:
-        """Removes a shard that has no topics, aborts a split, or forgets a lost shard."""
+    async def remove(self, name: str, *, force: bool) -> None:
+        """Removes a shard that has no topics, aborts a split, or gives up a shard that does not serve."""
         await self.catch_up()
-        if name == self._local.name:
+        local = self._local
+        if name == local.name:
             raise refused(f"{name} keeps the directory, so it can't be removed")
         while True:
             shard = self._peers.named(name)
-            if shard.state in (ShardState.ACTIVE, ShardState.LEAVING):
-                status = await self._peers.call(shard, GetStatus(position=self._local.position), Status, CALL_MS)
-                if status.topics:
-                    if shard.state is ShardState.LEAVING:
-                        await self._local.try_change((replace(shard, state=ShardState.ACTIVE),), deadline_ms)
-                    raise refused(f"{name} has {status.topics} topics; only a shard without topics can be removed")
-            if shard.state is ShardState.ACTIVE:
+            try:
+                is_empty = await self._check_removal(shard, force=force)
+            except FalconQError:
+                if shard.state is ShardState.LEAVING:
+                    active = replace(shard, state=ShardState.ACTIVE)
+                    await local.try_change((active,), local.clock.monotonic_ms() + CALL_MS)
+                raise
+            if shard.state is ShardState.LOST:
+                await self.give_back(await kept_copies(local, self._peers, shard))
+            if is_empty and shard.state is ShardState.ACTIVE:
                 # It is checked again behind this fence, because a topic may be created meanwhile.
-                await self._local.try_change((replace(shard, state=ShardState.LEAVING),), deadline_ms)
-            elif await self._local.try_change(changes.removal(self._local.directory, shard), deadline_ms):
+                entries: Entries = (replace(shard, state=ShardState.LEAVING),)
+            elif is_empty or shard.state is ShardState.LOST:
+                entries = changes.removal(local.directory, shard)
+            else:
+                entries = changes.loss(local.directory, shard)
+            is_changed = await local.try_change(entries, local.clock.monotonic_ms() + CALL_MS)
+            if is_changed and local.directory.shard_named(name) is None:
                 return
+
+    async def _check_removal(self, shard: Shard, *, force: bool) -> bool:
+        """Returns whether the shard is known to have no messages of its own. Raises: precondition_failed."""
+        local, name = self._local, shard.name
+        for home in local.directory.moving.values():
+            if home.shard == shard.number and not local.directory.is_brief(home):
+                target = local.directory.shards[home.moving_to].name
+                raise refused(f"first finish the split of {name} with 'falconq shard split {target}', or abort it")
+        if shard.state is ShardState.SPLITTING:
+            return True
+        if shard.state is ShardState.LOST:
+            count = sum(status.messages for _, status in await self.running_candidates(name))
+            text = f"{name} runs with {count} messages, which 'falconq shard accept {name}' would serve again"
+            require_consent([text] if count else [], force=force)
+            return False
+        status = None
+        with suppress(FalconQError):
+            status = await self._peers.call(shard, GetStatus(position=local.position), Status, PROBE_MS)
+        if status is not None and status.leader is not None:
+            if status.topics:
+                raise refused(f"{name} has {status.topics} topics; only a shard without topics can be removed")
+            return True
+        families = [home.family for home in local.directory.homes.values() if home.shard == shard.number]
+        text = f"{name} does not serve, and removing it gives up all topics and messages of {families_named(families)}"
+        require_consent([text] if families else [], force=force)
+        return not families
+
+    async def give_back(self, copies: Mapping[FamilySize, Shard]) -> None:
+        """Makes the shards that have kept copies of a lost shard's families their homes."""
+
+        def plan(directory: Directory) -> list[Entry]:
+            homes = ((directory.homes[size.family], holder.number) for size, holder in copies.items())
+            return [Home(old.position, old.family, to, NOWHERE, old.position) for old, to in homes if old.shard != to]
+
+        await self.change_all(plan)
+
+    async def is_unused(self, family: str) -> bool:
+        """Whether the family's home responds, and could give it up without losing a message or parting a link."""
+        directory = self._local.directory
+        if self._is_free(family):
+            return True
+        with suppress(FalconQError):
+            examination = await self._examine(directory.shard_of(family), family)
+            return examination.seeds is not None and family not in directory.moving
+        return False
+
+    async def reclaim(self, families: Sequence[str], number: int) -> None:
+        """Gives unused families to a lost shard whose data has them. Raises: precondition_failed."""
+        local = self._local
+        await self.change_all(
+            lambda now: [changes.replacing(now, Home(0, each, number)) for each in families if self._is_free(each)]
+        )
+        for family in families:
+            if not await self._move(family, number, local.clock.monotonic_ms() + CALL_MS, ShardState.LOST):
+                raise refused(f"the family {family!r} has got messages meanwhile; try again")
+
+    def _is_free(self, family: str) -> bool:
+        """Whether the family has no home, no topic, and no topic that sends dead letters to it."""
+        state = self._local.state
+        if state.directory.home(family) is not None or any(topics_of(state, family)):
+            return False
+        return crossing_link(state, {family}, self._family_dots(None)) is None
 
     async def split(
         self, name: str, source: str, families: Sequence[str], *, family_dots: int | None, deadline_ms: int
@@ -170,6 +260,11 @@ class Admin:
             examine = Examine(families=tuple(families), family_dots=dots, is_split=True)
             home = own if source == local.name else self._active(source)
             check_link(await self._peers.call(home, examine, Examination, CALL_MS))
+            sizes = await self._peers.call(home, GetFamilies(family_dots=dots), list[FamilySize], CALL_MS)
+            unplaced = {family for family in families if local.directory.home(family) is None}
+            if unknown := unplaced - {size.family for size in sizes}:
+                text = f"{source} has no topics of {families_named(unknown)}"
+                raise refused(f"{text}; 'falconq shard families {source}' lists the families that it has")
             await self._begin_directory(family_dots, deadline_ms)
             await self.change(lambda now: changes.begin_split(now, name, self._active(source), families), deadline_ms)
         await self.await_copy(source)
@@ -199,15 +294,18 @@ class Admin:
                 return local.position
         raise FalconQError(OTHER_SHARD, "neither family can move")
 
-    async def _move(self, family: str, target: int, deadline_ms: int) -> bool:
-        """Moves a family that has never held a message. Returns False if it can't move."""
+    async def _move(self, family: str, target: int, deadline_ms: int, expected: ShardState = ShardState.ACTIVE) -> bool:
+        """Moves a family that has never held a message. Returns False if it can't move.
+
+        `expected` is the target's state. A lost one gets no seeds, because its data has the family's topics.
+        """
         local = self._local
         while True:
             await local.until(lambda: not local.directory.moves_briefly(family), deadline_ms)
             directory = local.directory
             home = directory.home(family)
             source = FIRST if home is None else home.shard
-            if home is None and (target == FIRST or not any(topics_of(local.state, family))):
+            if home is None and (target == FIRST or self._is_free(family)):
                 if await local.try_change((changes.replacing(directory, Home(0, family, target)),), deadline_ms):
                     return True
                 continue
@@ -218,9 +316,9 @@ class Admin:
             if (await self._examine(source, family)).seeds is None:
                 return False
             if await local.try_change((fence,), deadline_ms):
-                return await self._finish_move(local.directory.moving.get(family), deadline_ms)
+                return await self._finish_move(local.directory.moving.get(family), expected, deadline_ms)
 
-    async def _finish_move(self, fence: Home | None, deadline_ms: int) -> bool:
+    async def _finish_move(self, fence: Home | None, expected: ShardState, deadline_ms: int) -> bool:
         local = self._local
         if fence is None:
             raise refused(OUTDATED.detail)
@@ -228,9 +326,10 @@ class Admin:
             seeds = (await self._examine(fence.shard, fence.family)).seeds
             while seeds is not None and local.directory.moving.get(fence.family) == fence:
                 target = local.directory.shards.get(fence.moving_to)
-                if target is None or target.state is not ShardState.ACTIVE:
+                if target is None or target.state is not expected:
                     break
-                if await local.try_change(changes.finish_move(target, [fence], seeds), deadline_ms):
+                planted = seeds if expected is ShardState.ACTIVE else None
+                if await local.try_change(changes.finish_move(target, [fence], planted), deadline_ms):
                     return True
         except FalconQError:
             await local.try_change(changes.lifted([fence]), local.clock.monotonic_ms() + CALL_MS)

@@ -1,4 +1,8 @@
-"""The calls that nodes make to other shards, and their results. New fields need defaults, for rolling upgrades."""
+"""The calls that nodes make to other shards, and their results.
+
+For rolling upgrades, new fields need defaults. A node closes the link on a call that it does not know, so the caller
+of a new one must be able to do without it.
+"""
 
 from __future__ import annotations
 
@@ -60,6 +64,16 @@ class Status(msgspec.Struct, frozen=True):
     messages: int
     bytes: int
     candidates: list[Candidate]
+    members_count: int = 0
+    is_following: bool = False
+    """Whether its last request for the directory succeeded."""
+
+
+class Announce(_Call, frozen=True, kw_only=True):
+    """Shard 0 names its addresses and its position to a member that does not follow it. This call has no result."""
+
+    addresses: tuple[str, ...]
+    last: int
 
 
 class Reach(_Call, frozen=True, kw_only=True):
@@ -84,6 +98,12 @@ class Examine(_Call, frozen=True, kw_only=True):
     families: tuple[str, ...]
     family_dots: int
     is_split: bool = False
+
+
+class GetTarget(_Call, frozen=True, kw_only=True):
+    """The result is a `Target`. The receiver must be the topic's home."""
+
+    topic: str
 
 
 class Join(_Call, frozen=True, kw_only=True):
@@ -137,4 +157,17 @@ class Failure(msgspec.Struct, frozen=True):
     message: str
 
 
-Call = Follow | GetStatus | Reach | GetPage | GetFamilies | Examine | Join | Match | GetQueues | Watch
+Call = (
+    Follow
+    | Announce
+    | GetStatus
+    | Reach
+    | GetPage
+    | GetFamilies
+    | Examine
+    | GetTarget
+    | Join
+    | Match
+    | GetQueues
+    | Watch
+)

@@ -8,6 +8,7 @@ from http import HTTPStatus
 
 import msgspec
 
+from falconq_cluster.broker.shards.inspection import shards_with_prefixes
 from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import SHARD
@@ -22,6 +23,7 @@ from falconq_cluster.gateway.shards.sending import POSITION, Sending, Variant, m
 from falconq_cluster.gateway.shards.wire import Relayed
 from falconq_cluster.machine.commands.directory import Shard
 from falconq_cluster.machine.operations.homes import WRONG_SHARD
+from falconq_cluster.machine.state.sqs_queues import topic_of
 
 QUEUES_MS = 4000
 
@@ -43,13 +45,13 @@ class Lists:
         self._peers = peers
         self._sending = sending
 
-    async def merged(self, call: Request) -> Response:
+    async def merged(self, request: Request) -> Response:
         """Raises: wrong_shard if topics moved meanwhile, so that the list may lack them, and other FalconQErrors."""
-        position, start = self._local.position, call.query + "&" if call.query else ""
+        position, start = self._local.position, request.query + "&" if request.query else ""
         budget = self._peers.responses
 
         async def list_of(shard: Shard) -> Response:
-            response = await self._sending.send(shard, Variant(call, query=f"{start}{SHARD.name}={shard.name}"))
+            response = await self._sending.send(shard, Variant(request, query=f"{start}{SHARD.name}={shard.name}"))
             budget.check()
             held.enter_context(budget.holding(len(response.body)))  # It waits for the slowest shard.
             return response
@@ -67,7 +69,7 @@ class Lists:
             latest = max((each.position for each in responses if isinstance(each, Relayed)), default=0)
             raise _changed(latest)
         bodies = [response.body for response in responses]
-        return _merged_page(call, bodies) if call.operation is LIST else _merged_names(bodies)
+        return _merged_page(request, bodies) if request.operation is LIST else _merged_names(bodies)
 
 
 async def queue_names(local: LocalShard, peers: Peers, prefix: str, after: str) -> list[str] | None:
@@ -76,15 +78,27 @@ async def queue_names(local: LocalShard, peers: Peers, prefix: str, after: str) 
         return None
     local.check_available()
     call = GetQueues(prefix=prefix, after=after, position=local.position)
-    calls = (peers.call(shard, call, Queues, QUEUES_MS) for shard in peers.serving())
+    # Only shard 0 is sure to know every home. Its position shows whether this node may leave other shards out.
+    shards = {peers.first(), *shards_with_prefixes(local.directory, [topic_of(prefix)])}
+    results = await _ask_for_queues(peers, [each for each in peers.serving() if each in shards], call)
+    if any(result.position > call.position for result in results):
+        results += await _ask_for_queues(peers, [each for each in peers.serving() if each not in shards], call)
     names: set[str] = set()
-    for result in await asyncio.gather(*calls, return_exceptions=True):
-        if isinstance(result, BaseException):
-            raise result
+    for result in results:
         if result.moved_position > call.position:
             raise _changed(result.position)
         names.update(result.names)
     return sorted(names)
+
+
+async def _ask_for_queues(peers: Peers, shards: list[Shard], call: GetQueues) -> list[Queues]:
+    calls = (peers.call(shard, call, Queues, QUEUES_MS) for shard in shards)
+    results = []
+    for result in await asyncio.gather(*calls, return_exceptions=True):
+        if isinstance(result, BaseException):
+            raise result
+        results.append(result)
+    return results
 
 
 def _changed(position: int) -> FalconQError:
@@ -96,12 +110,12 @@ def _merged_names(bodies: list[bytes]) -> Response:
     return Response(encode(TopicNamesAnswer(sorted(names))))
 
 
-def _merged_page(call: Request, bodies: list[bytes]) -> Response:
-    limit = call.parameters.number_or_default(MAX)
+def _merged_page(request: Request, bodies: list[bytes]) -> Response:
+    limit = request.parameters.number_or_default(MAX)
     pages = [msgspec.json.decode(body, type=_Page) for body in bodies]
     topics = {msgspec.json.decode(raw, type=_Named).topic: raw for page in pages for raw in page.topics}
     names = sorted(topics)[:limit]
     if len(topics) <= limit and all(page.next is None for page in pages):
         return Response(encode(_Page([topics[name] for name in names], None)))
-    link = next_page(call, limit, names[-1])
+    link = next_page(request, limit, names[-1])
     return Response(encode(_Page([topics[name] for name in names], names[-1])), headers=link)

@@ -2,7 +2,8 @@
 
 All shards are watched, which takes nothing. Messages are then taken from one shard after another, each with what the
 earlier ones left of the limits. So a pull never leases more than it may return. A shard that fails holds up no other:
-its error is the response only if the others have no message until the wait is over.
+its error is the response only if the others have no message until the wait is over. One that is known to be
+failing is not even asked.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from msgspec.structs import replace
 
 from falconq_cluster.broker.api.messages import EMPTY
 from falconq_cluster.broker.api.pull_budget import PullBudget
+from falconq_cluster.broker.shards.inspection import shards_with_prefixes
 from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.routing import Request, Response
@@ -25,9 +27,10 @@ from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.routes.pull import TopicsPullBody, check_wait, named_consumers, read_topics_pull
 from falconq_cluster.gateway.shards.calls import Match, Seen, Watch
+from falconq_cluster.gateway.shards.health import Health
 from falconq_cluster.gateway.shards.peers import Peers
 from falconq_cluster.gateway.shards.sending import Sending, Variant
-from falconq_cluster.machine.commands.directory import FIRST, Shard
+from falconq_cluster.machine.commands.directory import Shard
 from falconq_cluster.machine.operations.homes import WRONG_SHARD
 
 LOOK_MS = 2000
@@ -52,11 +55,12 @@ class _Delivery(msgspec.Struct, rename="camel"):
 class ShardedPull:
     """One request to /v1/pull."""
 
-    def __init__(self, local: LocalShard, peers: Peers, sending: Sending, call: Request) -> None:
+    def __init__(self, local: LocalShard, peers: Peers, health: Health, sending: Sending, request: Request) -> None:
         self._local = local
         self._peers = peers
+        self._health = health
         self._sending = sending
-        self._call = call
+        self._request = request
         self._words: dict[Consumer, str] = {}
         """How the request names each consumer, in the order in which messages are taken."""
         self._homes: dict[Consumer, Shard] = {}
@@ -67,16 +71,17 @@ class ShardedPull:
 
     async def respond(self, limits: GatewayLimits) -> Response:
         """Raises: wrong_shard if nothing was taken and a topic has another home, and other FalconQErrors."""
-        call, clock = self._call, self._local.clock
-        body = await read_topics_pull(call, limits.json_depth_max)
+        request, clock = self._request, self._local.clock
+        body = await read_topics_pull(request, limits.json_depth_max)
         check_wait(body.wait_ms, limits.long_poll_ms_max)
-        until_ms = clock.monotonic_ms() + (body.wait_ms if call.wait is None else call.wait.left_ms(body.wait_ms))
+        until_ms = clock.monotonic_ms() + (body.wait_ms if request.wait is None else request.wait.left_ms(body.wait_ms))
         await self._resolve(body)
         shards = list({shard.number: shard for shard in self._homes.values()}.values())
         if len(shards) == 1 and self._failure is None:
-            whole = Variant(call, body=encode(replace(body, topics=list(self._words.values()))))
+            whole = Variant(request, body=encode(replace(body, topics=list(self._words.values()))))
             return await self._sending.send(shards[0], whole)
-        call.deadline_ms += body.wait_ms
+        self._leave_out_failing(shards)
+        request.deadline_ms += body.wait_ms
         while True:
             found = await self._watch(0)
             if found and (deliveries := await self._take(body, found)):
@@ -94,7 +99,7 @@ class ShardedPull:
         prefixes = tuple(word[:-1] for word in body.topics if word.endswith("*"))
         names = await self._matching(prefixes) if prefixes else []
         try:
-            words = named_consumers(body, self._call.caller, lambda start: [n for n in names if n.startswith(start)])
+            words = named_consumers(body, self._request.caller, lambda start: [n for n in names if n.startswith(start)])
         except FalconQError as error:
             if error.code.code == "topic_not_found" and isinstance(self._failure, FalconQError):
                 raise self._failure from error
@@ -108,15 +113,7 @@ class ShardedPull:
 
     async def _matching(self, prefixes: tuple[str, ...]) -> list[str]:
         """Asks every shard that may have a topic with one of the prefixes."""
-        directory = self._local.directory
-        families = directory.homes.matching([prefix + "*" for prefix in prefixes])
-        numbers = {directory.homes[family].shard for family in families} | set(map(directory.shard_of, prefixes))
-        for prefix in prefixes:
-            family = directory.family_of(prefix)
-            if directory.family_of(prefix + "x") != family or directory.home(family) is None:
-                numbers.add(FIRST)  # The prefix spans families, and those without an entry live there.
-            numbers.add(directory.shard_of(prefix.rpartition(".")[0] or prefix))  # "a.de" also fits "a.dead".
-        shards = [shard for number, shard in directory.shards.items() if number in numbers]
+        shards = self._leave_out_failing(shards_with_prefixes(self._local.directory, prefixes))
         match = Match(prefixes=prefixes, position=self._local.position)
         calls = (self._peers.call(shard, match, list[str], LOOK_MS) for shard in shards)
         names: set[str] = set()
@@ -129,7 +126,16 @@ class ShardedPull:
                 names.update(result)
         return sorted(names)
 
+    def _leave_out_failing(self, shards: Sequence[Shard]) -> list[Shard]:
+        """Returns the shards that are worth asking."""
+        for shard in shards:
+            if (failure := self._health.failure(shard)) is not None:
+                self._fail(shard, failure)
+        return [shard for shard in shards if shard.number not in self._failed]
+
     def _fail(self, shard: Shard, failure: FalconQError | Response) -> None:
+        if isinstance(failure, FalconQError) and failure.code.code == "shard_unavailable":
+            self._health.suspect(shard, failure)
         self._failed.add(shard.number)
         if self._failure is None or _status_of(failure) < HTTPStatus.TOO_MANY_REQUESTS or _is_misplaced(failure):
             self._failure = failure
@@ -149,14 +155,18 @@ class ShardedPull:
             if shard.number not in self._failed:
                 groups.setdefault(shard.number, []).append(consumer)
         found: set[Consumer] = set()
-        tasks = [asyncio.create_task(self._watch_shard(group, wait_ms, found)) for group in groups.values()]
+        tasks = {asyncio.create_task(self._watch_shard(group, wait_ms, found)): group for group in groups.values()}
         pending = set(tasks)
         try:
             while pending:
                 timeout_s = ORDER_MS / 1000 if found else None
                 done, pending = await asyncio.wait(pending, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
                 has_result = any([task.result() for task in done])  # noqa: C419 (every exception is retrieved)
-                if not done or (wait_ms and (has_result or not self._may_wait())):
+                if not done:
+                    for task in filter(pending.__contains__, tasks):
+                        self._health.suspect(self._homes[tasks[task][0]])
+                    break
+                if wait_ms and (has_result or not self._may_wait()):
                     break
         finally:
             for task in tasks:
@@ -204,7 +214,7 @@ class ShardedPull:
     ) -> list[msgspec.Raw] | FalconQError | Response:
         body = encode(replace(part, topics=[self._words[consumer] for consumer in consumers]))
         try:
-            response = await self._sending.send(shard, Variant(self._call, body=body))
+            response = await self._sending.send(shard, Variant(self._request, body=body))
         except FalconQError as error:
             return error
         if response.status != HTTPStatus.OK:

@@ -3,7 +3,7 @@
 Rules:
 - The asked node routes by its own copy of the directory, which may be behind. A shard that is not the home does nothing
   and names its position. The asked node waits until its copy has that position, and routes again.
-- A relayed request is never relayed further.
+- A relayed request is never relayed further, and is refused unless the directory names the group that relayed it.
 - Both nodes check the token. The asked node counts connection and request; the home counts all else, and audits.
 """
 
@@ -19,7 +19,6 @@ from msgspec.structs import replace
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.wait import Wait
 from falconq_cluster.broker.shards.hop import Hop, Placement
-from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.gateway.declarations import SHARD, Scope
 from falconq_cluster.gateway.http.access import Access
@@ -29,14 +28,13 @@ from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.shards.calls import Join, Reach
 from falconq_cluster.gateway.shards.links import Link
 from falconq_cluster.gateway.shards.lists import Lists
-from falconq_cluster.gateway.shards.peers import Peers
 from falconq_cluster.gateway.shards.pool import Pool
 from falconq_cluster.gateway.shards.pulls import ShardedPull
 from falconq_cluster.gateway.shards.sending import POSITION, Sending
+from falconq_cluster.gateway.shards.shards import Shards
 from falconq_cluster.gateway.shards.wire import Relayed
-from falconq_cluster.machine.commands.base import NO_DEADLINE
-from falconq_cluster.machine.commands.directory import FIRST, NOWHERE, PlaceFamily, Shard
-from falconq_cluster.machine.operations.homes import FAMILY_MOVING, OTHER_SHARD, WRONG_SHARD, chosen_home, misplaced
+from falconq_cluster.machine.commands.directory import FIRST, Shard
+from falconq_cluster.machine.operations.homes import FAMILY_MOVING, OTHER_SHARD, WRONG_SHARD, misplaced
 
 TRIES_MAX = 5
 COPY_WAIT_MS = 2000
@@ -49,11 +47,13 @@ class Relay:
     """Serves or relays the requests of one node."""
 
     def __init__(
-        self, local: LocalShard, peers: Peers, access: Access, limits: GatewayLimits, span_of: Callable[[Request], str]
+        self, shards: Shards, access: Access, limits: GatewayLimits, span_of: Callable[[Request], str]
     ) -> None:
         """`span_of` names the span that a request will get on this node, if it is traced."""
-        self._local = local
-        self._peers = peers
+        self._local = local = shards.local
+        self._peers = peers = shards.peers
+        self._health = shards.health
+        self._placer = shards.placer
         self._access = access
         self._limits = limits
         self._span_of = span_of
@@ -61,17 +61,25 @@ class Relay:
         self._lists = Lists(local, peers, self._sending)
         self._routes: dict[str, Pool | bool] = {}
         """The results of `route_of`, until the directory changes."""
-        local.on_change = self._routes.clear
+        self._on_record = {""}
+        """The cluster ids from which requests are taken. Release 0.2.0 names none."""
+        local.on_change = self._directory_changed
 
-    def route_of(self, topic: str) -> Pool | bool:
+    def _directory_changed(self) -> None:
+        self._routes.clear()
+        self._on_record = {"", *(shard.cluster_id for shard in self._local.directory.shards.values())}
+
+    def route_of(self, topic: str, hop: Hop | None) -> Pool | bool:
         """Returns the pool of the topic's home, True if this node serves it, or False if it needs `serve`."""
         if not self._local.has_shards:
             return True
+        if hop is not None and hop.origin not in self._on_record:
+            return False
         route = self._routes.get(topic)
         if route is None:
             state = self._local.state
             number = state.directory.shard_of(topic)
-            if state.shard_number == NOWHERE or self._needs_home(topic):
+            if self._local.why_unavailable() or self._needs_home(topic):
                 return False
             if len(self._routes) >= CACHED_MAX:
                 self._routes.clear()
@@ -84,8 +92,9 @@ class Relay:
         self, pool: Pool, request: Request, data: bytes, done: Callable[[Relayed | FalconQError | None], None]
     ) -> Link | None:
         """Relays the bytes of a publish without a task, as `Pool.begin` does."""
-        client, timeout_ms = request.connection.address, self._limits.request_timeout_ms
-        return pool.begin(Hop(client, timeout_ms, self._local.position, traceparent=self._span_of(request)), data, done)
+        local, client, timeout_ms = self._local, request.connection.address, self._limits.request_timeout_ms
+        hop = Hop(client, timeout_ms, local.position, traceparent=self._span_of(request), origin=local.cluster_id)
+        return pool.begin(hop, data, done)
 
     async def catch_up(self, request: Request, hop: Hop) -> None:
         """Waits for the directory by which another node has routed and authorised a request. Raises: FalconQError."""
@@ -95,6 +104,11 @@ class Relay:
             if not await local.reach(hop.position, until_ms) and not request.topic:
                 raise FalconQError("not_ready", f"this member of {local.name} is behind the directory; retry")
             local.check_available()
+        elif not request.operation.changes:
+            return  # A shard's status and its backups are needed most while something is wrong.
+        if hop.origin not in self._on_record:
+            text = f"{local.name} takes no requests from the cluster {hop.origin}, which its directory does not name"
+            raise FalconQError("shard_unavailable", f"{text}; 'falconq shard list' at {local.name} shows the shards")
 
     async def serve(self, request: Request) -> Response:
         """Returns the response of an authorised request's shard. Raises: FalconQError."""
@@ -151,7 +165,7 @@ class Relay:
             return await self._access.handle(request, self._lists.merged)
         if scope is Scope.BODY and local.has_shards:
             self._span_of(request)
-            pull = ShardedPull(local, self._peers, self._sending, request)
+            pull = ShardedPull(local, self._peers, self._health, self._sending, request)
             return await self._access.handle(request, lambda _: pull.respond(self._limits))
         return await self._serve_here(request)
 
@@ -206,7 +220,7 @@ class Relay:
         local, topic = self._local, request.topic
         if request.operation.creates_topic and self._needs_home(topic):
             # The machine would place the family as well, but a batch would then get one refusal for each message.
-            await local.propose(PlaceFamily(NO_DEADLINE, topic), request.deadline_ms)
+            await self._placer.place(topic, "", request.deadline_ms)
         if local.directory.moving:
             until_ms = min(request.deadline_ms, local.clock.monotonic_ms() + COPY_WAIT_MS)
             await local.until(lambda: not local.directory.moves_briefly(topic), until_ms)
@@ -214,10 +228,7 @@ class Relay:
 
     def _needs_home(self, topic: str) -> bool:
         """Whether a publish would create the topic, and shard 0, which this is, would place its family."""
-        state = self._local.state
-        if state.shard_number != FIRST or topic in state.topics or not self._local.auto_create:
-            return False
-        return chosen_home(state, topic) != NOWHERE
+        return self._local.auto_create and self._placer.is_due(topic)
 
     async def _join(self, refusal: FalconQError, deadline_ms: int) -> None:
         """Lets shard 0 bring the two topics of the refusal into one shard. Raises: other_shard if it can't."""

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import assert_never
+from typing import Protocol, assert_never
 
 from falconq_cluster.broker.api.messages import PullRequest, TopicsPullRequest
 from falconq_cluster.broker.api.wait import Wait
 from falconq_cluster.broker.broker import Broker
-from falconq_cluster.broker.shards.changes import with_member
+from falconq_cluster.broker.shards import changes
 from falconq_cluster.broker.shards.copying import page_after, resumed_position
-from falconq_cluster.broker.shards.inspection import examine, family_sizes, foreign_topics
+from falconq_cluster.broker.shards.inspection import examine, family_sizes, foreign_topics, target_of
 from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.shards import calls
-from falconq_cluster.machine.commands.directory import Member, Shard
+from falconq_cluster.machine.commands.directory import Member, Shard, ShardState
 from falconq_cluster.machine.operations.homes import is_foreign
 from falconq_cluster.machine.state.sqs_queues import topic_of
 
@@ -27,6 +27,16 @@ CANDIDATE_MS = 5000
 """A group that has not called for this long is no longer a candidate."""
 
 
+class Follower(Protocol):
+    """The part of a node that keeps its copy of the directory."""
+
+    is_following: bool
+
+    def copy_age_ms(self) -> int: ...
+
+    def turn_to(self, addresses: tuple[str, ...]) -> None: ...
+
+
 class Responder:
     """Serves calls from this node's state."""
 
@@ -34,7 +44,11 @@ class Responder:
         self._local = local
         self._service = service
         self.join: Callable[[str, str], Awaitable[int]]
-        self.copy_age_ms: Callable[[], int]
+        self.follower: Follower
+        self.heard_ms: dict[str, int] = {}
+        """When each shard last asked this member for the directory, by cluster id."""
+        self.witness: calls.Candidate | None = None
+        """The last caller whose directory has shown that this shard 0 is out of date."""
         self._callers: dict[tuple[str, str, str], tuple[Member, int]] = {}
         """The members that got no copy, by shard, cluster id and node, with the time of their last call."""
 
@@ -46,6 +60,10 @@ class Responder:
         match call:
             case calls.Follow():
                 return await self._follow(call)
+            case calls.Announce():
+                if call.last >= local.directory.copy.seen:
+                    self.follower.turn_to(call.addresses)
+                return None
             case calls.GetStatus():
                 return self._status()
             case calls.Reach():
@@ -59,6 +77,10 @@ class Responder:
             case calls.Examine():
                 await self._catch_up()
                 return examine(local.state, call.families, call.family_dots, is_split=call.is_split)
+            case calls.GetTarget():
+                await self._catch_up()
+                local.check_home(call.topic)
+                return target_of(local.state, call.topic)
             case calls.Join():
                 return await self.join(call.topic, call.other)
             case calls.Match():
@@ -85,25 +107,56 @@ class Responder:
                 groups.setdefault((name, cluster_id), []).append(member)
         return [calls.Candidate(name, cluster_id, tuple(members)) for (name, cluster_id), members in groups.items()]
 
+    def _entry_of(self, name: str) -> Shard | None:
+        """Returns the shard's entry, even if it was removed."""
+        entry = self._local.directory.entries.get(f"shard/{name}")
+        return entry if isinstance(entry, Shard) else None
+
+    def _shows_replacement(self, call: calls.Follow) -> bool:
+        """Whether the caller has copied a directory that this group, as shard 0, should have but lacks."""
+        local, shard = self._local, self._entry_of(call.shard)
+        if not local.is_first or not call.root or local.state.cluster.cluster_id == call.copy.source_id:
+            return False
+        if local.directory.layout is None:
+            return local.state.cluster.cluster_id != call.root
+        # A group that is not on record may belong to a rehearsal, which must not stop the real cluster.
+        is_on_record = shard is not None and shard.cluster_id == call.cluster_id
+        return is_on_record and call.copy.seen > local.position and local.why_unavailable() is None
+
+    def _forgotten_entries(self, call: calls.Follow) -> changes.Entries:
+        """Marks the caller as lost if it serves by a directory that was lost in a restore. It then stops."""
+        local, copy, shard = self._local, call.copy, self._entry_of(call.shard)
+        if copy.cluster_id != call.cluster_id or copy.source_id == local.cluster_id or copy.seen >= local.position:
+            return ()
+        if shard is None or (shard.state is ShardState.REMOVED and shard.number < copy.number):
+            return changes.unknown_shard(local.directory, call.shard)
+        is_split_off = shard.state is ShardState.SPLITTING and shard.number == copy.number
+        return changes.loss(local.directory, shard) if is_split_off else ()
+
     async def _follow(self, call: calls.Follow) -> calls.Followed:
-        local = self._local
-        entry = local.directory.entries.get(f"shard/{call.shard}")
-        shard = entry if isinstance(entry, Shard) else None
+        local, shard = self._local, self._entry_of(call.shard)
+        if self._shows_replacement(call):
+            self.witness = calls.Candidate(call.shard, call.cluster_id, (call.member,))
+            local.doubt()
         if shard is None or shard.cluster_id != call.cluster_id or local.why_unavailable():
             self._callers[call.shard, call.cluster_id, call.member.node] = call.member, local.clock.monotonic_ms()
             self.candidates()  # This forgets the callers that are gone.
         local.check_available()
-        layout = local.directory.layout
+        layout, until_ms = local.directory.layout, local.clock.monotonic_ms() + FOLLOW_WAIT_MS
+        if layout is not None and call.root not in ("", layout.root):
+            raise FalconQError("shard_unavailable", f"{call.shard} has the directory of another cluster")
+        if layout is not None and (entries := self._forgotten_entries(call)):
+            await local.try_change(entries, until_ms)
+            shard = self._entry_of(call.shard)
         # A group that was replaced goes on copying, because that is how it learns to stop serving.
         if layout is None or shard is None or call.cluster_id not in (shard.cluster_id, call.copy.cluster_id):
             text = f"{call.shard} with cluster id {call.cluster_id} is not in the directory"
-            raise FalconQError("shard_unavailable", f"{text}; run 'falconq shard add' or 'falconq shard accept'")
-        if call.root not in ("", layout.root):
-            raise FalconQError("shard_unavailable", f"{call.shard} has the directory of another cluster")
-        until_ms = local.clock.monotonic_ms() + FOLLOW_WAIT_MS
+            command = "add" if local.directory.shard_named(call.shard) is None else "accept"
+            raise FalconQError("shard_unavailable", f"{text}; run 'falconq shard {command} {call.shard}'")
         is_on_record = shard.cluster_id == call.cluster_id
         if is_on_record:
-            await local.try_change(with_member(shard, call.member, call.present), until_ms)
+            self.heard_ms[call.cluster_id] = local.clock.monotonic_ms()
+            await local.try_change(changes.with_member(shard, call.member, call.present), until_ms)
         after = resumed_position(call.copy, local.state.cluster.cluster_id)
         await self._await_change(after, until_ms)
         return calls.Followed(shard.number if is_on_record else call.copy.number, page_after(local.state, after))
@@ -130,12 +183,14 @@ class Responder:
             is_in_service=local.why_unavailable() is None,
             copy=local.directory.copy,
             position=local.position,
-            copy_age_ms=self.copy_age_ms(),
+            copy_age_ms=self.follower.copy_age_ms(),
             topics=len(topics),
-            foreign_topics=0 if local.is_swept else len(foreign_topics(local.state)),
+            foreign_topics=0 if local.is_swept else sum(map(len, foreign_topics(local.state).values())),
             messages=sum(topic.retained_count + topic.delayed_count for topic in topics),
             bytes=sum(topic.retained_bytes + topic.delayed_bytes for topic in topics),
             candidates=self.candidates(),
+            members_count=len(local.state.cluster.members),
+            is_following=self.follower.is_following,
         )
 
     def _match(self, call: calls.Match) -> list[str]:

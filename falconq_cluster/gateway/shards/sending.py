@@ -62,6 +62,7 @@ class Sending:
             0 if request.wait is None else request.wait.waited_ms,
             request.signer if isinstance(request, Exchange) else None,
             traceparent=request.span or "",
+            origin=self._local.state.cluster.cluster_id,
         )
         wait_ms = _asked_wait_ms(request, body) if operation.may_wait else 0
         response = await self._peers.pool(shard).relay(

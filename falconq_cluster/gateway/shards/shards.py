@@ -19,12 +19,16 @@ from falconq_cluster.gateway.http.routing import Response
 from falconq_cluster.gateway.http.wire import encode_response
 from falconq_cluster.gateway.shards.accepting import Accepting
 from falconq_cluster.gateway.shards.admin import Admin
+from falconq_cluster.gateway.shards.adoption import Adoption
 from falconq_cluster.gateway.shards.calls import Call, Failure
+from falconq_cluster.gateway.shards.health import Health
 from falconq_cluster.gateway.shards.links import Dialler
 from falconq_cluster.gateway.shards.peers import Peers
+from falconq_cluster.gateway.shards.placement import Placer
 from falconq_cluster.gateway.shards.pool import RelayLimits
 from falconq_cluster.gateway.shards.port import Port
 from falconq_cluster.gateway.shards.responder import Responder
+from falconq_cluster.gateway.shards.standing import Standing
 from falconq_cluster.gateway.shards.upkeep import Upkeep
 from falconq_cluster.gateway.shards.wire import CALL_TYPE, hop_line
 from falconq_cluster.machine.operations.homes import FAMILY_MOVING, WRONG_SHARD
@@ -65,10 +69,15 @@ class Shards:
         )
         self.responder = Responder(local, service)
         self.peers = Peers(local, dialler, limits=settings.relay, serve=self.responder.serve)
+        self.health = Health(local, self.peers)
+        self.placer = Placer(local, self.peers, self.health)
+        local.use_homes(self.placer)
         self.admin = Admin(local, self.peers, self.responder.candidates)
-        self.accepting = Accepting(local, self.peers, self.admin, self.responder)
-        self._upkeep = Upkeep(local, self.peers, settings.directory)
-        self.responder.join, self.responder.copy_age_ms = self.admin.join, self._upkeep.copy_age_ms
+        self.accepting = Accepting(local, self.peers, self.admin, self.health)
+        self.adoption = Adoption(local, self.peers, self.admin, self.responder)
+        self._upkeep = Upkeep(local, self.peers, self.health, settings.directory)
+        self._standing = Standing(local, self.peers, self.responder)
+        self.responder.join, self.responder.follower = self.admin.join, self._upkeep
         self.port = Port(
             secrets=settings.secrets,
             shard=local.name,
@@ -82,7 +91,7 @@ class Shards:
 
     def start(self) -> None:
         self.local.refresh()
-        loops = [self._upkeep.tend] if self.local.is_first else [self._upkeep.tend, self._upkeep.follow]
+        loops = [self._upkeep.tend, self._standing.watch, *([] if self.local.is_first else [self._upkeep.follow])]
         self._tasks = [asyncio.create_task(loop()) for loop in loops]
         for task in self._tasks:
             task.add_done_callback(_ended)
@@ -90,6 +99,7 @@ class Shards:
     def stop(self) -> None:
         for task in self._tasks:
             task.cancel()
+        self.health.close()
         self.peers.close()
 
     def naming_lines(self) -> str:

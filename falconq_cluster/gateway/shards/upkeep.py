@@ -1,12 +1,11 @@
 """The background work of a member in a cluster with shards. With one shard it only sleeps.
 
 Every member of another shard follows shard 0, and its leader stores what it gets. Every leader deletes the topics that
-belong elsewhere. The leader of shard 0 undoes brief changes whose author has died halfway.
+belong elsewhere, once their home serves. The leader of shard 0 undoes brief changes whose author has died halfway.
 """
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -20,6 +19,7 @@ from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.config.shards import FIRST_SHARD
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.shards.calls import Follow, Followed
+from falconq_cluster.gateway.shards.health import Health
 from falconq_cluster.gateway.shards.peers import Peers
 from falconq_cluster.gateway.shards.pool import Pool
 from falconq_cluster.gateway.shards.responder import FOLLOW_WAIT_MS
@@ -39,10 +39,14 @@ DELETED_MAX = 200
 class Upkeep:
     """Its two loops run as long as the node."""
 
-    def __init__(self, local: LocalShard, peers: Peers, directory_addresses: Sequence[str]) -> None:
+    def __init__(self, local: LocalShard, peers: Peers, health: Health, directory_addresses: Sequence[str]) -> None:
         self._local = local
         self._peers = peers
+        self._health = health
         self._addresses = list(directory_addresses)
+        self._announced: list[str] = []
+        """The addresses that shard 0 has named itself. They replace all others until they fail."""
+        self.is_following = False
         self._current_ms = local.clock.monotonic_ms()
         """When this node's copy was last known to be complete."""
         self._trouble = ""
@@ -51,6 +55,9 @@ class Upkeep:
 
     def copy_age_ms(self) -> int:
         return 0 if self._local.is_first else self._local.clock.monotonic_ms() - self._current_ms
+
+    def turn_to(self, addresses: tuple[str, ...]) -> None:
+        self._announced = list(addresses)
 
     def _present(self) -> tuple[str, ...] | None:
         record = self._local.state.cluster
@@ -64,14 +71,17 @@ class Upkeep:
             while True:
                 first = local.directory.shards.get(FIRST)
                 recorded = [] if first is None else [member.shard_address for member in first.members]
-                pool.set_addresses(list(dict.fromkeys(self._addresses + recorded)))
+                announced = self._announced
+                pool.set_addresses(announced or list(dict.fromkeys(self._addresses + recorded)))
                 try:
                     if not local.state.cluster.cluster_id or not await self._copy(pool):
                         await local.rest(RETRY_MS)
                 except FalconQError as error:
                     if not self._trouble or (error.message != self._trouble and error.code.code == "shard_unavailable"):
                         log.warning("directory_unreachable", reason=error.message)
-                    self._trouble = error.message
+                    self._trouble, self.is_following = error.message, False
+                    if self._announced is announced:
+                        self._announced = []
                     await local.rest(RETRY_MS)
 
     async def _copy(self, pool: Pool) -> bool:
@@ -91,7 +101,8 @@ class Upkeep:
         if self._trouble:
             log.info("directory_reached")
             self._trouble = ""
-        if is_stale(asked, page):
+        self.is_following = not is_stale(asked, page)
+        if not self.is_following:
             pool.avoid_current()
             return False
         deadline_ms = local.clock.monotonic_ms() + PROPOSAL_MS
@@ -137,14 +148,16 @@ class Upkeep:
 
     async def _delete_foreign(self) -> None:
         local = self._local
-        while not local.is_swept and local.why_unavailable() is None:
-            topics = tuple(foreign_topics(local.state))
-            local.is_swept = not topics
-            if not local.raft.is_leader:
-                return
+        if local.is_swept or local.why_unavailable() is not None:
+            return
+        foreign, moved_position = foreign_topics(local.state), local.moved_position
+        local.is_swept = not foreign
+        for number, topics in foreign.items() if local.raft.is_leader else ():
+            # While the home is down, these topics may be the only copy.
+            home = local.directory.shards.get(number)
+            if home is None or not await self._health.serves(home) or local.moved_position != moved_position:
+                continue
             for start in range(0, len(topics), DELETED_MAX):
-                deletion = DeleteForeign(NO_DEADLINE, topics[start : start + DELETED_MAX])
+                deletion = DeleteForeign(NO_DEADLINE, tuple(topics[start : start + DELETED_MAX]))
                 await local.propose(deletion, local.clock.monotonic_ms() + PROPOSAL_MS)
-            if topics:
-                log.info("foreign_topics_deleted", count=len(topics))
-            await asyncio.sleep(0)
+            log.info("foreign_topics_deleted", count=len(topics))

@@ -6,6 +6,7 @@ can put one back.
 
 from __future__ import annotations
 
+import copy
 import io
 
 from falconq_cluster.raft.snapshots.backup import restore, write_backup
@@ -33,6 +34,12 @@ class Backups:
         machine, store = node.node.replica.machine, node.node.replica.store
         self.index, self.term = machine.applied_index, machine.applied_term
         self._data = b"".join(write_backup(store.snapshot(), node=host.name, cluster_id=machine.cluster_id))
+
+    def for_cluster(self, cluster: SimCluster) -> Backups:
+        """Returns the latest backup, to be restored on another cluster."""
+        other = copy.copy(self)
+        other._cluster = cluster
+        return other
 
     def restore_all(self) -> None:
         """Stops all nodes, and restores the backup on an empty disk for each."""

@@ -55,6 +55,8 @@ class Reply:
     status: int
     body: Any = None
     shard: str = ""
+    group: str = ""
+    """The cluster id of that shard."""
 
     @property
     def is_done(self) -> bool:
@@ -149,16 +151,27 @@ class Groups:
         finally:
             world.close()
 
-    def start(self, name: str, members: int, *, backup_of: Host | None = None) -> Group:
-        """Starts a group, with an empty disk or the present state of a host. An earlier one of this name is stopped."""
+    def start(
+        self,
+        name: str,
+        members: int,
+        *,
+        backup_of: Host | None = None,
+        backup: Backups | None = None,
+        keeps_addresses: bool = False,
+    ) -> Group:
+        """Starts a group, with an empty disk, a host's present state or a backup. An earlier one is stopped."""
+        earlier = self.groups.get(name)
         self.stop(name)
         prefix = f"g{next(self._numbers)}n"
         group = self.add(name, replace(self._profile, nodes=tuple(f"{prefix}{number}" for number in range(members))))
+        if keeps_addresses and earlier is not None:
+            self._ports |= {new: self._ports[old] for new, old in zip(group.hosts, earlier.hosts, strict=True)}
         if backup_of is not None:
-            backups = Backups(group)
-            backups.take(backup_of)
-            backups.restore_all()
-            group.invariants.committed = Committed(backups.index, backups.term)
+            (backup := Backups(group)).take(backup_of)
+        if backup is not None:
+            backup.for_cluster(group).restore_all()
+            group.invariants.committed = Committed(backup.index, backup.term)
         group.start_all()
         return group
 
@@ -174,10 +187,19 @@ class Groups:
         self._group_of[host], self._ports[host] = group, 2 * len(self._ports) + 2
 
     def stop(self, name: str) -> None:
-        group = self.groups.pop(name, None)
-        for host in () if group is None else group.hosts.values():
+        if (group := self.groups.pop(name, None)) is not None:
+            self.halt(group)
+
+    def halt(self, group: Group) -> None:
+        for host in group.hosts.values():
             host.is_held_down = True
-            self._group_of[host.name].crash(host, restart=False)
+            group.crash(host, restart=False)
+
+    def revive(self, group: Group) -> None:
+        """Starts a halted group with its data, and with the addresses that shard 0 has now."""
+        for host in group.hosts.values():
+            host.is_held_down = False
+        group.start_all()
 
     def _failed(self, process: Process, error: BaseException) -> None:
         if process is self.outside:
@@ -236,7 +258,8 @@ class Groups:
             return Reply(NO_RESPONSE)
         finally:
             socket.close()
-        reply = Reply(int(first.split()[1]), json.loads(data or b"null"), headers.get("FalconQ-Shard", ""))
+        named = headers.get("FalconQ-Shard", ""), headers.get("FalconQ-Cluster", "")
+        reply = Reply(int(first.split()[1]), json.loads(data or b"null"), *named)
         if reply.status == 500:
             raise Violation(f"{host.name} had an internal error in {method} {path}")
         return reply

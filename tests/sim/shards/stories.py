@@ -49,7 +49,7 @@ async def a_write_races_the_fence_of_a_split(groups: Groups) -> None:
     await asyncio.sleep(0.02)
     first.rejoin(behind)
     await late
-    await groups.insist("POST", "/v1/shards/shard-1/accept")
+    await groups.insist("POST", "/v1/shards/shard-1/accept", {"force": True})  # It has fewer members.
     await ledger.check()
 
 
@@ -183,6 +183,24 @@ async def a_shard_hangs_under_many_requests(groups: Groups) -> None:
         raise Violation(f"a hung shard stops the others: {[reply.status for reply in replies]}")
     await flood
     await ledger.check()
+
+
+async def pulls_name_a_shard_that_hangs(groups: Groups) -> None:
+    """Once the shard is known to hang, they take no longer than without it."""
+    ledger = Ledger(groups)
+    await groups.form(1, 1)
+    asked, loop = groups["shard-0"].leader(), asyncio.get_running_loop()
+    await groups.insist("PUT", "/v1/families/hung", {"shard": "shard-1"})
+    for topic in ("hung", "well", "well", "well"):
+        await ledger.publish(asked, topic)
+    groups["shard-1"].pause(groups["shard-1"].leader(), 60 * US_PER_S)
+    await groups.insist("POST", "/v1/pull", {"topics": ["hung", "well"], "consumer": "w"})
+    await asyncio.sleep(3)
+    began = loop.time()
+    for topics in (["hung", "well"], ["hung*", "well*"]):
+        await groups.insist("POST", "/v1/pull", {"topics": topics, "consumer": "w"})
+    if loop.time() - began > 0.2:
+        raise Violation("a hung shard delays the pulls of the others")
 
 
 async def a_shard_restarts_while_shard_0_is_dead(groups: Groups) -> None:

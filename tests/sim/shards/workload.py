@@ -182,7 +182,7 @@ class ShardClients(Workload):
         hosts = [host for host in source.live_hosts() if host.node.is_serving]
         if begun.is_done and hosts and random.random() < 0.8:
             self._inject_faults(groups.start(name, 1, backup_of=random.choice(hosts)))
-            await groups.request(self._host(), "POST", f"/v1/shards/{name}/accept")
+            await groups.request(self._host(), "POST", f"/v1/shards/{name}/accept", {"force": True})
         await self._persist(lambda: self._abort_unless_accepted(name))
 
     async def _abort_unless_accepted(self, name: str) -> bool:

@@ -16,6 +16,7 @@ from falconq_cluster.gateway.declarations import (
     JSON,
     PROBLEMS_OF_WRITES,
     Body,
+    Choice,
     HttpOperation,
     HttpReply,
     Number,
@@ -41,7 +42,7 @@ FamilyDots = Annotated[
     Annotated[int, msgspec.Meta(ge=0, le=8)] | None,
     describe("The number of dots that a family's name may contain; default 0. The first add or split fixes it."),
 ]
-Force = Annotated[bool, describe("Delete the restored topics whose families live in other shards now.")]
+Force = Annotated[bool, describe("Agree to the `losses` that the refusal without it lists in its `details`.")]
 
 
 class AddShardBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
@@ -77,7 +78,7 @@ class AcceptBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class AdoptBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Options of an adoption."""
 
-    without: Annotated[list[str], describe("Shards that don't respond, and are marked as lost.")] = []
+    without: Annotated[list[str], describe("Shards that are marked as lost, and so need not respond.")] = []
     force: Force = False
 
 
@@ -145,6 +146,7 @@ class ShardsAnswer(msgspec.Struct, frozen=True, rename="camel"):
     shard: Annotated[str, describe("The shard of the node that responds.")]
     shards: Annotated[list[ShardAnswer], describe("The shards, sorted by name.")]
     pending: Annotated[list[PendingShardAnswer], describe("The groups that wait to be added or accepted.")]
+    unavailable: Annotated[str | None, describe("Why the shard of the node that responds does not serve.")] = None
 
 
 class ShardRemovedAnswer(msgspec.Struct, frozen=True):
@@ -179,7 +181,13 @@ class FamilyAnswer(msgspec.Struct, frozen=True, rename="camel"):
 
 
 def _change(
-    name: str, summary: str, text: str, body: Body | None, *replies: HttpReply, scope: Scope = Scope.DIRECTORY
+    name: str,
+    summary: str,
+    text: str,
+    body: Body | None,
+    *replies: HttpReply,
+    scope: Scope = Scope.DIRECTORY,
+    parameters: tuple[Choice, ...] = (),
 ) -> HttpOperation:
     problems = ("shard_not_found", "already_exists", "precondition_failed", "request_timeout", "body_too_large")
     return HttpOperation(
@@ -189,6 +197,7 @@ def _change(
         role=Role.ADMIN,
         text=text,
         scope=scope,
+        parameters=parameters,
         body=body,
         replies=replies,
         problems=(*problems, "other_shard", "shard_unavailable", *PROBLEMS_OF_WRITES),
@@ -203,6 +212,9 @@ _SHARD = HttpReply(text="The shard.", body=ShardAnswer)
 _NEW_SHARD = HttpReply(text="The shard is new.", status=201, body=ShardAnswer)
 _SHARDS = HttpReply(text="All shards.", body=ShardsAnswer)
 _FAMILY = HttpReply(text="The family's home.", body=FamilyAnswer)
+FORCE = Choice(
+    name="force", text="`true` gives up the messages of a shard that does not serve.", choices=("false", "true")
+)
 MAX = Number(name="max", text="Maximum number of families; default 100.", least=1, most=100_000, default=100)
 SHARDS = {
     "GET": HttpOperation(id="listShards", summary="List shards", tag="Shards", role=Role.ANY, replies=(_SHARDS,)),
@@ -219,16 +231,17 @@ SHARD = {
     "PATCH": _change(
         "patchShard",
         "Open or close a shard",
-        "A new family is placed in the open shard that has the fewest.",
+        "A new family is placed in the open shard that has the fewest, among those that respond.",
         _body(ShardBody, {"open": True}),
         _SHARD,
     ),
     "DELETE": _change(
         "removeShard",
         "Remove a shard, or abort its split",
-        "The shard must have no topics, unless it is splitting or lost.",
+        "A shard that serves must have no topics. The families of another one return to shards that have kept a copy.",
         None,
         HttpReply(text="The shard is removed.", body=ShardRemovedAnswer),
+        parameters=(FORCE,),
     ),
 }
 SPLIT = _change(
@@ -315,7 +328,7 @@ class ShardRoutes(Routes):
             return await self._shown(request, name)
         await refuse_body(request)
         await self._confirm_token(request)
-        await self._shards.admin.remove(name, request.deadline_ms)
+        await self._shards.admin.remove(name, force=request.parameters.choice(FORCE) == "true")
         return Response(encode(ShardRemovedAnswer("removed", name)))
 
     async def split(self, request: Request) -> Response:
@@ -339,13 +352,13 @@ class ShardRoutes(Routes):
 
     async def accept(self, request: Request) -> Response:
         name, body = _shard_in_path(request), await self._read(request, AcceptBody)
-        await self._shards.accepting.accept(name, force=body.force, deadline_ms=request.deadline_ms)
+        await self._shards.accepting.accept(name, force=body.force)
         return await self._shown(request, name)
 
     async def adopt(self, request: Request) -> Response:
         body = await self._read(request, AdoptBody)
         without = [read_name(name, "without") for name in body.without]
-        await self._shards.accepting.adopt(without, force=body.force, deadline_ms=request.deadline_ms)
+        await self._shards.adoption.adopt(without, force=body.force)
         return Response(encode(await self._all(request)))
 
     async def families(self, request: Request) -> Response:
@@ -405,7 +418,7 @@ class ShardRoutes(Routes):
         candidates = self._shards.responder.candidates() if first is None else first.candidates
         pending = [PendingShardAnswer(each.name, each.cluster_id, each.members[0].shard_address) for each in candidates]
         shown = [self._described(request, shard, statuses) for shard in shards]
-        return ShardsAnswer(local.position, self._family_dots(), local.name, shown, pending)
+        return ShardsAnswer(local.position, self._family_dots(), local.name, shown, pending, local.why_unavailable())
 
     async def _shown(self, request: Request, name: str, *, is_new: bool = False) -> Response:
         shard, directory = self._shards.peers.named(name), self._local.directory

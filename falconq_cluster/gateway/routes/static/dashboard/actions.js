@@ -177,7 +177,10 @@ const ACTIONS = {
     tone: "danger",
     title: ({ token }) => `Revoke the token ${token}?`,
     text: "Programs that use it lose their access at once. It can't be undone.",
-    run: ({ token }) => remove(`v1/tokens/${encodeURIComponent(token)}`).then(() => `Revoked token ${token}.`),
+    run: ({ token }) =>
+      remove(`v1/tokens/${encodeURIComponent(token)}`).then(
+        ({ lateShards }) => `Revoked token ${token}.${lateShards ? ` It is still accepted by ${lateShards.join(", ")} until shard-0 is heard there.` : ""}`,
+      ),
   },
 };
 

@@ -65,7 +65,9 @@ export async function request(path, { method = "GET", body, headers = {}, messag
   }
   if (!response.ok) throw new Problem(response.status, JSON.parse(text));
   if (path === "v1/cluster") shard.shown = response.headers.get("FalconQ-Shard");
-  return JSON.parse(messageDepth ? quoteMessages(text, messageDepth) : text);
+  const found = JSON.parse(messageDepth ? quoteMessages(text, messageDepth) : text);
+  const lateShards = response.headers.get("FalconQ-Late-Shards");
+  return lateShards ? { ...found, lateShards: lateShards.split(",") } : found;
 }
 
 // JSON.parse would turn 19.90 into 19.9 and drop repeated keys, so the text of each message is cut out before it.

@@ -42,12 +42,13 @@ const COLUMNS = [
   reported("Directory age", (status) => (status.copyAgeMs ? duration(status.copyAgeMs, 1) : muted("–"))),
 ];
 
-function notices({ shards, pending }) {
+function notices({ shards, pending, unavailable }) {
+  if (unavailable) return make("p", { class: "notice warn" }, `This node does not serve: ${unavailable}.`);
   const splits = shards.filter((row) => row.split);
   const command = (name) => (shards.some((row) => row.name === name) ? "accept" : "add");
   const sentences = [
     ...splits.map(({ name, split }) => [`These families are paused in ${split.from}: ${split.families.join(", ")}. Finish their split with `, `split ${name}`]),
-    ...pending.filter(({ name }) => !splits.some((row) => row.name === name)).map(({ name }) => [`${name} is running and waits for `, `${command(name)} ${name}`]),
+    ...pending.filter(({ name }) => !shards.some((row) => row.name === name && (row.split || row.status))).map(({ name }) => [`${name} is running and waits for `, `${command(name)} ${name}`]),
   ];
   return sentences.map(([text, words]) => make("p", { class: "notice warn" }, text, make("code", {}, `falconq shard ${words}`), "."));
 }

@@ -1,0 +1,26 @@
+"""What the author of a topic's or a queue's settings needs from the other shards."""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class Target(msgspec.Struct, frozen=True):
+    """What decides whether a topic can take the dead letters of another one."""
+
+    queue_attributes: dict[str, str] | None
+    """The attributes of its SQS queue, or None if it has no queue."""
+    is_ordinary: bool
+    """Whether it has held messages that are not dead letters."""
+
+
+class Homes:
+    """This class serves a cluster without shards. The gateway installs a subclass."""
+
+    async def place(self, topic: str, beside: str, deadline_ms: int) -> None:
+        """Chooses a home for a topic that is about to be created. `beside` is its dead-letter topic, or ""."""
+
+    async def elsewhere(self, topic: str) -> Target | None:
+        """Describes a topic of another shard. Returns None if it belongs to this one, or if its home does not say."""
+        del topic
+        return None

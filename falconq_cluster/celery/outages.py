@@ -1,0 +1,100 @@
+"""Keeps the outage of one topic from holding up the others. With shards, topics fail one by one.
+
+Kombu knows only failures of the whole connection. So a worker leaves out a queue that is unavailable, and events and
+replies wait in memory. A thread retries each of them.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+from falconq_cluster.client import ProblemError
+
+log = logging.getLogger(__name__)
+
+RETRY_S = 1.0
+PATIENT_S = 10.0
+"""The timeout of a request in the background."""
+BACKLOG_MAX = 10_000
+"""Beyond this many waiting steps of one name, further ones are dropped."""
+
+patience_s: ContextVar[float | None] = ContextVar("patience_s", default=None)
+Step = Callable[[], object]
+
+
+class Unavailable(ProblemError):
+    """A transient error of a request that was made `briefly`. Kombu neither reconnects nor retries after it."""
+
+    kind = "unreachable"
+
+
+@contextmanager
+def briefly(seconds: float) -> Iterator[None]:
+    """Gives each request of the block this timeout, and makes its transient errors `Unavailable`."""
+    token = patience_s.set(seconds)
+    try:
+        yield
+    finally:
+        patience_s.reset(token)
+
+
+class Postponed:
+    """Steps that wait until a queue or an exchange is available. Those of one name run in order."""
+
+    def __init__(self) -> None:
+        self._steps: dict[str, deque[Step]] = {}
+        self._lock = threading.Lock()
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._steps
+
+    def run(self, name: str, step: Step, within_s: float) -> bool:
+        """Runs the step now, or else postpones it and returns False. Raises its errors that are not transient."""
+        with self._lock:
+            if (steps := self._steps.get(name)) is not None:
+                if len(steps) < BACKLOG_MAX:
+                    steps.append(step)
+                return False
+        try:
+            with briefly(within_s):
+                step()
+        except Unavailable as error:
+            log.warning("%s is unavailable, and will be retried in the background: %s", name, error)
+            with self._lock:
+                steps = self._steps.setdefault(name, deque())
+                steps.append(step)
+                if len(steps) == 1:
+                    threading.Thread(target=self._retry, args=(name, steps), name="falconq-retry", daemon=True).start()
+            return False
+        return True
+
+    def cancel(self, name: str) -> bool:
+        """Drops the steps of a name, and returns whether it had any."""
+        with self._lock:
+            return self._steps.pop(name, None) is not None
+
+    def close(self) -> None:
+        """Drops all steps. It takes no lock of its own, which a forked process may find held for good."""
+        self._steps = {}
+
+    def _retry(self, name: str, steps: deque[Step]) -> None:
+        while self._steps.get(name) is steps:
+            try:
+                with briefly(PATIENT_S):
+                    steps[0]()
+            except Unavailable:
+                time.sleep(RETRY_S)
+                continue
+            except ProblemError as error:
+                log.error("A postponed request for %s was refused: %s", name, error)
+            with self._lock:
+                steps.popleft()
+                if not steps and self._steps.get(name) is steps:
+                    del self._steps[name]
+                    log.warning("%s is available again.", name)

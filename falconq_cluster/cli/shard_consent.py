@@ -1,0 +1,32 @@
+"""`--force` for the commands that can lose messages. The losses are shown before they happen."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from typing import Annotated, TypeVar
+
+import typer
+
+from falconq_cluster.cli.output import confirm, warn
+
+T = TypeVar("T")
+
+Force = Annotated[bool, typer.Option("--force", help="Agree to the losses that the command names without it.")]
+
+
+def with_consent(send: Callable[..., T], *, force: bool, yes: bool) -> T:
+    """Calls `send` without its argument `force`, and if that is refused and the user agrees, again with it."""
+    from falconq_cluster.client.errors import PreconditionFailed
+
+    try:
+        return send(force=False)
+    except PreconditionFailed as refusal:
+        if not force:
+            raise
+        losses = refusal.details.get("losses")  # Release 0.2.0 lists none.
+    if isinstance(losses, list):
+        for loss in losses:
+            warn(str(loss))
+        confirm("Go on?", yes=yes or not sys.stdin.isatty())
+    return send(force=True)
