@@ -156,3 +156,14 @@ async def test_long_lists_are_sampled_in_steps_and_filtered_sorted_and_paged_as_
     assert ([row["topic"] for row in page["consumers"]], page["total"]) == (["t0700"], 2)
     for query in ("consumer=c", "sort=colour", "max=101"):
         await node.get(f"consumers?{query}", status=400)
+
+
+async def test_a_failing_consumer_without_a_backlog_comes_before_those_with_one(node: Watched) -> None:
+    for topic, count in (("unread", 1000), ("rejected", 10)):
+        node.put(topic, count)
+        node.subscribe(topic)
+    node.wait(2)
+    node.work("rejected", 10, SettleKind.REJECT)
+    node.wait()
+    rows = [(row["status"], row["backlog"]) for row in (await node.get("consumers"))["consumers"]]
+    assert rows == [("failing", 0), ("no_workers", 1000)]

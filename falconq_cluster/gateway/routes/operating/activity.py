@@ -76,7 +76,7 @@ TOPIC_SORTS: Mapping[str, Callable[[ActivityCounts], Any]] = {
     "consumers": attrgetter("consumers"),
 }
 CONSUMER_SORTS: Mapping[str, Callable[[ConsumerActivity], Any]] = {
-    "worst": attrgetter("needs_attention", "backlog", "rates.acked"),
+    "worst": lambda row: (row.needs_attention, row.status == "failing", row.backlog, row.rates.acked),
     "name": attrgetter("name"),
     "backlog": attrgetter("backlog"),
     "inFlight": attrgetter("in_flight"),
@@ -92,7 +92,7 @@ FILTER = Text(name="filter", text="Show only names that contain each of these wo
 STATUS = Choice(
     name="status", text="Show only consumers in this state.", choices=("any", "needs_attention", *get_args(Status))
 )
-_SORT = "Field to sort by; `worst` begins with what needs attention, and then goes by backlog."
+_SORT = "Field to sort by; `worst` begins with what fails or needs attention, and then goes by backlog."
 TOPIC_SORT = Choice(name="sort", text=_SORT, choices=(*TOPIC_SORTS, "name"))
 CONSUMER_SORT = Choice(name="sort", text=_SORT, choices=tuple(CONSUMER_SORTS))
 ORDER = Choice(name="order", text="Direction of the sort; equal rows are sorted by name.", choices=("desc", "asc"))
