@@ -110,8 +110,12 @@ async def test_commands_placement_and_sqs_do_without_a_dead_shard_and_name_it(cl
     assert {each["name"] for each in json.loads(listed.stdout)} & {"alive", "gone"} == {"alive"}
     assert "the topics of shard-2 are missing" in listed.stderr
     assert "alive" in (await cluster.run("topic", "list", "--shard", "shard-1")).stdout
-    frame = (await cluster.run("top", "--once", "--every", "200ms")).stdout
-    assert ("alive" in frame, "shard-2" in frame) == (True, True)
+
+    async def top_with_the_new_topic():
+        frame = (await cluster.run("top", "--once", "--every", "200ms")).stdout
+        return frame if "alive" in frame else None
+
+    assert "shard-2" in await until("shard-1 has sampled its new topic", top_with_the_new_topic)
     assert "--shard" in (await cluster.run("cluster", "transfer", "n1", code=65)).stderr
 
     assert sqs.list_queues(QueueNamePrefix="ali")["QueueUrls"][0].endswith("/alive")
