@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from falconq_cluster.cli import shard_split
+from falconq_cluster.cli import shard_move, shard_split
 from falconq_cluster.cli.connection import Connection, with_connection
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.options import AsJson, FamilyDots, Yes
@@ -182,7 +182,7 @@ def place(
 ) -> None:
     """Show or choose the home of a family.
 
-    A family that has held messages can move only by a split.
+    For a family that has held messages, use 'falconq shard move'.
 
     Examples:
         falconq shard place shop.orders
@@ -198,6 +198,8 @@ def place(
     show(found, as_json=as_json, text=text)
 
 
+app.command()(shard_move.move)
+app.command()(shard_move.drain)
 app.command()(shard_split.split)
 
 

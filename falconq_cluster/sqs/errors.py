@@ -51,8 +51,8 @@ def text_of(error: FalconQError, *, is_query: bool) -> str:
     if error.code.code == "other_shard":
         first, second = (queue_name(str(error.details[name])) for name in ("topic", "other"))
         return (
-            f"The queues {first} and {second} live in different shards, and neither can move to the other. Create a "
-            "new dead-letter queue or destination for this queue, and connect the two before you send to it."
+            f"The queues {first} and {second} live in different shards, and neither can move by itself. An operator "
+            "can bring them together with 'falconq shard move'."
         )
     return error.message
 

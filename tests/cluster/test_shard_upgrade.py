@@ -86,3 +86,6 @@ async def test_shards_of_0_2_0_and_of_this_release_relay_place_and_join_for_each
                     await client.place_family(failed := f"failed-{upgraded}-{entrance}", "shard-2")
                     await client.put_topic(topics[names.index(entrance)], {"deadLetterTopic": failed})
             assert len((await cluster.run("shard", "list")).stdout.splitlines()) == 1 + len(names)
+        assert (
+            "which shard-2 does not have" in (await cluster.run("shard", "move", topics[0], "shard-2", code=69)).stderr
+        )

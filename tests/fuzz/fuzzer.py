@@ -48,10 +48,13 @@ OF_THE_MOMENT = frozenset(
 """They change with the time of asking, at the same index."""
 ALWAYS_REFUSED = frozenset(
     (
+        "abortMove",
         "acceptShard",
         "addShard",
         "adoptShards",
         "listFamilies",
+        "listMoves",
+        "moveFamilies",
         "patchShard",
         "placeFamily",
         "removeShard",

@@ -73,6 +73,12 @@ def test_an_invariant_holds_with_its_guard_and_fails_without(
         play(story)
 
 
+@pytest.mark.parametrize("victim", ["source", "target"])
+@pytest.mark.parametrize("step", ["expected", "copying", "fenced", "imported"])
+def test_a_move_ends_by_itself_whichever_leader_dies_at_any_step(step: str, victim: str) -> None:
+    play(lambda groups: stories.a_leader_dies_during_a_move(groups, step, victim))
+
+
 def restore(seed: int) -> None:
     groups = Groups(AsyncWorld(f"restores/{seed}"), QUIET)
     groups.run(Restores(groups, Random(seed)).play())

@@ -46,6 +46,8 @@ UNUSED_ROUTES = {
     # The simulation and tests/cluster change members, remove shards and restore shard 0.
     *("POST /v1/cluster/members", "DELETE /v1/cluster/members/{member}"),
     *("DELETE /v1/shards/{shard}", "POST /v1/shards:adopt"),
+    # They also move families.
+    *("GET /v1/shards/{shard}/moves", "POST /v1/shards/{shard}/moves", "POST /v1/shards/{shard}/moves:abort"),
 }
 SHARD_ROUTES = {
     *("POST /v1/shards", "PATCH /v1/shards/{shard}", "PUT /v1/families/{family}"),

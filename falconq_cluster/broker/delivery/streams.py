@@ -181,6 +181,8 @@ class Stream:
             reason = ENDS.get(error.code.code)
             if reason is not None:
                 return StreamEnd(reason)
+            if error.code.code == "wrong_shard":
+                return StreamEnd(RESUME)  # The topic has moved, and the client's next request follows it.
             if IN_FLIGHT in error.details and self._resume_ms is not None:
                 return StreamEnd(RESUME)  # Resuming acknowledges, which makes room within the quota.
             if not self._is_ending():

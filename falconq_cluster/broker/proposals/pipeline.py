@@ -72,6 +72,8 @@ class Proposals:
         self._limits = limits
         self.random_bytes = random_bytes
         self.homes = Homes()
+        self.on_entry: Callable[[Applied], None] | None = None
+        """While a move reads this node's store, it must see the changes of every entry."""
         self.metrics = BrokerMetrics() if metrics is None else metrics
         self.outbox = Outbox(
             raft=raft,
@@ -141,6 +143,11 @@ class Proposals:
         """The topic's settings; None when it does not exist here."""
         topic = self._state()[0].state.topics.get(name)
         return None if topic is None else topic.config
+
+    @property
+    def machine(self) -> Machine:
+        """A snapshot from the leader replaces it."""
+        return self._state()[0]
 
     def listen(self, listener: EventListener, kinds: frozenset[type[Event]]) -> None:
         """Calls the listener with an entry's events if one is of these kinds, after its outcomes were reported.
@@ -286,6 +293,8 @@ class Proposals:
 
     def applied(self, applied: Applied) -> None:
         """Reports the entry's outcomes, then wakes the requests that wait for its changes."""
+        if self.on_entry is not None:
+            self.on_entry(applied)
         if not self._is_running:
             return
         header = applied.header

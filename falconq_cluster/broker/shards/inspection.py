@@ -7,7 +7,9 @@ from collections.abc import Collection, Iterator
 import msgspec
 
 from falconq_cluster.broker.proposals.homes import Target
+from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.directory import FIRST, NOWHERE, Shard, ShardState, TopicSeed
+from falconq_cluster.machine.commands.imports import EXPECTED_MAX
 from falconq_cluster.machine.format.rows import MoveStatus, encode_row
 from falconq_cluster.machine.operations.homes import is_foreign, topics_of
 from falconq_cluster.machine.state.directory import Directory, family_of
@@ -24,6 +26,8 @@ class FamilySize(msgspec.Struct, frozen=True):
     topics: int
     messages: int
     bytes: int
+    links: tuple[str, ...] = ()
+    """The other families to which its topics send dead letters."""
 
 
 class Examination(msgspec.Struct, frozen=True):
@@ -33,6 +37,8 @@ class Examination(msgspec.Struct, frozen=True):
     """A topic and its dead-letter topic, of which only one belongs to the families."""
     seeds: tuple[TopicSeed, ...] | None
     """Their topics, or None if one of them has ever held a message, or they are too many."""
+    unused_group: tuple[str, ...] = ()
+    """With a link: these and all families that are linked to them, if none has ever held a message."""
 
 
 def family_sizes(state: State, family_dots: int) -> list[FamilySize]:
@@ -46,6 +52,9 @@ def family_sizes(state: State, family_dots: int) -> list[FamilySize]:
             len(topics),
             sum(topic.retained_count + topic.delayed_count for topic in topics),
             sum(topic.retained_bytes + topic.delayed_bytes for topic in topics),
+            tuple(
+                sorted({family_of(name, family_dots) for each in topics for name in _targets(each) if name} - {family})
+            ),
         )
         for family, topics in families.items()
     ]
@@ -110,7 +119,26 @@ def examine(state: State, families: Collection[str], family_dots: int, *, is_spl
     if not is_small or not all(map(_is_unused, topics)):
         return Examination(None, None)
     link = crossing_link(state, frozenset(families), family_dots)
-    return Examination(link, None if link else tuple(map(_seed, topics)))
+    if link is None:
+        return Examination(None, tuple(map(_seed, topics)))
+    return Examination(link, None, _unused_group(state, set(families), family_dots))
+
+
+def _unused_group(state: State, group: set[str], family_dots: int) -> tuple[str, ...]:
+    while (link := crossing_link(state, group, family_dots)) is not None:
+        added = {family_of(name, family_dots) for name in link} - group
+        group |= added
+        topics = (state.topics[name] for family in added for name in topics_of(state, family))
+        if len(group) > EXPECTED_MAX or not all(map(_is_unused, topics)):
+            return ()
+    return tuple(sorted(group))
+
+
+def check_link(link: tuple[str, str] | None) -> None:
+    """Raises: precondition_failed if a topic would be parted from its dead-letter topic."""
+    if link is not None:
+        text = f"topic {link[0]!r} sends its dead letters to {link[1]!r}; name both families, or neither"
+        raise FalconQError("precondition_failed", text)
 
 
 def _is_unused(topic: TopicState) -> bool:

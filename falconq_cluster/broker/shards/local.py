@@ -14,7 +14,9 @@ from falconq_cluster.config.shards import FIRST_SHARD
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
 from falconq_cluster.machine.commands.directory import NOWHERE, ChangeDirectory, DirectoryOperation, Entry, Member
+from falconq_cluster.machine.commands.imports import ImportOperation
 from falconq_cluster.machine.events import DirectoryChanged, Event
+from falconq_cluster.machine.machine import Applied, Machine
 from falconq_cluster.machine.operations.directory import OUTDATED
 from falconq_cluster.machine.operations.homes import misplaced
 from falconq_cluster.machine.state.directory import Directory
@@ -38,6 +40,7 @@ class LocalShard(AwaitedProposals):
         self.position = self.moved_position = 0
         self.cluster_id = ""
         """The group's id as of the last change of the directory."""
+        self._fenced: set[str] = set()
         self._doubted_serial: int | None = None
         self.is_swept = False
         """Whether this group is known to have no topics that belong elsewhere."""
@@ -63,6 +66,13 @@ class LocalShard(AwaitedProposals):
     def is_first(self) -> bool:
         return self.name == FIRST_SHARD
 
+    @property
+    def machine(self) -> Machine:
+        return self._proposals.machine
+
+    def watch_entries(self, listener: Callable[[Applied], None] | None) -> None:
+        self._proposals.on_entry = listener
+
     def use_homes(self, homes: Homes) -> None:
         self._proposals.homes = homes
 
@@ -71,7 +81,9 @@ class LocalShard(AwaitedProposals):
         directory = self.directory
         self.has_shards = directory.layout is not None or not self.is_first or self.is_doubted
         self.cluster_id = self.state.cluster.cluster_id
-        self.is_swept = self.is_swept and self.moved_position == directory.moved_position
+        # A lifted fence leaves the target with topics that are no longer its own.
+        is_lifted, self._fenced = not self._fenced <= directory.moving.keys(), set(directory.moving)
+        self.is_swept = self.is_swept and self.moved_position == directory.moved_position and not is_lifted
         self.position, self.moved_position = directory.position, directory.moved_position
         self.on_change()
         self._changed.set()
@@ -129,7 +141,7 @@ class LocalShard(AwaitedProposals):
         """Waits until this node's copy has the position, and returns whether it has."""
         return await self.until(lambda: self.position >= position, deadline_ms)
 
-    async def propose(self, operation: DirectoryOperation, deadline_ms: int) -> None:
+    async def propose(self, operation: DirectoryOperation | ImportOperation, deadline_ms: int) -> None:
         """Raises: FalconQError."""
         accepted(await self.outcome(operation, deadline_ms), Done)
 

@@ -8,7 +8,7 @@ import msgspec
 
 from falconq_cluster.client.answers import Answer
 from falconq_cluster.client.calls.building import JSON, body, listed, nothing, path, reads
-from falconq_cluster.client.connections.exchange import Call
+from falconq_cluster.client.connections.exchange import Call, Reply
 
 
 class ShardMember(Answer, frozen=True):
@@ -99,6 +99,25 @@ class Family(Answer, frozen=True):
     topics: int
     messages: int
     bytes: int
+    links: list[str] = msgspec.field(default_factory=list)
+    """The other families that get its dead letters, and so must move with it."""
+
+
+class Move(Answer, frozen=True):
+    """Families that are moving together."""
+
+    families: list[str]
+    source: str = msgspec.field(name="from")
+    state: str
+    """This is `waiting`, `copying` or `paused`."""
+    copied_bytes: int
+    total_bytes: int
+    error: str | None = None
+    """Why the last attempt failed. The shard tries again by itself."""
+
+
+class _Moves(Answer, frozen=True):
+    moves: list[Move]
 
 
 class _Families(Answer, frozen=True):
@@ -126,6 +145,28 @@ def home(topic: str) -> Call[Home]:
 def place_family(family: str, shard: str) -> Call[Home]:
     """Chooses the home of a family that has never held a message."""
     return Call("PUT", path("v1", "families", family), reads(Home), body(shard=shard), JSON)
+
+
+def _read_moves(reply: Reply) -> list[Move]:
+    return reads(_Moves)(reply).moves
+
+
+def move_families(moving: Sequence[str], shard: str) -> Call[list[Move]]:
+    """Begins to move these families, with their messages, to a running shard. Returns as `moves` does."""
+    return Call(
+        "POST", path("v1", "shards", shard, "moves"), _read_moves, body(families=listed(moving, "families")), JSON
+    )
+
+
+def moves(shard: str) -> Call[list[Move]]:
+    """Lists the moves into a shard that have not ended."""
+    return Call("GET", path("v1", "shards", shard, "moves"), _read_moves)
+
+
+def abort_move(moving: Sequence[str], shard: str) -> Call[list[Move]]:
+    """Aborts the move of these families and of those that travel with them. `home` tells whether it came too late."""
+    sent = body(families=listed(moving, "families"))
+    return Call("POST", path("v1", "shards", shard, "moves:abort"), _read_moves, sent, JSON)
 
 
 def add_shard(name: str, *, is_open: bool = False, family_dots: int | None = None) -> Call[Shard]:

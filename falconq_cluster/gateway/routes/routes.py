@@ -20,6 +20,7 @@ from falconq_cluster.gateway.routes.messages import SingleMessageRoutes
 from falconq_cluster.gateway.routes.operating.activity import ActivityRoutes
 from falconq_cluster.gateway.routes.operating.cluster import BackupRoutes, ClusterRoutes
 from falconq_cluster.gateway.routes.operating.members import MembersRoutes
+from falconq_cluster.gateway.routes.operating.moves import MoveRoutes
 from falconq_cluster.gateway.routes.operating.shards import ShardRoutes
 from falconq_cluster.gateway.routes.operating.tokens import TokenRoutes
 from falconq_cluster.gateway.routes.operating.watching import WatchRoutes
@@ -58,6 +59,7 @@ def all_routes(
         MembersRoutes(backend),
         TokenRoutes(backend, tokens, key_secret),
         ShardRoutes(backend, shards),
+        MoveRoutes(backend, shards),
         WatchRoutes(backend),
         ActivityRoutes(backend),
         DashboardRoutes(backend),

@@ -17,10 +17,10 @@ from msgspec.structs import replace
 from falconq_cluster.broker.shards import changes
 from falconq_cluster.broker.shards.changes import Entries, refused
 from falconq_cluster.broker.shards.consent import families_named, foreign_losses, messages_of, require_consent
-from falconq_cluster.broker.shards.inspection import Examination, FamilySize
+from falconq_cluster.broker.shards.inspection import Examination, FamilySize, check_link
 from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.shards.admin import CALL_MS, Admin, check_link
+from falconq_cluster.gateway.shards.admin import CALL_MS, Admin
 from falconq_cluster.gateway.shards.calls import Candidate, Examine, GetFamilies, GetStatus, Status
 from falconq_cluster.gateway.shards.copies import directory_of, kept_copies, read_pages
 from falconq_cluster.gateway.shards.health import PROBE_MS, Health
@@ -135,7 +135,8 @@ class Accepting:
             return
         homes = changes.moving_to(self._local.directory, number)
         source = self._local.directory.shards[homes[0].shard]
-        check_link(await offer.examine_link([home.family for home in homes]))  # It may have changed before the fence.
+        # A setting may have changed just before the fence.
+        check_link((await offer.examine_link([home.family for home in homes])).link)
         status = await self._status(source)
         before = (status and status.members_count) or len(source.members)
         after = offer.status.members_count or len(offer.candidate.members)

@@ -11,7 +11,7 @@ from falconq_cluster.broker.shards import changes
 from falconq_cluster.broker.shards.changes import Entries, refused
 from falconq_cluster.broker.shards.consent import families_named, require_consent
 from falconq_cluster.broker.shards.copying import PAGE_ENTRIES_MAX
-from falconq_cluster.broker.shards.inspection import Examination, FamilySize, crossing_link
+from falconq_cluster.broker.shards.inspection import Examination, FamilySize, check_link, crossing_link
 from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.shards.calls import Candidate, Examine, GetFamilies, GetStatus, Reach, Status
@@ -142,9 +142,9 @@ class Admin:
 
     async def set_open(self, name: str, *, is_open: bool, deadline_ms: int) -> None:
         await self.catch_up()
-        await self.change(lambda _: (replace(self._active(name), is_open=is_open),), deadline_ms)
+        await self.change(lambda _: (replace(self.active(name), is_open=is_open),), deadline_ms)
 
-    def _active(self, name: str) -> Shard:
+    def active(self, name: str) -> Shard:
         if self._local.directory.layout is None and name == self._local.name:
             raise refused(f"{name} is the only shard; add another one first")
         shard = self._peers.named(name)
@@ -257,28 +257,35 @@ class Admin:
                 raise FalconQError("already_exists", f"{name} is already a shard; a split makes a new one")
         else:
             own = Shard(0, local.name, FIRST, ShardState.ACTIVE, local.state.cluster.cluster_id)
-            examine = Examine(families=tuple(families), family_dots=dots, is_split=True)
-            home = own if source == local.name else self._active(source)
-            check_link(await self._peers.call(home, examine, Examination, CALL_MS))
-            sizes = await self._peers.call(home, GetFamilies(family_dots=dots), list[FamilySize], CALL_MS)
-            unplaced = {family for family in families if local.directory.home(family) is None}
-            if unknown := unplaced - {size.family for size in sizes}:
-                text = f"{source} has no topics of {families_named(unknown)}"
-                raise refused(f"{text}; 'falconq shard families {source}' lists the families that it has")
+            await self.check_leaving(own if source == local.name else self.active(source), families, dots)
             await self._begin_directory(family_dots, deadline_ms)
-            await self.change(lambda now: changes.begin_split(now, name, self._active(source), families), deadline_ms)
+            await self.change(lambda now: changes.begin_split(now, name, self.active(source), families), deadline_ms)
         await self.await_copy(source)
         return known is None
+
+    async def check_leaving(self, source: Shard, families: Sequence[str], family_dots: int | None = None) -> None:
+        """Raises: precondition_failed if a family is unknown, or is linked to one that would stay."""
+        dots = self._family_dots(family_dots)
+        examine = Examine(families=tuple(families), family_dots=dots, is_split=True)
+        check_link((await self._peers.call(source, examine, Examination, CALL_MS)).link)
+        sizes = await self._peers.call(source, GetFamilies(family_dots=dots), list[FamilySize], CALL_MS)
+        known = {name for size in sizes for name in (size.family, *size.links)}
+        if unknown := [each for each in families if each not in known and self._local.directory.home(each) is None]:
+            text = f"{source.name} has no topics of {families_named(unknown)}"
+            raise refused(f"{text}; 'falconq shard families {source.name}' lists the families that it has")
 
     async def place(self, family: str, name: str, deadline_ms: int) -> None:
         """Gives the family a home, or moves it there. Raises: other_shard if it has held messages elsewhere."""
         await self.catch_up()
-        if not await self._move(family, self._active(name).number, deadline_ms):
+        if not await self._move(family, self.active(name).number, deadline_ms):
             text = f"the family {family!r} has held messages, or shares a dead-letter topic with another family"
-            raise FalconQError(OTHER_SHARD, f"{text}; 'falconq shard split' moves such families to a new shard")
+            raise FalconQError(OTHER_SHARD, f"{text}; 'falconq shard move' moves such families")
 
-    async def join(self, topic: str, other: str) -> int:
-        """Brings two topics into one shard, and returns the directory's position. Raises: other_shard if it can't."""
+    async def join(self, topic: str, other: str) -> int | None:
+        """Moves one unused family to the other, and returns the directory's position, or None if neither can move.
+
+        Its topics travel as seeds in the directory, which shards of release 0.2.0 can read too.
+        """
         await self.catch_up()
         local = self._local
         deadline_ms = local.clock.monotonic_ms() + 2 * CALL_MS
@@ -292,7 +299,7 @@ class Admin:
                 return local.position
             if await self._move(directory.family_of(going), directory.shard_of(staying), deadline_ms):
                 return local.position
-        raise FalconQError(OTHER_SHARD, "neither family can move")
+        return None
 
     async def _move(self, family: str, target: int, deadline_ms: int, expected: ShardState = ShardState.ACTIVE) -> bool:
         """Moves a family that has never held a message. Returns False if it can't move.
@@ -340,10 +347,3 @@ class Admin:
     async def _examine(self, number: int, family: str) -> Examination:
         examine = Examine(families=(family,), family_dots=self._family_dots(None), position=self._local.position)
         return await self._peers.call(self._local.directory.shards[number], examine, Examination, CALL_MS)
-
-
-def check_link(examination: Examination) -> None:
-    """Raises: precondition_failed if a split would part a topic from its dead-letter topic."""
-    if examination.link is not None:
-        topic, target = examination.link
-        raise refused(f"topic {topic!r} sends its dead letters to {target!r}; split off both families, or neither")

@@ -6,10 +6,12 @@ of a new one must be able to do without it.
 
 from __future__ import annotations
 
+from typing import Literal
+
 import msgspec
 
 from falconq_cluster.broker.shards.copying import Page
-from falconq_cluster.machine.commands.directory import CopyState, Member
+from falconq_cluster.machine.commands.directory import CopyState, Home, Member
 
 
 class _Call(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -65,6 +67,8 @@ class Status(msgspec.Struct, frozen=True):
     bytes: int
     candidates: list[Candidate]
     members_count: int = 0
+    version: int = 0
+    """Its cluster version, or 0 from release 0.2.0."""
     is_following: bool = False
     """Whether its last request for the directory succeeded."""
 
@@ -113,6 +117,57 @@ class Join(_Call, frozen=True, kw_only=True):
     other: str
 
 
+class Expect(_Call, frozen=True, kw_only=True):
+    """The receiver begins or aborts a move of families to itself. The result lists the families that it concerns."""
+
+    families: tuple[str, ...]
+    is_expected: bool
+
+
+class GetRows(_Call, frozen=True, kw_only=True):
+    """The result is `Rows`: a page of the families. All calls of one attempt must go to the same member."""
+
+    families: tuple[str, ...]
+    attempt: bytes
+    sequence: int
+
+
+class Fence(_Call, frozen=True, kw_only=True):
+    """Shard 0 pauses families for their move. The result is the directory's position afterwards."""
+
+    families: tuple[str, ...]
+    source: int
+    target: int
+
+
+class EndMove(_Call, frozen=True, kw_only=True):
+    """Shard 0 switches the homes if the copy is complete, and otherwise lifts the fences. The result is as above."""
+
+    fences: tuple[Home, ...]
+    is_complete: bool
+
+
+class GetMoves(_Call, frozen=True, kw_only=True):
+    """The result is `Moves`."""
+
+
+MoveState = Literal["waiting", "copying", "paused"]
+
+
+class Move(msgspec.Struct, frozen=True):
+    families: tuple[str, ...]
+    source: str
+    state: MoveState
+    copied_bytes: int
+    total_bytes: int
+    error: str | None
+
+
+class Moves(msgspec.Struct, frozen=True):
+    moves: list[Move]
+    is_leader: bool
+
+
 class Match(_Call, frozen=True, kw_only=True):
     """The result lists the names of the receiver's topics that begin with a prefix, without dead-letter topics."""
 
@@ -157,6 +212,7 @@ class Failure(msgspec.Struct, frozen=True):
     message: str
 
 
+MoveCall = Expect | GetRows | Fence | EndMove | GetMoves | Join
 Call = (
     Follow
     | Announce
@@ -166,8 +222,8 @@ Call = (
     | GetFamilies
     | Examine
     | GetTarget
-    | Join
     | Match
     | GetQueues
     | Watch
+    | MoveCall
 )

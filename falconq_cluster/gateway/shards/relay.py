@@ -205,6 +205,11 @@ class Relay:
                 await self._join(error, request.deadline_ms)
                 local.check_home(topic)
                 return await self._access.handle(request)
+            if error.code.code == FAMILY_MOVING and topic and local.directory.moves_briefly(topic):
+                # The fence has overtaken the request. If the family moves, the request follows it.
+                until_ms = local.clock.monotonic_ms() + COPY_WAIT_MS
+                await local.until(lambda: not local.directory.moves_briefly(topic), until_ms)
+                local.check_home(topic)
             if topic and error.code.status in (HTTPStatus.BAD_REQUEST, HTTPStatus.NOT_FOUND):
                 local.check_home(topic)  # The handler may have caught up with a leader that has placed the topic.
             raise
@@ -238,7 +243,8 @@ class Relay:
             position = await self._peers.call(self._peers.first(), join, int, deadline_ms - local.clock.monotonic_ms())
         except FalconQError as error:
             if error.code.code == OTHER_SHARD:
-                raise refusal from error
+                text = f"{refusal.message}, or bring their families together with 'falconq shard move'"
+                raise FalconQError(OTHER_SHARD, text, details=refusal.details) from error
             text = f"the topics must first be brought into one shard, which failed: {error}"
             raise FalconQError("shard_unavailable", text) from error
         if not await local.reach(position, deadline_ms):

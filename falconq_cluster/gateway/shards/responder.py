@@ -43,7 +43,7 @@ class Responder:
     def __init__(self, local: LocalShard, service: Broker) -> None:
         self._local = local
         self._service = service
-        self.join: Callable[[str, str], Awaitable[int]]
+        self.serve_move: Callable[[calls.MoveCall], Awaitable[object]]
         self.follower: Follower
         self.heard_ms: dict[str, int] = {}
         """When each shard last asked this member for the directory, by cluster id."""
@@ -81,8 +81,8 @@ class Responder:
                 await self._catch_up()
                 local.check_home(call.topic)
                 return target_of(local.state, call.topic)
-            case calls.Join():
-                return await self.join(call.topic, call.other)
+            case calls.Expect() | calls.GetRows() | calls.Fence() | calls.EndMove() | calls.GetMoves() | calls.Join():
+                return await self.serve_move(call)
             case calls.Match():
                 return self._match(call)
             case calls.GetQueues():
@@ -189,6 +189,7 @@ class Responder:
             messages=sum(topic.retained_count + topic.delayed_count for topic in topics),
             bytes=sum(topic.retained_bytes + topic.delayed_bytes for topic in topics),
             candidates=self.candidates(),
+            version=local.state.cluster.version,
             members_count=len(local.state.cluster.members),
             is_following=self.follower.is_following,
         )

@@ -6,23 +6,28 @@ import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from ssl import SSLContext
+from typing import assert_never
 
 import msgspec
 import structlog
 
 from falconq_cluster.broker.api.wait import Wait
 from falconq_cluster.broker.broker import Broker
+from falconq_cluster.broker.shards.exports import Exports
 from falconq_cluster.broker.shards.hop import Placement
 from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.errors import FalconQError, StopProcess
 from falconq_cluster.gateway.http.routing import Response
 from falconq_cluster.gateway.http.wire import encode_response
+from falconq_cluster.gateway.shards import calls
 from falconq_cluster.gateway.shards.accepting import Accepting
 from falconq_cluster.gateway.shards.admin import Admin
 from falconq_cluster.gateway.shards.adoption import Adoption
 from falconq_cluster.gateway.shards.calls import Call, Failure
 from falconq_cluster.gateway.shards.health import Health
+from falconq_cluster.gateway.shards.importer import Importer
 from falconq_cluster.gateway.shards.links import Dialler
+from falconq_cluster.gateway.shards.moves import Mover
 from falconq_cluster.gateway.shards.peers import Peers
 from falconq_cluster.gateway.shards.placement import Placer
 from falconq_cluster.gateway.shards.pool import RelayLimits
@@ -77,7 +82,9 @@ class Shards:
         self.adoption = Adoption(local, self.peers, self.admin, self.responder)
         self._upkeep = Upkeep(local, self.peers, self.health, settings.directory)
         self._standing = Standing(local, self.peers, self.responder)
-        self.responder.join, self.responder.follower = self.admin.join, self._upkeep
+        self.mover = Mover(local, self.peers, self.admin)
+        self._importer, self._exports = Importer(local, self.peers), Exports(local)
+        self.responder.serve_move, self.responder.follower = self._serve_move, self._upkeep
         self.port = Port(
             secrets=settings.secrets,
             shard=local.name,
@@ -91,7 +98,9 @@ class Shards:
 
     def start(self) -> None:
         self.local.refresh()
-        loops = [self._upkeep.tend, self._standing.watch, *([] if self.local.is_first else [self._upkeep.follow])]
+        loops = [self._upkeep.tend, self._standing.watch, self._importer.run]
+        if not self.local.is_first:
+            loops.append(self._upkeep.follow)
         self._tasks = [asyncio.create_task(loop()) for loop in loops]
         for task in self._tasks:
             task.add_done_callback(_ended)
@@ -110,6 +119,24 @@ class Shards:
 
     def hop_line(self, placement: Placement) -> str:
         return hop_line(self.local.position, self.local.moved_position, placement)
+
+    async def _serve_move(self, call: calls.MoveCall) -> object:
+        match call:
+            case calls.Expect():
+                return await self._importer.expect(call.families, is_expected=call.is_expected)
+            case calls.GetMoves():
+                is_leader = self.local.raft.is_leader and await self.local.fresh()
+                return calls.Moves(self._importer.moves(), is_leader)
+            case calls.GetRows():
+                return self._exports.rows(call.families, call.attempt, call.sequence)
+            case calls.Fence():
+                return await self.mover.fence(call)
+            case calls.EndMove():
+                return await self.mover.end(call)
+            case calls.Join():
+                return await self.mover.join(call.topic, call.other)
+            case _:
+                assert_never(call)
 
     async def _respond(self, call: Call, wait: Wait | None) -> bytes:
         status, placement = 200, Placement.HERE

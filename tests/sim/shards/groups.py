@@ -314,11 +314,11 @@ class _CopyWatch:
         self._valid = valid
 
 
-async def until(condition: Callable[[], object], within_s: float = 30) -> None:
-    for _ in range(int(within_s * 100)):
+async def until(condition: Callable[[], object], within_s: float = 30, *, step_s: float = 0.01) -> None:
+    for _ in range(int(within_s / step_s)):
         if condition():
             return
-        await asyncio.sleep(0.01)
+        await asyncio.sleep(step_s)
     raise Violation(f"not converged: the condition in line {condition.__code__.co_firstlineno} never holds")
 
 

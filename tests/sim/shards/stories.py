@@ -185,6 +185,41 @@ async def a_shard_hangs_under_many_requests(groups: Groups) -> None:
     await ledger.check()
 
 
+async def a_leader_dies_during_a_move(groups: Groups, step: str, victim: str) -> None:
+    """A family moves there and back under publishes. Each time, the victim's leader dies at this step."""
+    ledger = Ledger(groups)
+    await groups.form(3, 3)
+    for _ in range(5):
+        await ledger.publish(groups["shard-0"].leader(), "shop")
+
+    async def publish() -> None:
+        while True:
+            sent.append(begin(ledger.publish(groups["shard-0"].live_hosts()[0], "shop")))
+            await asyncio.sleep(0.05)
+
+    for source, target in ((groups["shard-0"], groups["shard-1"]), (groups["shard-1"], groups["shard-0"])):
+        await until(lambda: all(each.leader() and not each.state().directory.moving for each in groups.groups.values()))
+        await until(lambda target=target: "shop" not in target.state().topics)
+        reached = {
+            "expected": lambda state: state.arrivals,
+            "copying": lambda state: state.imports.staging,
+            "fenced": lambda state: state.directory.moving,
+            "imported": lambda state: "shop" in state.topics,
+        }[step]
+        sent: list[asyncio.Task] = []
+        publishing = begin(publish())
+        asking = begin(groups.insist("POST", f"/v1/shards/{target.name}/moves", {"families": ["shop"]}))
+        await until(lambda target=target, reached=reached: reached(target.state()), step_s=0.0002)
+        dying = source if victim == "source" else target
+        dying.crash(dying.leader(), is_power_loss=True)
+        await asking
+        await until(lambda source=source: "shop" not in source.state().topics)
+        publishing.cancel()
+        await asyncio.gather(*sent)
+        await until(lambda dying=dying: len(dying.live_hosts()) == 3)
+    await ledger.check()
+
+
 async def pulls_name_a_shard_that_hangs(groups: Groups) -> None:
     """Once the shard is known to hang, they take no longer than without it."""
     ledger = Ledger(groups)

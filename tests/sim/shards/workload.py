@@ -1,4 +1,4 @@
-"""HTTP clients that work through all nodes of all shards, while an operator adds and splits shards.
+"""HTTP clients that work through all nodes of all shards, while an operator changes shards and homes.
 
 The run's own cluster is shard 0, with all its other clients and faults. Their topics stay there, behind the same fence
 and in the same log as the relayed requests. The added shards get those faults of the seed that suit a small group.
@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from functools import partial
 from itertools import count
 from random import Random
 
@@ -48,6 +49,7 @@ class ShardClients(Workload):
         self._numbers = count()
         self._consumers: list[str] = []
         self._is_healed = False
+        self._moved: set[str] = set()
 
     def start(self) -> None:
         self._task = self.groups.world.loop_of(self.groups.outside).create_task(self._play())
@@ -70,8 +72,14 @@ class ShardClients(Workload):
     async def _play(self) -> None:
         self._inject_faults(self.groups.start("shard-1", self._random.choice((1, 3))))
         self.groups.world.passes = self._passes
-        pauses_s = {self._publish: 0.15, self._read: 0.8, self._pull: 2, self._use_token: 3, self._move: 1}
+        pauses_s = {self._publish: 0.15, self._read: 0.8, self._pull: 2, self._use_token: 3, self._place: 1}
+        pauses_s[self._move] = 1.5
         await asyncio.gather(self._operate(), *(self._repeat(action, pause_s) for action, pause_s in pauses_s.items()))
+        for name, group in self.groups.groups.items():
+            await until(group.live_hosts, 60)
+            if group.state().arrivals:  # Clocks that are far apart can keep a move from ending.
+                path, body = f"/v1/shards/{name}/moves:abort", {"families": sorted(self._moved)}
+                await self._persist(partial(self._succeeds, "POST", path, body))
         await until(self._has_settled, 60)
         await self.ledger.check()
         for consumer in self._consumers:
@@ -134,6 +142,15 @@ class ShardClients(Workload):
         await self.groups.request(self._host(), "DELETE", f"/v1/tokens/{name}")
 
     async def _move(self) -> None:
+        """Moves a family that is in use, and sometimes aborts that."""
+        random, path = self._random, f"/v1/shards/{self._random.choice((FIRST_SHARD, *self.groups.groups))}/moves"
+        family = self._family()
+        self._moved.add(family)
+        await self.groups.request(self._host(), "POST", path, {"families": [family]})
+        if random.random() < 0.2:
+            await self.groups.request(self._host(), "POST", f"{path}:abort", {"families": [family]})
+
+    async def _place(self) -> None:
         """Moves a family without messages, while its first message may be on its way."""
         family = f"m{next(self._numbers)}"
         await self.groups.request(self._host(), "PUT", f"/v1/topics/{family}", {})

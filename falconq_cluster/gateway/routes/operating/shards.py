@@ -163,6 +163,7 @@ class FamilySizeAnswer(msgspec.Struct, frozen=True):
     topics: Annotated[int, describe("The number of topics.")]
     messages: Annotated[int, describe("The number of retained and delayed messages.")]
     bytes: Annotated[int, describe("Their size.")]
+    links: Annotated[list[str], describe("The other families that get its dead letters, and so must move with it.")]
 
 
 class FamiliesAnswer(msgspec.Struct, frozen=True):
@@ -334,13 +335,7 @@ class ShardRoutes(Routes):
     async def split(self, request: Request) -> Response:
         name, body = _shard_in_path(request), await self._read(request, SplitBody)
         dots = self._family_dots() if body.family_dots is None else body.family_dots
-        for family in body.families:
-            if family_of(read_name(family, "families"), dots) != family:
-                raise bad_field(
-                    "families", f"{family!r} is a topic of the family {family_of(family, dots)!r}; name that"
-                )
-        families = sorted(set(body.families))
-        acts_on(families=families)
+        families = read_families(body.families, dots)
         is_new = await self._shards.admin.split(
             name,
             read_name(body.source, "from"),
@@ -365,9 +360,13 @@ class ShardRoutes(Routes):
         name = request.variable("shard")
         limit = request.parameters.number_or_default(MAX)
         shard = self._own() if name == self._local.name else self._shards.peers.named(name)
-        asked = GetFamilies(family_dots=self._family_dots())
+        asked, sees = GetFamilies(family_dots=self._family_dots()), request.caller.sees
         sizes = await self._shards.peers.call(shard, asked, list[FamilySize], FAMILIES_MS)
-        shown = [FamilySizeAnswer(*msgspec.structs.astuple(size)) for size in sizes if request.caller.sees(size.family)]
+        shown = [
+            FamilySizeAnswer(size.family, size.topics, size.messages, size.bytes, list(filter(sees, size.links)))
+            for size in sizes
+            if sees(size.family)
+        ]
         return Response(encode(FamiliesAnswer(shown[:limit])))
 
     async def family(self, request: Request) -> Response:
@@ -446,6 +445,16 @@ class ShardRoutes(Routes):
             split=split,
             status=None if status is None else msgspec.convert(_renamed(status), ShardStatusAnswer),
         )
+
+
+def read_families(names: list[str], family_dots: int) -> list[str]:
+    """Returns the families in order, and notes them for the audit log. Raises: bad_request for a topic's name."""
+    for name in names:
+        if (family := family_of(read_name(name, "families"), family_dots)) != name:
+            raise bad_field("families", f"{name!r} is a topic of the family {family!r}; name that")
+    families = sorted(set(names))
+    acts_on(families=families)
+    return families
 
 
 def _renamed(status: Status) -> dict[str, object]:

@@ -1,0 +1,156 @@
+"""`falconq shard move` and `drain` move families between running shards.
+
+The cluster carries the moves out. These commands only begin them and show their progress, so they can be interrupted.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from falconq_cluster.cli.connection import Connection, with_connection
+from falconq_cluster.cli.options import AsJson
+from falconq_cluster.cli.output import EXIT_REFUSED, EXIT_USAGE, echo, show, stop, warn
+from falconq_cluster.cli.shard_split import holds_within
+
+if TYPE_CHECKING:
+    from falconq_cluster.client import Client
+    from falconq_cluster.client.calls.shards import Family, Move
+
+FAMILIES_MAX = 100_000
+BATCH_FAMILIES = 50
+"""A drain moves about this many families at a time, because they pause together."""
+NoWait = Annotated[bool, typer.Option("--no-wait", help="Return once the cluster has recorded the move.")]
+
+
+@with_connection
+def move(
+    families: Annotated[list[str], typer.Argument(metavar="FAMILY", help="The families to move.")],
+    shard: Annotated[str, typer.Argument(metavar="SHARD", help="Their new home.")],
+    *,
+    abort: Annotated[bool, typer.Option("--abort", help="Stop their move to this shard.")] = False,
+    no_wait: NoWait = False,
+    as_json: AsJson = False,
+    connection: Connection,
+) -> None:
+    """Move families, with their messages, to another running shard.
+
+    They serve while they are copied, and pause briefly at the end. The move goes on if this command is interrupted;
+    run it again to see the progress.
+
+    Examples:
+        falconq shard move shop billing shard-1
+        falconq shard move shop billing shard-1 --abort
+    """
+    with connection.client() as client:
+        if abort:
+            client.abort_move(families, shard)
+            _show_homes(client, families, as_json=as_json)
+        else:
+            _carry_out(client, [(shard, families)], no_wait=no_wait, as_json=as_json)
+
+
+@with_connection
+def drain(
+    shard: Annotated[str, typer.Argument(metavar="SHARD", help="The shard to empty.")],
+    *,
+    to: Annotated[
+        list[str] | None, typer.Option(metavar="SHARD", help="A shard to fill. Defaults to the open ones.")
+    ] = None,
+    no_wait: NoWait = False,
+    as_json: AsJson = False,
+    connection: Connection,
+) -> None:
+    """Close a shard, and move all its families to others.
+
+    Families that share a dead-letter topic stay together. Those that programs join with forward may be parted, unless
+    --to names a single shard.
+
+    Examples:
+        falconq shard drain shard-2
+        falconq shard drain shard-2 --to shard-1
+    """
+    with connection.client() as client:
+        others = [each for each in client.shards().shards if each.name != shard and each.state == "active"]
+        wanted = to or [each.name for each in others if each.open]
+        sizes = {each.name: each.status.bytes for each in others if each.status and each.name in wanted}
+        if missing := [name for name in to or () if name not in sizes]:
+            raise stop(f"{', '.join(missing)} can't take families; 'falconq shard list' shows the shards", EXIT_USAGE)
+        if not sizes:
+            raise stop("no other shard is open and responds; name one with --to", EXIT_USAGE)
+        client.update_shard(shard, is_open=False)
+        # The copies that a finished move leaves behind are deleted only a moment later.
+        own = [each for each in client.families(shard, count=FAMILIES_MAX) if client.home(each.family).shard == shard]
+        begun = {name for other in sizes for each in client.moves(other) for name in each.families}
+        plan = plan_drain([each for each in own if each.family not in begun], sizes)
+        if len({target for target, _ in plan}) > 1:
+            warn("families that programs join with forward may be parted; 'falconq shard move' brings them together")
+        names = {each.family for each in own}
+        running = [
+            (other, each.families) for other in sizes for each in client.moves(other) if names & {*each.families}
+        ]
+        _carry_out(client, running + plan, no_wait=no_wait, as_json=as_json)
+    if not no_wait and not as_json:
+        echo(f"{shard} is closed, and its families have left")
+
+
+def plan_drain(families: Sequence[Family], sizes: Mapping[str, int]) -> list[tuple[str, list[str]]]:
+    """Returns targets with their batches. Each set of linked families goes to the shard with the fewest bytes."""
+    groups: dict[str, set[str]] = {}
+    for family in families:
+        group = set().union(*(groups.get(name, {name}) for name in (family.family, *family.links)))
+        groups |= dict.fromkeys(group, group)
+    weights = {each.family: each.bytes + 1 for each in families}
+    linked = {tuple(sorted(group)): sum(weights.get(name, 0) for name in group) for group in groups.values()}
+    filled, batches = dict(sizes), dict[str, list[list[str]]]()
+    for names in sorted(linked, key=lambda names: (-linked[names], names)):
+        target = min(filled, key=lambda name: (filled[name], name))
+        filled[target] += linked[names]
+        own = batches.setdefault(target, [[]])
+        if own[-1] and len(own[-1]) + len(names) > BATCH_FAMILIES:
+            own.append([])
+        own[-1] += names
+    return [(target, batch) for target, own in batches.items() for batch in own]
+
+
+def _carry_out(client: Client, plan: Sequence[tuple[str, list[str]]], *, no_wait: bool, as_json: bool) -> None:
+    for target, families in plan:
+        client.move_families(families, target)
+    wanted = {family: target for target, families in plan for family in families}
+    if no_wait:
+        show({"moving": wanted}, as_json=as_json, text="the move has begun; run the command again to see its progress")
+        return
+    shown: set[str] = set()
+
+    def is_over() -> bool:
+        nonlocal shown
+        moves = [(target, each) for target in sorted({*wanted.values()}) for each in client.moves(target)]
+        lines = {_progress(each, target) for target, each in moves if wanted.keys() & {*each.families}}
+        for line in sorted(lines - shown):
+            echo(line, err=True)
+        shown = lines
+        return not lines
+
+    holds_within(is_over, math.inf)
+    homes = _show_homes(client, list(wanted), as_json=as_json)
+    if stayed := [family for family, home in homes.items() if home != wanted[family]]:
+        raise stop(f"the move of {', '.join(stayed)} was aborted, or another one came after it", EXIT_REFUSED)
+
+
+def _progress(move: Move, target: str) -> str:
+    text = f"{', '.join(move.families)}: {move.source} -> {target}, {move.state}"
+    if move.state == "copying" and move.total_bytes:
+        text += f", {min(10 * move.copied_bytes // move.total_bytes, 9) * 10}% of {move.total_bytes / 1e6:,.0f} MB"
+    return text + (f"; it is retried after this failure: {move.error}" if move.error else "")
+
+
+def _show_homes(client: Client, families: Sequence[str], *, as_json: bool) -> dict[str, str]:
+    homes = {family: client.home(family).shard for family in families}
+    if as_json:
+        show({"homes": homes}, as_json=True, text="")
+    elif homes:
+        echo(*(f"family {family} is in {home}" for family, home in homes.items()))
+    return homes

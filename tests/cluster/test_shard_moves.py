@@ -1,0 +1,116 @@
+"""Families move between real shards with all that their clients hold."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+import pytest
+import pytest_asyncio
+
+from falconq_cluster.client import AsyncClient
+from tests.cluster.clients import Http
+from tests.cluster.sharded import sharded
+from tests.cluster.sqs import Queue, sqs_client, sqs_url
+from tests.cluster.test_shard_faults import SETTINGS, judged, kill_leader
+from tests.cluster.waiting import DEADLINE_SECONDS, until
+
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def cluster(tmp_path_factory):
+    async with Http() as http:
+        with sharded(tmp_path_factory.mktemp("shards"), http, has_sqs=True, **SETTINGS) as made:
+            await made.form(3, 3)
+            yield made
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def client(cluster):
+    urls = [node.url for shard in cluster for node in shard.nodes.values()]
+    async with AsyncClient(urls, timeout_s=DEADLINE_SECONDS) as made:
+        yield made
+
+
+async def test_ids_keys_leases_receipts_polls_and_streams_hold_there_and_back(cluster, client):
+    queue = Queue(sqs_client(sqs_url(cluster.node()), tries=5), "jobs")
+    queue.send("received")
+    receipts = queue.receive(VisibilityTimeout=600)
+    keyed = await client.publish("shop.orders", "leased", idempotency_key="order-1")
+    await client.publish("shop.orders", "delayed", delay_ms=3_600_000)
+    (leased,) = await client.pull("shop.orders", "packer", lease_ms=600_000)
+    stream = client.events("shop.orders", "watcher")
+    assert (await anext(stream)).message == "leased"
+    for target in ("shard-1", "shard-0"):
+        polling = asyncio.create_task(client.pull("shop.orders", "packer", wait_ms=20_000, lease_ms=600_000))
+        moved = await cluster.run("shard", "move", "shop", "jobs", target, "--json")
+        assert json.loads(moved.stdout) == {"homes": {"shop": target, "jobs": target}}
+        again = await client.publish("shop.orders", "leased", idempotency_key="order-1")
+        assert (again.id, again.duplicate) == (keyed.id, True)
+        await client.publish("shop.orders", target)
+        assert [each.message for each in await polling] == [target]
+        assert (await anext(stream)).message == target
+    await stream.aclose()
+    await leased.ack()
+    queue.delete(*receipts)
+    assert queue.attributes()["ApproximateNumberOfMessagesNotVisible"] == "0"
+    assert (await client.topic("shop.orders")).delayed_count == 1
+
+
+async def test_a_move_that_would_part_a_link_or_names_no_family_is_refused(cluster, client):
+    await client.put_topic("linked", {"deadLetterTopic": "failed"})
+    for family, text in (("linked", "both families"), ("shpo", "(shpo)"), ("linked.a", "name that")):
+        assert text in (await cluster.run("shard", "move", family, "shard-1", code=65)).stderr
+    assert await client.moves("shard-1") == []
+
+
+async def test_unused_queues_that_are_linked_move_together_to_one_that_has_messages(cluster, client):
+    await cluster.place(busy="shard-1")
+    sqs = sqs_client(sqs_url(cluster.node()), tries=5)
+    dead, busy = Queue(sqs, "dead"), Queue(sqs, "busy")
+    Queue(sqs, "idle", RedrivePolicy=dead.as_target())
+    busy.send()
+    busy.set(RedrivePolicy=dead.as_target())
+    assert [(await client.home(name)).shard for name in ("idle", "dead")] == ["shard-1"] * 2
+
+
+async def test_a_drain_empties_a_shard_and_keeps_linked_families_together(cluster, client):
+    await client.publish("f1.kept", 1)
+    assert "its families have left" in (await cluster.run("shard", "drain", "shard-1")).stdout
+
+    async def is_empty():
+        return not await client.families("shard-1")
+
+    await until("the shard has deleted its copies", is_empty)
+    assert [each.message for each in await client.pull("f1.kept", "reader")] == [1]
+
+
+async def test_a_move_under_load_loses_and_doubles_nothing_although_leaders_are_killed(cluster, client):
+    for _ in range(20):
+        await client.publish_batch("moves.ballast", ["x" * 100_000] * 8)
+    sent = []
+
+    async def publish():
+        while True:
+            sent.append((await client.publish("moves.python", len(sent))).offset)
+            await asyncio.sleep(0.05)
+
+    async with judged(cluster, {"moves": "shard-0"}, has_sessions=False) as load:
+        publishing = asyncio.create_task(publish())
+        await load.progress()
+        with load.fault("a move is aborted"):
+            await client.move_families(["moves"], "shard-1")
+            await cluster.run("shard", "move", "moves", "shard-1", "--abort")
+        for source, target in (("shard-0", "shard-1"), ("shard-1", "shard-0")):
+            with load.fault(f"both leaders are killed during the move to {target}"):
+                await cluster.run("shard", "move", "moves", target, "--no-wait")
+                for name in (target, source):
+                    await kill_leader(cluster, name)
+                assert f"is in {target}" in (await cluster.run("shard", "move", "moves", target)).stdout
+            await load.progress()
+        assert not publishing.done(), publishing.result()
+        publishing.cancel()
+    assert sent == list(range(len(sent)))
+    for shard in cluster:
+        await shard.compare_stores()
