@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
@@ -23,6 +22,8 @@ if TYPE_CHECKING:
 
 app = App(help="List, create, change and delete topics.")
 PAGE = 1_000
+WHOLE_LIST_S = 2.0
+"""If the list of all shards takes longer, those that are down are left out."""
 QUEUE_ATTRIBUTES = {
     "leaseMs": "VisibilityTimeout",
     "retry": "VisibilityTimeout",
@@ -45,9 +46,9 @@ def list_topics(*, shard: ShardName = None, as_json: AsJson = False, connection:
         falconq topic list
     """
     with connection.client() as client:
-        asked, missing = _reachable_shards(client) if shard is None else ([shard], [])
-        by_name = {each.name: each for name in asked for each in _topics_of(client, name)}
-    found = [by_name[name] for name in sorted(by_name)]
+        found, missing = (
+            _reachable_topics(client, connection.timeout_s) if shard is None else (_topics_of(client, shard), [])
+        )
     if as_json:
         print_json(found)
     else:
@@ -56,17 +57,24 @@ def list_topics(*, shard: ShardName = None, as_json: AsJson = False, connection:
         raise stop(f"the topics of {', '.join(missing)} are missing; 'falconq shard list' shows why", EXIT_UNAVAILABLE)
 
 
-def _reachable_shards(client: Client) -> tuple[Sequence[str | None], list[str]]:
-    """Returns the shards that serve and those that don't. If all or none do, one request covers the cluster."""
-    from falconq_cluster.client.errors import RouteNotFound
+def _reachable_topics(client: Client, timeout_s: float) -> tuple[list[TopicAnswer], list[str]]:
+    """Returns the topics of the shards that serve, and the names of the other shards."""
+    from falconq_cluster.client.errors import ProblemError, RouteNotFound
 
+    try:
+        return _topics_of(client.within(min(timeout_s, WHOLE_LIST_S)), None), []
+    except ProblemError as error:
+        if not error.code.is_retryable:
+            raise
     try:
         shards = [shard for shard in client.shards().shards if shard.state != "splitting"]
     except RouteNotFound:  # The node runs a release without shards.
         shards = []
     serving = [each.name for each in shards if each.state == "active" and each.status and each.status.leader]
-    missing = [each.name for each in shards if each.name not in serving]
-    return (serving, missing) if serving and missing else ([None], [])
+    if len(serving) in (0, len(shards)):
+        return _topics_of(client, None), []
+    by_name = {each.name: each for name in serving for each in _topics_of(client, name)}
+    return [by_name[name] for name in sorted(by_name)], [each.name for each in shards if each.name not in serving]
 
 
 def _topics_of(client: Client, shard: str | None) -> list[TopicAnswer]:

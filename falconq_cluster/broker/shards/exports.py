@@ -46,10 +46,12 @@ class Exports:
         self._local = local
         self._running: dict[bytes, _Running] = {}
 
-    def rows(self, families: tuple[str, ...], attempt: bytes, sequence: int) -> Rows:
+    def rows(self, families: tuple[str, ...], attempt: bytes, sequence: int, target_version: int) -> Rows:
         """Returns the page with this number. Raises: precondition_failed if the move must begin again, overloaded."""
         local = self._local
         local.check_available()
+        if target_version < local.state.cluster.version:
+            raise refused(f"{local.name} has a later cluster version than the target; upgrade the target first")
         if attempt not in self._running and not sequence:
             self._begin(families, attempt)
         running = self._running.get(attempt)

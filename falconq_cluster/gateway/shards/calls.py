@@ -130,6 +130,8 @@ class GetRows(_Call, frozen=True, kw_only=True):
     families: tuple[str, ...]
     attempt: bytes
     sequence: int
+    version: int
+    """The caller's cluster version, which must be able to read the rows."""
 
 
 class Fence(_Call, frozen=True, kw_only=True):

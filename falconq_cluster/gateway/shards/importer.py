@@ -161,7 +161,8 @@ class Importer:
 
         async def fetch(sequence: int) -> Rows:
             position = max(fence_position, local.position)
-            call = GetRows(families=families, attempt=attempt, sequence=sequence, position=position)
+            version = local.state.cluster.version
+            call = GetRows(families=families, attempt=attempt, sequence=sequence, version=version, position=position)
             return await _retried(lambda: pool.call(call, Rows, STEP_MS), once=not sequence)
 
         rows = await fetch(0)

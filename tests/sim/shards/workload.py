@@ -16,13 +16,14 @@ from random import Random
 from falconq_cluster.config.shards import FIRST_SHARD
 from falconq_cluster.machine.commands.directory import FIRST, ChangeDirectory, Home
 from falconq_cluster.machine.machine import Machine
+from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.storage.store import Reader
 from tests.sim.clients.publishers import Clients
 from tests.sim.clients.workload import Workload, ignore
 from tests.sim.faults.member_changes import MemberChanges
 from tests.sim.faults.nemesis import Nemesis
 from tests.sim.profiles import QUIET, Profile
-from tests.sim.shards.groups import Group, Groups, begin, until
+from tests.sim.shards.groups import Group, Groups, begin, state_of, until
 from tests.sim.shards.ledger import Ledger
 from tests.sim.world.cluster import Host
 from tests.sim.world.loop import Socket
@@ -197,6 +198,8 @@ class ShardClients(Workload):
         body = {"from": source.name, "families": [family]}
         begun = await groups.request(self._host(), "POST", f"/v1/shards/{name}/split", body)
         hosts = [host for host in source.live_hosts() if host.node.is_serving]
+        # The new shard runs this release, which can't restore a backup of the next one.
+        hosts = [host for host in hosts if state_of(host).cluster.version <= LATEST_VERSION]
         if begun.is_done and hosts and random.random() < 0.8:
             self._inject_faults(groups.start(name, 1, backup_of=random.choice(hosts)))
             await groups.request(self._host(), "POST", f"/v1/shards/{name}/accept", {"force": True})
