@@ -201,7 +201,7 @@ def check(
         as_json=as_json,
         text=f"{'the backup' if file == STANDARD_STREAM else file} is intact: cluster {head.cluster_id} up to index "
         f"{head.index}, written by {head.node}, {checked.pairs_count} keys, cluster version {checked.version}, "
-        f"digest {checked.digest.hex()}\nIt holds {shard}.{splits}",
+        f"digest {checked.digest.hex()}. It holds {shard}.{splits}",
     )
 
 

@@ -99,7 +99,8 @@ def test_the_images_commands_read_standard_input(cluster):
         echo '{"topics": {"f0.piped": {}}}' | falconq apply --file - --yes
         echo '"piped"' | falconq publish f0.piped --file -
         falconq cluster backup - --shard shard-0 | falconq backup check -"""
-    assert "the backup is intact" in cluster.k("exec", "falconq-0", "--", "sh", "-ec", script)
+    output = cluster.k("exec", "falconq-0", "--", "sh", "-ec", script)
+    assert re.search(r"the backup is intact: .* digest [0-9a-f]+\. It holds shard-0", output), output
     assert cluster.messages("f0.piped") == ["piped"]
 
 
