@@ -34,6 +34,7 @@ def start_idle_pod(namespace: str, name: str, **spec: object) -> None:
     """Starts a pod of the nodes' image in which the tests run commands."""
     until("the namespace has its service account", lambda: items(namespace, "serviceaccounts"))
     container = {"name": name, "image": image(), "imagePullPolicy": "IfNotPresent", "command": ["sleep", "14400"]}
+    container["resources"] = {"requests": {"cpu": "20m"}}  # Without a request, it would starve beside the nodes.
     spec |= {"containers": [container], "terminationGracePeriodSeconds": 1}
     pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}
     kubectl("-n", namespace, "create", "-f", "-", stdin=json.dumps(pod))

@@ -62,7 +62,7 @@ def test_two_releases_and_a_subchart_share_a_namespace_and_nothing_else(reader):
     assert len({reader.secret(f"{name}-admin-token", "token") for name in names}) == len(names)
 
     before = secrets_of(reader)
-    reader.run("helm uninstall two -n falconq --cascade=foreground --wait")
+    reader.run(block(GUIDE, "helm uninstall").replace("uninstall falconq", "uninstall two"))
     reader.run(install_two)
     assert [reader.messages("orders", f"{name}-0") for name in names] == [[name] for name in names]
     assert secrets_of(reader) == before

@@ -28,10 +28,15 @@ def relayed():
     return sum(map(float, re.findall(r"^falconq_relayed_requests_total\\S* (\\S+)", text, re.M)))
 
 with Client(url, token=os.environ["FALCONQ_TOKEN"], ca_file=ca_file) as client:
-    before = relayed()
-    for number in range(50):
-        client.publish("f1.direct", number)
-    print(int(relayed() - before))
+    # The client goes direct after a probe. If that times out on a busy machine, it tries again a minute later.
+    for _ in range(300):
+        before = relayed()
+        for number in range(5):
+            client.publish("f1.direct", number)
+        print(count := int(relayed() - before))
+        if count == 0:
+            break
+        time.sleep(1)
 """
 
 
@@ -163,8 +168,8 @@ def test_prometheus_gets_a_token_and_clients_of_another_namespace_go_straight_to
     secured.run(block(GUIDE, "falconq-metrics-token"))
     url = f"https://falconq-0.falconq-peers.{secured.namespace}.svc:8080"
     token = secured.secret("falconq-metrics-token", "token")
-    relayed = int(kubectl(*secured.in_client("python", "-c", COUNT_RELAYED, url, token)))
-    assert relayed in (range(1, 25) if secured.has_shards else [0])
+    relayed = list(map(int, kubectl(*secured.in_client("python", "-c", COUNT_RELAYED, url, token)).split()))
+    assert (relayed[0] > 0, relayed[-1]) == (secured.has_shards, 0)
 
 
 def test_an_interrupted_rotation_continues_and_keeps_every_shard_and_the_sqs_keys(secured):
