@@ -68,6 +68,7 @@ ERROR_CODES: dict[str, ErrorCode] = _codes(
     ErrorCode("delayed_full", 429, "Too many messages are delayed", is_retryable=True),
     ErrorCode("leases_full", 429, "The consumer has too many messages in flight", is_retryable=True),
     ErrorCode("attempts_full", 429, "Too many attempts are remembered", is_retryable=True),
+    ErrorCode("schedule_not_found", 404, "The schedule does not exist"),
     ErrorCode("topic_full", 429, "The topic is full", is_retryable=True),
     ErrorCode("disk_low", 429, "The cluster has no room for new messages", is_retryable=True),
     ErrorCode("quota_exceeded", 429, "A quota is used up", is_retryable=True),

@@ -132,6 +132,17 @@ class ScheduledReleased(msgspec.Struct, frozen=True, gc=False):
     """A ReleaseScheduled was applied."""
 
 
+class ScheduleChanged(msgspec.Struct, frozen=True, gc=False):
+    """A schedule was set, paused or resumed, so the next run of all may be earlier."""
+
+
+class SchedulesRan(msgspec.Struct, frozen=True, gc=False):
+    """A RunDueSchedules was applied."""
+
+    runs: tuple[tuple[str, str, int, int], ...]
+    """The topic, name, `RunOutcome` and number of missed runs of each that took effect."""
+
+
 class OriginOpened(msgspec.Struct, frozen=True, gc=False):
     """A node has a new epoch. If the nonce is not its latest one, the node opens its origin again."""
 
@@ -166,6 +177,8 @@ Event = (
     | MessagesExpired
     | Scheduled
     | ScheduledReleased
+    | ScheduleChanged
+    | SchedulesRan
     | OriginOpened
     | MembersChanged
     | DirectoryChanged

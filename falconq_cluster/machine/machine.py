@@ -42,6 +42,13 @@ from falconq_cluster.machine.commands.deliver import (
 from falconq_cluster.machine.commands.directory import ChangeDirectory, CopyDirectory, DeleteForeign, PlaceFamily
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveFromQueue, RedriveMessage
 from falconq_cluster.machine.commands.imports import ExpectFamilies, FinishImport, ImportRows
+from falconq_cluster.machine.commands.schedules import (
+    DeleteSchedule,
+    PauseSchedule,
+    RunDueSchedules,
+    RunSchedule,
+    SetSchedule,
+)
 from falconq_cluster.machine.commands.sqs import QueueCommand
 from falconq_cluster.machine.commands.topics import (
     ApplyRetention,
@@ -75,6 +82,7 @@ from falconq_cluster.machine.operations.leases.pull_and_settle import lease_each
 from falconq_cluster.machine.operations.members import change_record
 from falconq_cluster.machine.operations.pull import pull
 from falconq_cluster.machine.operations.retention import apply_retention, purge
+from falconq_cluster.machine.operations.schedules import manage_schedule, run_due
 from falconq_cluster.machine.operations.sqs.moves import redrive_from_queue
 from falconq_cluster.machine.operations.sqs.queues import manage_queue
 from falconq_cluster.machine.operations.stream import open_stream
@@ -332,6 +340,10 @@ def _apply_operation(tx: Transaction, operation: AnyOperation) -> Result:
             return manage_directory(tx, operation)
         case ExpectFamilies() | ImportRows() | FinishImport():
             return manage_import(tx, operation)
+        case SetSchedule() | DeleteSchedule() | PauseSchedule() | RunSchedule():
+            return manage_schedule(tx, operation)
+        case RunDueSchedules():
+            run_due(tx, operation)
         case Expire():
             expire(tx, operation)
         case ReleaseScheduled():

@@ -75,6 +75,10 @@ LINK_LAST_VERSION = 9
 """A topic's settings are checked before the shard of its dead-letter topic, so a refused request moves no family."""
 FAMILY_MOVES_VERSION = 9
 """A shard can import a family of topics from another one, and leases don't run out while a family is fenced."""
+RATES_VERSION = 9
+"""A consumer can limit the rate of its deliveries, in total and for each key."""
+SCHEDULES_VERSION = 9
+"""A topic can have schedules, which publish a message at recurring times."""
 UNGROUPED_ORDER_VERSION = 9
 """In a fair SQS queue, messages without a group go before later messages."""
 PARTIAL_MOVES_VERSION = 9

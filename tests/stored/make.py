@@ -36,9 +36,11 @@ from falconq_cluster.machine.commands.consumers import (
     DeleteConsumer,
     Ordering,
     PauseConsumer,
+    Rate,
     Redrive,
     SetBatchingConsumer,
     SetConsumer,
+    SetRatedConsumer,
     Start,
     StartKind,
 )
@@ -76,6 +78,7 @@ from falconq_cluster.machine.commands.directory import (
 )
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveMessage
 from falconq_cluster.machine.commands.imports import ExpectFamilies, FinishImport, ImportRows, MovedTopic
+from falconq_cluster.machine.commands.schedules import DueRun, RunDueSchedules, ScheduleOptions, SetSchedule, Timing
 from falconq_cluster.machine.commands.sqs import (
     CancelMove,
     DeleteQueue,
@@ -243,6 +246,10 @@ def commands(disk_id: str) -> list[list[AnyOperation]]:
         [Settle(0, "failing", "c", [SettleItem(SettleKind.RELEASE, 0, 1, NONCE, 60_000)])],
         [SetFairTopic(0, "turns", 0, False, TopicSettings(), fairness="key")],
         [*(append("turns", *"0123456789012", key=key) for key in "ab"), lease("turns", "large", 21)],
+        [append("rated", "101", "102", key="a")],
+        [SetRatedConsumer(0, "rated", "c", ConsumerSettings(), rate=Rate(9, 1000, 5), key_rate=Rate(1, 60_000))],
+        [lease("rated", "c", 2)],
+        [SetSchedule(0, "rated", "nightly", Timing("0 3 * * *", "UTC"), ScheduleOptions(), b"m", START_MS, 10)],
         [SetTopic(0, "straggler", 0, is_change=False, given=TopicSettings(retention=Retention(acked=True)))],
         [append("straggler", "95", "96", "97"), append("straggler", "98"), lease("straggler", "c", 4)],
         [AckRanges(0, "straggler", "c", [LeaseRange(0, 1, 3, NONCE)])],
@@ -296,6 +303,10 @@ def _import(machine: Machine) -> Iterator[bytes]:
 
 def _erasure(machine: Machine) -> Iterator[bytes]:
     """Yields the last entries, which depend on the state that the others leave."""
+    row = machine.state.topics["rated"].schedules["nightly"]
+    run = DueRun("rated", "nightly", row.version, row.next_ms, START_MS + 10**10, 2, Part(0, 0, 1, records("103")))
+    command = Command("", 0, 0, [RunDueSchedules([run])])
+    yield encode_entry(encode_command(command), machine.log_time_ms, machine.elapsed_ms)
     yield from _import(machine)
     for scan in (partial(trim_now, machine, ["gaps"]), partial(remove_settled_now, machine, "straggler")):
         command = Command("", 0, 0, [scan(machine.log_time_ms)])

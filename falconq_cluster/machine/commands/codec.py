@@ -57,6 +57,7 @@ from falconq_cluster.machine.commands.deliver import (
 from falconq_cluster.machine.commands.directory import DirectoryOperation
 from falconq_cluster.machine.commands.edit import EditOperation, MessageChanged
 from falconq_cluster.machine.commands.imports import ImportOperation
+from falconq_cluster.machine.commands.schedules import RunDueSchedules, ScheduleOperation, ScheduleSet
 from falconq_cluster.machine.commands.sqs import SqsOperation
 from falconq_cluster.machine.commands.topics import (
     ApplyRetention,
@@ -101,6 +102,7 @@ ClientOperation = (
     | MemberOperation
     | DirectoryOperation
     | ImportOperation
+    | ScheduleOperation
     | SqsOperation
 )
 """Asked for by clients; these expire, and each says its size and the keys it may write."""
@@ -116,6 +118,7 @@ NodeOperation = (
     | ApplyRetention
     | ApplyRetentionWithGaps
     | RemoveSettled
+    | RunDueSchedules
     | Expire
     | ReleaseScheduled
     | WithinCapacity
@@ -155,6 +158,7 @@ Result = (
     | LeaseSettled
     | TopicResult
     | ConsumerResult
+    | ScheduleSet
     | Done
 )
 

@@ -10,7 +10,7 @@ import msgspec
 from falconq_cluster.machine.commands.base import KeysWritten, Operation, TopicRequest
 from falconq_cluster.machine.commands.deliver import LEASE_BYTES, OpenStream, StreamOpened
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.versions import KEY_QUEUES_VERSION
+from falconq_cluster.machine.versions import KEY_QUEUES_VERSION, RATES_VERSION
 
 _MOVED_MAX = MachineLimits().move_count_max
 _PARTITIONS_MAX = MachineLimits().partitions_per_topic_max
@@ -107,6 +107,27 @@ class SetBatchingConsumer(SetConsumer, frozen=True, kw_only=True, tag=46):
         return cls(**msgspec.structs.asdict(change), messages_per_key=messages_per_key)
 
 
+class Rate(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A limit of deliveries. It is no limit if `messages` is 0."""
+
+    messages: int = 0
+    per_ms: int = 0
+    burst: int = 0
+    """The most deliveries at once after a pause. With 0, that is one, or those of a tenth of a second."""
+
+
+NO_RATE = Rate()
+
+
+class SetRatedConsumer(SetConsumer, frozen=True, kw_only=True, tag=121):
+    """A `SetConsumer` with the settings that came later. None keeps a setting's value."""
+
+    since: ClassVar[int] = RATES_VERSION
+    messages_per_key: int | None = None
+    rate: Rate | None = None
+    key_rate: Rate | None = None
+
+
 class DeleteConsumer(TopicRequest, frozen=True, tag=23):
     """Delete a consumer; its leases and cursors are erased later (P12)."""
 
@@ -180,7 +201,7 @@ def with_consumer_settings(config: ConsumerConfig, given: ConsumerSettings) -> C
     return msgspec.structs.replace(config, **values)
 
 
-ConsumerOperation = SetConsumer | SetBatchingConsumer | DeleteConsumer | Seek | PauseConsumer
+ConsumerOperation = SetConsumer | SetBatchingConsumer | SetRatedConsumer | DeleteConsumer | Seek | PauseConsumer
 QueueOperation = OpenStream | Redrive
 
 

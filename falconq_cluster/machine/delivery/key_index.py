@@ -1,7 +1,8 @@
 """Indexing: a consumer sorts the messages of its topic into key queues, a bounded number with each entry (P12).
 
-A consumer has an index while it is ordered, or its topic has `fairness` or `maxInFlightPerKey`. Appends and pulls keep
-the index current. The leader's Expire continues whatever they leave, such as the backlog of a new consumer.
+A consumer has an index while it is ordered or has `ratePerKey`, or its topic has `fairness` or `maxInFlightPerKey`.
+Appends and pulls keep the index current.
+The leader's Expire continues whatever they leave, such as the backlog of a new consumer.
 
 Rules:
 - The partitions of a level are read in the order of log time, the lower partition first. A key only ever moves to a
@@ -48,7 +49,7 @@ RUNS_PER_ROW = 16
 
 def is_keyed(state: State, topic: TopicState, consumer: ConsumerState) -> bool:
     """Whether the consumer's pulls take new messages from key queues."""
-    is_wanted = consumer.config.ordering is not Ordering.NONE or topic.fairness != NO_FAIRNESS
+    is_wanted = consumer.config.ordering is not Ordering.NONE or topic.fairness != NO_FAIRNESS or consumer.has_key_rate
     return is_wanted and state.cluster.version >= KEY_QUEUES_VERSION
 
 
@@ -81,7 +82,7 @@ def update_index(tx: Transaction, topic: TopicState, consumer: ConsumerState) ->
         if _must_pass(level, cursor):
             pass_taken(tx, topic, consumer, partition, number)
     if consumer.key_index is not None and consumer.key_index.number and _is_obsolete(tx.state, topic, consumer, levels):
-        _drop(tx, topic, consumer, levels)
+        drop_index(tx, topic, consumer)
     left = [0] * len(topic.config.levels)
     if not is_keyed(tx.state, topic, consumer):
         if consumer.key_index is not None and not any(cursor.taken_count for *_, cursor in levels):
@@ -122,7 +123,8 @@ def open_index(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> K
 def erase_index(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> None:
     """Has the rows of the consumer's key queues erased later (P12)."""
     index = consumer.key_index
-    if index is not None and (index.count or any(line.queued_count for line in consumer.retries)):
+    has_timers = consumer.rates is not None and consumer.rates.first_rest is not None
+    if index is not None and (index.count or has_timers or any(line.queued_count for line in consumer.retries)):
         number = tx.next_number()
         tx.state.deletions[number] = deletion = Deletion(topic.number, b"", index.number)
         tx.put(keys.deletion_key(number), deletion.row())
@@ -135,7 +137,7 @@ def take_out_of_turn(
     """Settles an undelivered message of this level without a pull. An index that names it is built again."""
     level, cursor = partition.levels[number], consumer.cursors_of(partition)[number]
     if is_indexed(cursor, ordinal):
-        _drop(tx, topic, consumer, list(_levels(topic, consumer)))
+        drop_index(tx, topic, consumer)
     elif consumer.key_index is None:
         consumer.key_index = KeyIndex()  # The leader moves a cursor past taken messages only if there is an index.
         tx.consumer_changed(topic, consumer)
@@ -168,13 +170,16 @@ def _is_obsolete(state: State, topic: TopicState, consumer: ConsumerState, level
     return index is None or index.count > 2 * sum(cursor.left_count(level) for _, _, level, cursor in levels)
 
 
-def _drop(tx: Transaction, topic: TopicState, consumer: ConsumerState, levels: Sequence[_Level]) -> None:
+def drop_index(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> None:
+    """Drops the consumer's key queues, so that they are built again."""
     erase_index(tx, topic, consumer)
+    if consumer.rates is not None:
+        consumer.rates.first_rest = None
     consumer.key_index = KeyIndex()
     consumer.retries = [RetryLine(line.count, line.first, unsorted=line.first) for line in consumer.retries]
     consumer.forget_empty_retries()
     tx.consumer_changed(topic, consumer)
-    for partition, _, _, cursor in levels:
+    for partition, _, _, cursor in _levels(topic, consumer):
         if cursor.indexed is not None:
             cursor.indexed = None
             tx.cursors_changed(topic, consumer, partition.number)

@@ -9,6 +9,7 @@ Rules (P16):
 - A queue is *parked*, outside the ring, while its key may not have another message in flight. A message of that key
   that leaves flight puts it back at the ring's end.
 - A queue of an ordered key is also parked while the key has a more urgent one.
+- All queues of a key that has used up its delivery rate are parked until its timer (machine/delivery/rates.py).
 - Due retries wait in a second queue of their key, and share the turns of the first (machine/delivery/retry_index.py).
 - Queues are only an index. They may name messages that were trimmed, cancelled or consumed since; a turn skips those.
 """
@@ -76,12 +77,14 @@ class KeyQueues:
     def may_deliver(self, entry: KeyEntry, queue: KeyQueue) -> bool:
         """Whether the key belongs in the ring of this level: it has a due retry, or a new message and room for it."""
         if entry.retries and entry.retry_queue(queue.level) is not None:
-            return True
+            return not entry.is_resting
         return queue.count > 0 and self.room(entry, queue) > 0
 
     def room(self, entry: KeyEntry, queue: KeyQueue) -> int:
         """Returns how many new messages the queue may put in flight now."""
         limit, in_flight = self.index.in_flight_max, self._consumer.in_flight
+        if entry.is_resting:
+            return 0
         if not self.is_ordered(entry.key):
             return max(limit - self.unsettled_count(entry.key), 0) if limit else UNLIMITED
         if queue is not entry.queues[-1] or not queue.count or self.unsettled_count(entry.key):
@@ -109,7 +112,7 @@ class KeyQueues:
         if retries is None:
             insort(entry.retries, retries := KeyQueue(level + RETRY_LEVELS, 0, b""), key=_LEVEL)
         self._add_runs(entry, retries, RUN.pack(due[1], due[2], 0, 1, 0, 0, due[0], 0), 1)
-        if not (queue := self._queue(entry, level)).next_key:
+        if not (queue := self._queue(entry, level)).next_key and not entry.is_resting:
             self._link(entry, queue)
 
     def remove_retry(self, entry: KeyEntry, retries: KeyQueue) -> None:
@@ -207,7 +210,7 @@ class KeyQueues:
 
     def drop_if_empty(self, entry: KeyEntry, queue: KeyQueue) -> None:
         """Deletes a queue outside the ring if it has no messages."""
-        if not queue.count:
+        if not queue.count and entry.retry_queue(queue.level) is None:
             entry.queues.remove(queue)
             self.wake(entry)
 

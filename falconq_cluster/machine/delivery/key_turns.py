@@ -20,6 +20,7 @@ from falconq_cluster.machine.delivery.consumers import note_expired
 from falconq_cluster.machine.delivery.key_index import update_index
 from falconq_cluster.machine.delivery.key_queues import NO_KEY, UNLIMITED, KeyQueues
 from falconq_cluster.machine.delivery.queue import Room, Taken
+from falconq_cluster.machine.delivery.rates import KeyRates
 from falconq_cluster.machine.delivery.retries import stored_retry
 from falconq_cluster.machine.delivery.retry_index import has_unsorted, sort_due, with_key
 from falconq_cluster.machine.delivery.taken import PAGE_STEPS, TakenBits, pass_taken
@@ -73,6 +74,9 @@ class KeyTurns:
         self._unindexed = update_index(tx, topic, consumer)
         if consumer.retries:
             sort_due(tx, topic, consumer)
+        self.rates = KeyRates(tx, topic, consumer) if consumer.has_key_rate else None
+        if self.rates is not None:
+            self.rates.run_timers(room.count_left)
         self._serves_ungrouped = (
             topic.is_queue(consumer.name)
             and consumer.config.ordering is Ordering.NONE
@@ -151,7 +155,9 @@ class KeyTurns:
         retries, bit = entry.retry_queue(level) if entry.retries else None, 1 << level
         fresh_max = queues.room(entry, queue) if queue.count else 0
         open_count = self._consumer.open_turns.pop(level, 0)
-        if retries is not None and not (fresh_max and entry.retried_levels & bit):
+        if self.rates is not None and (entry.is_resting or not self.rates.allowed_count(entry.key)):
+            count, keeps_turn = 0, False
+        elif retries is not None and not (fresh_max and entry.retried_levels & bit):
             count = self._take_retry(entry, retries, level, count_max)
             entry.retried_levels |= bit if count else 0
             keeps_turn = not count and queues.may_deliver(entry, queue)  # Its retry was gone.
@@ -161,7 +167,10 @@ class KeyTurns:
             keeps_turn = level in self._consumer.open_turns
             if count:
                 entry.retried_levels &= ~bit
-        if not keeps_turn and (count or not room.is_full):
+        if self.rates is not None:
+            self.rates.rest_if_exhausted(entry)
+        if entry.is_resting or (not keeps_turn and (count or not room.is_full)):
+            self._consumer.open_turns.pop(level, 0)
             queues.end_turn(entry, queue)
         if not count:
             work.steps_left -= PAGE_STEPS
@@ -225,6 +234,8 @@ class KeyTurns:
     def _take_from(self, entry: KeyEntry, queue: KeyQueue, count_max: int) -> int:
         """Takes up to `count_max` messages from the front of the queue, and skips those that are gone."""
         tx, topic, room, taken_count = self._tx, self._topic, self._room, 0
+        if self.rates is not None:
+            count_max = min(count_max, self.rates.allowed_count(entry.key))
         while queue.count and taken_count < count_max and room.fresh_left > 0 and not room.is_full:
             partition, offset, ordinal, count, base, size, stamp_ms, expires_ms = RUN.unpack_from(queue.head)
             level = topic.partitions[partition].levels[queue.level]
@@ -252,6 +263,8 @@ class KeyTurns:
             tx.key_work.steps_left -= 1
             if tx.key_work.steps_left < 1:
                 break
+        if self.rates is not None and taken_count:
+            self.rates.charge(entry.key, taken_count)
         return taken_count
 
     def _mark(self, partition: int, number: int, ordinal: int, count: int) -> None:

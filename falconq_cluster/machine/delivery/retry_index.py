@@ -49,16 +49,24 @@ class _Sorting:
     def __init__(self, tx: Transaction, topic: TopicState, consumer: ConsumerState) -> None:
         self._tx, self._topic, self._consumer = tx, topic, consumer
         self._queues = KeyQueues(tx.key_store, topic, consumer, open_index(tx, topic, consumer))
-        self._keys: dict[bytes, list[bytes | None]] = {}
-        """The keys of the messages of each record batch that was read."""
+        self._finder = KeyFinder(tx, topic)
 
     def add(self, priority: int, due: DueRetry) -> None:
         self._tx.sorts_left -= 1
         held = stored_retry(self._tx.key_store.rows, self._topic, self._consumer, *due[1:])
         if held is not None:
-            self._queues.append_retry(self._queues.entry(self._key_of(held)), priority, due)
+            self._queues.append_retry(self._queues.entry(self._finder.key_of(held)), priority, due)
 
-    def _key_of(self, held: InFlightMessage) -> bytes:
+
+class KeyFinder:
+    """Finds the key hashes of delivered messages."""
+
+    def __init__(self, tx: Transaction, topic: TopicState) -> None:
+        self._tx, self._topic = tx, topic
+        self._keys: dict[bytes, list[bytes | None]] = {}
+        """The keys of the messages of each record batch that was read."""
+
+    def key_of(self, held: InFlightMessage) -> bytes:
         tx, row = self._tx, held.row
         level = self._topic.partitions[held.partition].levels[row.level]
         if row.order_key or row.key_hash:

@@ -19,15 +19,25 @@ from heapq import heappop, heappush
 from math import gcd
 
 import msgspec
+from msgspec.structs import replace
 
 from falconq_cluster.machine.commands.consumers import Ordering
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, Range
-from falconq_cluster.machine.delivery.consumers import drop_if_expired, drop_if_trimmed, leave_run, note_ranges
+from falconq_cluster.machine.delivery.consumers import (
+    add_in_flight,
+    drop_if_expired,
+    drop_if_trimmed,
+    leave_run,
+    note_ranges,
+)
+from falconq_cluster.machine.delivery.failures import count_failures
 from falconq_cluster.machine.delivery.key_index import is_keyed, update_index
 from falconq_cluster.machine.delivery.key_turns import KeyTurns
 from falconq_cluster.machine.delivery.ordering import OrderingGate
 from falconq_cluster.machine.delivery.queue import Queue, Room, Taken
 from falconq_cluster.machine.delivery.retries import first_due, recall
+from falconq_cluster.machine.delivery.retry_index import KeyFinder
+from falconq_cluster.machine.events import InFlightChanged
 from falconq_cluster.machine.format.keys import KEY_HASH_BYTES
 from falconq_cluster.machine.state.key_holders import is_ranked
 from falconq_cluster.machine.state.leases_in_flight import InFlightMessage, Phase
@@ -152,7 +162,7 @@ def _shares(config: TopicConfig) -> list[int]:
 class _Choice:
     """The state of one pull's choice."""
 
-    __slots__ = ("asked", "consumer", "cursors", "demand", "gate", "room", "taken", "topic", "turns", "tx")
+    __slots__ = ("asked", "consumer", "cursors", "demand", "finder", "gate", "room", "taken", "topic", "turns", "tx")
 
     def __init__(self, tx: Transaction, topic: TopicState, consumer: ConsumerState, demand: Demand) -> None:
         self.tx, self.topic, self.consumer, self.demand = tx, topic, consumer, demand
@@ -162,6 +172,7 @@ class _Choice:
         self.gate: OrderingGate | None = None
         self.turns: KeyTurns | None = None
         if demand.fresh_max is not None and is_keyed(tx.state, topic, consumer):
+            self.finder = KeyFinder(tx, topic)
             self.turns = KeyTurns(
                 tx,
                 topic,
@@ -291,7 +302,7 @@ class _Choice:
         if held.is_stored:
             held = recall(self.tx, self.topic, self.consumer, held)
             self.room.fresh_left -= 1
-        if self._drop_if_gone(held) or not self._redeliver(held):
+        if self._drop_if_gone(held) or not self._redeliver(held, may_postpone=True):
             return 0
         if self.turns is None or not is_ranked(held.row.order_key):
             return 1
@@ -320,11 +331,29 @@ class _Choice:
             self.room.take(1, 1)
         return is_gone
 
-    def _redeliver(self, held: InFlightMessage) -> bool:
-        """Take the message if it fits."""
-        row, position = held.row, (held.partition, held.offset)
+    def _postpone(self, held: InFlightMessage, until_ms: int) -> None:
+        """Sends a message that was to go out of turn, such as a released one, to the retries of its key."""
+        row = held.row
+        count_failures(self.tx, self.topic, self.consumer, bool(row.nonce))
+        later = replace(row, nonce=b"", until_ms=until_ms, failed_count=row.failed_count + bool(row.nonce))
+        later = replace(later, is_postponed=True, is_blocked=False, number=0, stream_before=None)
+        add_in_flight(self.tx, self.topic, self.consumer, (held.partition, held.offset), later)
+        self.tx.events.append(InFlightChanged(self.topic.name, self.consumer.name))
+        self.tx.key_work.steps_left -= 1
+        self.room.is_full = self.tx.key_work.steps_left < 1
+
+    def _redeliver(self, held: InFlightMessage, *, may_postpone: bool = False) -> bool:
+        """Take the message if it fits, and the rate of its key allows it."""
+        row, position, key = held.row, (held.partition, held.offset), b""
+        rates = None if self.turns is None else self.turns.rates
+        if rates is not None and not rates.allowed_count(key := self.finder.key_of(held)):
+            if may_postpone:
+                self._postpone(held, rates.allowed_ms(key))
+            return False
         if not self.room.take(1, row.size_bytes):
             return False
+        if rates is not None:
+            rates.charge(key, 1)
         if not leave_run(self.tx, self.topic, self.consumer, position):
             self.consumer.in_flight.take(held)
         self.taken.returned[position] = row

@@ -26,11 +26,16 @@
     38 topic number, consumer number, priority, time, position   due key of a stored retry
     39 topic number, consumer number, key hash                   tally of the stored retries of one key
     3a topic number, consumer number                             the last errors of the consumer's workers
+    3b topic number, consumer number, key hash                   what a key has used of its delivery rate
+    3c topic number, consumer number, time, key hash             timer after which that row may be deleted
+    3d topic number, index number, time, key hash                timer after which a key may deliver again
     40 due time, topic number, log index, first number, count    due scheduled messages: topic name, size
     41 topic number, log index, first number, count, due time    scheduled messages
     42 topic number, log index, first number, count              position of messages that entered with existing ids
     43 topic number, partition, level, offset, consumer number   message that the consumer dead-lettered
     44 topic number, due key                                     due key that was reached while its topic was copied
+    50 topic number, schedule name                               schedule: its times, and its last and next run
+    51 topic number, schedule name                               the message of a schedule
     60 topic number, generation, 00 and key or 01 and producer   deduplicated append and its result
     61 topic number                                              generations of its deduplicated appends
     68 deletion number                                           topic or consumer being erased
@@ -73,17 +78,23 @@ RETRY = b"\x37"
 RETRY_DUE = b"\x38"
 RETRY_TALLY = b"\x39"
 ERRORS = b"\x3a"
+KEY_USAGE = b"\x3b"
+USAGE_TIMER = b"\x3c"
+REST_TIMER = b"\x3d"
 DUE = b"\x40"
 DELAYED = b"\x41"
 PLACED = b"\x42"
 DEAD_LETTERED = b"\x43"
 PARKED = b"\x44"
+SCHEDULE = b"\x50"
+SCHEDULE_MESSAGE = b"\x51"
 DEDUPE = b"\x60"
 GENERATIONS = b"\x61"
 DELETION = b"\x68"
 
 OF_RETRIES = (RETRY, RETRY_DUE, RETRY_TALLY, ERRORS)
-OF_VERSION_9 = (*OF_RETRIES, PARKED)
+OF_RATES = (KEY_USAGE, USAGE_TIMER, REST_TIMER)
+OF_VERSION_9 = (*OF_RETRIES, *OF_RATES, PARKED, SCHEDULE, SCHEDULE_MESSAGE)
 OF_TOPICS = (
     PARTITION,
     CONSUMER,
@@ -98,10 +109,13 @@ OF_TOPICS = (
     KEY_PAGE,
     KEY_SIZE,
     *OF_RETRIES,
+    *OF_RATES,
     DELAYED,
     PLACED,
     DEAD_LETTERED,
     PARKED,
+    SCHEDULE,
+    SCHEDULE_MESSAGE,
     DEDUPE,
     GENERATIONS,
 )
@@ -110,7 +124,7 @@ OF_TOPICS = (
 Not DUE: those keys are deleted when they are due, even if the topic is gone.
 """
 
-OF_CONSUMERS = (CURSOR, ATTEMPT, LEASE, LEASE_RUN, TAKEN, KEY_QUEUE, KEY_PAGE, KEY_SIZE, *OF_RETRIES)
+OF_CONSUMERS = (CURSOR, ATTEMPT, LEASE, LEASE_RUN, TAKEN, KEY_QUEUE, KEY_PAGE, KEY_SIZE, *OF_RETRIES, *OF_RATES)
 """Every prefix that the numbers of a topic and of a consumer follow: the keys that outlive a consumer's deletion.
 
 A consumer's key queues have a number of their own, so that they can be erased without it.
@@ -145,6 +159,8 @@ _RETRY_DUE = struct.Struct(">QQHQIQ")
 
 DueRetry = tuple[int, int, int]
 """(elapsed time from which it is ready, partition, offset) of a stored retry."""
+Timer = tuple[int, bytes]
+"""The elapsed time and the key hash of a timer."""
 
 
 class RecordBatch(NamedTuple):
@@ -276,7 +292,7 @@ def consumer_key(topic: int, name: str) -> bytes:
 
 
 def read_consumer_key(key: bytes) -> tuple[int, str]:
-    """(topic number, consumer name)."""
+    """Returns the topic's number and the name, also of a schedule."""
     return int.from_bytes(key[1:9], "big"), key[9:].decode()
 
 
@@ -363,6 +379,22 @@ def with_due_time(key: bytes, ready_ms: int) -> bytes:
 
 def retry_tally_key(topic: int, consumer: int, key: bytes) -> bytes:
     return RETRY_TALLY + _TOPIC_THING.pack(topic, consumer) + key
+
+
+def timer_key(line: bytes, timer: Timer) -> bytes:
+    """`line` is the timer's prefix, followed by its `owner`."""
+    return line + _OFFSET.pack(timer[0]) + timer[1]
+
+
+def read_timer_key(key: bytes) -> tuple[bytes, Timer]:
+    """Returns the line and the timer."""
+    start = 1 + _TOPIC_THING.size
+    return key[:start], (_OFFSET.unpack_from(key, start)[0], key[start + _OFFSET.size :])
+
+
+def schedule_key(prefix: bytes, topic: int, name: str) -> bytes:
+    """`prefix` is SCHEDULE or SCHEDULE_MESSAGE."""
+    return prefix + topic.to_bytes(8, "big") + name.encode()
 
 
 def errors_key(topic: int, consumer: int) -> bytes:

@@ -17,11 +17,12 @@ from typing import ClassVar, TypeVar
 import msgspec
 
 from falconq_cluster.errors import CorruptionError
-from falconq_cluster.machine.commands.consumers import ConsumerConfig, Ordering
+from falconq_cluster.machine.commands.consumers import NO_RATE, ConsumerConfig, Ordering, Rate
 from falconq_cluster.machine.commands.deliver import Range
 from falconq_cluster.machine.commands.directory import CopyState, Entry
+from falconq_cluster.machine.commands.schedules import RunOutcome, ScheduleOptions, Timing
 from falconq_cluster.machine.commands.sqs import QueueConfig
-from falconq_cluster.machine.format.keys import DueRetry
+from falconq_cluster.machine.format.keys import DueRetry, Timer
 from falconq_cluster.machine.stored_settings import NO_FAIRNESS, NO_QUOTAS, Fairness, Quotas, TopicConfig
 from falconq_cluster.machine.versions import FIRST_VERSION
 
@@ -306,12 +307,14 @@ class KeyQueue(msgspec.Struct, array_like=True, gc=False):
 class KeyRow(Row, frozen=True):
     """The queues of one key, the least urgent first; from cluster version 8 on."""
 
-    later_count: ClassVar[int] = 2
+    later_count: ClassVar[int] = 3
     queues: list[KeyQueue]
     retries: list[KeyQueue] = []
     """The key's due retries, by priority. They take the turns of the queue with the same level, which always exists."""
     retried_levels: int = 0
     """Bit n is set if the key's last turn in level n went to a retry, so that a new message goes next."""
+    is_resting: bool = False
+    """Whether the key has used up its delivery rate, and takes no turns until its timer."""
 
 
 class Ring(msgspec.Struct, array_like=True, gc=False):
@@ -375,8 +378,57 @@ class ErrorsRow(Row, frozen=True):
     errors: tuple[LastError, ...]
 
 
+class UsageRow(Row, frozen=True):
+    """What was used of a delivery rate, and has not returned yet (machine/delivery/rates.py)."""
+
+    at_ms: int = 0
+    """The elapsed time of the last delivery."""
+    amount: int = 0
+    """The usage at that time, in millionths of a message."""
+
+
+class Rates(msgspec.Struct, array_like=True, gc=False):
+    """What a consumer keeps in memory of its delivery rates."""
+
+    total: Rate = NO_RATE
+    per_key: Rate = NO_RATE
+    usage: UsageRow = UsageRow()
+    """This is of the total rate. That of each key is in the store."""
+    first_rest: Timer | None = None
+    first_usage: Timer | None = None
+    """These are the earliest timers of the two kinds, or None."""
+
+
+class LastRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The latest run of a schedule."""
+
+    at_ms: int
+    """The log time at which it happened."""
+    outcome: RunOutcome
+    detail: str = ""
+    """The id of a published message, or the error code of a refusal."""
+
+
+class ScheduleRow(Row, frozen=True):
+    """A schedule, without its message. All times are log times."""
+
+    timing: Timing
+    options: ScheduleOptions
+    version: int
+    """This number changes with the timing, the options and the message."""
+    created_ms: int
+    next_ms: int
+    """This is 0 if no run follows. During a pause it is the run that was next when the pause began."""
+    is_paused: bool = False
+    last: LastRun | None = None
+    counts: tuple[int, int, int, int] = (0, 0, 0, 0)
+    """The number of runs with each `RunOutcome`, in that order."""
+    last_message: tuple[int, int, int, int] | None = None
+    """The partition, level, offset and ordinal of the last message that it has published."""
+
+
 class ConsumerRow(Row, frozen=True):
-    later_count: ClassVar[int] = 5
+    later_count: ClassVar[int] = 6
     number: int
     created_ms: int
     last_partition: int
@@ -406,6 +458,7 @@ class ConsumerRow(Row, frozen=True):
     """Deliveries that ended in a nack, a rejection or an expired lease."""
     open_turns: tuple[tuple[int, int], ...] = ()
     """Each (level, count) says how many messages are left of a key's turn that the end of a large pull cut short."""
+    rates: Rates | None = None
 
 
 class CursorPosition(Row, frozen=True):
@@ -571,7 +624,8 @@ RowT = TypeVar("RowT", bound=Row)
 
 
 def encode_row(row: Row) -> bytes:
-    if type(row) is KeyRow and not row.retries and not row.retried_levels:  # Fast path: every turn writes such a row.
+    # Fast path: every turn writes such a row.
+    if type(row) is KeyRow and not (row.retries or row.retried_levels or row.is_resting):
         return _VERSION_BYTE + _encoder.encode((row.queues,))
     if type(row) is LeaseRunRow:
         return _VERSION_BYTE + _encoder.encode((_without_later(row.lease), row.members))

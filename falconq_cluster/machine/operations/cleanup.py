@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from falconq_cluster.machine.commands.consumers import Expire
 from falconq_cluster.machine.delivery.key_index import current_index, has_index_work, is_keyed, update_index
+from falconq_cluster.machine.delivery.rates import KeyRates, has_due_timer
 from falconq_cluster.machine.delivery.repeated_pulls import forget_over, has_over
 from falconq_cluster.machine.delivery.retries import store_idle
 from falconq_cluster.machine.delivery.retry_index import has_unsorted, sort_due
@@ -25,6 +26,8 @@ from falconq_cluster.machine.versions import STORED_RETRIES_VERSION
 
 ATTEMPTS_LATE_MS = 60_000
 """Delay before Expire drops an expired attempt: a consumer that continues to pull drops it earlier by itself."""
+TIMERS_LATE_MS = 1000
+"""Expire runs the timers of key rates this late, because a waiting pull runs them by itself."""
 EXPIRED_MAX = 100
 """Consumers, and also topics, that one operation checks."""
 
@@ -36,6 +39,8 @@ def is_due(state: State, topic: TopicState, consumer: ConsumerState, elapsed_ms:
     if consumer.in_flight.has_dead_at(elapsed_ms) or is_abandoned(consumer, elapsed_ms):
         return True
     if has_over(consumer, elapsed_ms - ATTEMPTS_LATE_MS) or _has_retry_work(state, topic, consumer, elapsed_ms):
+        return True
+    if has_due_timer(consumer, elapsed_ms - TIMERS_LATE_MS):
         return True
     if not check_cost(state, topic, consumer):
         return False
@@ -99,6 +104,12 @@ def _expire_consumer(tx: Transaction, topic: TopicState, consumer: ConsumerState
         if consumer.key_index is None or not consumer.key_index.number or current_index(tx.state, topic, consumer):
             sort_due(tx, topic, consumer)
         tx.events.append(InFlightChanged(topic.name, consumer.name))
+    if has_due_timer(consumer, tx.elapsed_ms) and tx.sorts_left > 0:
+        KeyRates(tx, topic, consumer).run_timers(tx.sorts_left // 2 + 1)
+        tx.sorts_left = 0
+        tx.events.append(InFlightChanged(topic.name, consumer.name))
+    if has_due_timer(consumer, tx.elapsed_ms):
+        return True
     is_left = has_over(consumer, tx.elapsed_ms) or _has_retry_work(tx.state, topic, consumer, tx.elapsed_ms)
     return is_left or has_index_work(tx.state, topic, consumer)
 

@@ -19,25 +19,30 @@ from msgspec.structs import replace
 from falconq_cluster.machine.commands.base import Done, Refused
 from falconq_cluster.machine.commands.consumers import (
     CREATED_CONFIG,
+    NO_RATE,
     ConsumerConfig,
     ConsumerOperation,
     ConsumerSet,
     DeleteConsumer,
     Ordering,
     PauseConsumer,
+    Rate,
     Seek,
     SetBatchingConsumer,
     SetConsumer,
+    SetRatedConsumer,
     Start,
     StartKind,
     with_consumer_settings,
 )
 from falconq_cluster.machine.delivery.consumers import create_consumer, end_cursors, new_consumer, refusal_of_new
-from falconq_cluster.machine.delivery.key_index import erase_index
+from falconq_cluster.machine.delivery.key_index import drop_index, erase_index
+from falconq_cluster.machine.delivery.rates import set_rates
 from falconq_cluster.machine.events import ConsumerUnlinked, InFlightChanged
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import RecordBatch
 from falconq_cluster.machine.format.records import read_batch_header
+from falconq_cluster.machine.format.rows import Rates
 from falconq_cluster.machine.operations.topics import IN_FLIGHT_MAX, Mistake
 from falconq_cluster.machine.state.levels import Cursor, LevelState, PartitionState
 from falconq_cluster.machine.state.state import ConsumerState, Deletion, TopicState
@@ -50,6 +55,8 @@ EXPIRE_AFTER_MS_MAX = 315_360_000_000
 """Ten years."""
 MESSAGES_PER_KEY_MAX = 400
 """As many as one pull may lease."""
+RATE_MESSAGES_MAX = 1_000_000_000
+RATE_PERIOD_MS_MAX = 31 * 86_400_000
 START_MAX = (1 << 63) - 1
 
 
@@ -125,6 +132,22 @@ def per_key_mistakes(count: int) -> list[Mistake]:
     return [("messagesPerKey", f"'messagesPerKey' is {count}; it must be from 1 to {MESSAGES_PER_KEY_MAX}.")]
 
 
+def rate_mistakes(name: str, rate: Rate | None) -> list[Mistake]:
+    """Returns one sentence for each invalid field of the setting with this name."""
+    if rate is None or rate == NO_RATE:
+        return []
+    fields = [
+        ("messages", rate.messages, 1, RATE_MESSAGES_MAX),
+        ("perMs", rate.per_ms, 1, RATE_PERIOD_MS_MAX),
+        ("burst", rate.burst or 1, 1, RATE_MESSAGES_MAX),
+    ]
+    return [
+        (name, f"'{name}.{field}' is {value}; it must be from {least} to {most}.")
+        for field, value, least, most in fields
+        if not least <= value <= most
+    ]
+
+
 def start_mistakes(start: Start) -> list[Mistake]:
     """One sentence if the start position is invalid."""
     if 0 <= start.value <= START_MAX and (start.value == 0 or start.kind in (StartKind.OFFSET, StartKind.TIME)):
@@ -143,7 +166,9 @@ def _refusal_by_queue(topic: TopicState, operation: SetConsumer) -> Refused | No
     config = topic.consumers[operation.consumer].config
     if with_consumer_settings(config, replace(operation.given, in_flight_max=None)) == config:
         return None
-    text = f"consumer {operation.consumer!r} belongs to an SQS queue, so only its 'maxInFlight' can be changed"
+    text = (
+        f"consumer {operation.consumer!r} belongs to an SQS queue, so only its 'maxInFlight' and rates can be changed"
+    )
     return Refused("bad_request", f"{text}; use SetQueueAttributes")
 
 
@@ -155,9 +180,11 @@ def set_consumer(tx: Transaction, topic: TopicState, operation: SetConsumer) -> 
     config = with_consumer_settings(CREATED_CONFIG if consumer is None else consumer.config, operation.given)
     # The option ends with the ordering that it belongs to.
     per_key = 1 if consumer is None or config.ordering is Ordering.NONE else consumer.messages_per_key
-    if isinstance(operation, SetBatchingConsumer):
+    if isinstance(operation, SetBatchingConsumer | SetRatedConsumer) and operation.messages_per_key is not None:
         per_key = operation.messages_per_key
     mistakes = consumer_mistakes(config) + per_key_mistakes(per_key)
+    if isinstance(operation, SetRatedConsumer):
+        mistakes += rate_mistakes("rate", operation.rate) + rate_mistakes("ratePerKey", operation.key_rate)
     if per_key > 1 and config.ordering is Ordering.NONE:
         mistakes.append(("messagesPerKey", "'messagesPerKey' needs an ordering; set 'ordering' to key or partition."))
     if mistakes:
@@ -179,8 +206,19 @@ def set_consumer(tx: Transaction, topic: TopicState, operation: SetConsumer) -> 
             return Refused("bad_request", text)
         consumer.config, consumer.messages_per_key = config, per_key
         tx.consumer_changed(topic, consumer)
+    if isinstance(operation, SetRatedConsumer):
+        _change_rates(tx, topic, consumer, operation)
     tx.events.append(InFlightChanged(topic.name, consumer.name))
     return ConsumerSet(topic.name, consumer.name, is_new)
+
+
+def _change_rates(tx: Transaction, topic: TopicState, consumer: ConsumerState, operation: SetRatedConsumer) -> None:
+    before = consumer.rates or Rates()
+    total, per_key = operation.rate or before.total, operation.key_rate or before.per_key
+    if per_key != before.per_key and before.first_rest is not None:
+        drop_index(tx, topic, consumer)
+    if (total, per_key) != (before.total, before.per_key):
+        set_rates(tx, topic, consumer, total, per_key)
 
 
 def _seek(tx: Transaction, topic: TopicState, consumer: ConsumerState, operation: Seek) -> ConsumerSet | Refused:
@@ -195,6 +233,8 @@ def _seek(tx: Transaction, topic: TopicState, consumer: ConsumerState, operation
     moved = new_consumer(tx, topic, consumer.name, created_ms=consumer.created_ms)
     moved.config, moved.is_paused = consumer.config, consumer.is_paused
     moved.messages_per_key = consumer.messages_per_key
+    if (rates := consumer.rates) is not None:  # The usage of the keys is erased with the old number.
+        moved.rates = Rates(rates.total, rates.per_key, rates.usage)
     # An open stream continues, and no delivery number is used twice.
     moved.delivery_number, moved.stream = consumer.delivery_number, consumer.stream
     topic.consumers[consumer.name] = moved

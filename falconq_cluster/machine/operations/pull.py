@@ -12,9 +12,12 @@ from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.consumers import Ordering
 from falconq_cluster.machine.commands.deliver import Pull, Pulled, PullExisting
 from falconq_cluster.machine.delivery.consumers import create_pulled, refusal_of_pulled, used
+from falconq_cluster.machine.delivery.queue import Taken
+from falconq_cluster.machine.delivery.rates import charge_total, total_allowed
 from falconq_cluster.machine.delivery.repeated_pulls import forget_over, recalled, refusal_of_attempt, remember
 from falconq_cluster.machine.delivery.scheduler import ALL_PARTITIONS, Demand, take_next
 from falconq_cluster.machine.operations.leases.pull_and_settle import advance
+from falconq_cluster.machine.state.levels import first_undelivered
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
 
@@ -44,10 +47,28 @@ def pull(tx: Transaction, operation: Pull) -> Pulled | Refused:
     if count := consumer.unsettled_count:
         text = f"consumer {consumer.name!r} has {count} messages in flight, which consume never returns"
         return Refused("messages_in_flight", f"{text}; settle them, use pull, or seek")
-    demand = Demand(operation.partition, min(operation.count_max, tx.limits.pull_count_max), operation.bytes_max)
-    taken = take_next(tx, topic, consumer, demand)
+    taken = _take(tx, topic, consumer, operation)
     remember(tx, topic, consumer, (operation.attempt, operation.worker), taken)
     return Pulled(topic.name, consumer.name, taken.ranges, is_replay=False, start_offsets=taken.start_offsets)
+
+
+def _take(tx: Transaction, topic: TopicState, consumer: ConsumerState, operation: Pull) -> Taken:
+    count = min(operation.count_max, tx.limits.pull_count_max)
+    if consumer.rates is None:
+        return take_next(tx, topic, consumer, Demand(operation.partition, count, operation.bytes_max))
+    count = min(count, total_allowed(consumer, tx.elapsed_ms))
+    if count < 1:
+        return Taken()
+    if consumer.has_key_rate:  # The keys must take turns, since an exhausted one would stop a cursor.
+        first = topic.partitions[0]
+        start = first_undelivered(tx.reader, first, consumer.cursors_of(first))
+        count = min(count, tx.limits.lease_count_max)
+        taken = take_next(tx, topic, consumer, Demand(ALL_PARTITIONS, count, operation.bytes_max, fresh_max=count))
+        taken.start_offsets = {0: start} if len(topic.partitions) == 1 else {}
+    else:
+        taken = take_next(tx, topic, consumer, Demand(operation.partition, count, operation.bytes_max))
+    charge_total(tx, topic, consumer, sum(found.count for found in taken.ranges))
+    return taken
 
 
 def _refused_early(tx: Transaction, operation: Pull) -> Refused:
@@ -66,6 +87,9 @@ def _refusal(tx: Transaction, operation: Pull, topic: TopicState, consumer: Cons
         return Refused("bad_request", f"a pull takes at least 1 message, not {operation.count_max}")
     if consumer is not None and consumer.config.ordering is not Ordering.NONE:
         return Refused("bad_request", f"consumer {operation.consumer!r} is ordered; use pull instead of consume")
+    if consumer is not None and consumer.has_key_rate and operation.partition >= 0 and len(topic.partitions) > 1:
+        text = f"consumer {operation.consumer!r} has 'ratePerKey', so its keys take turns across all partitions"
+        return Refused("bad_request", f"{text}; consume without a partition, or use pull")
     refusal = refusal_of_attempt(tx, consumer, operation.attempt, operation.worker)
     if refusal is not None or consumer is not None:
         return refusal

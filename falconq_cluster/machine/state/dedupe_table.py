@@ -9,11 +9,11 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
 
 from falconq_cluster.machine.format.rows import DedupeRow, GenerationsRow
+from falconq_cluster.machine.state.line import Line
 
 NEVER_MS = 2**64
 """After every elapsed time."""
@@ -146,62 +146,3 @@ class DedupeTable:
     def _see_next(self) -> None:
         first = self._line.first()
         self.next_ms = NEVER_MS if first is None else first[0][0]
-
-
-ThingT = TypeVar("ThingT", bound=Hashable)
-
-Place = tuple[int, int]
-"""Sort key: (expiry, generation)."""
-
-
-class Line(Generic[ThingT]):
-    """Priority queue with updates: a heap that knows the slot of each thing."""
-
-    __slots__ = ("_heap", "_slots")
-
-    def __init__(self) -> None:
-        self._heap: list[tuple[Place, ThingT]] = []
-        self._slots: dict[ThingT, int] = {}
-        """thing -> its index in the heap."""
-
-    def __len__(self) -> int:
-        return len(self._heap)
-
-    def first(self) -> tuple[Place, ThingT] | None:
-        """The thing with the lowest sort key; None if there is none."""
-        return self._heap[0] if self._heap else None
-
-    def put(self, thing: ThingT, place: Place) -> None:
-        """Add the thing, or change its sort key."""
-        slot = self._slots.get(thing)
-        if slot is None:
-            slot = len(self._heap)
-            self._heap.append((place, thing))
-        self._settle(slot, (place, thing))
-
-    def drop(self, thing: ThingT) -> None:
-        """Remove the thing, if it is there."""
-        slot = self._slots.pop(thing, None)
-        if slot is None:
-            return
-        last = self._heap.pop()
-        if slot < len(self._heap):
-            self._settle(slot, last)
-
-    def _settle(self, slot: int, entry: tuple[Place, ThingT]) -> None:
-        """Sift the entry up or down from this slot."""
-        heap, slots = self._heap, self._slots
-        while slot and entry[0] < heap[parent := (slot - 1) >> 1][0]:
-            heap[slot] = heap[parent]
-            slots[heap[slot][1]] = slot
-            slot = parent
-        while (child := 2 * slot + 1) < len(heap):
-            if child + 1 < len(heap) and heap[child + 1][0] < heap[child][0]:
-                child += 1
-            if entry[0] <= heap[child][0]:
-                break
-            heap[slot] = heap[child]
-            slots[heap[slot][1]] = slot
-            slot = child
-        heap[slot] = entry
-        slots[entry[1]] = slot

@@ -24,6 +24,7 @@ from falconq_cluster.machine.format.rows import (
     OriginRow,
     PartitionRow,
     PauseRow,
+    ScheduleRow,
     TokenRow,
     TopicRow,
     decode_row,
@@ -94,6 +95,9 @@ def _read_topics(state: State, topics: dict[int, TopicState], scan: _Scan) -> No
         topics[number].additions[partition] = decode_row(value, AdditionRow).ends
     for key, value in scan(keys.GENERATIONS):
         state.dedupe.read(keys.read_topic_number(key), decode_row(value, GenerationsRow))
+    for key, value in scan(keys.SCHEDULE):
+        number, name = keys.read_consumer_key(key)
+        state.set_schedule(topics[number], name, decode_row(value, ScheduleRow))
     _read_consumers(scan, topics, state)
     for topic in topics.values():
         state.watch(topic)

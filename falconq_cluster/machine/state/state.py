@@ -23,8 +23,10 @@ from falconq_cluster.machine.format.rows import (
     KeyIndex,
     PauseRow,
     QueueRow,
+    Rates,
     RedriveRow,
     RetryLine,
+    ScheduleRow,
     TokenRow,
     TopicRow,
 )
@@ -33,6 +35,7 @@ from falconq_cluster.machine.state.dedupe_table import DedupeTable
 from falconq_cluster.machine.state.directory import Directory
 from falconq_cluster.machine.state.leases_in_flight import InFlight, InFlightCount
 from falconq_cluster.machine.state.levels import Cursor, PartitionState
+from falconq_cluster.machine.state.line import Line
 from falconq_cluster.machine.state.names import Named
 from falconq_cluster.machine.state.sorted_table import SortedTable
 from falconq_cluster.machine.state.sqs_queues import SqsQueues
@@ -83,9 +86,14 @@ class ConsumerState:
     retries: list[RetryLine] = field(default_factory=list)
     failed_count: int = 0
     open_turns: dict[int, int] = field(default_factory=dict)
-    """These eight are as in `rows.ConsumerRow`."""
+    rates: Rates | None = None
+    """These nine are as in `rows.ConsumerRow`."""
     idle_count: int = field(default=-1, compare=False)
     """The topic's `change_count` when the leader last found no index work. It is not stored, and only guides scans."""
+
+    @property
+    def has_key_rate(self) -> bool:
+        return self.rates is not None and self.rates.per_key.messages > 0
 
     @property
     def retry_count(self) -> int:
@@ -121,6 +129,7 @@ class ConsumerState:
             retries=tuple(self.retries),
             failed_count=self.failed_count,
             open_turns=tuple(sorted(self.open_turns.items())),
+            rates=self.rates,
         )
 
     def cursors_of(self, partition: PartitionState) -> list[Cursor]:
@@ -156,6 +165,8 @@ class TopicState:
     version: int
     """Version of the settings, unique over all topics and changes."""
     consumers: Named[ConsumerState] = field(default_factory=Named)
+    schedules: Named[ScheduleRow] = field(default_factory=Named)
+    """Change it by `State.set_schedule`."""
     delayed_bytes: int = 0
     """Of the scheduled messages, without those from before version 6."""
     delayed_count: int = 0
@@ -325,6 +336,9 @@ class State:
     """Total weight of the remembered attempts of all consumers."""
     lost_count: LostCount = field(default_factory=LostCount)
     delays: Delays = field(default_factory=Delays)
+    schedule_count: int = 0
+    next_runs: Line[tuple[str, str]] = field(default_factory=Line, compare=False)
+    """The (topic, name) of the schedules that have a next run, by its log time. The order of ties decides nothing."""
     trimmable: dict[str, None] = field(default_factory=dict)
     """Topics that may have something to trim or erase, now or later."""
 
@@ -341,6 +355,17 @@ class State:
     def shard_number(self) -> int:
         """The number of the shard that this group serves as. It is NOWHERE without shards, or before it is accepted."""
         return self.directory.own_number(self.cluster.cluster_id)
+
+    def set_schedule(self, topic: TopicState, name: str, row: ScheduleRow | None) -> None:
+        """Adds, replaces or removes a schedule."""
+        self.schedule_count += (row is not None) - (name in topic.schedules)
+        self.next_runs.drop((topic.name, name))
+        if row is None:
+            del topic.schedules[name]
+            return
+        topic.schedules[name] = row
+        if row.next_ms and not row.is_paused:
+            self.next_runs.put((topic.name, name), (row.next_ms, 0))
 
     def is_paused(self, topic: str) -> bool:
         """Whether the topic's family is fenced, so that none of its leases and consumers may expire."""
@@ -399,7 +424,7 @@ def add_consumer(state: State, topic: TopicState, name: str, row: ConsumerRow) -
     consumer.returned_levels = row.returned_levels
     consumer.messages_per_key, consumer.key_index = row.messages_per_key, row.key_index
     consumer.retries, consumer.failed_count = list(row.retries), row.failed_count
-    consumer.open_turns = dict(row.open_turns)
+    consumer.open_turns, consumer.rates = dict(row.open_turns), row.rates
     topic.retry_count += consumer.retry_count
     topic.consumers[name] = consumer
     return consumer

@@ -12,7 +12,7 @@ from itertools import islice
 
 import msgspec
 
-from falconq_cluster.machine.commands.consumers import ConsumerConfig
+from falconq_cluster.machine.commands.consumers import NO_RATE, ConsumerConfig, Rate
 from falconq_cluster.machine.delivery.consumers import USED_GRAIN_MS, in_flight_max_of, lease_ms_of
 from falconq_cluster.machine.delivery.failures import last_errors
 from falconq_cluster.machine.format.keys import OFFSET_MAX, read_retry_key, retry_key
@@ -55,6 +55,8 @@ class ConsumerView(msgspec.Struct, frozen=True, gc=False):
     """Deliveries that ended in a nack, a rejection or an expired lease."""
     errors: tuple[LastError, ...] = ()
     """The last different errors that its workers gave, the newest first."""
+    rate: Rate = NO_RATE
+    key_rate: Rate = NO_RATE
 
 
 class ConsumerViews:
@@ -196,4 +198,6 @@ def _consumer_view(reader: Reader, topic: TopicState, consumer: ConsumerState, *
         messages_per_key=consumer.messages_per_key,
         failed_count=consumer.failed_count,
         errors=last_errors(BufferedRows(reader), topic, consumer),
+        rate=NO_RATE if consumer.rates is None else consumer.rates.total,
+        key_rate=NO_RATE if consumer.rates is None else consumer.rates.per_key,
     )

@@ -14,6 +14,7 @@ import msgspec
 
 from falconq_cluster.machine.delivery.key_index import current_index, is_keyed
 from falconq_cluster.machine.delivery.key_queues import KeyQueues
+from falconq_cluster.machine.delivery.rates import total_allowed
 from falconq_cluster.machine.delivery.retries import unsettled
 from falconq_cluster.machine.delivery.taken import TakenBits
 from falconq_cluster.machine.state.key_store import KeyStore
@@ -61,7 +62,7 @@ class ConsumersPart(msgspec.Struct, frozen=True, gc=False):
     until_ms: int
     """Log time at which its lease ends, or from which it may be redelivered; otherwise 0."""
     waits_for: WaitsFor | None = None
-    """What its key makes it wait for; None unless it is ready and the consumer delivers by key."""
+    """What its key or a rate makes it wait for. It is None unless the message is ready."""
 
 
 class MessageStates:
@@ -191,6 +192,8 @@ class MessageStates:
         place = self._place
         urgent_count = self._urgent_count(consumer, place.level)
         waits_for, count = self._waiting_in_level(consumer) if urgent_count is not None else (None, None)
+        if waits_for in (None, "turn") and not total_allowed(consumer, self._elapsed_ms):
+            waits_for = "rate"
         if urgent_count is None or count is None:
             return waits_for, None
         return waits_for, urgent_count + consumer.in_flight.ready_count(place.level) + count

@@ -27,7 +27,7 @@ EXAMINED_MAX = 500
 COUNTED_MAX = 50
 """Keys, and also pages of one key, over which the messages ahead of one are counted."""
 
-WaitsFor = Literal["turn", "key_limit", "key_order"]
+WaitsFor = Literal["turn", "key_limit", "key_order", "key_rate", "rate"]
 
 
 class KeyView(msgspec.Struct, frozen=True, gc=False):
@@ -90,9 +90,11 @@ def largest_keys(reader: Reader, state: State, topic: TopicState, consumer: Cons
     by_size = reader.scan_keys(*keys.consumer_range(keys.KEY_SIZE, topic.number, index.number))
     names = [name[-keys.KEY_HASH_BYTES :] for name in islice(by_size, EXAMINED_MAX)]
     if len(names) < limit:
-        # Small keys are not listed by size. Each is in a ring, or is parked because of its messages in flight.
+        # Small keys are not listed by size. Each is in a ring, or is parked by its messages in flight or its rate.
         in_rings = (entry.key for level in range(len(index.rings)) for entry, _ in queues.in_turn(level))
-        names += islice(chain(in_rings, consumer.in_flight.holders), EXAMINED_MAX)
+        resting = reader.scan_keys(*keys.consumer_range(keys.REST_TIMER, topic.number, index.number))
+        parked = chain(consumer.in_flight.holders, (keys.read_timer_key(key)[1][1] for key in resting))
+        names += islice(chain(in_rings, parked), EXAMINED_MAX)
     entries = [entry for entry in map(queues.entry, dict.fromkeys(names)) if entry.count]
     largest = nlargest(limit, entries, key=lambda entry: entry.count)
     views = [view for entry in largest if (view := _key_view(reader, topic, queues, entry)) is not None]
@@ -119,8 +121,8 @@ def _key_view(reader: Reader, topic: TopicState, queues: KeyQueues, entry: KeyEn
 
 
 def _waits_for(queues: KeyQueues, entry: KeyEntry, queue: KeyQueue) -> WaitsFor:
-    if queues.room(entry, queue):
-        return "turn"
+    if entry.is_resting or queues.room(entry, queue):
+        return "key_rate" if entry.is_resting else "turn"
     return "key_order" if queues.is_ordered(entry.key) else "key_limit"
 
 

@@ -14,7 +14,10 @@ import msgspec
 from falconq_cluster.machine.commands.capacity import Capacity
 from falconq_cluster.machine.delivery.consumers import in_flight_max_of
 from falconq_cluster.machine.delivery.key_index import current_index
+from falconq_cluster.machine.delivery.rates import next_allowed_ms, total_allowed, waits_for_rate
 from falconq_cluster.machine.delivery.retries import due_retry_count, next_return_ms
+from falconq_cluster.machine.delivery.retry_index import has_unsorted
+from falconq_cluster.machine.format.keys import SCHEDULE_MESSAGE, schedule_key
 from falconq_cluster.machine.format.rows import TokenRow
 from falconq_cluster.machine.operations.homes import is_foreign
 from falconq_cluster.machine.operations.topics import dead_letter_count
@@ -193,7 +196,33 @@ class Views(StoredMessages):
         due_count = 0 if return_ms is None or return_ms > elapsed_ms else 1
         ready_count = _ready_count(topic, state, level_min)
         room = in_flight_max_of(topic, state) - in_flight.leased_count
-        return min(fresh_count + ready_count + due_count, max(room, due_count))
+        if (rates := state.rates) is None:
+            return min(fresh_count + ready_count + due_count, max(room, due_count))
+        if rates.first_rest is not None and rates.first_rest[0] <= elapsed_ms:
+            fresh_count = max(fresh_count, sum(self.pending(name, consumer)), 1)
+        elif rates.first_rest is not None and index is not None and not any(ring.count for ring in index.rings):
+            # All due retries that are sorted belong to resting keys.
+            ready_count = sum(in_flight.ready_counts().values()) + has_unsorted(self.state, topic, state, elapsed_ms)
+        return min(fresh_count + ready_count + due_count, max(room, due_count), total_allowed(state, elapsed_ms))
+
+    def is_rate_limited(self, name: str, consumer: str, elapsed_ms: int) -> bool:
+        """Whether a delivery rate keeps messages of the consumer back at this elapsed time."""
+        topic = self._topic(name)
+        state = None if topic is None else topic.consumers.get(consumer)
+        return topic is not None and state is not None and waits_for_rate(topic, state, elapsed_ms)
+
+    def next_allowed_ms(self, name: str, consumer: str, after_ms: int) -> int | None:
+        """Returns the first elapsed time after this one at which a rate allows a delivery that it kept back."""
+        topic = self._topic(name)
+        state = None if topic is None else topic.consumers.get(consumer)
+        if state is None or state.rates is None:
+            return None
+        times_ms = next_allowed_ms(state), 0 if state.rates.first_rest is None else state.rates.first_rest[0]
+        return min((at_ms for at_ms in times_ms if at_ms > after_ms), default=None)
+
+    def schedule_message(self, name: str, schedule: str) -> bytes | None:
+        """Returns `SetSchedule.message` of a schedule of an existing topic, or None if there is no such schedule."""
+        return self._reader.get(schedule_key(SCHEDULE_MESSAGE, self.state.topics[name].number, schedule))
 
     def full_by(self, name: str, consumer: str, level_min: int) -> tuple[int, int] | None:
         """(leased messages, their limit) when the limit alone keeps the consumer's next messages back; else None."""

@@ -30,6 +30,7 @@ from falconq_cluster.machine.commands.consumers import (
     DeleteConsumer,
     Expire,
     PauseConsumer,
+    Rate,
     Redrive,
     Seek,
     SetConsumer,
@@ -47,6 +48,7 @@ from falconq_cluster.machine.commands.deliver import (
     StreamKind,
 )
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage
+from falconq_cluster.machine.commands.schedules import RunOutcome, ScheduleOptions, Timing
 from falconq_cluster.machine.commands.sqs import QueueConfig
 from falconq_cluster.machine.commands.topics import (
     ANY_VERSION,
@@ -371,6 +373,16 @@ ROWS = [
     ),
     (rows.RetryTallyRow(2, ((0, 1), (0, 3))), "01920292920001920003"),
     (rows.ErrorsRow((rows.LastError("e", 7, 2),)), "01919193a1650702"),
+    (rows.UsageRow(7, 1_000_000), "019207ce000f4240"),
+    (rows.KeyRow([], is_resting=True), "0194909000c3"),
+    (
+        rows.ConsumerRow(1, 2, -1, rates=rows.Rates(Rate(1, 2, 3), first_rest=(4, b"k"))),
+        "01dc00110102ff9090959200000000ce240c840000c20000c4000001c09000909593010203930000009200009204c4016bc0",
+    ),
+    (
+        rows.ScheduleRow(Timing(every_ms=5), ScheduleOptions(), 1, 2, 3, last=rows.LastRun(4, RunOutcome.MISSED)),
+        "019993a0a00592c2c2010203c2930402a09400000000c0",
+    ),
     (rows.ArrivalRow(5), "019105"),
     (rows.PauseRow(7, 3), "01920703"),
     (rows.ImportsRow(9, rows.Staging(("f",), b"a", 2, -5, ((1, 4),))), "0192099591a166c4016102fb91920104"),

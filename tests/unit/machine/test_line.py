@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from falconq_cluster.machine.state.dedupe_table import Line
+from falconq_cluster.machine.state.line import Line
 
 STEPS = st.lists(st.tuples(st.sampled_from(["put", "put", "drop"]), st.integers(0, 12), st.integers(0, 5)))
 

@@ -20,6 +20,7 @@ _ROWS_WITH_TIMES: dict[bytes, type[rows.Row]] = {
     keys.LEASE_RUN: rows.LeaseRunRow,
     keys.KEY_QUEUE: rows.KeyRow,
     keys.RETRY: rows.InFlightRow,
+    keys.KEY_USAGE: rows.UsageRow,
     keys.DEDUPE: rows.DedupeRow,
     keys.GENERATIONS: rows.GenerationsRow,
 }
@@ -32,6 +33,9 @@ def translated_pair(key: bytes, value: bytes | None, topic: int, shift_ms: int) 
     key, prefix = keys.with_topic_number(key, topic), key[:1]
     if prefix == keys.RETRY_DUE:
         key = keys.with_due_time(key, keys.read_retry_due_key(key)[0] + shift_ms)
+    elif prefix in (keys.USAGE_TIMER, keys.REST_TIMER):
+        line, (at_ms, key_hash) = keys.read_timer_key(key)
+        key = keys.timer_key(line, (at_ms + shift_ms, key_hash))
     elif value is not None and prefix in _ROWS_WITH_TIMES:
         value = encode_row(_shifted(decode_row(value, _ROWS_WITH_TIMES[prefix]), shift_ms))
     elif value is not None and prefix == keys.KEY_PAGE and key[_PAGE_LEVEL] >= RETRY_LEVELS:
@@ -59,7 +63,10 @@ def _shifted(row: rows.Row, shift_ms: int) -> rows.Row:
     match row:
         case rows.ConsumerRow():
             retries = tuple(_retry_line(line, shift_ms) for line in row.retries)
-            return replace(row, used_ms=_later(row.used_ms, shift_ms), retries=retries)
+            rates = row.rates and _rates(row.rates, shift_ms)
+            return replace(row, used_ms=_later(row.used_ms, shift_ms), retries=retries, rates=rates)
+        case rows.UsageRow():
+            return replace(row, at_ms=_later(row.at_ms, shift_ms))
         case rows.AttemptRow():
             return replace(row, until_ms=row.until_ms + shift_ms, leased_until_ms=_later(row.leased_until_ms, shift_ms))
         case rows.InFlightRow():
@@ -81,6 +88,11 @@ def _shifted(row: rows.Row, shift_ms: int) -> rows.Row:
 def _in_flight(row: rows.InFlightRow, shift_ms: int) -> rows.InFlightRow:
     received = row.received and (row.received[0], row.received[1] + shift_ms)
     return replace(row, until_ms=_later(row.until_ms, shift_ms), received=received)
+
+
+def _rates(rates: rows.Rates, shift_ms: int) -> rows.Rates:
+    rest, usage = (timer and (timer[0] + shift_ms, timer[1]) for timer in (rates.first_rest, rates.first_usage))
+    return replace(rates, usage=_shifted(rates.usage, shift_ms), first_rest=rest, first_usage=usage)
 
 
 def _retry_line(line: rows.RetryLine, shift_ms: int) -> rows.RetryLine:

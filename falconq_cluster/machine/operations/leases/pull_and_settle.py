@@ -47,6 +47,7 @@ from falconq_cluster.machine.delivery.consumers import (
 )
 from falconq_cluster.machine.delivery.failures import count_failures
 from falconq_cluster.machine.delivery.queue import Taken
+from falconq_cluster.machine.delivery.rates import charge_total, total_allowed
 from falconq_cluster.machine.delivery.repeated_pulls import forget_over, recalled, refusal_of_attempt, remember
 from falconq_cluster.machine.delivery.retries import due_retry_count, store_idle
 from falconq_cluster.machine.delivery.scheduler import ALL_PARTITIONS, Demand, take_next
@@ -115,6 +116,8 @@ def lease_pull(tx: Transaction, operation: LeasePull, nonces: Sequence[bytes] = 
         return Leased(topic.name, consumer.name, again, operation.nonce, 0)
     if consumer.is_paused:
         return Leased(topic.name, consumer.name, [], operation.nonce, 0)
+    if consumer.rates is not None:
+        operation = replace(operation, count_max=min(operation.count_max, total_allowed(consumer, tx.elapsed_ms)))
     count = min(operation.count_max, tx.limits.lease_count_max)
     tx.retries_left, tx.sorts_left = max(tx.retries_left, count), max(tx.sorts_left, count)
     store_idle(tx, topic, consumer)
@@ -123,6 +126,8 @@ def lease_pull(tx: Transaction, operation: LeasePull, nonces: Sequence[bytes] = 
         taken = _choose(tx, topic, consumer, operation, is_for_one_worker=not nonces)
     if isinstance(taken, Refused):
         return taken
+    if consumer.rates is not None:
+        charge_total(tx, topic, consumer, sum(found.count for found in taken.ranges))
     first_number = consumer.delivery_number + 1 if operation.stream else 0
     until_ms = 0 if operation.auto_commit else max(tx.elapsed_ms + lease_ms, 1)
     if nonces:

@@ -16,6 +16,7 @@ from falconq_cluster.machine.commands.edit import RedriveFromQueue
 from falconq_cluster.machine.commands.sqs import StartLimitedMove, StartMove
 from falconq_cluster.machine.delivery.consumers import add_in_flight, drop_in_flight
 from falconq_cluster.machine.delivery.key_index import is_indexed, take_out_of_turn
+from falconq_cluster.machine.delivery.rates import waits_for_rate
 from falconq_cluster.machine.delivery.retries import recall, store_idle, unsettled
 from falconq_cluster.machine.delivery.taken import TakenBits
 from falconq_cluster.machine.events import LeftUndone
@@ -186,7 +187,8 @@ def _move_visible(tx: Transaction, topic: TopicState, count_max: int) -> tuple[i
     mover.close()
     tx.move_count_left = max(tx.move_count_left - (_MOVES_EACH * count_max - moved_count), 0)
     # A pull that did something without delivering may get further in the next step.
-    is_over = moved_count == topic.redrive_left or len(tx.events) == events_count
+    is_stuck = len(tx.events) == events_count and not waits_for_rate(topic, consumer, tx.elapsed_ms)
+    is_over = moved_count == topic.redrive_left or is_stuck
     status = stop or (MoveStatus.COMPLETED if is_over else MoveStatus.RUNNING)
     _update_task(topic, moved_count, status)
     return moved_count, status is MoveStatus.RUNNING

@@ -10,6 +10,7 @@ fails as soon as one of these promises is broken:
 - The keys of a fair topic take turns (`turns.py`).
 - Only the holder of a running lease can settle a message, and that holder always can.
 - Sends enter a FIFO queue in order, whatever happens to its delay. A new queue has no message of a deleted one.
+- No delivery rate is exceeded (`rates.py`), and each run of a schedule takes effect once.
 - A redrive, or a move task without a destination, takes only dead letters, whatever headers a publisher has set.
 """
 
@@ -43,12 +44,14 @@ from falconq_cluster.machine.commands.deliver import (
 )
 from falconq_cluster.machine.commands.directory import DirectoryOperation
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveFromQueue, RedriveMessage
+from falconq_cluster.machine.commands.schedules import RunDueSchedules, RunOutcome, RunSchedule
 from falconq_cluster.machine.commands.sqs import DELETE, DeleteQueue, PurgeQueue, SettleReceipts
 from falconq_cluster.machine.commands.topics import ApplyRetention, DeleteTopic, Purge, PurgeWithDelayed, RemoveSettled
 from falconq_cluster.machine.delivery.key_turns import TURNS_PER_PULL
 from falconq_cluster.machine.delivery.retries import unsettled
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import batch_records, iter_records, read_batch_header
+from falconq_cluster.machine.format.rows import Rates
 from falconq_cluster.machine.operations.sqs.fifo_delays import FIFO_KEY_PREFIX
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.stored_settings import REJECT, dead_letter_topic
@@ -61,6 +64,7 @@ from falconq_cluster.machine.versions import (
     QUEUE_ENDS_VERSION,
     UNGROUPED_ORDER_VERSION,
 )
+from tests.unit.machine.mixed.rates import RateCheck
 from tests.unit.machine.mixed.turns import Turns
 
 NEVER_MS = 1 << 62
@@ -119,6 +123,8 @@ class Consumer:
     received: set[Message] = field(default_factory=set)
     attempts: dict[tuple[str, str], list[Message]] = field(default_factory=dict)
     turns: Turns = field(default_factory=Turns)
+    rates: tuple[RateCheck, RateCheck] = field(default_factory=lambda: (RateCheck(), RateCheck()))
+    """These check the total rate, and that of each key."""
     lost_count: int = 0
     """The number of messages without a time to live that were trimmed before it settled them."""
 
@@ -149,6 +155,10 @@ class Topic:
     """The messages that the topic had when its last SQS queue was deleted."""
     fifo_sends: list[Message] = field(default_factory=list)
     """The sends to its present queue that have not entered yet, in order."""
+    runs: set[tuple[int, int]] = field(default_factory=set)
+    """The version and the due time of each run of a schedule."""
+    last_scheduled: dict[str, tuple[int, int]] = field(default_factory=dict)
+    """By schedule, the position of its last message before the present operation."""
 
     def at(self, ranges):
         return [self.messages[each.partition, each.offset + n] for each in ranges for n in range(each.count)]
@@ -187,6 +197,11 @@ class Model:
             self._follow_trimming(topic, operation)
             for consumer in topic.consumers.values():
                 self._follow_departures(topic, consumer, operation)
+                rates = consumer.state.rates or Rates()
+                consumer.rates[0].use(rates.total)
+                consumer.rates[1].use(rates.per_key)
+            rows = topic.state.schedules.items()
+            topic.last_scheduled = {name: row.last_message[:3:2] for name, row in rows if row.last_message}
             assert len(topic.scheduled) == topic.state.delayed_count, "an accepted message is not stored or delayed"
         if not isinstance(result, Refused):
             self._follow_deliveries(operation, result)
@@ -253,6 +268,10 @@ class Model:
                 self._accept(operation.append, result)
                 items = [SettleItem(SettleKind.ACK, *lease) for lease in operation.leases]
                 self._settle(Settle(0, operation.topic, operation.consumer, items), {})
+            case RunSchedule():
+                self._accept(AppendMany(0, operation.topic, [operation.part], may_create=False), result)
+            case RunDueSchedules():
+                self._run_schedules(operation)
             case Settle() | AckRanges():
                 failed = {number: code for number, code, _ in result.failed}
                 self._settle(operation if isinstance(operation, Settle) else operation.one_by_one(), failed)
@@ -310,6 +329,31 @@ class Model:
                 topic.scheduled[message.id] = message
                 topic.fifo_sends += [message] * is_fifo_send
                 number += 1
+
+    def _run_schedules(self, operation):
+        """Notes the messages of the runs that have published one. No run may take effect twice, or early."""
+        for name, schedule, outcome, _ in self._tx.events[-1].runs:
+            topic = self.topics[name]
+            run, row = next(each for each in operation.runs if each.name == schedule), topic.state.schedules[schedule]
+            assert (row.version, run.due_ms) not in topic.runs, f"{run} took effect twice"
+            assert run.due_ms <= self._tx.log_time_ms
+            assert not row.is_paused
+            topic.runs.add((row.version, run.due_ms))
+            if outcome is RunOutcome.PUBLISHED:
+                partition, level, offset, _ = row.last_message
+                first_id = int(row.last.detail.partition(".")[2])
+                appended = Appended(name, partition, level, offset, 1, first_id, self._tx.log_time_ms)
+                self._accept(AppendMany(0, name, [run.part], may_create=False), appended)
+            if row.options.skips_while_unsettled and outcome in (RunOutcome.PUBLISHED, RunOutcome.SKIPPED):
+                self._check_skipping(topic, schedule, is_skipped=outcome is RunOutcome.SKIPPED)
+
+    def _check_skipping(self, topic, schedule, *, is_skipped):
+        last = topic.messages.get(topic.last_scheduled.get(schedule))
+        if last is not None and last.has_ttl:
+            return
+        is_needed = any(last in each.waiting or last in each.in_flight for each in topic.consumers.values())
+        is_stored = last is not None and not last.is_trimmed and not last.is_cancelled
+        assert is_skipped == (is_stored and (is_needed or not topic.consumers)), f"{schedule} came after {last}"
 
     def _settle(self, operation, failed):
         topic, now_ms = self.topics[operation.topic], self._tx.elapsed_ms
@@ -527,6 +571,8 @@ class Model:
             consumer.turns.forget()
         for index, message in enumerate(messages):
             self.delivery_count += 1
+            consumer.rates[0].note(None, self._tx.elapsed_ms)
+            consumer.rates[1].note(consumer.group(message), self._tx.elapsed_ms)
             assert not message.is_trimmed, f"{message} was delivered after its removal"
             assert not message.is_expired(self._tx.log_time_ms), f"{message} was delivered after its expiry"
             holders, held = consumer.holders(message), consumer.in_flight.get(message)

@@ -13,6 +13,7 @@ from falconq_cluster.machine.commands.base import Refused, TopicRequest
 from falconq_cluster.machine.commands.consumers import Expire
 from falconq_cluster.machine.commands.deliver import Leased, Pulled
 from falconq_cluster.machine.commands.imports import ImportOperation
+from falconq_cluster.machine.commands.schedules import RunDueSchedules
 from falconq_cluster.machine.commands.topics import ApplyRetention, ApplyRetentionWithGaps, EraseDeleted, RemoveSettled
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.pairs import name_of
@@ -29,7 +30,7 @@ from tests.unit.machine.shard_pair import CLOCK_OFFSET_MS, ShardPair
 
 OF_MOVES = get_args(ImportOperation)
 """These operations need a second shard, so only this run makes them."""
-_UPKEEP = Expire, ApplyRetention, RemoveSettled, ReleaseScheduled, EraseDeleted
+_UPKEEP = Expire, ApplyRetention, RemoveSettled, ReleaseScheduled, EraseDeleted, RunDueSchedules
 FAMILIES = sorted({family_of(name, 0) for name in (*TOPICS, "failed", "billing")})
 
 

@@ -13,10 +13,21 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from falconq_cluster.machine.commands import access, append, cluster, consumers, deliver, directory, edit, sqs, topics
+from falconq_cluster.machine.commands import (
+    access,
+    append,
+    cluster,
+    consumers,
+    deliver,
+    directory,
+    edit,
+    schedules,
+    sqs,
+    topics,
+)
 from falconq_cluster.machine.commands.base import Unsupported
 from falconq_cluster.machine.commands.capacity import Capacity, WithinCapacity
-from falconq_cluster.machine.commands.consumers import Ordering, Start, StartKind
+from falconq_cluster.machine.commands.consumers import Ordering, Rate, Start, StartKind
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, SettleKind, StreamKind
 from falconq_cluster.machine.commands.directory import FIRST, NOWHERE, Home, Layout, Shard, ShardState
 from falconq_cluster.machine.format.rows import encode_row
@@ -43,6 +54,7 @@ from falconq_cluster.machine.views.settled_scan import WAIT_MS
 from tests.unit.machine.mixed.workload import TOPICS
 
 NODES = "n3", "n1", "n4", "n2"
+SCHEDULES = "nightly", "hourly"
 TOKENS = "shop", "admin", "reports"
 
 
@@ -291,6 +303,12 @@ def set_consumer(w, kind):
     return kind(*fields)
 
 
+@generates(consumers.SetRatedConsumer, weight=0.7)
+def set_rates(w, kind):
+    rates = None, consumers.NO_RATE, Rate(1, 100), Rate(3, 200, 2), Rate(100, 1000), Rate(2, 5000, 4)
+    return kind(*w.head(), w.consumer(), consumers.ConsumerSettings(), rate=w.pick(*rates), key_rate=w.pick(*rates))
+
+
 @generates(consumers.Seek, weight=0.4)
 def seek(w, kind):
     return kind(*w.head(), w.consumer(), *_start(w))
@@ -388,6 +406,43 @@ def remove_settled(w, kind):
 @generates(append.ReleaseScheduled, topics.EraseDeleted, weight=2, is_alone=True)
 def continue_work(w, kind):
     return kind()
+
+
+# Schedules.
+
+
+@generates(schedules.SetSchedule, schedules.DeleteSchedule, weight=0.5)
+def set_schedule(w, kind):
+    if kind is schedules.DeleteSchedule:
+        return kind(*w.head(), w.pick(*SCHEDULES))
+    timing, options = schedules.Timing(every_ms=w.pick(20, 300)), schedules.ScheduleOptions(False, w.pick(True, False))
+    next_ms = w.node.now_ms + timing.every_ms
+    return kind(*w.head(), w.pick(*SCHEDULES), timing, options, w.pick(b"a", b"b"), next_ms, w.pick(2, 100))
+
+
+def _scheduled_part(w):
+    partition, records = w.records()
+    return append.Part(partition, w.level(), 1, records[0], ttl_ms=w.timing()[1])
+
+
+@generates(schedules.PauseSchedule, schedules.RunSchedule, weight=0.4)
+def use_schedule(w, kind):
+    name = w.pick(*SCHEDULES)
+    row = w.topic_state and w.topic_state.schedules.get(name)
+    if not row:
+        return None
+    if kind is schedules.PauseSchedule:
+        return kind(*w.head(), name, w.pick(True, False, False), row.version, w.node.now_ms + row.timing.every_ms)
+    return kind(*w.head(), name, row.version, _scheduled_part(w), w.config.partitions, w.pick("", "once"))
+
+
+@generates(schedules.RunDueSchedules, weight=2, is_alone=True)
+def run_due_schedules(w, kind):
+    runs = []
+    for name, row in w.topic_state.schedules.items() if w.topic_state else ():
+        part, next_ms = w.pick(*[_scheduled_part(w)] * 5, None), w.node.now_ms + row.timing.every_ms
+        runs += [schedules.DueRun(w.topic, name, row.version, row.next_ms, next_ms, 0, part, w.config.partitions)]
+    return kind(runs * w.pick(1, 2)) if runs else None
 
 
 # Tokens, members and the node's own operations.

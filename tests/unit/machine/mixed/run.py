@@ -201,7 +201,7 @@ class Run:
         if w.often("reads"):
             self._read()
         self._apply(*self._operations(), **self._header())
-        assert broken(self.node.machine.state) == []
+        assert not (problems := broken(self.node.machine.state)), problems
 
     def _operations(self):
         """Returns the operations of one entry. Most work on the same topic, so that they meet."""

@@ -1,0 +1,137 @@
+"""The operations on schedules, which publish a message to their topic at recurring times.
+
+The machine knows no calendar, because nodes may have different time zone data. Whoever proposes an operation computes
+the next time and builds the message, and the machine makes sure that each run happens once.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import ClassVar
+
+import msgspec
+
+from falconq_cluster.machine.commands.append import Part
+from falconq_cluster.machine.commands.base import KeysWritten, Operation, TopicRequest
+from falconq_cluster.machine.versions import SCHEDULES_VERSION
+
+RUNS_MAX = 200
+"""The most runs in one `RunDueSchedules`, with up to three keys each (P12)."""
+
+
+class Timing(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """When a schedule runs: by a cron expression in a time zone, or else at an interval."""
+
+    cron: str = ""
+    time_zone: str = ""
+    every_ms: int = 0
+
+
+class ScheduleOptions(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    skips_missed: bool = False
+    """Whether the runs that were missed in an outage are left out. Otherwise one run stands for all of them."""
+    skips_while_unsettled: bool = False
+    """Whether a run is left out while a consumer has not settled the last message."""
+
+
+class ScheduleRequest(TopicRequest, frozen=True):
+    """The base of the operations on one schedule."""
+
+    since: ClassVar[int] = SCHEDULES_VERSION
+    name: str
+
+    def size_bytes(self) -> int:
+        return len(self.topic) + len(self.name) + 256
+
+    def keys_written(self, _partitions: int) -> KeysWritten:
+        return KeysWritten(4)
+
+
+class SetSchedule(ScheduleRequest, frozen=True, tag=122):
+    """Create or change a schedule. Only another timing changes its next run, and nothing changes its pause."""
+
+    timing: Timing
+    options: ScheduleOptions
+    message: bytes
+    """What the proposer of a run needs to build its message. The machine only stores and compares it."""
+    next_ms: int
+    """The log time of the first run by this timing."""
+    count_max: int
+    """A new schedule is refused if the shard has this many."""
+
+    def size_bytes(self) -> int:
+        return len(self.topic) + len(self.name) + len(self.timing.cron) + len(self.message) + 320
+
+
+class DeleteSchedule(ScheduleRequest, frozen=True, tag=123):
+    """Delete a schedule. Its messages stay."""
+
+
+class PauseSchedule(ScheduleRequest, frozen=True, tag=124):
+    """Stop a schedule's runs, or resume them. The runs in between are not made up."""
+
+    is_paused: bool
+    version: int
+    """The schedule must have this version."""
+    next_ms: int
+    """The log time of the first run after a pause that ends."""
+
+
+class RunSchedule(ScheduleRequest, frozen=True, tag=125):
+    """Publish a schedule's message now, even during a pause. The result is that of the append."""
+
+    adds_messages: ClassVar[bool] = True
+    version: int
+    part: Part
+    routed_by: int
+    """This is as in `AppendMany`."""
+    key: str = ""
+    """With this idempotency key, a repeat within the topic's dedupe window publishes nothing."""
+
+    def size_bytes(self) -> int:
+        return len(self.topic) + len(self.name) + len(self.key) + len(self.part.records) + 384
+
+    def keys_written(self, _partitions: int) -> KeysWritten:
+        return KeysWritten(10)
+
+
+class DueRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """One run of a schedule. It has no effect unless the schedule still has this version, and is due at this time."""
+
+    topic: str
+    name: str
+    version: int
+    due_ms: int
+    next_ms: int
+    """The log time of the following run, or 0 if there is none."""
+    missed_count: int
+    """The number of runs before `next_ms` that are left out, because their time has passed."""
+    part: Part | None
+    """The message, which has no delay. It is None if the run is missed too, or has a refusal."""
+    routed_by: int = 0
+    refusal: str = ""
+    """The error code if the proposer has refused the message, as when the disks are full."""
+
+
+class RunDueSchedules(Operation, frozen=True, tag=126):
+    """Publish the messages of due schedules, and advance them."""
+
+    since: ClassVar[int] = SCHEDULES_VERSION
+    runs: list[DueRun]
+
+
+class RunOutcome(IntEnum):
+    PUBLISHED = 1
+    MISSED = 2
+    SKIPPED = 3
+    """The previous message was not settled."""
+    REFUSED = 4
+
+
+class ScheduleSet(msgspec.Struct, frozen=True, tag=True):
+    """The schedule has the wanted settings."""
+
+    is_new: bool
+
+
+ScheduleOperation = SetSchedule | DeleteSchedule | PauseSchedule | RunSchedule

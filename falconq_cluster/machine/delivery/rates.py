@@ -1,0 +1,187 @@
+"""Delivery rates: a consumer's limits of deliveries in a period, in total and for each key.
+
+Each limit is a leaky bucket in elapsed time. A delivery adds one message to the *usage*, which drains at the rate, and
+a delivery is allowed while it fits. The usage does not depend on the rate, so the rate can change at any time.
+
+The usage of each key is a row in the store, which a timer deletes once it has drained. A key that has used up its rate
+*rests*: it leaves the rings of turns until another timer, so it delays no other key and takes no memory.
+"""
+
+from __future__ import annotations
+
+from falconq_cluster.machine.commands.consumers import NO_RATE, Rate
+from falconq_cluster.machine.delivery.key_queues import UNLIMITED, KeyQueues
+from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.keys import Timer
+from falconq_cluster.machine.format.rows import Rates, UsageRow, decode_row, encode_row
+from falconq_cluster.machine.state.key_store import KeyEntry
+from falconq_cluster.machine.state.state import ConsumerState, TopicState
+from falconq_cluster.machine.transaction import Transaction
+
+MESSAGE = 1_000_000
+"""The usage of one delivery."""
+SLACK_MS = 100
+"""A pull comes a little after its delivery is allowed. This much of the delay is made up, to reach the rate."""
+USAGE_KEPT_MS = 60_000
+"""A key's row stays this long after it has drained, so that a busy key's timer is seldom written."""
+_UNUSED = UsageRow()
+
+
+def burst_of(rate: Rate) -> int:
+    return rate.burst or max(rate.messages * SLACK_MS // rate.per_ms, 1)
+
+
+def _capacity(rate: Rate) -> int:
+    """The slack stays below one message, so that no period has more deliveries than the rate and the burst."""
+    return burst_of(rate) * MESSAGE + min(SLACK_MS * rate.messages * MESSAGE // rate.per_ms, MESSAGE - 1)
+
+
+def _used(rate: Rate, usage: UsageRow, now_ms: int) -> int:
+    drained = max(now_ms - usage.at_ms, 0) * rate.messages * MESSAGE // rate.per_ms
+    return max(min(usage.amount, _capacity(rate)) - drained, 0)
+
+
+def allowed_count(rate: Rate, usage: UsageRow, now_ms: int) -> int:
+    """Returns how many deliveries the rate allows at this elapsed time."""
+    return (_capacity(rate) - _used(rate, usage, now_ms)) // MESSAGE if rate.messages else UNLIMITED
+
+
+def _drained_ms(rate: Rate, usage: UsageRow, left: int) -> int:
+    """Returns the elapsed time from which at most `left` of the usage remains."""
+    excess = max(min(usage.amount, _capacity(rate)) - left, 0)
+    return usage.at_ms - (-excess * rate.per_ms // (rate.messages * MESSAGE))
+
+
+def allowed_ms(rate: Rate, usage: UsageRow) -> int:
+    """Returns the elapsed time from which the next delivery is allowed, which may have passed."""
+    return _drained_ms(rate, usage, _capacity(rate) - MESSAGE) if rate.messages else 0
+
+
+def _charged(rate: Rate, usage: UsageRow, now_ms: int, count: int) -> UsageRow:
+    return UsageRow(now_ms, _used(rate, usage, now_ms) + count * MESSAGE)
+
+
+def total_allowed(consumer: ConsumerState, now_ms: int) -> int:
+    rates = consumer.rates
+    return UNLIMITED if rates is None else allowed_count(rates.total, rates.usage, now_ms)
+
+
+def charge_total(tx: Transaction, topic: TopicState, consumer: ConsumerState, count: int) -> None:
+    rates = consumer.rates
+    if count and rates is not None and rates.total.messages:
+        rates.usage = _charged(rates.total, rates.usage, tx.elapsed_ms, count)
+        tx.consumer_changed(topic, consumer)
+
+
+def set_rates(tx: Transaction, topic: TopicState, consumer: ConsumerState, total: Rate, per_key: Rate) -> None:
+    """Keeps the usage. The caller drops the key queues if `per_key` is new, so that no key rests by the old rate."""
+    rates = consumer.rates or Rates()
+    if total != rates.total:
+        is_kept = total.messages and rates.total.messages
+        rates.usage = _charged(rates.total, rates.usage, tx.elapsed_ms, 0) if is_kept else _UNUSED
+    rates.total, rates.per_key = total, per_key
+    consumer.rates = None if rates == Rates() else rates
+    tx.consumer_changed(topic, consumer)
+
+
+def waits_for_rate(topic: TopicState, consumer: ConsumerState, now_ms: int) -> bool:
+    """Whether a rate keeps messages back at this elapsed time: the total one, or that of some key. Reads only."""
+    rates = consumer.rates
+    if rates is None or total_allowed(consumer, now_ms):
+        return rates is not None and rates.first_rest is not None
+    return consumer.unsettled_count > consumer.in_flight.leased_count_at(now_ms) or any(
+        cursor.left_count(level)
+        for partition in topic.partitions
+        for level, cursor in zip(partition.levels, consumer.cursors_of(partition), strict=True)
+    )
+
+
+def next_allowed_ms(consumer: ConsumerState) -> int:
+    """Returns the elapsed time from which the total rate allows a delivery, or 0 without one. It may have passed."""
+    rates = consumer.rates
+    return 0 if rates is None else allowed_ms(rates.total, rates.usage)
+
+
+def has_due_timer(consumer: ConsumerState, now_ms: int) -> bool:
+    """Whether `KeyRates.run_timers` may have work at this elapsed time. Reads only."""
+    rates = consumer.rates
+    return rates is not None and any(timer and timer[0] <= now_ms for timer in (rates.first_rest, rates.first_usage))
+
+
+class KeyRates:
+    """The usage of the keys of one consumer, which must have `rates`, within one entry."""
+
+    def __init__(self, tx: Transaction, topic: TopicState, consumer: ConsumerState) -> None:
+        assert consumer.rates is not None
+        self._tx, self._topic, self._consumer, self._rates = tx, topic, consumer, consumer.rates
+        self._rows, self._owner = tx.key_store.rows, keys.owner(topic.number, consumer.number)
+
+    def _usage(self, key: bytes) -> UsageRow:
+        value = self._rows.get(keys.KEY_USAGE + self._owner + key)
+        return _UNUSED if value is None else decode_row(value, UsageRow)
+
+    def allowed_count(self, key: bytes) -> int:
+        return allowed_count(self._rates.per_key, self._usage(key), self._tx.elapsed_ms)
+
+    def allowed_ms(self, key: bytes) -> int:
+        return allowed_ms(self._rates.per_key, self._usage(key))
+
+    def charge(self, key: bytes, count: int) -> None:
+        before = self._usage(key)
+        usage = _charged(self._rates.per_key, before, self._tx.elapsed_ms, count)
+        self._rows.put(keys.KEY_USAGE + self._owner + key, encode_row(usage))
+        if before is _UNUSED:
+            self._keep(key, usage)
+
+    def rest_if_exhausted(self, entry: KeyEntry) -> None:
+        """Parks a key that has more to deliver and may not. The caller ends its turn."""
+        has_more = entry.retries or any(queue.count for queue in entry.queues)
+        if has_more and not entry.is_resting and not self.allowed_count(entry.key):
+            entry.is_resting = entry.is_changed = True
+            timer = self.allowed_ms(entry.key), entry.key
+            self._rates.first_rest = self._start(self._rest_line(), self._rates.first_rest, timer)
+
+    def run_timers(self, count_max: int) -> None:
+        """Lets up to `count_max` keys take turns again, and deletes as many drained rows."""
+        rates, index = self._rates, self._consumer.key_index
+        if not has_due_timer(self._consumer, self._tx.elapsed_ms):
+            return
+        self._tx.consumer_changed(self._topic, self._consumer)
+        if rates.first_rest is not None and index is not None:
+            queues = KeyQueues(self._tx.key_store, self._topic, self._consumer, index)
+            due, rates.first_rest = self._take_due(self._rest_line(), rates.first_rest, count_max)
+            for entry in map(queues.entry, due):
+                entry.is_resting, entry.is_changed = False, True
+                queues.wake(entry)
+        due, rates.first_usage = self._take_due(keys.USAGE_TIMER + self._owner, rates.first_usage, count_max)
+        for key in due:
+            usage = self._usage(key)
+            if rates.per_key != NO_RATE and _used(rates.per_key, usage, self._tx.elapsed_ms):
+                self._keep(key, usage)
+            else:
+                self._rows.delete(keys.KEY_USAGE + self._owner + key)
+
+    def _rest_line(self) -> bytes:
+        """These timers belong to the key queues, and are erased with them."""
+        assert self._consumer.key_index is not None
+        return keys.REST_TIMER + keys.owner(self._topic.number, self._consumer.key_index.number)
+
+    def _keep(self, key: bytes, usage: UsageRow) -> None:
+        timer = _drained_ms(self._rates.per_key, usage, 0) + USAGE_KEPT_MS, key
+        self._rates.first_usage = self._start(keys.USAGE_TIMER + self._owner, self._rates.first_usage, timer)
+
+    def _start(self, line: bytes, first: Timer | None, timer: Timer) -> Timer:
+        """Stores the timer, and returns the line's new first one."""
+        self._rows.put(keys.timer_key(line, timer), b"")
+        self._tx.consumer_changed(self._topic, self._consumer)
+        return min(first or timer, timer)
+
+    def _take_due(self, line: bytes, first: Timer | None, count_max: int) -> tuple[list[bytes], Timer | None]:
+        """Deletes due timers. Returns their keys, and the line's new first timer."""
+        due: list[bytes] = []
+        while first is not None and first[0] <= self._tx.elapsed_ms and len(due) < count_max:
+            self._rows.delete(name := keys.timer_key(line, first))
+            due.append(first[1])
+            following = self._rows.first_key(name, line + b"\xff")
+            first = None if following is None else keys.read_timer_key(following)[1]
+        return due, first

@@ -1,0 +1,178 @@
+"""Schedules: each run publishes a message and advances its schedule in one entry, so it happens exactly once.
+
+A run names the version and the time that its proposer saw. One that comes twice, or late from a deposed leader, finds
+another time and changes nothing. A shard runs only the schedules of the topics that it serves.
+"""
+
+from __future__ import annotations
+
+from typing import assert_never
+
+from msgspec.structs import replace
+
+from falconq_cluster.machine.commands.append import Appended, AppendMany, DedupeId, Duplicate, Part
+from falconq_cluster.machine.commands.base import NO_DEADLINE, Done, Refused
+from falconq_cluster.machine.commands.schedules import (
+    RUNS_MAX,
+    DeleteSchedule,
+    DueRun,
+    PauseSchedule,
+    RunDueSchedules,
+    RunOutcome,
+    RunSchedule,
+    ScheduleOperation,
+    ScheduleSet,
+    SetSchedule,
+)
+from falconq_cluster.machine.delivery.retries import unsettled
+from falconq_cluster.machine.delivery.taken import TakenBits
+from falconq_cluster.machine.events import ScheduleChanged, SchedulesRan
+from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.rows import LastRun, ScheduleRow
+from falconq_cluster.machine.operations.append import PARTITIONS_CHANGED, append_many
+from falconq_cluster.machine.operations.dedupe import digest_of
+from falconq_cluster.machine.operations.homes import misplaced
+from falconq_cluster.machine.operations.leases.pull_and_settle import refused_early
+from falconq_cluster.machine.state.names import is_name
+from falconq_cluster.machine.state.state import TopicState
+from falconq_cluster.machine.transaction import Transaction
+
+_CHANGED = Refused("precondition_failed", "the schedule was changed during the request; retry it")
+
+
+def manage_schedule(
+    tx: Transaction, operation: ScheduleOperation
+) -> ScheduleSet | Done | Appended | Duplicate | Refused:
+    topic, name = tx.state.topics.get(operation.topic), operation.name
+    if topic is None or tx.is_expired(operation.not_after_ms):
+        return refused_early(tx, operation.not_after_ms, operation.topic)
+    row = topic.schedules.get(name)
+    if isinstance(operation, SetSchedule):
+        return _set(tx, topic, row, operation)
+    if row is None:
+        return Refused("schedule_not_found", f"topic {topic.name!r} has no schedule {name[:200]!r}")
+    match operation:
+        case DeleteSchedule():
+            tx.state.set_schedule(topic, name, None)
+            for prefix in (keys.SCHEDULE, keys.SCHEDULE_MESSAGE):
+                tx.delete(keys.schedule_key(prefix, topic.number, name))
+        case PauseSchedule() | RunSchedule() if operation.version != row.version:
+            return _CHANGED
+        case PauseSchedule():
+            if operation.is_paused != row.is_paused:
+                # A resume that was computed before the last run must not bring that run back.
+                next_ms = row.next_ms if operation.is_paused else max(operation.next_ms, row.next_ms)
+                _store(tx, topic, name, replace(row, is_paused=operation.is_paused, next_ms=next_ms))
+                tx.events.append(ScheduleChanged())
+        case RunSchedule():
+            result = _append(tx, topic, operation.part, operation.routed_by, operation.key)
+            if isinstance(result, Appended):
+                _store(tx, topic, name, _published(tx, topic, row, result))
+            return result
+        case _:
+            assert_never(operation)
+    return Done()
+
+
+def _set(tx: Transaction, topic: TopicState, row: ScheduleRow | None, operation: SetSchedule) -> ScheduleSet | Refused:
+    name, key = operation.name, keys.schedule_key(keys.SCHEDULE_MESSAGE, topic.number, operation.name)
+    if not is_name(name) or operation.next_ms < 1:
+        return Refused("bad_request", f"{name[:200]!r} can't be the name of a schedule, or it would never run")
+    if row is None:
+        if (count := tx.state.schedule_count) >= operation.count_max:
+            text = f"there are {count} schedules, and schedules_max is {operation.count_max}"
+            return Refused("overloaded", f"{text}; delete some, or raise that setting on the nodes")
+        changed = ScheduleRow(operation.timing, operation.options, tx.next_number(), tx.log_time_ms, operation.next_ms)
+    elif (row.timing, row.options, tx.latest(key)) == (operation.timing, operation.options, operation.message):
+        return ScheduleSet(is_new=False)
+    else:
+        next_ms = row.next_ms if row.timing == operation.timing else operation.next_ms
+        settings = {"timing": operation.timing, "options": operation.options}
+        changed = replace(row, **settings, version=tx.next_number(), next_ms=next_ms)
+    tx.changes.append((key, operation.message))
+    _store(tx, topic, name, changed)
+    tx.events.append(ScheduleChanged())
+    return ScheduleSet(is_new=row is None)
+
+
+def run_due(tx: Transaction, operation: RunDueSchedules) -> None:
+    done = []
+    for run in operation.runs[:RUNS_MAX]:
+        topic = tx.state.topics.get(run.topic)
+        row = None if topic is None else topic.schedules.get(run.name)
+        if topic is None or row is None or row.is_paused or (row.version, row.next_ms) != (run.version, run.due_ms):
+            continue
+        is_valid = 0 < run.due_ms <= tx.log_time_ms and (run.next_ms > run.due_ms or not run.next_ms)
+        if is_valid and misplaced(tx.state, topic.name) is None and (after := _run(tx, topic, row, run)) is not None:
+            assert after.last is not None
+            missed = _counted(after, RunOutcome.MISSED, run.missed_count)
+            _store(tx, topic, run.name, replace(missed, next_ms=run.next_ms))
+            done.append((topic.name, run.name, after.last.outcome, run.missed_count))
+    tx.events.append(SchedulesRan(tuple(done)))
+
+
+def _run(tx: Transaction, topic: TopicState, row: ScheduleRow, run: DueRun) -> ScheduleRow | None:
+    """Returns the row with the run's outcome, or None if the run must be proposed again."""
+    if run.part is None:
+        return _ended(tx, row, RunOutcome.REFUSED if run.refusal else RunOutcome.MISSED, run.refusal)
+    if row.options.skips_while_unsettled and _is_unsettled(tx, topic, row):
+        return _ended(tx, row, RunOutcome.SKIPPED)
+    result = _append(tx, topic, run.part, run.routed_by)
+    if isinstance(result, Refused):
+        return None if result.code == PARTITIONS_CHANGED else _ended(tx, row, RunOutcome.REFUSED, result.code)
+    assert isinstance(result, Appended)
+    return _published(tx, topic, row, result)
+
+
+def _append(
+    tx: Transaction, topic: TopicState, part: Part, routed_by: int, key: str = ""
+) -> Appended | Duplicate | Refused:
+    if part.count != 1 or part.delay_ms or part.due_ms or part.expires_ms:
+        return Refused("bad_request", "a run of a schedule publishes one message, without a delay or an expiry time")
+    # The message of a retry has another time in its headers, so the digest leaves it out.
+    dedupe_id = DedupeId(key, 0, digest_of((0, b"run of a schedule"))) if key else None
+    result = append_many(tx, AppendMany(NO_DEADLINE, topic.name, [part], False, (), dedupe_id, routed_by))
+    assert isinstance(result, Appended | Duplicate | Refused)
+    return result
+
+
+def _published(tx: Transaction, topic: TopicState, row: ScheduleRow, result: Appended) -> ScheduleRow:
+    ordinal = topic.partitions[result.partition].levels[result.level].appended_count - 1
+    message = None if result.due_ms else (result.partition, result.level, result.base_offset, ordinal)
+    return _ended(tx, replace(row, last_message=message), RunOutcome.PUBLISHED, f"{tx.id_index}.{result.first_id}")
+
+
+def _ended(tx: Transaction, row: ScheduleRow, outcome: RunOutcome, detail: str = "") -> ScheduleRow:
+    return replace(_counted(row, outcome, 1), last=LastRun(tx.log_time_ms, outcome, detail))
+
+
+def _counted(row: ScheduleRow, outcome: RunOutcome, count: int) -> ScheduleRow:
+    counts = (before + count * (each is outcome) for each, before in zip(RunOutcome, row.counts, strict=True))
+    return replace(row, counts=tuple(counts))
+
+
+def _is_unsettled(tx: Transaction, topic: TopicState, row: ScheduleRow) -> bool:
+    """Whether a consumer has the schedule's last message, or will get it. So will the first, if there is none."""
+    if row.last_message is None:
+        return False
+    partition, number, offset, ordinal = row.last_message
+    level = topic.partitions[partition].levels[number]
+    batch = None if level.is_trimmed(offset) else level.last_batch(tx.reader, offset)
+    if batch is None or batch.is_cancelled:
+        return False
+    is_expired = batch.is_expired(tx.log_time_ms)
+    for consumer in topic.consumers.values():
+        if (held := unsettled(tx.key_store.rows, topic, consumer, partition, offset)) is not None:
+            if not is_expired or (held.row.nonce and held.row.until_ms > tx.elapsed_ms):
+                return True
+        elif not is_expired:
+            cursor = consumer.cursors_of(topic.partitions[partition])[number]
+            is_taken = TakenBits(tx.key_store, consumer, level, cursor).read(ordinal, 1)
+            if cursor.delivered_count <= ordinal and not is_taken:
+                return True
+    return not topic.consumers and not is_expired
+
+
+def _store(tx: Transaction, topic: TopicState, name: str, row: ScheduleRow) -> None:
+    tx.state.set_schedule(topic, name, row)
+    tx.put(keys.schedule_key(keys.SCHEDULE, topic.number, name), row)
