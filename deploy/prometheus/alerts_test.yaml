@@ -301,6 +301,40 @@ tests:
         exp_samples:
           - {labels: '{alertname="FalconQLagGrows"}', value: 1}
 
+  - name: A consumer falls behind at its delivery rate
+    interval: 15s
+    input_series:
+      - series: up{job="falconq", instance="a"}
+        values: 1x120
+      - series: falconq_consumer_lag_messages{job="falconq", instance="a", topic="t", consumer="c", priority="low", shard="shard-0"}
+        values: 0+10x120
+      - series: falconq_consumer_oldest_age_seconds{job="falconq", instance="a", topic="t", consumer="c", priority="low", shard="shard-0"}
+        values: 0+15x120
+      - series: falconq_consumer_is_rate_limited{job="falconq", instance="a", topic="t", consumer="c", shard="shard-0"}
+        values: 1x120
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 21m
+        exp_samples:
+          - {labels: '{alertname="FalconQRateTooLow"}', value: 1}
+
+  - name: A schedule's message is refused
+    interval: 15s
+    input_series:
+      - series: up{job="falconq", instance="a"}
+        values: 1x80
+      - series: falconq_schedule_runs_total{job="falconq", instance="a", outcome="published", shard="shard-0"}
+        values: 0+1x80
+      - series: falconq_schedule_runs_total{job="falconq", instance="a", outcome="refused", shard="shard-0"}
+        values: 0x40 1x39
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 9m
+      - expr: *firing
+        eval_time: 12m
+        exp_samples:
+          - {labels: '{alertname="FalconQScheduleRefused"}', value: 1}
+
   - name: One consumer fails briefly, and then another goes on failing through a change of leader
     interval: 15s
     input_series:

@@ -60,6 +60,7 @@ from falconq_cluster.broker.publish.submission import Wrap
 from falconq_cluster.broker.quotas.token_holdings import token_quota_within
 from falconq_cluster.broker.quotas.token_quotas import Account
 from falconq_cluster.broker.reads.freshness import unconfirmed
+from falconq_cluster.broker.schedules.management import Schedules
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
 from falconq_cluster.machine.commands.consumers import (
@@ -99,6 +100,7 @@ class Broker:
         self._settler = Settler(proposals)
         self._loop = loop
         self._messages = Messages(proposals, self._waits, asyncio.Lock())
+        self.schedules = Schedules(proposals, self._waits)
         self._is_ending = False
 
     @property

@@ -10,13 +10,21 @@ import asyncio
 from collections.abc import Callable
 from itertools import islice
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from falconq_cluster.broker.api.consumers import ConsumerInfo, ConsumerRequest, SeekRequest
 from falconq_cluster.broker.delivery.results import known_topic
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE
-from falconq_cluster.machine.commands.consumers import Seek, SetBatchingConsumer, SetConsumer, Start, StartKind
+from falconq_cluster.machine.commands.consumers import (
+    NO_RATE,
+    Seek,
+    SetBatchingConsumer,
+    SetConsumer,
+    SetRatedConsumer,
+    Start,
+    StartKind,
+)
 from falconq_cluster.machine.views.consumers import ConsumerView
 from falconq_cluster.machine.views.leases import EXAMINED_MAX
 from falconq_cluster.machine.views.topics import Views
@@ -26,8 +34,12 @@ PARTITIONS_READ_MAX = 16
 
 def set_operation(request: ConsumerRequest, offsets: tuple[int, ...], version: int) -> SetConsumer:
     operation = SetConsumer(NO_DEADLINE, request.topic, request.consumer, request.given, offsets, request.is_change)
-    count = request.messages_per_key
-    # A cluster that is still being upgraded has the default anyway, so a request may name it.
+    count, rates = request.messages_per_key, {request.rate, request.key_rate} - {None}
+    # A cluster that is still being upgraded has the defaults anyway, so a request may name them.
+    if rates - {NO_RATE} or (rates and version >= SetRatedConsumer.since):
+        return SetRatedConsumer(
+            **asdict(operation), messages_per_key=count, rate=request.rate, key_rate=request.key_rate
+        )
     if count is None or (count == 1 and version < SetBatchingConsumer.since):
         return operation
     return SetBatchingConsumer.of(operation, count)

@@ -16,6 +16,7 @@ from falconq_cluster.machine.commands.append import Appended, AppendedKeyed, App
 from falconq_cluster.machine.commands.capacity import RETENTION_DEFAULT_MS, Capacity
 from falconq_cluster.machine.commands.codec import Result
 from falconq_cluster.machine.commands.deliver import Leased, Range, SettleItem, SettleKind
+from falconq_cluster.machine.commands.schedules import RunOutcome
 from falconq_cluster.machine.stored_settings import TopicConfig
 
 MIB = 1 << 20
@@ -54,6 +55,10 @@ class BrokerLimits:
     """Pulls that wait for messages."""
     polls_per_topic_max: int = 0
     """The same for one topic; 0 is no limit."""
+    schedules_max: int = 20_000
+    schedule_bytes_max: int = 65_536
+    schedule_late_ms_max: int = 60_000
+    """A schedule's run that is later than this counts as missed."""
     index_waits_max: int = 10_000
     searches_max: int = 1_000
     """Requests that search for a message by its id, or are queued to do so."""
@@ -141,6 +146,8 @@ class BrokerMetrics:
     """Messages dead-lettered while this node was the leader."""
     expired_consumer_count: int = 0
     """Consumers deleted as unused while this node was the leader."""
+    schedule_run_counts: dict[RunOutcome, int] = field(default_factory=lambda: dict.fromkeys(RunOutcome, 0))
+    """Runs of schedules while this node was the leader."""
     unknown_outcome_count: int = 0
     expired_count: int = 0
     """Operations whose deadline passed before they got a sequence."""

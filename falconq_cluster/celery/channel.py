@@ -23,6 +23,7 @@ from kombu.utils import json as kombu_json
 
 from falconq_cluster.celery.names import CONSUMER, name_of
 from falconq_cluster.celery.outages import Step, Unavailable, briefly
+from falconq_cluster.celery.schedules import SCHEDULE_OPTION, recurring, task_id_of
 from falconq_cluster.celery.session import ConnectionLost, Session
 from falconq_cluster.client import Client, Message, ProblemError
 from falconq_cluster.client.calls.building import new_key
@@ -277,19 +278,21 @@ class TopicChannel(virtual.Channel):
         )
 
     def _publish(
-        self, client: Client, encoded: object, message: dict[str, Any], topics: list[str], key: str | None = None
+        self,
+        client: Client,
+        encoded: dict[str, Any],
+        message: dict[str, Any],
+        topics: list[str],
+        key: str | None = None,
     ) -> None:
         headers, priority = message["headers"], self._get_message_priority(message)
+        send: Callable[..., object]
+        if (schedule := message["properties"].get(SCHEDULE_OPTION)) is not None:
+            send = partial(client.put_schedule, message=recurring(encoded), **schedule)
+        else:
+            send = partial(client.publish, message=encoded, delay_ms=delay_ms_of(headers), idempotency_key=key)
         for topic in topics:
-            publish = partial(
-                client.publish,
-                topic,
-                encoded,
-                delay_ms=delay_ms_of(headers),
-                ttl_ms=ttl_ms_of(message),
-                partition_key=key_of(headers),
-                idempotency_key=key,
-            )
+            publish = partial(send, topic, ttl_ms=ttl_ms_of(message), partition_key=key_of(headers))
             try:
                 publish(priority=self._level(topic, priority))
             except UnknownPriority:
@@ -452,6 +455,9 @@ def payload_of(message: Message, queue: str) -> dict[str, Any] | None:
         return None
     if message.partition_key is not None and "task" in headers:
         headers.setdefault(KEY_OPTION, message.partition_key)  # The retries of an HTTP client's task need it too.
+    if "task" in headers and "id" not in headers:
+        headers["id"] = headers["root_id"] = task_id_of(message, queue)
+        properties = {**properties, "correlation_id": headers["id"]}
     info = {"exchange": "", "routing_key": queue, **_object(properties, "delivery_info")}
     own = {
         "body_encoding": "utf-8",

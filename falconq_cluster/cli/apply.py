@@ -1,7 +1,7 @@
-"""`falconq apply` makes topics, consumers and SQS queues match a file.
+"""`falconq apply` makes topics, consumers, schedules and SQS queues match a file.
 
 The whole file is validated, and the changes are shown, before anything is changed. Only the settings that the file
-names are compared, and nothing is ever deleted.
+names are compared, except that a schedule is replaced whole. Nothing is ever deleted.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
+import msgspec
 import typer
 
 from falconq_cluster.cli.connection import Connection, with_connection
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """A topic, consumer or queue that differs from the file."""
+    """A topic, consumer, schedule or queue that differs from the file."""
 
     wanted: Wanted
     before: dict[str, Any] | None
@@ -53,6 +54,8 @@ class Change:
         names = {"topic": self.wanted.topic, "consumer": self.wanted.consumer}
         if self.wanted.queue is not None:
             names["queue"] = self.wanted.queue
+        if self.wanted.schedule is not None:
+            names["schedule"] = self.wanted.schedule
         return {**names, "new": self.before is None, "settings": self.settings}
 
 
@@ -77,11 +80,12 @@ def apply(
     as_json: AsJson = False,
     connection: Connection,
 ) -> None:
-    """Create and update topics, consumers and SQS queues from a YAML file.
+    """Create and update topics, consumers, schedules and SQS queues from a YAML file.
 
-    The file maps each name under 'topics' to its settings, and each name under a topic's 'consumers' to its settings.
-    It maps each name under 'queues' to its SQS attributes and 'tags'. Settings that the file leaves out stay as they
-    are, and nothing is deleted. A consumer in the file never expires, unless the file gives it an expireAfterMs.
+    The file maps each name under 'topics' to its settings, and likewise each name under a topic's 'consumers' and
+    'schedules'. It maps each name under 'queues' to its SQS attributes and 'tags'. Settings that the file leaves out
+    stay as they are, except in a schedule, and nothing is deleted. A consumer in the file never expires, unless the
+    file gives it an expireAfterMs.
 
     Examples:
         falconq apply -f topics.yaml
@@ -128,12 +132,15 @@ def apply_wanted(
 def _make(client: Client, changes: list[Change]) -> None:
     """Makes the changes in order. If one fails, it reports how many were made."""
     from falconq_cluster.cli.queue_declarations import TAGS, attributes_of
+    from falconq_cluster.client.calls.schedules import declare
     from falconq_cluster.client.calls.sqs_queues import put_queue
 
     for made_count, each in enumerate(changes):
         try:
             if each.wanted.queue is not None:
                 client.ask(put_queue(each.wanted.topic, attributes_of(each.settings), each.settings.get(TAGS)))
+            elif each.wanted.schedule is not None:
+                client.ask(declare(each.wanted.topic, each.wanted.schedule, msgspec.json.encode(each.wanted.settings)))
             elif each.wanted.consumer is None:
                 client.put_topic(each.wanted.topic, each.settings)
             else:
@@ -152,6 +159,9 @@ def _changes(client: Client, wanted: list[Wanted]) -> Iterator[Change]:
     yield from _queue_changes(client, queues)
     new_topics, queue_topics = set(), {each.topic for each in queues}
     for each in wanted[len(queues) :]:
+        if each.schedule is not None:
+            yield from _schedule_changes(client, each, each.schedule)
+            continue
         if each.consumer == SQS_CONSUMER and each.topic not in queue_topics:
             warn(f"{each.name} does not make an SQS queue; to get one, name {each.topic} under 'queues'")
         before: dict[str, Any] | None = None
@@ -171,6 +181,23 @@ def _changes(client: Client, wanted: list[Wanted]) -> Iterator[Change]:
             other["expireAfterMs"] = 0  # The result must not depend on whether a worker's pull came first.
         if other:
             yield Change(each, before, other)
+
+
+def _schedule_changes(client: Client, wanted: Wanted, name: str) -> Iterator[Change]:
+    from falconq_cluster.client.errors import ScheduleNotFound, TopicNotFound
+    from falconq_cluster.gateway.routes.schedule_shapes import ScheduleBody
+
+    try:
+        before = msgspec.to_builtins(client.schedule(wanted.topic, name))
+    except (TopicNotFound, ScheduleNotFound):
+        yield Change(wanted, None, wanted.settings)
+        return
+    with_defaults = msgspec.json.decode(msgspec.json.encode(wanted.settings), type=ScheduleBody)
+    after = msgspec.json.decode(msgspec.json.encode(with_defaults))
+    after |= {"timeZone": after["cron"] and (after["timeZone"] or "UTC"), "headers": after["headers"] or None}
+    encode = msgspec.json.Encoder(order="sorted").encode  # In Python, 1 equals True.
+    if other := {field: value for field, value in after.items() if encode(value) != encode(before[field])}:
+        yield Change(wanted, before, other)
 
 
 def _queue(client: Client, topic: str) -> dict[str, Any] | None:
@@ -209,4 +236,6 @@ def _is_same(wanted: Wanted, name: str, old: object) -> bool:
     new = wanted.settings[name]
     if name == "deadLetterTopic" and new == "":
         new = f"{wanted.topic}.dead"
-    return old == new or (isinstance(new, dict) and mean_the_same(name, old or {}, new))
+    return old == new or (
+        isinstance(new, dict) and name not in ("rate", "ratePerKey") and mean_the_same(name, old or {}, new)
+    )

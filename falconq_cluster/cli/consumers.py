@@ -135,6 +135,7 @@ def set_consumer(
 
     Examples:
         falconq consumer set orders billing leaseMs=2m ordering=key
+        falconq consumer set orders billing rate=100/min ratePerKey=5/s,burst=10
     """
     _put_consumer(connection, topic, consumer, settings_of_arguments(settings or []), as_json=as_json)
 

@@ -30,6 +30,7 @@ COMMANDS = {
         "apply": ("apply", "apply"),
         "topic": ("topics", "app"),
         "consumer": ("consumers", "app"),
+        "schedule": ("schedules", "app"),
         "dlq": ("dead_letters", "app"),
     },
     "Clusters": {

@@ -224,10 +224,10 @@ def publish(
         values = [read_argument(each, is_text=text) for each in messages or []]
     except ValueError as error:
         raise stop(f"{error}. Nothing was published", EXIT_USAGE) from error
-    headers = _headers(header or [])
+    headers = headers_of(header or [])
     with connection.client() as client:
         shared: dict[str, Any] = {
-            "priority": _priority(client, topic, priority),
+            "priority": priority_of(client, topic, priority),
             "partition_key": key,
             "headers": headers,
             "delay_ms": to_ms(delay_s),
@@ -346,7 +346,7 @@ def _batch_entries(entry: Entry) -> Iterator[Draft]:
         yield Draft(where, arguments)
 
 
-def _priority(client: Client, topic: str, typed: str | None) -> str | int | None:
+def priority_of(client: Client, topic: str, typed: str | None) -> str | int | None:
     """Digits are the number of a level, unless the topic has a level with that name."""
     from falconq_cluster.client.errors import Forbidden, TopicNotFound
 
@@ -358,7 +358,7 @@ def _priority(client: Client, topic: str, typed: str | None) -> str | int | None
     return int(typed)
 
 
-def _headers(words: list[str]) -> dict[str, str] | None:
+def headers_of(words: list[str]) -> dict[str, str] | None:
     for word in words:
         if "=" not in word:
             raise stop(f"{quoted(word)} is not a header; write --header name=value", EXIT_USAGE)

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import msgspec
 
 if TYPE_CHECKING:
-    from falconq_cluster.client import DeadLetter, Message
+    from falconq_cluster.client import DeadLetter, Message, Schedule
     from falconq_cluster.client.connections.exchange import Call
 
 T = TypeVar("T")
-M = TypeVar("M", bound="Message | DeadLetter")
+M = TypeVar("M", bound="Message | DeadLetter | Schedule")
 
 
 def as_stored(message: M) -> M:

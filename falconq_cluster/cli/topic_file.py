@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 import yaml
 
+from falconq_cluster.broker.schedules.timing import first_run_ms
 from falconq_cluster.cli.queue_declarations import in_order, queue_settings
 from falconq_cluster.cli.values import converted
 from falconq_cluster.config.addresses import check_name
@@ -21,34 +22,40 @@ from falconq_cluster.errors import FalconQError, quoted
 from falconq_cluster.gateway.parsing.bodies import read_body
 from falconq_cluster.gateway.parsing.topic_settings import SETTINGS, read_settings
 from falconq_cluster.gateway.routes.consuming.consumer_shapes import ORDERS, ConsumerBody, read_consumer_settings
+from falconq_cluster.gateway.routes.schedule_shapes import read_schedule
 from falconq_cluster.machine.state.sqs_queues import topic_of
 from falconq_cluster.sqs.queue_settings import RETENTION
 
 DEPTH_MAX = 64
 _SECTIONS = ("topics", "queues")
 _WRONG_SPACE = re.compile(r"""(?: *|[^#"']*[:,{\[] *)\xa0""")
+_JSON_SCALAR = re.compile(r"true|false|-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]+)?")
 _TAG = "tag:yaml.org,2002:"
+_CONVERTED_OF_SCHEDULES = ("everyMs", "ttlMs", "skipIfUnsettled", "partitionID")
 _CONSUMER_EXAMPLE = "{start: latest, leaseMs: 1m}"
 
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """The settings that the file gives to a topic, to one of its consumers, or to its SQS queue."""
+    """The settings that the file gives to a topic, to one of its consumers or schedules, or to its SQS queue."""
 
     topic: str
     consumer: str | None
     settings: dict[str, Any]
     queue: str | None = None
+    schedule: str | None = None
 
     @property
     def name(self) -> str:
         if self.queue is not None:
             return f"queue {self.queue}"
+        if self.schedule is not None:
+            return f"schedule {self.topic}/{self.schedule}"
         return f"topic {self.topic}" if self.consumer is None else f"consumer {self.topic}/{self.consumer}"
 
 
 def read_topic_file(text: str, source: str) -> list[Wanted]:
-    """Returns the queues, then each topic followed by its consumers. Raises ValueError, which names the mistake.
+    """Returns the queues, then each topic with its consumers and schedules. Raises ValueError, which names the mistake.
 
     Queues come first because only a queue that creates its topic may set that topic's retention and fairness.
     """
@@ -76,19 +83,29 @@ def _check_spaces(text: str) -> None:
             raise ValueError(f"line {number} has a no-break space, as text from a web page may; type a plain one")
 
 
-def _value(node: yaml.Node) -> Any:
-    """Returns dictionaries, lists, None, and scalars as the text that was typed."""
+def _value(node: yaml.Node, path: tuple[str, ...] = ()) -> Any:
+    """Returns dictionaries, lists, None, and scalars as the text that was typed.
+
+    Within a schedule's message, a scalar without quotes that is a JSON number, true or false becomes that.
+    """
+    is_message = path[2:3] == ("schedules",) and path[4:5] == ("message",)
     if not node.tag.startswith(_TAG):
         raise ValueError(f"line {node.start_mark.line + 1} has the tag {quoted(node.tag)}, which is not supported")
     if isinstance(node, yaml.ScalarNode):
+        if is_message and not node.style and _JSON_SCALAR.fullmatch(node.value):
+            return msgspec.Raw(node.value)
         return None if node.tag == f"{_TAG}null" else node.value
     if isinstance(node, yaml.SequenceNode):
-        return [each.value if isinstance(each, yaml.ScalarNode) else _value(each) for each in node.value]
+        return [
+            each.value if isinstance(each, yaml.ScalarNode) and not is_message else _value(each, path)
+            for each in node.value
+        ]
     merged: dict[str, Any] = {}
     own, lines = {}, dict[str, int]()
     for key, child in node.value:
-        line, value = key.start_mark.line + 1, _value(child)
-        if key.tag == f"{_TAG}merge":
+        is_merge = key.tag == f"{_TAG}merge"
+        line, value = key.start_mark.line + 1, _value(child, path if is_merge else (*path, key.value))
+        if is_merge:
             for each in value if isinstance(value, list) else [value]:
                 merged = _mapping(each, f"the value of << on line {line}") | merged
         elif not isinstance(key, yaml.ScalarNode):
@@ -119,13 +136,29 @@ def _wanted(document: object) -> list[Wanted]:
     for topic, given in _mapping(document.get("topics"), "'topics'", "{orders: {partitions: 4}}").items():
         settings = _mapping(given, f"topic {topic}", "{partitions: 4}")
         consumers = _mapping(settings.pop("consumers", None), f"'consumers' of topic {topic}", "{billing: {}}")
+        schedules = _mapping(settings.pop("schedules", None), f"'schedules' of topic {topic}", "{nightly: {…}}")
         if topic in retained and "retention" in settings:
             raise ValueError(f"topic {topic} has a retention, and its queue a {RETENTION}; keep one of them")
         found.append(_validated(Wanted(topic, None, settings)))
         for consumer, values in consumers.items():
             settings = _mapping(values, f"consumer {topic}/{consumer}", _CONSUMER_EXAMPLE)
             found.append(_validated(Wanted(topic, consumer, settings)))
+        found += [_schedule(topic, name, values) for name, values in schedules.items()]
     return found
+
+
+def _schedule(topic: str, name: str, typed: object) -> Wanted:
+    what = f"schedule {topic}/{name}"
+    settings = _mapping(typed, what, "{cron: '30 2 * * *', message: report}")
+    try:
+        check_name(name)
+        settings |= converted({field: value for field, value in settings.items() if field in _CONVERTED_OF_SCHEDULES})
+        if isinstance(priority := settings.get("priority"), str) and priority.isascii() and priority.isdigit():
+            settings["priority"] = int(priority)
+        first_run_ms(read_schedule(msgspec.json.encode(settings), depth_max=DEPTH_MAX).timing, 0)
+    except (ValueError, FalconQError) as error:
+        raise ValueError(f"{what}: {error}") from error
+    return Wanted(topic, None, settings, schedule=name)
 
 
 def _queues(typed: dict[str, Any]) -> list[Wanted]:
@@ -153,7 +186,7 @@ def _validated(typed: Wanted) -> Wanted:
         raise ValueError(f"{typed.name}: {error}") from error
     except FalconQError as error:
         reason, name = error.message, str(error.details.get("field"))
-        known = ConsumerBody.__struct_encode_fields__ if typed.consumer else (*SETTINGS, "consumers")
+        known = ConsumerBody.__struct_encode_fields__ if typed.consumer else (*SETTINGS, "consumers", "schedules")
         if name in typed.settings and name not in known and (hint := suggestion(name, known)):
             reason = f"{quoted(name)} is not a setting{hint}"
         elif typed.consumer and name == "ordering":

@@ -17,6 +17,7 @@ from falconq_cluster.errors import quoted
 
 POSITIONS = "earliest, latest, offset:17, or a time such as 2026-01-31T12:00:00Z"
 _WORDS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
+_RATE = re.compile(r"([0-9]{1,10}) */ *([0-9.]*) *([A-Za-z][A-Za-z0-9]*)(?: *, *burst=([0-9]{1,10}))?")
 _CHOICES = frozenset({"policy", "overflow", "ordering", "consumerStart", "fairness"})
 
 
@@ -68,6 +69,8 @@ def _convert(name: str, value: Any) -> Any:
         return [level.strip() for level in value.split(",")]
     if name == "retention":
         return _retention(value)
+    if name in ("rate", "ratePerKey"):
+        return _rate(value)
     if name == "scheduler":
         return converted({"policy": value})
     if name == "start":
@@ -84,6 +87,17 @@ def _convert(name: str, value: Any) -> Any:
     if number is not None:
         return int(number) if number == int(number) else float(number)
     return _WORDS.get(value.lower(), value)
+
+
+def _rate(text: str) -> dict[str, int] | None:
+    """Reads `100/min`, `5/10s,burst=20` or `none`."""
+    if text.strip().lower() in ("none", "off"):
+        return None
+    found = _RATE.fullmatch(text.strip())
+    if found is None:
+        raise ValueError(f"{quoted(text)} is not a rate; write 100/min, 5/10s, 100/min,burst=20 or none")
+    rate = {"messages": int(found[1]), "perMs": parse_duration_ms((found[2] or "1") + found[3])}
+    return rate | {"burst": int(found[4])} if found[4] else rate
 
 
 def _retention(text: str) -> dict[str, int]:

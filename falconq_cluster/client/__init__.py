@@ -9,6 +9,7 @@ from falconq_cluster.client.answers import (
     Message,
     Page,
     Published,
+    Schedule,
     Settled,
     Topic,
 )
@@ -54,6 +55,7 @@ __all__ = (
     "Reject",
     "RejectMessage",
     "RetryLater",
+    "Schedule",
     "Settled",
     "Spread",
     "SpreadProducer",

@@ -157,7 +157,7 @@ class KeyBacklog(Answer, frozen=True):
     in_flight: int | None
     """None unless the key is ordered or has a limit."""
     waits_for: str
-    """`turn`, `key_limit` or `key_order`."""
+    """`turn`, `key_limit`, `key_order` or `key_rate`."""
     oldest_at: str
 
 
@@ -203,6 +203,8 @@ class Consumer(Answer, frozen=True):
     failed: int = 0
     """The number of failed deliveries since the consumer was created or moved."""
     last_errors: list[ReportedError] = []
+    rate: dict[str, int] | None = None
+    rate_per_key: dict[str, int] | None = None
 
     @property
     def lag_count(self) -> int:
@@ -213,6 +215,47 @@ class Consumer(Answer, frozen=True):
     def oldest_ms(self) -> int | None:
         """The age of the oldest undelivered message of all levels."""
         return max((age for age in self.oldest_age_ms.values() if age is not None), default=None)
+
+
+class ScheduleRun(Answer, frozen=True):
+    """One run of a schedule."""
+
+    at: str
+    outcome: str
+    """`published`, `missed`, `skipped` or `refused`."""
+    id: str | None = None
+    """The id of the published message."""
+    error: str | None = None
+    """The error code of a refusal."""
+
+
+class Schedule(Answer, frozen=True, dict=True):
+    """A schedule with its settings, and its last and next run."""
+
+    topic: str
+    schedule: str
+    cron: str | None
+    time_zone: str | None
+    every_ms: int | None
+    missed: str
+    skip_if_unsettled: bool
+    message: Any
+    priority: str | int | None
+    partition_key: str | None
+    partition: int | None = msgspec.field(name="partitionID")
+    headers: dict[str, str] | None
+    ttl_ms: int | None
+    paused: bool
+    created_at: str
+    next_run_at: str | None
+    last_run: ScheduleRun | None
+    runs: dict[str, int]
+    """The number of runs with each outcome."""
+
+    @cached_property
+    def raw(self) -> bytes:
+        """The JSON text of `message` as it is stored."""
+        return msgspec.json.encode(self.message)
 
 
 class MemberReport(Answer, frozen=True):

@@ -24,6 +24,7 @@ from falconq_cluster.client.calls import consumers as of_consumers
 from falconq_cluster.client.calls import dead_letters as of_dead_letters
 from falconq_cluster.client.calls import messages as of_messages
 from falconq_cluster.client.calls import queues as of_queues
+from falconq_cluster.client.calls import schedules as of_schedules
 from falconq_cluster.client.calls import shards as of_shards
 from falconq_cluster.client.calls import topics as of_topics
 from falconq_cluster.client.calls.queues import LEASES_MAX
@@ -172,6 +173,14 @@ class Client:
     seek = _asks(of_consumers.seek)
     pause = _asks(of_consumers.pause)
     resume = _asks(of_consumers.resume)
+
+    schedules = _asks(of_schedules.schedules)
+    schedule = _asks(of_schedules.schedule)
+    put_schedule = _asks(of_schedules.put_schedule)
+    delete_schedule = _asks(of_schedules.delete_schedule)
+    pause_schedule = _asks(of_schedules.pause_schedule)
+    resume_schedule = _asks(of_schedules.resume_schedule)
+    run_schedule = _asks(of_schedules.run_schedule)
 
     cluster = _asks(of_cluster.cluster)
     move_leader = _asks(of_cluster.move_leader)

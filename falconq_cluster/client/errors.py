@@ -83,6 +83,10 @@ class ConsumerNotFound(ProblemError):
     kind = "consumer_not_found"
 
 
+class ScheduleNotFound(ProblemError):
+    kind = "schedule_not_found"
+
+
 class MessageNotFound(ProblemError):
     kind = "message_not_found"
 

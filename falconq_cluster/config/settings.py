@@ -221,6 +221,11 @@ class Settings(FromAllSources):
     polls_per_topic_max: int = Field(
         0, ge=0, description="Waiting consumes and pulls per topic (429 beyond it). 0 means no limit."
     )
+    schedules_max: int = Field(20_000, ge=0, description="Schedules in a shard (429 beyond it).")
+    schedule_bytes_max: int = Field(64 * KIB, ge=KIB, le=MIB, description="Bytes of a schedule's message and headers.")
+    schedule_late_ms_max: int = Field(
+        60_000, ge=1000, description="A schedule's run that is later than this counts as missed."
+    )
     index_waits_max: int = Field(10_000, ge=1, description="Requests that wait for an index (429 beyond it).")
     fresh_wait_ms: int = Field(
         1000, ge=0, description="How long an empty response waits for the leader to confirm that it is current."

@@ -16,6 +16,7 @@ from enum import Enum, auto
 import msgspec
 
 from falconq_cluster.auth.roles import Role
+from falconq_cluster.broker.api.messages import REASONS
 from falconq_cluster.config.addresses import NAME_PATTERN
 from falconq_cluster.errors import FalconQError
 
@@ -262,6 +263,7 @@ NAME_SCHEMA: dict[str, object] = {"type": "string", "pattern": f"^{NAME_PATTERN.
 VARIABLES: Mapping[str, Parameter] = {
     "topic": Name(name="topic", text="The topic's name.", is_required=True, example="orders"),
     "consumer": Name(name="consumer", text="The consumer's name.", is_required=True, example="billing"),
+    "schedule": Name(name="schedule", text="The schedule's name.", is_required=True, example="nightly"),
     "token": Name(name="token", text="The token's name.", is_required=True, example="billing"),
     "member": Name(name="member", text="The node id of the member.", is_required=True, example="n3"),
     "shard": Name(name="shard", text="The shard's name.", is_required=True, example="shard-1"),
@@ -355,8 +357,8 @@ RESPONSE_HEADERS: Mapping[str, tuple[str, Schema]] = {
     "FalconQ-Lease": ("Raw responses: lease id, used to settle or extend the lease.", {"type": "string"}),
     "FalconQ-Lease-Expires-At": ("Raw responses: end of the lease.", {"type": "string", "format": "date-time"}),
     "FalconQ-Reason": (
-        "Why there are no messages: `empty`, `paused`, or `in_flight_full` if the consumer has `maxInFlight` of them.",
-        {"type": "string", "enum": ["empty", "paused", "in_flight_full"]},
+        "Why there are no messages. `in_flight_full` is for `maxInFlight`, and `rate_limited` for a delivery rate.",
+        {"type": "string", "enum": list(REASONS)},
     ),
     "Link": ('Next page, as `<…>; rel="next"`; absent on the last page.', {"type": "string"}),
     "ETag": ("Version of the resource.", {"type": "string"}),

@@ -35,6 +35,7 @@ from falconq_cluster.broker.dead_letter_queues import dead_letter_queue_of, is_d
 from falconq_cluster.clock import Clock, Timer, until_tick_ms
 from falconq_cluster.machine.commands.consumers import StartKind
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER
+from falconq_cluster.machine.delivery.rates import is_at_rate
 from falconq_cluster.machine.events import DeadLettered, Event, MessagesExpired
 from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.operations.topics import dead_letter_count
@@ -59,6 +60,8 @@ SERIES_WORK = 25
 """A topic or consumer costs as much as this many cursors."""
 GRACE_MS = 5000
 """A consumer keeps up if its backlog is younger than this, or is no more than it acknowledges in this time."""
+AT_RATE_SHARE, AT_RATE_WEIGHT = 0.75, 0.1
+"""A consumer is rate limited if it takes all that its rates allow in this share of samples, each with this weight."""
 
 
 @dataclass(slots=True)
@@ -106,6 +109,8 @@ class _Consumer:
     failures_in_a_row: int = 0
     failed_ms: int = 0
     """The failures since the last acknowledgement, and the monotonic time of the latest."""
+    at_rate_share: float | None = None
+    """The moving average of `is_at_rate`, or None while it has no rates or no backlog."""
 
 
 @dataclass(slots=True)
@@ -129,7 +134,8 @@ class Sampler:
         self._series_max = series_max
         self._latest = Activity(clock.wall_ms())
         self.failing: Collection[SeriesName] = ()
-        """The consumers that were failing in the last complete sample. Reading this does not speed up sampling."""
+        self.rate_limited: Collection[SeriesName] = ()
+        """The consumers with these statuses in the last complete sample. Reading them does not speed up sampling."""
         self._topics: dict[str, _Topic] = {}
         self._dead_lettered: Counter[SeriesName] = Counter()
         self._expired: Counter[str] = Counter()
@@ -206,6 +212,7 @@ class Sampler:
         topics: list[TopicActivity] = []
         consumers: list[ConsumerActivity] = []
         failing: set[SeriesName] = set()
+        rate_limited: set[SeriesName] = set()
         for name in list(self._machine().state.topics.sorted_names):
             if (state := self._machine().state.topics.get(name)) is not None:
                 topic = gone.pop(name, None) or _Topic(TopicActivity((name, "")), _Meter(self._times[-2]))
@@ -213,12 +220,13 @@ class Sampler:
                 yield from self._read_topic(topic, state)
                 topics.append(topic.shown)
                 consumers += topic.shown.consumers
-                if topic.shown.attention_count:
+                if topic.shown.attention_count or topic.shown.backlog:
                     failing.update(each.name for each in topic.shown.consumers if each.status == "failing")
+                    rate_limited.update(each.name for each in topic.shown.consumers if each.status == "rate_limited")
         for topic in gone.values():
             self._total += self._record(topic.shown, Flow(backlog=-topic.shown.backlog))
             yield SERIES_WORK
-        self._read_index, self.failing = index, failing
+        self._read_index, self.failing, self.rate_limited = index, failing, rate_limited
         self._latest = Activity(self._wall_ms, topics, consumers, self._intervals(now_ms))
         self._forget_deleted()
 
@@ -339,6 +347,11 @@ class Sampler:
         shown.rates = consumer.meter.add(flow, self._times[-1], self._times[0])
         if settled > 0 or not backlog:
             consumer.progress_ms = self._times[-1]
+        if state.rates is None or not backlog:
+            consumer.at_rate_share = None
+        else:
+            now, before = is_at_rate(state, self._raft.elapsed_ms()), consumer.at_rate_share
+            consumer.at_rate_share = now if before is None else before + AT_RATE_WEIGHT * (now - before)
         self._update_status(consumer, is_paused=state.is_paused)
         return flow
 
@@ -380,13 +393,17 @@ class Sampler:
             status = "no_workers"
         elif now_ms - consumer.kept_up_ms < GRACE_MS:
             status = "keeping_up"
+        elif (consumer.at_rate_share or 0) >= AT_RATE_SHARE:
+            status = "rate_limited"
         elif now_ms - consumer.progress_ms >= SILENCE_MS:
             status = "stalled"
         else:
             status = "catching_up" if shown.rates.backlog < 0 else "falling_behind"
         shown.status = status
-        shown.catch_up_ms = round(1000 * shown.backlog / -shown.rates.backlog) if status == "catching_up" else None
+        is_shrinking = status in ("catching_up", "rate_limited") and shown.rates.backlog < 0
+        shown.catch_up_ms = round(1000 * shown.backlog / -shown.rates.backlog) if is_shrinking else None
         is_recovering = shown.catch_up_ms is not None and shown.catch_up_ms <= HISTORY_MS
+        is_recovering |= status == "rate_limited" and shown.rates.backlog <= 0  # It is as slow as it was told to be.
         is_behind = shown.backlog > 0 and status != "keeping_up" and not is_recovering
         shown.needs_attention = is_behind or status == "failing"
 

@@ -10,11 +10,11 @@ from contextlib import suppress
 
 from falconq_cluster.clock import Clock
 from falconq_cluster.gateway.rendering.cluster_shapes import DiskAnswer, ReportAnswer
-from falconq_cluster.gateway.rendering.times import rfc3339
 from falconq_cluster.node.disk_space import space_of
 from falconq_cluster.node.node import Node
 from falconq_cluster.telemetry import Metrics
 from falconq_cluster.telemetry.collectors import Durations
+from falconq_cluster.times import rfc3339
 
 WINDOW_MS = 1000
 

@@ -91,6 +91,8 @@ class NodeMetrics:
         metrics.expired_messages.inc(self._grown("expired_messages", counted.expired_message_count))
         metrics.dead_letters.inc(self._grown("dead_letters", counted.dead_letter_count))
         metrics.expired_consumers.inc(self._grown("expired_consumers", counted.expired_consumer_count))
+        for outcome, count in counted.schedule_run_counts.items():
+            metrics.schedule_runs(outcome.name.lower()).inc(self._grown(f"runs {outcome.name}", count))
         metrics.dedupe_keys.set(len(self._node.machine.state.dedupe))
         metrics.waiting.set(self._node.proposals.outbox.waiting_count)
         metrics.outstanding.set(self._node.proposals.outbox.outstanding_count)

@@ -46,6 +46,7 @@ class TopicMetrics:
             *(metrics.topic_dead_letters, metrics.topic_stored, metrics.topic_delayed, metrics.topic_oldest_age),
             *(metrics.consumer_lag, metrics.consumer_oldest_age, metrics.consumer_in_flight),
             *(metrics.consumer_redelivered, metrics.consumer_failed, metrics.consumer_is_failing),
+            metrics.consumer_is_rate_limited,
         ):
             rows.clear()
             yield
@@ -165,6 +166,7 @@ class TopicMetrics:
         metrics, labels = self._metrics, (topic.name, consumer.name)
         metrics.consumer_failed.add(*labels, value=consumer.failed_count)
         metrics.consumer_is_failing.add(*labels, value=int(is_failing))
+        metrics.consumer_is_rate_limited.add(*labels, value=int(labels in self._sampler.rate_limited))
         for priority, count in _in_flight(topic, consumer):
             metrics.consumer_in_flight.add(*labels, priority, value=count)
         for priority, lag, age_ms in self._waiting(topic, consumer):

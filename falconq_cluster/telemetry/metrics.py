@@ -151,6 +151,11 @@ class Metrics:
             "falconq_expired_messages_total",
             "On the leader: messages not delivered to a consumer because their time to live had ended.",
         )
+        self.schedule_runs = self._by(
+            "outcome",
+            "falconq_schedule_runs_total",
+            "On the leader: due runs of schedules that were published, missed, skipped or refused.",
+        )
         self.dedupe_keys = self._gauge(
             "falconq_dedupe_remembered_keys", "Idempotency keys and producers that are remembered."
         )
@@ -274,6 +279,12 @@ class Metrics:
             GaugeMetricFamily,
             "falconq_consumer_is_failing",
             "On the leader: 1 while most of the consumer's recent deliveries fail; `(other)` counts such consumers.",
+            ("topic", "consumer"),
+        )
+        self.consumer_is_rate_limited = self._rows(
+            GaugeMetricFamily,
+            "falconq_consumer_is_rate_limited",
+            "On the leader: 1 while the consumer's workers take all that its delivery rates allow.",
             ("topic", "consumer"),
         )
         self.expired_consumers = self._counter(

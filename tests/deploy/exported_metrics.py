@@ -19,6 +19,8 @@ def exported() -> set[str]:
     metrics.http_latency.labels("GET", "/").observe(1)
     metrics.topic_dead_letters.add("t", value=1)
     metrics.consumer_is_failing.add("t", "c", value=1)
+    metrics.consumer_is_rate_limited.add("t", "c", value=1)
+    metrics.schedule_runs("refused").inc()
     metrics.consumer_lag.add("t", "c", "low", value=1)
     metrics.consumer_oldest_age.add("t", "c", "low", value=1)
     return {sample.name for metric in registry.collect() for sample in metric.samples}

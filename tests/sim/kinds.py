@@ -26,6 +26,7 @@ from tests.sim.clients.pollers import Pollers
 from tests.sim.clients.producers import Producers
 from tests.sim.clients.readers import Readers
 from tests.sim.clients.retention import RetentionClients
+from tests.sim.clients.schedules import Schedules
 from tests.sim.clients.shared import SharedTopics
 from tests.sim.clients.sqs import SqsClients
 from tests.sim.clients.tenants import Tenants
@@ -116,6 +117,7 @@ KINDS: dict[str, Kind] = {
     "shared_topics": Kind(0.8, "all the seed's features are used on the same topics", SharedTopics),
     "leases": Kind(0.3, "scheduling policies, late and lost settlements, dead letters and redrives", Workers),
     "fairness": Kind(0.4, "keys take turns, within a limit for each key", Tenants),
+    "schedules": Kind(0.2, "leaders run schedules, and a consumer has delivery rates", Schedules),
     "ordering": Kind(0.3, "ordered consumers, which are also moved, paused and expired", OrderedConsumers),
     "streams": Kind(0.15, "event streams break and resume", StreamConsumers),
     "edits": Kind(0.5, "messages are changed and cancelled, on shared topics and on those of `retention`"),

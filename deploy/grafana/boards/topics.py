@@ -121,6 +121,19 @@ SETTLED = [
         alerts=("FalconQConsumerFailing",),
     ),
     Panel(
+        "Rate-limited consumers",
+        {"{{topic}} {{consumer}}": largest(highest("falconq_consumer_is_rate_limited", "topic, consumer", CHOSEN))},
+        "A consumer is at 1 while its workers take all that its rates allow. More workers would not help it.",
+        alerts=("FalconQRateTooLow",),
+    ),
+    Panel(
+        "Runs of schedules",
+        {"{{outcome}}": rate("falconq_schedule_runs_total", "outcome")},
+        "Missed runs follow an outage. `falconq schedule show` tells why a run was refused.",
+        "ops",
+        alerts=("FalconQScheduleRefused",),
+    ),
+    Panel(
         "Acknowledged",
         {"{{topic}}": largest(rate("falconq_topic_acked_messages_total", "topic", CHOSEN))},
         "By workers with leases. Reads with `autoCommit` and the older `consume` acknowledge nothing.",

@@ -16,7 +16,9 @@ SILENCE_MS = 60_000
 FAILURES_MIN = 5
 """Fewer failed deliveries don't make a consumer `failing`."""
 
-Status = Literal["failing", "no_workers", "stalled", "falling_behind", "paused", "catching_up", "keeping_up"]
+Status = Literal[
+    "failing", "no_workers", "stalled", "falling_behind", "paused", "rate_limited", "catching_up", "keeping_up"
+]
 SeriesName = tuple[str, str]
 """(topic, consumer); the consumer is empty for the topic as a whole."""
 
@@ -79,7 +81,7 @@ class ConsumerActivity(Series):
     pulled_ms: int | None = None
     """Wall time at which a worker last pulled or waited, on any node; None if none ever did."""
     catch_up_ms: int | None = None
-    """Time until the backlog is gone at the current rates; None unless the status is `catching_up`."""
+    """Time until the backlog is gone at the current rates; None unless it is `catching_up` or `rate_limited`."""
 
 
 @dataclass(slots=True, eq=False)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from falconq_cluster.machine.commands.consumers import ConsumerSettings, Start
+from falconq_cluster.machine.commands.consumers import ConsumerSettings, Rate, Start
 from falconq_cluster.machine.views.consumers import ConsumerView
 
 
@@ -17,7 +17,9 @@ class ConsumerRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     consumer: str
     given: ConsumerSettings
     messages_per_key: int | None = None
-    """None leaves it as it is."""
+    rate: Rate | None = None
+    key_rate: Rate | None = None
+    """None leaves each of these three as it is."""
     is_change: bool = False
     """Whether the consumer must exist."""
     deadline_ms: int

@@ -21,7 +21,7 @@ from falconq_cluster.machine.stored_settings import TopicConfig, TopicSettings
 from falconq_cluster.machine.views.reading import RecordSlice
 
 AS_RETRIED = -1
-EMPTY, PAUSED, IN_FLIGHT_FULL = "empty", "paused", "in_flight_full"
+REASONS = EMPTY, PAUSED, IN_FLIGHT_FULL, RATE_LIMITED = "empty", "paused", "in_flight_full", "rate_limited"
 """Why a consumer got nothing."""
 
 
@@ -197,7 +197,7 @@ class Deliveries(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     index: int
     """Log index of the state that the result shows."""
     reason: str | None = None
-    """Why a consumer got no messages: `EMPTY`, `PAUSED` or `IN_FLIGHT_FULL`."""
+    """Why a consumer got no messages. It is one of `REASONS`."""
     lease_ids: Sequence[str] = ()
     """A few ids that together settle all leases."""
     ordering: str | None = None

@@ -9,20 +9,22 @@
   response budget. A pull that is refused has taken no message.
 - Polls that wait for room among the messages in flight try again one at a time: when their consumer has changed, and
   at intervals, because other consumers and topics use the same room.
+- Polls that a delivery rate keeps back wait for a timer, and propose nothing until then.
 """
 
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import islice
 from typing import cast
 
 import structlog
+from msgspec.structs import replace
 
 import falconq_cluster.machine.events as e
-from falconq_cluster.broker.api.messages import Deliveries, PullRequest
+from falconq_cluster.broker.api.messages import EMPTY, RATE_LIMITED, Deliveries, PullRequest
 from falconq_cluster.broker.api.response_budget import ResponseBudget
 from falconq_cluster.broker.delivery.planned_pulls import PullPlanner
 from falconq_cluster.broker.delivery.polls import ConsumePoll, ConsumerName, Done, LeasePoll, Poll, Watch, ranges_of
@@ -278,7 +280,13 @@ class Dispatcher:
         if poll.no_room is not None:
             poll.finish(poll.no_room)
         elif poll.done is not None:
-            poll.finish(poll.deliveries(self._proposals.views(), None, self._proposals.raft.applied_index))
+            views, raft = self._proposals.views(), self._proposals.raft
+            found = poll.deliveries(views, None, raft.applied_index)
+            # The rate may have allowed a delivery in the moment since the poll has looked for one.
+            is_limited = views.is_rate_limited(*poll.consumer, raft.elapsed_ms() - RETURN_MS_MAX)
+            if is_limited and isinstance(found, Deliveries) and found.reason == EMPTY:
+                found = replace(found, reason=RATE_LIMITED)
+            poll.finish(found)
 
     def _refuse(self, poll: Poll, error: FalconQError) -> None:
         """Ends the poll with the error, unless it only lacks room and may wait for that."""
@@ -514,23 +522,34 @@ class Dispatcher:
         )
 
     def _watch_returns(self, consumer: ConsumerName) -> None:
-        """Sets a timer for the consumer's next redelivery, or the next check for room, while polls wait for it."""
+        """Sets a timer for the consumer's next redelivery, allowed delivery or check for room, while polls wait."""
         before_ms = self._return_ms.pop(consumer, None)
         if before_ms is not None:
             self._returns.remove(consumer, before_ms)
         if consumer not in self._waiting:
             return
-        now_ms, times_ms = self._proposals.clock.monotonic_ms(), []
-        return_ms = self._proposals.views().next_return_ms(*consumer)
-        if return_ms is not None:
-            left_ms = return_ms - self._proposals.raft.elapsed_ms()
-            times_ms.append(now_ms + min(max(left_ms, RETURN_MS_MIN), RETURN_MS_MAX))
+        now_ms = self._proposals.clock.monotonic_ms()
+        times_ms = [now_ms + min(max(left_ms, RETURN_MS_MIN), RETURN_MS_MAX) for left_ms in self._waits_ms(consumer)]
         if any(next(iter(queue)).no_room is not None for queue in self._waiting[consumer].values()):
             # Polls that come and go must not put the check off.
             times_ms.append(min(now_ms + ROOM_CHECK_MS, before_ms or now_ms + ROOM_CHECK_MS))
         if times_ms:
             at_ms = self._return_ms[consumer] = min(times_ms)
             self._returns.add(consumer, at_ms)
+
+    def _waits_ms(self, consumer: ConsumerName) -> Iterator[int]:
+        """Yields the times from now at which messages may become available without a log entry."""
+        views, raft = self._proposals.views(), self._proposals.raft
+        if (return_ms := views.next_return_ms(*consumer)) is not None:
+            yield return_ms - raft.elapsed_ms()
+        if views.has_rates(*consumer):
+            elapsed_ms = raft.elapsed_ms()
+            if (allowed_ms := views.next_allowed_ms(*consumer, elapsed_ms)) is not None:
+                yield allowed_ms - elapsed_ms
+            # That time may have passed since the polls have looked.
+            polls = (next(iter(queue)) for queue in self._waiting[consumer].values())
+            if any(poll.no_room is None and poll.available_count(views, elapsed_ms) for poll in polls):
+                yield 0
 
     def _returned(self, consumer: ConsumerName) -> None:
         self._return_ms.pop(consumer, None)

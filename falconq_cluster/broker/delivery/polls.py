@@ -202,11 +202,14 @@ class ConsumePoll(Poll):
     def validate(self, views: Views) -> None:
         config_with_partition(views, self.request.topic, self.request.partition)
 
-    def available_count(self, views: Views, _elapsed_ms: int) -> int:
+    def available_count(self, views: Views, elapsed_ms: int) -> int:
         if views.consumers.is_paused(*self.consumer):
             return 0
+        count = sum(views.pending(*self.consumer, self.queue_key))
+        if count and views.has_rates(*self.consumer):
+            count = min(count, views.leasable_count(*self.consumer, 0, elapsed_ms))
         # With messages in flight the consume is refused, and only the log can tell whether their leases are over.
-        return sum(views.pending(*self.consumer, self.queue_key)) or int(views.consumers.has_in_flight(*self.consumer))
+        return count or int(views.consumers.has_in_flight(*self.consumer))
 
     def competes_with(self, other: Poll) -> bool:
         own, others = self.request.partition, other.request.partition

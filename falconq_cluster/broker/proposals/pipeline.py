@@ -98,7 +98,12 @@ class Proposals:
             raft=raft, intake=self._queue, clock=clock, limits=limits, random_bytes=random_bytes
         )
         self.upkeep = Upkeep(
-            raft=raft, machine=lambda: self._state()[0], clock=clock, limits=limits, metrics=self.metrics
+            raft=raft,
+            machine=lambda: self._state()[0],
+            views=self.views,
+            clock=clock,
+            limits=limits,
+            metrics=self.metrics,
         )
         self.rates = TopicRates(lambda: self._state()[0].state.topics, clock)
         self._listeners: dict[EventListener, frozenset[type[Event]]] = {}

@@ -1,4 +1,4 @@
-"""Upkeep on the leader: passes applied events to the retention sweep, the expiry sweep and the scheduled release."""
+"""Upkeep on the leader: passes applied events to retention, expiry, delayed messages and schedules."""
 
 from __future__ import annotations
 
@@ -11,11 +11,14 @@ from falconq_cluster.broker.limits import BrokerLimits, BrokerMetrics
 from falconq_cluster.broker.upkeep.cleanup import ExpirySweep
 from falconq_cluster.broker.upkeep.retention import RetentionSweep
 from falconq_cluster.broker.upkeep.scheduled import ScheduledRelease
+from falconq_cluster.broker.upkeep.schedules import ScheduleRunner
 from falconq_cluster.clock import Clock
+from falconq_cluster.machine.commands.schedules import RunOutcome
 from falconq_cluster.machine.events import (
     ConsumerExpired,
     ConsumerUnlinked,
     DeadLettered,
+    DirectoryChanged,
     Erased,
     Event,
     ExpireApplied,
@@ -24,12 +27,15 @@ from falconq_cluster.machine.events import (
     LeftUndone,
     LevelGrew,
     MessagesExpired,
+    ScheduleChanged,
     Scheduled,
     ScheduledReleased,
+    SchedulesRan,
     TopicDeleted,
     TopicPurged,
 )
 from falconq_cluster.machine.machine import Machine
+from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.raft.ports import RaftView
 
 UPKEEP_EVENTS: frozenset[type[Event]] = frozenset(get_args(Event)) - {LevelGrew, InFlightChanged}
@@ -46,6 +52,7 @@ class Upkeep:
         *,
         raft: RaftView,
         machine: Callable[[], Machine],
+        views: Callable[[], Views],
         clock: Clock,
         limits: BrokerLimits,
         metrics: BrokerMetrics,
@@ -57,10 +64,11 @@ class Upkeep:
         self._retention = RetentionSweep(raft=raft, machine=machine, clock=clock, limits=limits)
         self._expiry = ExpirySweep(raft=raft, state=lambda: machine().state, clock=clock, limits=limits)
         self._scheduled = ScheduledRelease(raft=raft, state=lambda: machine().state, clock=clock)
+        self._schedules = ScheduleRunner(raft=raft, views=views, clock=clock, limits=limits)
 
     def take(self) -> list[bytes]:
         """On the leader: the upkeep commands to append now."""
-        return [*self._retention.take(), *self._expiry.take(), *self._scheduled.take()]
+        return [*self._retention.take(), *self._expiry.take(), *self._scheduled.take(), *self._schedules.take()]
 
     def applied(self, events: Sequence[Event]) -> None:
         """Passes an entry's events on, and counts removed messages and consumers."""
@@ -82,6 +90,11 @@ class Upkeep:
                     self._scheduled.consider()
                 case ScheduledReleased():
                     self._scheduled.applied()
+                case ScheduleChanged() | DirectoryChanged():
+                    self._schedules.consider()
+                case SchedulesRan():
+                    self._schedules.applied()
+                    self._count_runs(event)
                 case ExpireApplied():
                     self._expiry.applied()
                 case LeftUndone():
@@ -99,6 +112,15 @@ class Upkeep:
                     pass
         self._retention.changed(events)
 
+    def _count_runs(self, event: SchedulesRan) -> None:
+        if not self._raft.is_leader:
+            return
+        for topic, name, outcome, missed_count in event.runs:
+            self._metrics.schedule_run_counts[RunOutcome(outcome)] += 1
+            self._metrics.schedule_run_counts[RunOutcome.MISSED] += missed_count
+            if outcome == RunOutcome.REFUSED:
+                structlog.get_logger().warning("schedule_run_refused", topic=topic, schedule=name)
+
     def _count_expired(self, event: ConsumerExpired) -> None:
         if self._raft.is_leader:
             self._metrics.expired_consumer_count += 1
@@ -115,10 +137,12 @@ class Upkeep:
         """Resumes upkeep, if this node is the leader now."""
         self._retention.consider()
         self._expiry.consider()
+        self._schedules.consider()
         self._scheduled.consider()
 
     def stop(self) -> None:
         """Stops proposing."""
         self._retention.stop()
         self._expiry.stop()
+        self._schedules.stop()
         self._scheduled.stop()

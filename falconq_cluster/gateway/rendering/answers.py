@@ -29,7 +29,7 @@ from falconq_cluster.gateway.rendering.shapes import (
     StoredAnswer,
     TopicAnswer,
 )
-from falconq_cluster.gateway.rendering.times import rfc3339
+from falconq_cluster.times import rfc3339
 
 PROBLEM_JSON = "application/problem+json"
 REPLAYED = {"Idempotency-Replayed": "true"}

@@ -16,8 +16,8 @@ from typing import Any
 import msgspec
 
 from falconq_cluster.broker.api.messages import DeliveredSlice, Deliveries
-from falconq_cluster.gateway.rendering.times import rfc3339
 from falconq_cluster.machine.format.records import LENGTHS, NO_HEADERS, NO_KEY, as_json, iter_records
+from falconq_cluster.times import rfc3339
 
 _MESSAGE = (
     b'{"id":"%d.%%d","message":%%b,"priority":%b,"level":%d,"offset":%%d,"partitionID":%d,"timestamp":"%b",'

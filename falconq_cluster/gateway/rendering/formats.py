@@ -28,7 +28,7 @@ from falconq_cluster.gateway.parsing.fields import media_type
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.deliveries import encode_compact, json_array, json_messages
 from falconq_cluster.gateway.rendering.shapes import BatchAnswer
-from falconq_cluster.gateway.rendering.times import rfc3339
+from falconq_cluster.times import rfc3339
 
 RAW = "application/octet-stream"
 HEADER_PREFIX = "FalconQ-Header-"

@@ -10,12 +10,11 @@ from typing import Annotated, Any
 
 import msgspec
 
-from falconq_cluster.broker.api.messages import EMPTY, IN_FLIGHT_FULL, PAUSED
+from falconq_cluster.broker.api.messages import REASONS
 from falconq_cluster.gateway.declarations import describe, reference
 from falconq_cluster.gateway.parsing.topic_settings import SQS_QUEUE, NamedSettings
 from falconq_cluster.gateway.rendering.cluster_shapes import DiskAnswer, ReportAnswer
 
-REASONS = (EMPTY, PAUSED, IN_FLIGHT_FULL)
 COMMITTED = "message committed"
 DELETED = "topic deleted"
 PURGED = "topic purged"

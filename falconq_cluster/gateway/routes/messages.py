@@ -37,10 +37,10 @@ from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.query import Query, read_time_ms
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.shapes import Headers
-from falconq_cluster.gateway.rendering.times import rfc3339
 from falconq_cluster.gateway.routes.base import Routes, next_page, refuse_body
 from falconq_cluster.machine.operations.delayed.scheduled import DELAY_MS_MAX
 from falconq_cluster.machine.views.delivery_state import MessageState
+from falconq_cluster.times import rfc3339
 
 CANCELLED = "message cancelled"
 STATES = list(get_args(MessageState))
@@ -68,8 +68,9 @@ class MessageChangeBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True,
 WaitsFor = Annotated[
     str | None,
     describe(
-        "Why its key makes it wait: `turn` for other keys' turns, `key_limit` for `maxInFlightPerKey`, `key_order` for "
-        "an earlier message of an ordered key. It is null unless it is `ready` and the consumer delivers by key."
+        "Why a `ready` message waits: `turn` for other keys' turns, `key_limit` for `maxInFlightPerKey`, `key_order` "
+        "for an earlier message of an ordered key, `key_rate` for `ratePerKey`, and `rate` for the consumer's `rate`. "
+        "Otherwise it is null."
     ),
 ]
 

@@ -51,6 +51,7 @@ TAGS = {
     "Messages": "Publish messages, and read them by offset, time or id.",
     "Topics": "Create, change, list, purge and delete topics.",
     "Consumers": "Create, change, move, pause and delete consumers.",
+    "Schedules": "Publish a message at recurring times.",
     "Queues": "Receive messages under leases, and settle each of them.",
     "Access": "Tokens, and what they allow.",
     "Shards": "Spread topics over several Raft groups, for more capacity than one has.",

@@ -189,8 +189,8 @@ class TopicsDeliveriesAnswer(msgspec.Struct, frozen=True):
     reasons: Annotated[
         dict[str, str],
         describe(
-            "If there are no deliveries, the reason for each entry of `topics`: `empty`, `paused` or "
-            "`in_flight_full`. Otherwise it is empty."
+            "If there are no deliveries, the reason for each entry of `topics`: `empty`, `paused`, "
+            "`in_flight_full` or `rate_limited`. Otherwise it is empty."
         ),
     ]
 

@@ -27,6 +27,7 @@ from falconq_cluster.gateway.routes.operating.watching import WatchRoutes
 from falconq_cluster.gateway.routes.publish import PublishRoutes
 from falconq_cluster.gateway.routes.publish_batch import BatchRoutes
 from falconq_cluster.gateway.routes.pull import PullRoutes
+from falconq_cluster.gateway.routes.schedules import ScheduleRoutes
 from falconq_cluster.gateway.routes.sqs_queues import QueueRoutes
 from falconq_cluster.gateway.routes.topics import TopicRoutes
 from falconq_cluster.gateway.shards.shards import Shards
@@ -50,6 +51,7 @@ def all_routes(
         HeldLeaseRoutes(backend),
         KeyRoutes(backend),
         DeadLetterRoutes(backend),
+        ScheduleRoutes(backend),
         PullRoutes(backend),
         AckRoutes(backend),
         ForwardRoutes(backend),

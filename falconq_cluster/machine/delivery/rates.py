@@ -96,6 +96,17 @@ def waits_for_rate(topic: TopicState, consumer: ConsumerState, now_ms: int) -> b
     )
 
 
+def is_at_rate(consumer: ConsumerState, now_ms: int) -> bool:
+    """Whether the consumer takes all that its rates allow at this elapsed time, so that more workers would not help."""
+    rates, index = consumer.rates, consumer.key_index
+    if rates is None:
+        return False
+    if rates.total.messages and _used(rates.total, rates.usage, now_ms):
+        return True
+    is_resting = rates.first_rest is not None and rates.first_rest[0] > now_ms - SLACK_MS
+    return is_resting and index is not None and not any(ring.count for ring in index.rings)
+
+
 def next_allowed_ms(consumer: ConsumerState) -> int:
     """Returns the elapsed time from which the total rate allows a delivery, or 0 without one. It may have passed."""
     rates = consumer.rates

@@ -205,6 +205,11 @@ class Views(StoredMessages):
             ready_count = sum(in_flight.ready_counts().values()) + has_unsorted(self.state, topic, state, elapsed_ms)
         return min(fresh_count + ready_count + due_count, max(room, due_count), total_allowed(state, elapsed_ms))
 
+    def has_rates(self, name: str, consumer: str) -> bool:
+        topic = self._topic(name)
+        state = None if topic is None else topic.consumers.get(consumer)
+        return state is not None and state.rates is not None
+
     def is_rate_limited(self, name: str, consumer: str, elapsed_ms: int) -> bool:
         """Whether a delivery rate keeps messages of the consumer back at this elapsed time."""
         topic = self._topic(name)

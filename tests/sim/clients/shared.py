@@ -38,7 +38,7 @@ from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import Done
 from falconq_cluster.machine.commands.capacity import RETENTION_DEFAULT_MS
 from falconq_cluster.machine.commands.codec import AnyOperation
-from falconq_cluster.machine.commands.consumers import ConsumerSettings, Ordering, Start, StartKind
+from falconq_cluster.machine.commands.consumers import NO_RATE, ConsumerSettings, Ordering, Rate, Start, StartKind
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, LeaseSettled
 from falconq_cluster.machine.commands.sqs import DELETE, NO_QUEUE, QueueConfig, Receipt, SetQueue, SettleReceipts
 from falconq_cluster.machine.machine import Applied, Machine
@@ -124,6 +124,7 @@ class SharedTopics(Workload):
             ("edits", 5, self._change),
             ("fairness", 0.7, self._set_fairness),
             ("ordering", 1, self._set_batching),
+            ("schedules", 1, self._set_rates),
             ("retention", 0.8, self._purge),
             ("leases", 2, self._redrive),
             ("forwarding", 4, self._forward),
@@ -265,6 +266,12 @@ class SharedTopics(Workload):
         name, count = self._random.choice(CONSUMERS), self._random.choice((1, 3))
         request = _set_consumer(topic, name, ConsumerSettings(), messages_per_key=count, is_change=True)
         self._request(host, request, uses=["ordering"])
+
+    def _set_rates(self, host: Host, topic: _Topic) -> None:
+        rate, key_rate = (self._random.choice((NO_RATE, Rate(count, 1000, 3))) for count in (150, 100))
+        name = self._random.choice(topic.consumers)
+        request = _set_consumer(topic, name, ConsumerSettings(), rate=rate, key_rate=key_rate, is_change=True)
+        self._request(host, request, uses=["schedules"])
 
     def _set_queue(self, host: Host, topic: _Topic) -> None:
         """Makes the topic an SQS queue as well, or changes the queue's visibility timeout."""

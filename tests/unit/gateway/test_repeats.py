@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from falconq_cluster.gateway.rendering.times import rfc3339
+from falconq_cluster.times import rfc3339
 from tests.unit.broker.manual_clock import START_MS
 from tests.unit.doc_tables import rows_of
 from tests.unit.gateway.real_broker import PULL, Http, Sent

@@ -10,17 +10,19 @@ from falconq_cluster.broker.api.consumers import ConsumerInfo
 from falconq_cluster.errors import bad_field, quoted
 from falconq_cluster.gateway.declarations import describe
 from falconq_cluster.gateway.parsing.query import read_time_ms
-from falconq_cluster.gateway.rendering.times import rfc3339
-from falconq_cluster.machine.commands.consumers import ConsumerSettings, Ordering, Start, StartKind
+from falconq_cluster.machine.commands.consumers import NO_RATE, ConsumerSettings, Ordering, Rate, Start, StartKind
 from falconq_cluster.machine.delivery.failures import ERRORS_MAX
 from falconq_cluster.machine.operations.consumers import (
     EXPIRE_AFTER_MS_MAX,
     EXPIRE_AFTER_MS_MIN,
     MESSAGES_PER_KEY_MAX,
+    RATE_MESSAGES_MAX,
+    RATE_PERIOD_MS_MAX,
     START_MAX,
 )
 from falconq_cluster.machine.operations.topics import IN_FLIGHT_MAX
 from falconq_cluster.machine.stored_settings import LEASE_MS_MAX, LEASE_MS_MIN
+from falconq_cluster.times import rfc3339
 
 DELETED = "consumer deleted"
 
@@ -48,6 +50,17 @@ class PlaceBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 Place = Annotated[PlaceBody, msgspec.Meta(extra_json_schema={"minProperties": 1, "maxProperties": 1})]
 
 
+class RateBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, rename="camel", omit_defaults=True):
+    """A limit of deliveries over all workers and nodes. Redeliveries count."""
+
+    messages: Annotated[int, msgspec.Meta(ge=1, le=RATE_MESSAGES_MAX), describe("Deliveries in the period.")]
+    per_ms: Annotated[int, msgspec.Meta(ge=1, le=RATE_PERIOD_MS_MAX), describe("Length of the period, in ms.")]
+    burst: Annotated[
+        Annotated[int, msgspec.Meta(ge=1, le=RATE_MESSAGES_MAX)] | None,
+        describe("The most deliveries at once; by default one, or those of a tenth of a second if they are more."),
+    ] = None
+
+
 class ConsumerBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, rename="camel"):
     """Some or all settings of a consumer. Omitted settings keep their values, or take their defaults on creation."""
 
@@ -72,6 +85,12 @@ class ConsumerBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, rena
     messages_per_key: Annotated[
         Annotated[int, msgspec.Meta(ge=1, le=MESSAGES_PER_KEY_MAX)] | msgspec.UnsetType,
         describe("With an `ordering`, the most messages of one key that a pull takes, in order; 1 by default."),
+    ] = msgspec.UNSET
+    rate: Annotated[
+        RateBody | msgspec.UnsetType | None, describe("Limit of all its deliveries; null, the default, means none.")
+    ] = msgspec.UNSET
+    rate_per_key: Annotated[
+        RateBody | msgspec.UnsetType | None, describe("Limit of each key's deliveries; null, the default, means none.")
     ] = msgspec.UNSET
     expire_after_ms: Annotated[
         Annotated[int, msgspec.Meta(ge=0, le=EXPIRE_AFTER_MS_MAX)] | msgspec.UnsetType,
@@ -116,6 +135,8 @@ class ConsumerAnswer(msgspec.Struct, frozen=True, rename="camel"):
         Literal["none", "key", "partition"], describe("Scope in which messages are delivered one at a time.")
     ]
     messages_per_key: Annotated[int, describe("The most messages of one ordering key that a pull takes.")]
+    rate: Annotated[RateBody | None, describe("Limit of all its deliveries; null without one.")]
+    rate_per_key: Annotated[RateBody | None, describe("Limit of each key's deliveries; null without one.")]
     expire_after_ms: Annotated[int, describe("Idle time after which it is deleted, in ms; 0 means never.")]
     paused: Annotated[bool, describe("Whether deliveries are paused.")]
     created_at: Annotated[str, describe("Time of creation.", format="date-time")]
@@ -181,6 +202,13 @@ def read_consumer_settings(body: ConsumerBody) -> ConsumerSettings:
     )
 
 
+def read_rate(body: RateBody | msgspec.UnsetType | None) -> Rate | None:
+    """Converts a rate, where omitting it keeps its value and null removes it."""
+    if body is msgspec.UNSET:
+        return None
+    return NO_RATE if body is None else Rate(body.messages, body.per_ms, body.burst or 0)
+
+
 def _given(value: int | msgspec.UnsetType | None, of_topic: int) -> int | None:
     """Converts a setting, where omitting it keeps its value and null selects the topic's value."""
     if value is msgspec.UNSET:
@@ -214,6 +242,8 @@ def shown_consumer(info: ConsumerInfo) -> ConsumerAnswer:
         in_flight_max=config.in_flight_max or None,
         ordering=ORDERS[config.ordering],
         messages_per_key=view.messages_per_key,
+        rate=_shown_rate(view.rate),
+        rate_per_key=_shown_rate(view.key_rate),
         expire_after_ms=config.expire_after_ms,
         paused=view.is_paused,
         created_at=rfc3339(view.created_ms),
@@ -226,6 +256,10 @@ def shown_consumer(info: ConsumerInfo) -> ConsumerAnswer:
         failed_count=view.failed_count,
         errors=[LastErrorAnswer(each.text, rfc3339(each.at_ms), each.count) for each in view.errors],
     )
+
+
+def _shown_rate(rate: Rate) -> RateBody | None:
+    return None if rate == NO_RATE else RateBody(rate.messages, rate.per_ms, rate.burst or None)
 
 
 def _shown_start(start: Start) -> str | PlaceAnswer:

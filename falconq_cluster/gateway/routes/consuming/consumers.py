@@ -33,6 +33,7 @@ from falconq_cluster.gateway.routes.consuming.consumer_shapes import (
     SeekBody,
     read_consumer_settings,
     read_position,
+    read_rate,
     shown_consumer,
 )
 
@@ -185,6 +186,8 @@ class ConsumerRoutes(Routes):
             consumer=consumer,
             given=given,
             messages_per_key=body.messages_per_key or None,
+            rate=read_rate(body.rate),
+            key_rate=read_rate(body.rate_per_key),
             is_change=is_change,
             deadline_ms=request.deadline_ms,
         )

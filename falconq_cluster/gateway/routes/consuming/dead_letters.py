@@ -36,11 +36,11 @@ from falconq_cluster.gateway.http.moves import check_may_return
 from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.shapes import Headers
-from falconq_cluster.gateway.rendering.times import rfc3339
 from falconq_cluster.gateway.routes.base import READ, Routes, next_page, refuse_body
 from falconq_cluster.gateway.routes.messages import read_message_id
 from falconq_cluster.machine.operations.dead_letters.redrive import RATE_MAX
 from falconq_cluster.machine.stored_settings import dead_letter_topic
+from falconq_cluster.times import rfc3339
 
 REDRIVEN_MAX = 2**31 - 1
 REDRIVEN = "dead letters redriven"

@@ -17,9 +17,9 @@ from falconq_cluster.gateway.declarations import (
 )
 from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.rendering.answers import encode
-from falconq_cluster.gateway.rendering.times import rfc3339
 from falconq_cluster.gateway.routes.base import READ, Routes
 from falconq_cluster.machine.views.leases import EXAMINED_MAX, HOLDERS_MAX
+from falconq_cluster.times import rfc3339
 
 
 class HolderAnswer(msgspec.Struct, frozen=True, rename="camel"):

@@ -18,9 +18,9 @@ from falconq_cluster.gateway.declarations import (
 )
 from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.rendering.answers import encode
-from falconq_cluster.gateway.rendering.times import rfc3339
 from falconq_cluster.gateway.routes.base import READ, Routes
 from falconq_cluster.machine.views.keys import KEYS_SHOWN_MAX, WaitsFor
+from falconq_cluster.times import rfc3339
 
 
 class KeyAnswer(msgspec.Struct, frozen=True, rename="camel"):
@@ -35,7 +35,7 @@ class KeyAnswer(msgspec.Struct, frozen=True, rename="camel"):
         int | None, describe("Number of unsettled messages; null unless the key is ordered or has a limit.")
     ]
     waits_for: Annotated[
-        WaitsFor, describe("What its next message waits for: its turn, `maxInFlightPerKey`, or an earlier message.")
+        WaitsFor, describe("What its next message waits for: its turn, a limit of its key, or an earlier message.")
     ]
     oldest_at: Annotated[str, describe("When its oldest undelivered message was published.", format="date-time")]
 

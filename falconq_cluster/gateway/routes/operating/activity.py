@@ -42,7 +42,6 @@ from falconq_cluster.gateway.declarations import (
 from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.rendering.answers import encode
-from falconq_cluster.gateway.rendering.times import rfc3339
 from falconq_cluster.gateway.routes.base import READ, Backend, Routes
 from falconq_cluster.gateway.routes.operating.activity_shapes import (
     ActivityCounts,
@@ -53,6 +52,7 @@ from falconq_cluster.gateway.routes.operating.activity_shapes import (
     TopicActivityPage,
     TopicActivityRow,
 )
+from falconq_cluster.times import rfc3339
 
 T = TypeVar("T")
 S = TypeVar("S", bound=Series)

@@ -83,7 +83,8 @@ class ConsumerActivityRow(msgspec.Struct, frozen=True, rename="camel"):
         describe(
             f"`no_workers`: no lease is open, and nobody has pulled or waited on any node for {SILENCE_MS // 1000} s. "
             "`stalled`: it has workers and a backlog, and has settled nothing for as long. "
-            "`failing`: most of its recent deliveries have failed."
+            "`failing`: most of its recent deliveries have failed. "
+            "`rate_limited`: its workers take all that its `rate` or `ratePerKey` allows."
         ),
     ]
     needs_attention: Annotated[bool, describe("Whether it is failing, or its backlog will last over 15 minutes.")]
@@ -93,7 +94,7 @@ class ConsumerActivityRow(msgspec.Struct, frozen=True, rename="camel"):
     ack_rate: AckRate
     failure_rate: Annotated[float, describe(f"Failed deliveries {_MEAN}")]
     backlog_rate: Annotated[float, describe(f"Growth of the backlog {_MEAN} It is negative while the backlog shrinks.")]
-    catch_up_ms: Annotated[int | None, describe("Estimated time until the backlog is gone; only with `catching_up`.")]
+    catch_up_ms: Annotated[int | None, describe("Estimated time until the backlog is gone, while workers shrink it.")]
     last_pull_at: Annotated[
         str | None,
         describe("When a worker last pulled or waited, to a few seconds; null if none has.", format="date-time"),

@@ -23,8 +23,8 @@ from falconq_cluster.gateway.ports import ClusterEvent, NodeStatus
 from falconq_cluster.gateway.rendering.answers import encode, shown_topic
 from falconq_cluster.gateway.rendering.cluster_shapes import EventAnswer
 from falconq_cluster.gateway.rendering.shapes import ClusterAnswer, TopicAnswer
-from falconq_cluster.gateway.rendering.times import rfc3339
 from falconq_cluster.gateway.routes.consuming.consumer_shapes import ConsumerAnswer, shown_consumer
+from falconq_cluster.times import rfc3339
 
 REFRESH_MS = 2000
 EVENTS_MAX = 500

@@ -36,8 +36,8 @@ from falconq_cluster.gateway.parsing.fields import read_name
 from falconq_cluster.gateway.parsing.quotas import TokenQuotas, quotas_in, shown_quotas
 from falconq_cluster.gateway.ports import TokenService
 from falconq_cluster.gateway.rendering.answers import encode
-from falconq_cluster.gateway.rendering.times import rfc3339
 from falconq_cluster.gateway.routes.base import READ, Backend, Routes, refuse_body
+from falconq_cluster.times import rfc3339
 
 SECRET_BYTES = 32
 PREFIX = "fq_"

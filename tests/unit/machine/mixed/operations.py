@@ -338,6 +338,8 @@ def pause(w, kind):
 
 @generates(sqs.SetQueue, is_alone=True)
 def set_queue(w, kind):
+    if w.topic.endswith(".dead") and w.topic_state is None:
+        return None  # The gateway allows no queue of such a name.
     others = [name for name in w.topic_names if name != w.topic]
     target = w.pick(*others) if others and w.often("dead-letter queues") else ""
     attributes = {name: str(w.pick(1, 2)) for name in w.some(["Policy", "DelaySeconds", "KmsMasterKeyId"], 2)}

@@ -16,6 +16,8 @@ const input = (name, label, attributes = {}) => field(label, make("input", { nam
 const post = (path, body, headers) => request(path, { method: "POST", body, headers });
 const remove = (path) => request(path, { method: "DELETE" });
 const consumerPath = ({ topic, consumer }, ...more) => topicPath(topic, "consumers", consumer, ...more);
+const schedulePath = ({ topic, schedule }, ...more) => topicPath(topic, "schedules", schedule, ...more);
+const randomKey = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
 
 // Replaces the node's text for a failed precondition, which speaks of headers that the user never sent.
 const onConflict = (text) => (error) => Promise.reject(error.status === 412 ? new Error(text) : error);
@@ -69,7 +71,7 @@ const ACTIONS = {
       const options = { priority, partitionKey: partitionKey || undefined, delayMs: delay ? Math.round(delay * 1000) : undefined };
       const body = `{"message":${asJson(message)},${JSON.stringify(options).slice(1)}`;
       // Submitting the same form again reuses the key, so a retry after a timeout publishes only once.
-      if (form.sent?.body !== body) form.sent = { body, key: crypto.getRandomValues(new Uint32Array(4)).join("-") };
+      if (form.sent?.body !== body) form.sent = { body, key: randomKey() };
       const { id } = await post(topicPath(topic, "messages"), body, { "Idempotency-Key": form.sent.key });
       return `Published message ${id}.`;
     },
@@ -164,6 +166,38 @@ const ACTIONS = {
       return `Deleted consumer ${target.consumer}.`;
     },
   },
+  runSchedule: {
+    label: "Run now",
+    role: "manage",
+    title: ({ schedule }) => `Run ${schedule} now?`,
+    text: "This publishes its message. Its next run stays as it is.",
+    async run(target, _values, form) {
+      const { lastRun } = await post(schedulePath(target, "run"), undefined, { "Idempotency-Key": (form.sent ??= randomKey()) });
+      return `Published message ${lastRun.id}.`;
+    },
+  },
+  pauseSchedule: {
+    label: "Pause",
+    role: "manage",
+    title: ({ schedule }) => `Pause ${schedule}?`,
+    text: "It publishes nothing until you resume it. The runs in between are left out.",
+    run: (target) => post(schedulePath(target, "pause")).then(() => `Paused ${target.schedule}.`),
+  },
+  resumeSchedule: {
+    label: "Resume",
+    role: "manage",
+    title: ({ schedule }) => `Resume ${schedule}?`,
+    text: "It runs again from its next time on.",
+    run: (target) => post(schedulePath(target, "resume")).then(() => `Resumed ${target.schedule}.`),
+  },
+  deleteSchedule: {
+    label: "Delete",
+    role: "manage",
+    tone: "danger",
+    title: ({ schedule }) => `Delete ${schedule}?`,
+    text: "It runs no more. The messages that it has published stay.",
+    run: (target) => remove(schedulePath(target)).then(() => `Deleted schedule ${target.schedule}.`),
+  },
   transferLeadership: {
     label: "Transfer leadership",
     role: "admin",
@@ -199,7 +233,7 @@ const dataAttributes = (values) => Object.fromEntries(Object.entries(values).map
 export function actionButton(action, target = {}) {
   const { label, role, tone } = ACTIONS[action];
   if (!store.may(role, target.topic)) return null;
-  const subject = target.id ?? target.node ?? target.token;
+  const subject = target.id ?? target.schedule ?? target.node ?? target.token;
   const attributes = { type: "button", class: tone, "aria-haspopup": "dialog", "aria-label": subject && `${label}: ${subject}` };
   return make("button", { ...attributes, ...dataAttributes({ ...target, action, do: "openDialog" }) }, label);
 }

@@ -12,14 +12,17 @@ import { card, columns, dimZero, empty, facts, muted, pageTitle, table, tile, ti
 
 const LEASES_SHOWN = 25;
 const KEYS_SHOWN = 10;
-const WAITS_FOR = { turn: "Its turn", key_limit: "Its limit in flight", key_order: "An earlier message" };
+const WAITS_FOR = { turn: "Its turn", key_limit: "Its limit in flight", key_order: "An earlier message", key_rate: "Its rate" };
 const ADVICE = {
   failing: "Most of its recent deliveries have failed. While you fix the cause, you can pause it, so that its messages don't use up their deliveries.",
   no_workers: "No worker has pulled from this consumer in the last minute, on any node. Start one, or delete the consumer.",
   stalled: "Workers are connected, but they have acknowledged nothing for a minute.",
   falling_behind: "Messages arrive at least as fast as the workers acknowledge them.",
   paused: "The consumer is paused, so its workers receive nothing.",
+  rate_limited: "Messages arrive faster than its delivery rate allows, so more workers would not help.",
 };
+
+const limit = ({ messages, perMs, burst }) => `${number(messages)} in ${duration(perMs)}${burst ? `, ${number(burst)} at once` : ""}`;
 
 export const consumerPage = {
   load: ({ path: [, topic, , consumer] }) =>
@@ -45,6 +48,8 @@ export const consumerPage = {
       ["Lease", duration(state.leaseMs ?? info.leaseMs)],
       ["Maximum in flight", number(maxInFlight)],
       ["Ordering", state.messagesPerKey > 1 ? `${state.ordering}, ${number(state.messagesPerKey)} messages in a pull` : state.ordering],
+      state.rate && ["Rate", limit(state.rate)],
+      state.ratePerKey && ["Rate of each key", limit(state.ratePerKey)],
       ["Deleted when idle for", state.expireAfterMs ? duration(state.expireAfterMs) : "never"],
       ["Created", dateTime(state.createdAt)],
     ];

@@ -13,6 +13,7 @@ const STATUSES = {
   stalled: ["Stalled", "bad"],
   falling_behind: ["Falling behind", "warn"],
   paused: ["Paused", "warn"],
+  rate_limited: ["Rate limited", "info"],
   catching_up: ["Catching up", "info"],
   keeping_up: ["Keeping up", "good"],
 };

@@ -196,7 +196,9 @@ const STATES = {
   dead: ["Dead letter", "bad"],
 };
 
-const KEY_REASONS = {
+const REASONS = {
+  rate: "The consumer has used up its delivery rate for now.",
+  key_rate: "Its key has used up its delivery rate for now.",
   key_limit: "Its key has as many messages in flight as maxInFlightPerKey allows.",
   key_order: "An earlier message of its key must be settled first.",
 };
@@ -208,7 +210,7 @@ function reason({ state, ahead, waitsFor, dueAt, leaseExpiresAt }, consumer) {
   if (state === "dead") return "It was moved to the dead letters.";
   const counted = ahead === 0 ? "It is next." : `${ahead === null ? "Many messages" : count(ahead, "message")} will be delivered first.`;
   const turn = ahead === null ? "It waits for its key's turn." : `Keys take turns. ${counted}`;
-  const queue = KEY_REASONS[waitsFor] ?? (waitsFor === "turn" ? turn : counted);
+  const queue = REASONS[waitsFor] ?? (waitsFor === "turn" ? turn : counted);
   if (consumer?.paused) return `The consumer is paused. ${queue}`;
   if (consumer?.isFull) return `The workers hold all that maxInFlight allows. ${queue}`;
   return consumer?.status === "no_workers" ? `The consumer has no workers. ${queue}` : queue;

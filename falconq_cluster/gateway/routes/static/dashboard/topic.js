@@ -9,6 +9,7 @@ import { NO_CONSUMERS, consumerTable, listQuery } from "./lists.js";
 import { deadLettersTab, delayedTab, messagesTab, readPartitions } from "./messages.js";
 import { totalTiles } from "./overview.js";
 import { href } from "./route.js";
+import { schedulesTab } from "./schedules.js";
 import { loadSchema, settingsFields } from "./settings.js";
 import { store } from "./store.js";
 import { badge, card, dimZero, empty, facts, filters, link, muted, offsetPager, pageTitle, searchBox, table } from "./widgets.js";
@@ -92,6 +93,7 @@ const TABS = {
   "": overviewTab,
   messages: messagesTab,
   delayed: delayedTab,
+  schedules: schedulesTab,
   "dead-letters": deadLettersTab,
   partitions: partitionsTab,
   settings: settingsTab,
@@ -121,7 +123,7 @@ export const topicPage = {
     const notes = [kinds, info.holdsDeadLetters && badge("Dead-letter topic"), muted(summary.join(" · "))];
     const actions = [!info.holdsDeadLetters && "publish", "purge", "deleteTopic"].map((name) => name && actionButton(name, { topic }));
     const tabs = Object.entries(TABS)
-      .filter(([, tab]) => (!tab.role || store.may(tab.role, topic)) && !(tab === deadLettersTab && info.holdsDeadLetters))
+      .filter(([, tab]) => (!tab.role || store.may(tab.role, topic)) && !([deadLettersTab, schedulesTab].includes(tab) && info.holdsDeadLetters))
       .map(([name, tab]) => {
         const text = [tab.title, tab === deadLettersTab && info.deadLetters > 0 && badge(number(info.deadLetters), "bad")];
         return link(href("topics", topic, name), text, { "aria-current": tab === current && "page" });

@@ -1,4 +1,4 @@
-"""Formats times for responses."""
+"""Formats times for responses and message headers."""
 
 from __future__ import annotations
 

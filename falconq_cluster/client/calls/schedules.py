@@ -1,0 +1,91 @@
+"""Calls about schedules, which publish a message to their topic at recurring times."""
+
+from __future__ import annotations
+
+from typing import Any, Literal
+
+from falconq_cluster.client.answers import Answer, Schedule
+from falconq_cluster.client.calls.building import JSON, body, key_header, nothing, path, reads_messages
+from falconq_cluster.client.calls.messages import encode_message, new_message
+from falconq_cluster.client.connections.exchange import Call, Reply
+from falconq_cluster.client.values import Duration, Key, milliseconds
+
+
+class _Schedules(Answer, frozen=True):
+    schedules: list[Schedule]
+
+
+_read = reads_messages(Schedule, None)
+_read_page = reads_messages(_Schedules, "schedules")
+
+
+def schedules(topic: str, *, after: str | None = None, count: int = 1000, fresh: bool = False) -> Call[list[Schedule]]:
+    """Lists a topic's schedules by name. `after` is the last name of the previous page, and the last page is empty."""
+    consistency = "linearizable" if fresh else None
+    return Call(
+        "GET", path("v1", "topics", topic, "schedules", after=after, max=count, consistency=consistency), _listed
+    )
+
+
+def schedule(topic: str, name: str, *, fresh: bool = True) -> Call[Schedule]:
+    """Returns one schedule with its last and next run."""
+    return Call(
+        "GET", path("v1", "topics", topic, "schedules", name, consistency="linearizable" if fresh else None), _read
+    )
+
+
+def put_schedule(
+    topic: str,
+    name: str,
+    message: Any,
+    *,
+    cron: str | None = None,
+    time_zone: str | None = None,
+    every_ms: Duration | None = None,
+    missed: Literal["once", "skip"] = "once",
+    skip_if_unsettled: bool = False,
+    priority: str | int | None = None,
+    partition_key: Key | None = None,
+    headers: dict[str, str] | None = None,
+    ttl_ms: Duration | None = None,
+    partition: int | None = None,
+) -> Call[Schedule]:
+    """Creates or replaces a schedule, which runs by `cron` or `every_ms`. Repeating the call changes nothing."""
+    new = new_message(
+        message, priority=priority, partition_key=partition_key, headers=headers, ttl_ms=ttl_ms, partition=partition
+    )
+    timing = body(
+        cron=cron, timeZone=time_zone, everyMs=milliseconds(every_ms), missed=missed, skipIfUnsettled=skip_if_unsettled
+    )
+    return declare(topic, name, b"%b,%b" % (encode_message(new)[:-1], timing[1:]))
+
+
+def declare(topic: str, name: str, settings: bytes) -> Call[Schedule]:
+    """Like `put_schedule`, with the JSON body of the HTTP API."""
+    return Call("PUT", path("v1", "topics", topic, "schedules", name), _read, settings, JSON)
+
+
+def delete_schedule(topic: str, name: str) -> Call[None]:
+    """Deletes the schedule. The messages that it has published stay."""
+    target = path("v1", "topics", topic, "schedules", name)
+    return Call("DELETE", target, nothing, done_codes=frozenset({"schedule_not_found"}))
+
+
+def pause_schedule(topic: str, name: str) -> Call[Schedule]:
+    """Stops the schedule's runs until it is resumed."""
+    return Call("POST", path("v1", "topics", topic, "schedules", name, "pause"), _read)
+
+
+def resume_schedule(topic: str, name: str) -> Call[Schedule]:
+    """Resumes the schedule. The runs that fell into the pause are left out."""
+    return Call("POST", path("v1", "topics", topic, "schedules", name, "resume"), _read)
+
+
+def run_schedule(topic: str, name: str, *, idempotency_key: Key | None = None) -> Call[Schedule]:
+    """Publishes the schedule's message now, exactly once. The next run stays as it is."""
+    target = path("v1", "topics", topic, "schedules", name, "run")
+    return Call("POST", target, _read, headers=key_header(idempotency_key))
+
+
+def _listed(reply: Reply) -> list[Schedule]:
+    return _read_page(reply).schedules

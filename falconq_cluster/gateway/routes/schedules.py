@@ -1,0 +1,177 @@
+"""The routes that manage schedules: /v1/topics/{topic}/schedules and below.
+
+A request that makes a schedule publish needs the role `publish` as well as `manage`.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from falconq_cluster.auth.roles import Role
+from falconq_cluster.broker.api.schedules import ScheduleInfo
+from falconq_cluster.gateway.declarations import (
+    CONSISTENCY,
+    IDEMPOTENCY_KEY,
+    JSON,
+    MIN_INDEX,
+    PROBLEMS_OF_READS,
+    PROBLEMS_OF_WRITES,
+    Body,
+    HttpOperation,
+    HttpReply,
+    Name,
+    page_size,
+)
+from falconq_cluster.gateway.http.access import forbidden
+from falconq_cluster.gateway.http.routing import Request, Response, Route
+from falconq_cluster.gateway.parsing.fields import check_content_type
+from falconq_cluster.gateway.parsing.publish import read_idempotency_key
+from falconq_cluster.gateway.rendering.answers import encode
+from falconq_cluster.gateway.routes.base import READ, Routes, next_page, refuse_body
+from falconq_cluster.gateway.routes.publish import PROBLEMS_OF_PUBLISHES
+from falconq_cluster.gateway.routes.schedule_shapes import (
+    DELETED,
+    EXAMPLE,
+    ScheduleAnswer,
+    ScheduleBody,
+    ScheduleDeletedAnswer,
+    SchedulePageAnswer,
+    read_schedule,
+    shown_schedule,
+)
+
+MAX = page_size("schedules", most=1000, default=100)
+AFTER = Name(name="after", text="Last name on the previous page.")
+
+_SHOWN = HttpReply(text="The schedule.", body=ScheduleAnswer)
+_NOT_FOUND = ("topic_not_found", "schedule_not_found")
+_read = partial(HttpOperation, tag="Schedules", role=Role.CONSUME, headers=(MIN_INDEX,))
+_change = partial(
+    HttpOperation,
+    tag="Schedules",
+    role=Role.MANAGE,
+    headers=(MIN_INDEX,),
+    replies=(_SHOWN,),
+    problems=("request_timeout", "body_too_large", "precondition_failed", *_NOT_FOUND, *PROBLEMS_OF_WRITES),
+)
+
+LIST = _read(
+    id="listSchedules",
+    summary="List the schedules of a topic",
+    has_large_responses=True,
+    parameters=(MAX, AFTER, CONSISTENCY),
+    replies=(HttpReply(text="One page.", body=SchedulePageAnswer, headers=("Link",)),),
+    problems=("topic_not_found", *PROBLEMS_OF_READS),
+)
+SCHEDULE = {
+    "GET": _read(
+        id="getSchedule",
+        summary="Get a schedule with its last and next run",
+        has_large_responses=True,
+        parameters=(CONSISTENCY,),
+        replies=(_SHOWN,),
+        problems=(*_NOT_FOUND, *PROBLEMS_OF_READS),
+    ),
+    "PUT": _change(
+        id="putSchedule",
+        summary="Create or replace a schedule",
+        text="It needs the role `publish` too. Only another `cron`, `timeZone` or `everyMs` changes the next run, and "
+        "a paused schedule stays paused.",
+        body=Body(content={JSON: ScheduleBody}, examples={JSON: EXAMPLE}),
+        replies=(
+            _SHOWN,
+            HttpReply(text="The schedule was created.", status=201, body=ScheduleAnswer, headers=("Location",)),
+        ),
+        problems=("unknown_priority", "unknown_partition", *_NOT_FOUND, *PROBLEMS_OF_WRITES),
+    ),
+    "DELETE": _change(
+        id="deleteSchedule",
+        summary="Delete a schedule",
+        text="The messages that it has published stay.",
+        replies=(HttpReply(text="The schedule is deleted.", body=ScheduleDeletedAnswer),),
+    ),
+}
+PAUSE = _change(id="pauseSchedule", summary="Pause the runs of a schedule")
+RESUME = _change(
+    id="resumeSchedule",
+    summary="Resume the runs of a schedule",
+    text="It needs the role `publish` too. The runs that fell into the pause are left out.",
+)
+RUN = _change(
+    id="runSchedule",
+    summary="Publish a schedule's message now",
+    text="It needs the role `publish` too. The next run stays as it is, and `lastRun` has the id of the message.",
+    headers=(IDEMPOTENCY_KEY, MIN_INDEX),
+    problems=("request_timeout", "precondition_failed", "schedule_not_found", *PROBLEMS_OF_PUBLISHES),
+)
+
+
+class ScheduleRoutes(Routes):
+    """Handles the schedule routes."""
+
+    def routes(self) -> list[Route]:
+        one = "/v1/topics/{topic}/schedules/{schedule}"
+        return [
+            Route(READ, "/v1/topics/{topic}/schedules", self.listed, LIST),
+            Route((*READ, "PUT", "DELETE"), one, self.schedule, SCHEDULE),
+            Route(("POST",), f"{one}/pause", partial(self._pause, is_paused=True), PAUSE),
+            Route(("POST",), f"{one}/resume", partial(self._pause, is_paused=False), RESUME),
+            Route(("POST",), f"{one}/run", self.run, RUN),
+        ]
+
+    async def listed(self, request: Request) -> Response:
+        limit, after = request.parameters.number_or_default(MAX), request.parameters.name(AFTER) or ""
+        async with self._large_read(request, limit):
+            page, has_more = await self._service.schedules.page(request.topic, after, limit)
+            following = page[-1].name if has_more else None
+            body = encode(SchedulePageAnswer([shown_schedule(info) for info in page], following))
+        return Response(body, headers=next_page(request, limit, following))
+
+    async def schedule(self, request: Request) -> Response:
+        """Reads, replaces or deletes one schedule, by method."""
+        schedules, topic, name = self._service.schedules, request.topic, request.variable("schedule")
+        match request.method:
+            case "PUT":
+                _require_publish(request)
+                check_content_type(request.header("Content-Type"), request.header("Content-Encoding"))
+                settings = read_schedule(await request.body() or b"{}", depth_max=self._limits.json_depth_max)
+                await self._wait_min_index(request)
+                await self._confirm_token(request)
+                return _response(await schedules.put(topic, name, settings, deadline_ms=request.deadline_ms))
+            case "DELETE":
+                await refuse_body(request)
+                await self._wait_min_index(request)
+                index = await schedules.delete(topic, name, deadline_ms=request.deadline_ms)
+                return Response(encode(ScheduleDeletedAnswer(DELETED, topic, name)), index=index)
+            case _:
+                await self._wait_to_read(request)
+                return _response(await schedules.get(topic, name))
+
+    async def _pause(self, request: Request, *, is_paused: bool) -> Response:
+        schedules, topic, name = self._service.schedules, request.topic, request.variable("schedule")
+        await refuse_body(request)
+        await self._wait_min_index(request)
+        if not is_paused:
+            _require_publish(request)
+            await self._confirm_token(request)
+        return _response(await schedules.pause(topic, name, is_paused=is_paused, deadline_ms=request.deadline_ms))
+
+    async def run(self, request: Request) -> Response:
+        _require_publish(request)
+        schedules, topic, name = self._service.schedules, request.topic, request.variable("schedule")
+        key = read_idempotency_key(request.headers(IDEMPOTENCY_KEY.name))
+        await refuse_body(request)
+        await self._wait_min_index(request)
+        return _response(
+            await schedules.run(topic, name, key=key, account=request.caller, deadline_ms=request.deadline_ms)
+        )
+
+
+def _require_publish(request: Request) -> None:
+    if not request.caller.may(Role.PUBLISH, request.topic):
+        raise forbidden(request.caller, Role.PUBLISH, request.topic)
+
+
+def _response(info: ScheduleInfo) -> Response:
+    headers = {"Location": f"/v1/topics/{info.topic}/schedules/{info.name}"} if info.is_new else {}
+    return Response(encode(shown_schedule(info)), status=201 if info.is_new else 200, index=info.index, headers=headers)

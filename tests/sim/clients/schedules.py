@@ -1,0 +1,180 @@
+"""Simulated schedules on a fair topic, whose consumer has delivery rates.
+
+The leaders run the schedules. One is never touched, and an operator replaces, pauses, runs and deletes the others.
+
+- Every time of the untouched schedule is published once, or counted as missed or refused.
+- No schedule publishes twice for one time.
+- No second has more deliveries than a rate and its burst allow, in total or for one key.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict, deque
+from datetime import datetime
+from functools import partial
+
+import msgspec
+
+from falconq_cluster.broker.api.schedules import SCHEDULED_AT, ScheduledMessage
+from falconq_cluster.broker.delivery.polls import ranges_of
+from falconq_cluster.machine.commands.append import Append, Part
+from falconq_cluster.machine.commands.consumers import ConsumerSet, ConsumerSettings, Rate, SetRatedConsumer
+from falconq_cluster.machine.commands.deliver import Leased, LeasePull
+from falconq_cluster.machine.commands.schedules import (
+    DeleteSchedule,
+    PauseSchedule,
+    RunSchedule,
+    ScheduleOptions,
+    ScheduleSet,
+    SetSchedule,
+    Timing,
+)
+from falconq_cluster.machine.commands.topics import ANY_VERSION, SetFairTopic, TopicSet
+from falconq_cluster.machine.format.records import iter_records, pack_record
+from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES
+from falconq_cluster.machine.stored_settings import Retention, Retry, TopicSettings
+from falconq_cluster.machine.views.topics import Views
+from tests.sim.clients.ordered import RETURNED_AS
+from tests.sim.clients.workers import settlements
+from tests.sim.clients.workload import Workload, ignore
+from tests.sim.world.time import US_PER_MS, Violation
+
+TOPIC, CONSUMER = "timers", "limited"
+STEADY, CHANGED = "steady", ("ash", "elm")
+EVERY_MS = 1000
+RATE, KEY_RATE = Rate(12, 1000, 4), Rate(5, 1000, 2)
+KEYS = ("flood", "flood", "fir", "oak")
+
+
+class Schedules(Workload):
+    """The clients of the topic with schedules and rates in one run."""
+
+    families = (TOPIC,)
+    pace_ms_min = 200
+
+    def start(self):
+        self._first_ms = 0
+        self._deliveries = defaultdict(deque)
+        """The elapsed times of the last second's deliveries, by key, and under None for all keys."""
+        given = TopicSettings(deliveries_max=0, retry=Retry(0, 0), retention=Retention())
+        self._set_up(
+            lambda: SetFairTopic(0, TOPIC, ANY_VERSION, is_change=False, given=given, fairness="key"),
+            lambda: SetRatedConsumer(0, TOPIC, CONSUMER, ConsumerSettings(), rate=RATE, key_rate=KEY_RATE),
+            lambda: self._set(STEADY, Timing(every_ms=EVERY_MS), ScheduleOptions()),
+        )
+
+    def _set_up(self, *steps):
+        if not steps:
+            for begin in (self._publish, self._operate, self._work, self._work):
+                self._soon(begin, 10)
+            return
+
+        def then(request):
+            is_done = isinstance(request.result, TopicSet | ConsumerSet | ScheduleSet)
+            self._soon(partial(self._set_up, *steps[is_done:]), 50)
+
+        self._submit(steps[0](), then)
+
+    def _latest(self):
+        """Returns the machine that has applied most, or None while all nodes are down."""
+        machines = [host.node.node.machine for host in self._cluster.live_hosts()]
+        return max(machines, key=lambda machine: machine.applied_index, default=None)
+
+    def _rows(self):
+        machine = self._latest()
+        return {} if machine is None or TOPIC not in machine.state.topics else machine.state.topics[TOPIC].schedules
+
+    def _soon_ms(self):
+        times = [host.node.node.raft.log_time_ms() for host in self._cluster.live_hosts()]
+        return max(times, default=0) + EVERY_MS
+
+    def _set(self, name, timing, options):
+        # Each version has another message, because a new timing may bring a time back.
+        body = STEADY.encode() if name == STEADY else self._clients.next_marker("s")
+        message = msgspec.msgpack.encode(ScheduledMessage(b'"%b"' % body, partition_key=name))
+        return SetSchedule(0, TOPIC, name, timing, options, message, self._soon_ms(), 10)
+
+    def _publish(self):
+        marker, count = self._clients.next_marker("r"), self._random.randint(1, 4)
+        records = b"".join(pack_record(b'"%b"' % marker, self._random.choice(KEYS)) for _ in range(count))
+        operation = Append(0, TOPIC, 0, 0, count, records, False, routed_by=1)
+        self._submit(operation, lambda _request: self._soon(self._publish, self._pace_ms), marker)
+
+    def _work(self):
+        nonce = self._clients.next_marker("l").ljust(NONCE_BYTES, b".")
+        operation = LeasePull(0, TOPIC, CONSUMER, self._random.choice((1, 8)), 1_000_000, 500, 0, nonce, 0, False)
+
+        def then(request):
+            if isinstance(request.result, Leased):
+                for after_ms, settle in settlements(self._random, request.result, operation.lease_ms, RETURNED_AS):
+                    self._world.at(int(after_ms * US_PER_MS), partial(self._submit, settle, ignore))
+            self._soon(self._work, self._pace_ms)
+
+        self._submit(operation, then)
+
+    def _operate(self):
+        random = self._random
+        name = random.choice(CHANGED)
+        timing = random.choice((Timing(every_ms=EVERY_MS), Timing(every_ms=1500), Timing("* * * * *", "Asia/Tokyo")))
+        operations = [self._set(name, timing, ScheduleOptions(random.random() < 0.5, random.random() < 0.5))]
+        if (row := self._rows().get(name)) is not None:
+            operations += [
+                PauseSchedule(0, TOPIC, name, not row.is_paused, row.version, self._soon_ms()),
+                RunSchedule(0, TOPIC, name, row.version, Part(0, 0, 1, pack_record(b'"now"', name)), 1),
+                DeleteSchedule(0, TOPIC, name),
+            ]
+        self._submit(random.choice(operations), lambda _request: self._soon(self._operate, 600))
+
+    def stop(self):
+        super().stop()
+        self._pause_all()
+
+    def _pause_all(self):
+        """Lets the log come to rest, so that the nodes can be compared."""
+        for name, row in self._rows().items():
+            if not row.is_paused:
+                self._clients.submit(
+                    self._any_host(), PauseSchedule(0, TOPIC, name, True, row.version, 0), b"", 1000, ignore
+                )
+        self._world.at(300 * US_PER_MS, self._pause_all)
+
+    def is_finished(self):
+        return all(row.is_paused for row in self._rows().values())
+
+    def replayed(self, applied, operations, views):
+        topic = views.state.topics.get(TOPIC)
+        for operation, result in zip(operations, applied.results, strict=True):
+            if isinstance(result, ScheduleSet) and result.is_new and operation.name == STEADY:
+                self._first_ms = operation.next_ms
+            elif isinstance(result, Leased) and getattr(operation, "topic", "") == TOPIC and result.ranges:
+                at_ms = topic.consumers[CONSUMER].rates.usage.at_ms
+                for stored in (each for parts in views.read_slices(TOPIC, ranges_of(result)) for each in parts):
+                    for record in iter_records(stored.records):
+                        self._delivered(None, RATE, at_ms)
+                        self._delivered(record.key, KEY_RATE, at_ms)
+
+    def _delivered(self, key, rate, at_ms):
+        window = self._deliveries[key]
+        window.append(at_ms)
+        while window[0] < at_ms - rate.per_ms:
+            window.popleft()
+        if len(window) > rate.messages + rate.burst:
+            raise Violation(f"{len(window)} deliveries of key {key!r} within a second exceed {rate}")
+
+    def check(self, machine, reader):
+        topic = machine.state.topics.get(TOPIC)
+        if topic is None or STEADY not in topic.schedules:
+            return
+        runs, views, offset = Counter(), Views(machine, reader), 0
+        while slices := views.peek_slices(TOPIC, partition=0, offset=offset, count=500):
+            offset = slices[-1].offset + slices[-1].count
+            for record in (each for stored in slices for each in iter_records(stored.records) if each.headers):
+                at = datetime.fromisoformat(msgspec.json.decode(record.headers)[SCHEDULED_AT])
+                runs[bytes(record.message).decode().strip('"'), round(at.timestamp() * 1000)] += 1
+        if repeated := [run for run, count in runs.items() if count > 1]:
+            raise Violation(f"these runs were published twice: {repeated}")
+        row, steady = topic.schedules[STEADY], {at_ms for body, at_ms in runs if body == STEADY}
+        due = range(self._first_ms, row.next_ms, EVERY_MS)
+        if len(steady) != row.counts[0] or len(due) != sum(row.counts) or not all(at_ms in due for at_ms in steady):
+            raise Violation(f"the runs {sorted(steady)} and the counts of {row} don't fit the times {due}")
+        self.done_count = len(steady)
