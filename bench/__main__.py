@@ -13,7 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from bench import compare, dashboard, fairness, growth, moves, shards
+from bench import compare, dashboard, fairness, growth, moves, shards, timed
 from bench.falconq import ROOT, FalconQ
 from bench.overload import run as overload
 from bench.peers.moto import Moto
@@ -46,6 +46,7 @@ BENCHMARKS: dict[str, Callable[[argparse.Namespace], str]] = {
     "fairness": lambda options: "\n".join(fairness.measure(options.rounds, options.seconds, options.only)),
     "moves": lambda _: "\n".join(moves.measure()),
     "shards": lambda options: "\n".join(shards.measure(options.rounds, 2 * options.seconds)),
+    "timed": lambda options: asyncio.run(timed.measure(options.only)),
     "dashboard": lambda _: asyncio.run(dashboard.measure()),
     "overload": lambda options: "\n".join(overload.measure(4 * options.seconds)),
 }

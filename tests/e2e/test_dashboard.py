@@ -270,6 +270,19 @@ async def test_a_topic_is_created_configured_purged_and_deleted(page: Page, shop
     await expect(page.get_by_role("heading", level=1)).to_have_text("Topics")
 
 
+async def test_a_schedule_is_run_paused_and_deleted(page: Page, shop: Shop, scratch: str) -> None:
+    await shop.call("PUT", f"topics/{scratch}")
+    await shop.call("PUT", f"topics/{scratch}/schedules/leap-day", {"cron": "0 0 29 2 *", "message": 1})
+    await opened(page, shop.url, f"#/topics/{scratch}/schedules")
+    await expect(page.locator("[data-label=Runs]")).to_have_text("0 0 29 2 * UTC")
+    await act(page, "Run now")
+    await expect(page.locator("[data-label=Published]")).to_have_text("1")
+    await act(page, "Pause")
+    await expect(page.locator("[data-label='Next run']")).to_have_text("Paused")
+    await act(page, "Delete: leap-day")
+    await expect(page.locator("main")).to_contain_text("This topic has no schedules.")
+
+
 async def test_dead_letters_are_redriven_and_a_consumer_is_operated(page: Page, shop: Shop, scratch: str) -> None:
     await shop.publish(scratch, 3)
     await shop.reject(scratch, "worker", 3)

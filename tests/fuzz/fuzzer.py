@@ -74,6 +74,7 @@ MESSAGES: list[dict[str, Any]] = [
     {"message": number, "priority": priority} for number in range(3) for priority in ("low", "high")
 ]
 DELAYED: list[dict[str, Any]] = [{"message": number, "delayMs": 600_000} for number in range(5)]
+TIMING = {"cron": "0 0 29 2 *"}
 AGES = frozenset(("oldestAgeMs",))
 """They are of the moment of asking, not of an index."""
 AGES_OF_MESSAGES = frozenset(("state", "ahead", "waitsFor", "dueAt", "leaseExpiresAt"))
@@ -159,6 +160,9 @@ class Fuzzer:
                     if "/dead-letters/" in operation.path:
                         known = st.sampled_from([*self._dead_letters(), None])
                         strategy = st.tuples(strategy, known).map(_of_known_message)
+                    elif "{schedule}" in operation.path:
+                        self._do(f"/v1/topics/{MADE_TOPICS[0]}/schedules/nightly", {"message": 1} | TIMING, "PUT")
+                        strategy = st.tuples(strategy, st.sampled_from([True, True, False])).map(_of_known_schedule)
                     elif "{id}" in operation.path:
                         known = st.sampled_from([None, *self._pools.messages])
                         strategy = st.tuples(strategy, known).map(_of_known_message)
@@ -367,6 +371,18 @@ def _to_member(drawn: tuple[Request, str | None]) -> Request:
     case, member = drawn
     if member is not None:
         case.query, case.body = {}, {"to": member}
+    return case
+
+
+def _of_known_schedule(drawn: tuple[Request, bool]) -> Request:
+    """Addresses the schedule that exists, and gives a PUT a timing that is valid."""
+    case, is_known = drawn
+    if is_known:
+        case.path_parameters |= {"topic": MADE_TOPICS[0], "schedule": "nightly"}
+        if isinstance(case.body, dict):
+            case.body = {
+                name: value for name, value in case.body.items() if name not in ("everyMs", "timeZone")
+            } | TIMING
     return case
 
 

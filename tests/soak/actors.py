@@ -10,6 +10,7 @@ from tests.soak.operators import Monitoring
 from tests.soak.ordered import ByKey, ByPartition, Growing
 from tests.soak.publishing import Consuming, Later, Publishing, Reading
 from tests.soak.queues import Jobs
+from tests.soak.schedules import Schedules
 from tests.soak.scripts.scripts import Scripts
 from tests.soak.sqs_queues import FifoQueue, QueueAdministration, StandardQueue
 from tests.soak.streams import Streams
@@ -24,7 +25,7 @@ def actors_of(world: World, only: Sequence[str]) -> list[Actor]:
     actors: list[Actor] = [publishing, Consuming(world, publishing), Reading(world, publishing), Later(world)]
     actors += [jobs, Dead(world, jobs), growing, ByKey(world, growing), ByPartition(world, growing)]
     actors += [tenants, Tokens(world, tenants), StandardQueue(world), FifoQueue(world), QueueAdministration(world)]
-    actors += [Recent(world), Streams(world), Scripts(world), Abandoned(world), Monitoring(world)]
+    actors += [Recent(world), Streams(world), Schedules(world), Scripts(world), Abandoned(world), Monitoring(world)]
     names = sorted({actor.name for actor in actors})
     if unknown := sorted(set(only) - set(names)):
         raise ValueError(f"there are no clients named {', '.join(unknown)}; choose from {', '.join(names)}")

@@ -49,8 +49,8 @@ def reads(kind: type[T]) -> Callable[[Reply], T]:
     return lambda reply: read(reply.body)
 
 
-def reads_messages(kind: type[T], field: str) -> Callable[[Reply], T]:
-    """Like `reads`, for a response that lists messages in `field`."""
+def reads_messages(kind: type[T], field: str | None) -> Callable[[Reply], T]:
+    """Like `reads`, for a response that lists messages in `field`, or is itself one if that is None."""
     read = messages_reader(kind, field)
     return lambda reply: read(reply.body)
 

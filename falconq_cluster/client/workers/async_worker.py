@@ -148,7 +148,7 @@ class AsyncWorker(Generic[Body]):
     async def drain(self) -> int:
         """Works until nothing is left to deliver, and returns how many messages were handled successfully.
 
-        It does not wait for delayed messages, for retries that are not due, or for messages that other workers hold.
+        It does not wait for delays, for retries that are not due, for a rate, or for messages that other workers hold.
         Raises: ProblemError, also when the cluster can't be reached within the client's timeout.
         """
         # A worker runs only once, so a copy does the work. This one can then drain again, also in another event loop.

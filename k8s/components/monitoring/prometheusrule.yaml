@@ -112,6 +112,7 @@ spec:
           expr: >-
             (max by (namespace, job, topic, consumer, priority) (falconq_consumer_lag_messages) > max by (namespace, job, topic, consumer, priority) (falconq_consumer_lag_messages offset 10m))
             and (max by (namespace, job, topic, consumer, priority) (falconq_consumer_oldest_age_seconds) > 300)
+            unless on (namespace, job, topic, consumer) (max_over_time(falconq_consumer_is_rate_limited[1m]) > 0)
           for: 10m
           labels:
             severity: warning
@@ -119,6 +120,26 @@ spec:
             summary: "{{ $labels.consumer }} falls behind on {{ $labels.topic }}, priority {{ $labels.priority }}: {{ $value }} messages wait."
             description: More is published than this consumer takes, for ten minutes, and the oldest message has waited for five.
             runbook: Check whether its workers run, and whether they fail. If they are too slow, start more with the same consumer name. If nobody wants the messages any more, delete the consumer.
+        - alert: FalconQRateTooLow
+          expr: >-
+            (max by (namespace, job, topic, consumer, priority) (falconq_consumer_lag_messages) > max by (namespace, job, topic, consumer, priority) (falconq_consumer_lag_messages offset 10m))
+            and (max by (namespace, job, topic, consumer, priority) (falconq_consumer_oldest_age_seconds) > 300)
+            and on (namespace, job, topic, consumer) (max_over_time(falconq_consumer_is_rate_limited[1m]) > 0)
+          for: 10m
+          labels:
+            severity: warning
+          annotations:
+            summary: "{{ $labels.consumer }} falls behind on {{ $labels.topic }} at its delivery rate: {{ $value }} messages wait."
+            description: For ten minutes, more has been published than the consumer's rate or ratePerKey allows it to take. More workers would not help.
+            runbook: Raise the rate with falconq consumer set, or publish less. With ratePerKey, falconq consumer keys shows whose messages wait.
+        - alert: FalconQScheduleRefused
+          expr: sum by (namespace, job, shard) (increase(falconq_schedule_runs_total{outcome="refused"}[10m])) > 0
+          labels:
+            severity: warning
+          annotations:
+            summary: The message of a schedule was refused.
+            description: In the last ten minutes, a schedule was due and could not publish, as when its topic is full. That run is not repeated.
+            runbook: The leader's log event schedule_run_refused names the schedule, and falconq schedule show has the error. After fixing the cause, run falconq schedule run.
         - alert: FalconQConsumerFailing
           expr: max by (namespace, job, topic, consumer) (max_over_time(falconq_consumer_is_failing[1m])) > 0
           for: 5m

@@ -32,15 +32,12 @@ until curl -s "$NODE/v1/topics/videos/messages/$id" | grep '"leaseExpiresAt":"' 
 
 
 async def follow_recipes(cluster: Cluster, tmp_path: Path) -> None:
-    long_job, crontab, pipeline, large, tidy, once, monthly, backup = (
-        text for _, text in fenced("recipes.md", cluster)
-    )
+    long_job, pipeline, large, tidy, once, monthly, backup = (text for _, text in fenced("recipes.md", cluster))
     [trigger] = [text for language, text in fenced("cloudevents.md", cluster) if language == "yaml"]
     source = example("python/knative_source.py", cluster)
     (tmp_path / "nodes.py").write_text(example("python/nodes.py", cluster))
     async with AsyncClient([node.url for node in cluster.nodes.values()]) as client:
         await a_long_job_keeps_its_lease(long_job, client, cluster, tmp_path)
-        await a_job_of_several_crontabs_is_stored_once(crontab, client, cluster, tmp_path)
         await a_large_message_is_a_file(large, tidy, cluster, tmp_path)
         await a_monthly_job_bills_each_message_once(once, monthly, client, cluster, tmp_path)
         await the_backup_of_a_night_is_whole(backup, cluster, tmp_path)
@@ -66,15 +63,6 @@ async def a_long_job_keeps_its_lease(script: str, client: AsyncClient, cluster: 
     await run("bash", "-c", f"export NODE={node.url}\n{quick}true", folder=folder, cluster=cluster)
     assert '"message":"holiday.mp4"' in (folder / "encoded.json").read_text()
     assert is_done(await client.consumer("videos", "encoder"))
-
-
-async def a_job_of_several_crontabs_is_stored_once(
-    crontab: str, client: AsyncClient, cluster: Cluster, folder: Path
-) -> None:
-    command = crontab.split(maxsplit=5)[5].replace(r"\%", "%")
-    for _ in range(2):
-        await run("sh", "-c", command, folder=folder, cluster=cluster)
-    assert await stored(client, "reports") == ["nightly report"]
 
 
 async def a_large_message_is_a_file(program: str, tidy: str, cluster: Cluster, folder: Path) -> None:

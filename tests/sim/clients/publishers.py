@@ -27,6 +27,7 @@ from falconq_cluster.machine.commands.codec import ClientOperation
 from falconq_cluster.machine.commands.consumers import ConsumerResult
 from falconq_cluster.machine.commands.deliver import AckRanges, Leased, LeaseSettled, Pull, Pulled, Range, Settle
 from falconq_cluster.machine.commands.edit import MessageChanged
+from falconq_cluster.machine.commands.schedules import ScheduleSet
 from falconq_cluster.machine.commands.topics import Purged, TopicSet
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.views.reading import DeliveredMessage
@@ -46,7 +47,8 @@ NUMBERS_FROM = 10**15
 """Numeric markers are this large so that their digits occur nowhere else."""
 OPEN, DONE, REFUSED, UNKNOWN = "open", "done", "refused", "unknown"
 Success = (
-    Appended
+    ScheduleSet
+    | Appended
     | AppendedMany
     | AppendedKeyed
     | Duplicate

@@ -27,13 +27,16 @@ from falconq_cluster.broker.api.messages import (
 from falconq_cluster.broker.api.publish import ForwardRequest, PublishBatch, PublishResult
 from falconq_cluster.broker.api.reading import PeekRequest, ReplayRequest
 from falconq_cluster.broker.api.response_budget import ResponseBudget
+from falconq_cluster.broker.api.schedules import ScheduledMessage, ScheduleInfo
 from falconq_cluster.broker.api.streams import StreamEnd, StreamPart, StreamRequest
 from falconq_cluster.broker.api.token_quota import TokenLimits, TokenQuota
 from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.quotas.token_quotas import Account
 from falconq_cluster.errors import FalconQError
+from falconq_cluster.machine.commands.schedules import ScheduleOptions, Timing
 from falconq_cluster.machine.commands.topics import SetTopic
 from falconq_cluster.machine.format.records import pack_record
+from falconq_cluster.machine.format.rows import ScheduleRow
 from falconq_cluster.machine.stored_settings import TopicConfig, TopicSettings, with_settings
 from falconq_cluster.machine.views.reading import RecordSlice
 from tests.publishing import SentMessage, messages_of
@@ -68,11 +71,28 @@ def slice_of(message: Message, expires_ms: int = 0) -> DeliveredSlice:
     return DeliveredSlice(stored, message.priority, message.delivery_count, b"\xab" * 16, expires_ms)
 
 
+class AnySchedule:
+    """Stands in for the broker's schedules: every name is a schedule that has never run."""
+
+    async def get(self, topic, name, *_settings, **_options):
+        row = ScheduleRow(Timing("@daily", "UTC"), ScheduleOptions(), 1, 1000, 86_400_000)
+        return ScheduleInfo(topic=topic, name=name, row=row, message=ScheduledMessage(b"1"), index=1)
+
+    put = pause = run = get
+
+    async def page(self, topic, after, limit):
+        return [await self.get(topic, "nightly")], False
+
+    async def delete(self, topic, name, *, deadline_ms):
+        return 1
+
+
 class RecordingService(RecordingMessages):
     """Answers every request the same way and keeps what it was asked."""
 
     def __init__(self) -> None:
         super().__init__()
+        self.schedules = AnySchedule()
         self.requests: list[Request] = []
         self.responses = ResponseBudget(256 << 20)
         self.entries: dict[int, EntryTimes] = {}

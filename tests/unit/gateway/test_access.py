@@ -48,7 +48,8 @@ async def test_every_route_says_who_may_use_it_and_refuses_others(guarded: Rig) 
             case Role.EVERYBODY | Role.ANY:
                 wanted = {"metrics"} if operation.role == Role.ANY and "{topic}" in route.pattern else set()
             case role:
-                wanted = headers.keys() - {str(role)}
+                needs_two = operation.id in ("putSchedule", "resumeSchedule", "runSchedule")  # Also `publish`.
+                wanted = set(headers) if needs_two else headers.keys() - {str(role)}
         assert refused == wanted, f"{method} {route.pattern}"
 
 

@@ -19,6 +19,8 @@ SHOWN = {
     "maxInFlight": None,
     "ordering": "none",
     "messagesPerKey": 1,
+    "rate": None,
+    "ratePerKey": None,
     "expireAfterMs": 604_800_000,
     "paused": False,
     "createdAt": "2026-01-01T00:00:00.123Z",

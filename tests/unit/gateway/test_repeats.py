@@ -37,6 +37,11 @@ REPEATS = [
     (Sent("POST", f"{TOPIC}/consumers/c/seek", {"to": {"offset": 2}}), SAME),
     (Sent("POST", f"{TOPIC}/consumers/c/pause"), SAME),
     (Sent("POST", f"{TOPIC}/consumers/c/resume"), SAME),
+    (Sent("PUT", f"{TOPIC}/schedules/new", {"everyMs": 60_000, "message": 1}), SAME),
+    (Sent("DELETE", f"{TOPIC}/schedules/s"), "schedule_not_found"),
+    (Sent("POST", f"{TOPIC}/schedules/s/pause"), SAME),
+    (Sent("POST", f"{TOPIC}/schedules/s/resume"), SAME),
+    (Sent("POST", f"{TOPIC}/schedules/s/run", None, {"Idempotency-Key": "once"}), SAME),
     (Sent("POST", f"{TOPIC}/dead-letters:redrive"), "count"),
     (Sent("POST", f"{TOPIC}/dead-letters/LETTER/redrive"), "message_not_found"),
     (Sent("POST", f"{TOPIC}/consumers/c/ack", {"ack": ["LEASE"]}), "lease_lost"),
@@ -71,6 +76,7 @@ async def prepared() -> tuple[Http, dict[str, str]]:
     rejected = await http.ask(Sent("POST", f"{TOPIC}/consumers/c/ack", {"reject": [{"id": first["lease"]["id"]}]}))
     assert rejected["ok"] == 1
     await http.ask(Sent("POST", "/v1/tokens", {"name": "known", "roles": ["consume:t"]}))
+    await http.ask(Sent("PUT", f"{TOPIC}/schedules/s", {"cron": "@yearly", "message": 1}))
     version = (await http.ask(Sent("GET", TOPIC)))["version"]
     [letter] = (await http.ask(Sent("GET", f"{TOPIC}/dead-letters")))["deadLetters"]
     return http, {"MESSAGE": ids[3], "LETTER": letter["id"], "LEASE": second["lease"]["id"], "VERSION": f'"{version}"'}
@@ -92,6 +98,7 @@ async def everything(http: Http) -> list[Any]:
         "/topic/t.dead/peek?max=1000",
         "/topic/new/peek?max=1000",
         f"{TOPIC}/dead-letters",
+        f"{TOPIC}/schedules",
         "/v1/tokens",
     )
     return [*await http.state(), *[await http.ask(Sent("GET", path)) for path in (*reads, "/v1/tokens")]]

@@ -1,0 +1,226 @@
+"""Schedules on real nodes: their runs, their requests, and the tools that declare them."""
+
+import json
+import time
+
+import pytest
+from celery import Celery, chain
+from msgspec import Raw
+
+from falconq_cluster.celery.channel import payload_of
+from falconq_cluster.celery.schedules import put_schedule
+from falconq_cluster.client import Client
+from falconq_cluster.client.errors import (
+    BadRequest,
+    BodyTooLarge,
+    Forbidden,
+    Overloaded,
+    ScheduleNotFound,
+    TopicFull,
+    TopicNotFound,
+    UnknownPartition,
+    UnknownPriority,
+)
+from tests.cluster.harness import Cluster
+from tests.cluster.single import single_node
+from tests.cluster.timed_scenarios import client_of, ms_of, runs_across_a_killed_leader
+from tests.cluster.waiting import DEADLINE_SECONDS, wait_for
+
+RARELY = {"cron": "0 0 29 2 *"}
+SCHEDULED_AT = "falconq-scheduled-at"
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    with single_node(tmp_path_factory.mktemp("schedules")) as started:
+        yield started
+
+
+@pytest.fixture
+def client(node):
+    with Client(node.url) as client:
+        yield client
+
+
+@pytest.fixture
+def topic(client, request):
+    name = request.node.originalname[-60:]
+    client.put_topic(name)
+    yield name
+    client.delete_topic(name)
+
+
+def test_each_run_publishes_the_message_with_its_time(client, topic):
+    options = {"priority": "high", "partition_key": "acme", "headers": {"kind": "tick"}}
+    first_ms = ms_of(client.put_schedule(topic, "tick", Raw(b'{"price": 19.90}'), every_ms=1000, **options).next_run_at)
+    first, second = (client.pull(topic, "c", count=1, wait_ms=20_000)[0] for _ in range(2))
+    assert (first.raw, first.priority, first.partition_key) == (b'{"price": 19.90}', "high", "acme")
+    assert first.header("kind") == "tick"
+    assert [ms_of(each.header(SCHEDULED_AT)) - first_ms for each in (first, second)] == [0, 1000]
+    assert ms_of(first.timestamp) >= first_ms
+    paused = client.pause_schedule(topic, "tick")
+    assert (paused.next_run_at, paused.last_run.outcome) == (None, "published")
+    assert client.put_schedule(topic, "tick", "other", every_ms=1000).paused
+    assert paused.runs["published"] == client.topic(topic).stored_count
+    assert (ms_of(client.resume_schedule(topic, "tick").next_run_at) - first_ms) % 1000 == 0
+
+
+def test_only_another_timing_shifts_the_next_run(client, topic):
+    first = client.put_schedule(topic, "s", "a", every_ms=3_600_000)
+    assert client.put_schedule(topic, "s", "a", every_ms=3_600_000) == first
+    ran = client.run_schedule(topic, "s", idempotency_key="once")
+    assert client.run_schedule(topic, "s", idempotency_key="once") == ran
+    assert [each.id for each in client.peek(topic).messages] == [ran.last_run.id]
+    assert ran.next_run_at == client.put_schedule(topic, "s", "b", every_ms=3_600_000).next_run_at == first.next_run_at
+    assert client.put_schedule(topic, "s", "b", **RARELY).next_run_at.endswith("-02-29T00:00:00.000Z")
+
+
+def test_a_run_is_skipped_while_the_previous_message_is_unsettled(client, topic):
+    client.put_schedule(topic, "s", "job", every_ms=1000, skip_if_unsettled=True)
+    [first] = client.pull(topic, "c", wait_ms=20_000, lease_ms=600_000)
+    wait_for("a run is skipped", lambda: client.schedule(topic, "s").runs["skipped"])
+    assert client.topic(topic).stored_count == 1
+    first.ack()
+    assert client.pull(topic, "c", wait_ms=20_000)
+
+
+def test_a_refused_run_is_visible_and_counted(node, client, topic):
+    client.put_topic(topic, {"retention": {"messages": 1}, "overflow": "reject"})
+    client.publish(topic, "fills it")
+    client.put_schedule(topic, "s", "job", every_ms=1000)
+    wait_for("a run is refused", lambda: client.schedule(topic, "s").runs["refused"])
+    assert client.schedule(topic, "s").last_run.error == "topic_full"
+    assert "schedule_run_refused" in node.log_tail()
+    with pytest.raises(TopicFull):
+        client.within(0.5).run_schedule(topic, "s")
+
+
+@pytest.mark.parametrize(
+    ("options", "error", "cause"),
+    [
+        ({"cron": "0 25 * * *"}, BadRequest, "'25' as its hour"),
+        ({"cron": "0 0 31 4 *"}, BadRequest, "never comes"),
+        ({"cron": "@daily", "time_zone": "Berlin"}, BadRequest, "time zone 'Berlin'"),
+        ({}, BadRequest, "either 'cron' or 'everyMs'"),
+        ({"every_ms": 999}, BadRequest, "everyMs"),
+        ({"every_ms": 1000, "time_zone": "UTC"}, BadRequest, "only to 'cron'"),
+        (RARELY | {"headers": {SCHEDULED_AT: "now"}}, BadRequest, SCHEDULED_AT),
+        (RARELY | {"priority": "urgent"}, UnknownPriority, "urgent"),
+        (RARELY | {"partition": 1}, UnknownPartition, "not 1"),
+        (RARELY | {"headers": dict.fromkeys("abcdefghijklmnopq", "x" * 4000)}, BodyTooLarge, "schedule_bytes_max"),
+    ],
+    ids=range(10),
+)
+def test_a_bad_schedule_is_refused_with_the_cause(client, topic, options, error, cause):
+    with pytest.raises(error, match=cause):
+        client.put_schedule(topic, "s", "job", **options)
+    assert client.schedules(topic) == []
+
+
+def test_schedules_are_listed_in_pages_and_end_with_their_topic(client, topic):
+    for name in "cab":
+        client.put_schedule(topic, name, name, **RARELY)
+    assert [each.schedule for each in client.schedules(topic, count=2)] == ["a", "b"]
+    assert [each.message for each in client.schedules(topic, after="b")] == ["c"]
+    client.delete_schedule(topic, "a")
+    with pytest.raises(ScheduleNotFound):
+        client.schedule(topic, "a")
+    client.delete_topic(topic)
+    with pytest.raises(TopicNotFound):
+        client.put_schedule(topic, "a", "a", **RARELY)
+    client.put_topic(topic)
+    assert client.schedules(topic) == []
+
+
+def test_the_command_line_and_apply_declare_schedules(node, client, topic):
+    def falconq(*words, typed="", code=0):
+        done = Cluster.cli(*words, "--url", node.url, typed=typed)
+        assert done.returncode == code, done.stderr
+        return done.stdout + done.stderr
+
+    falconq("schedule", "set", topic, "s", '{"n": 1.50}', "--every", "1h", "--priority", "high")
+    assert "every 1:00:00" in falconq("schedule", "list", topic)
+    assert '{"n": 1.50}'.replace(" ", "") in falconq("schedule", "show", topic, "s")
+    message = "{n: 2, id: '010', tags: [on, true, null]}"
+    file = f"topics: {{{topic}: {{schedules: {{s: {{cron: '0 0 29 2 *', ttlMs: 1m, message: {message}}}}}}}}}"
+    assert 'priority: "high" -> null' in falconq("apply", "-f", "-", "--yes", typed=file)
+    found = client.schedule(topic, "s")
+    assert (found.message, found.ttl_ms) == ({"n": 2, "id": "010", "tags": ["on", True, None]}, 60_000)
+    assert falconq("apply", "-f", "-", "--dry-run", typed=file) == "no changes\n"
+    assert "never comes" in falconq("apply", "-f", "-", "--yes", typed=file.replace("29 2", "30 2"), code=2)
+
+
+def test_each_run_of_a_celery_task_has_its_own_id_which_a_redelivery_keeps(node, client):
+    with Celery(broker=node.url.replace("http", "falconq"), set_as_current=False) as app:
+
+        @app.task(shared=False)
+        def add(a, b):
+            return a + b
+
+        put_schedule("sum", add.s(2, 3).set(queue="periodic", priority=9), **RARELY)
+        declared = client.schedule("periodic", "sum")
+        put_schedule("sum", add.s(2, 3).set(queue="periodic", priority=9), **RARELY)
+        assert client.schedule("periodic", "sum") == declared
+        with pytest.raises(ValueError, match="chain"):
+            put_schedule("both", chain(add.s(1, 2), add.s(3)), **RARELY)
+        with pytest.raises(ValueError, match="countdown"):
+            put_schedule("late", add.s(1, 2).set(countdown=5), **RARELY)
+        app.pool.force_close_all()
+    for _ in range(2):
+        client.run_schedule("periodic", "sum")
+    first, second = client.pull("periodic", "celery", count=2)
+    first.nack(delay_ms=0)
+    [again] = client.pull("periodic", "celery", wait_ms=20_000)
+    tasks = [payload_of(each, "periodic") for each in (first, again, second)]
+    ids = [task["headers"]["id"] for task in tasks]
+    assert ids[0] == ids[1] != ids[2]
+    assert (first.priority, json.loads(tasks[0]["body"])[0]) == ("9", [2, 3])
+
+
+def has_run_since(schedule, time_ms):
+    return schedule.last_run is not None and ms_of(schedule.last_run.at) > time_ms
+
+
+def test_roles_the_limit_and_runs_that_an_outage_has_missed(tmp_path):
+    admin = "an-admin-token-that-is-long-enough"
+    settings = {"admin_token": admin, "schedules_max": 3, "schedule_late_ms_max": 1000}
+    with single_node(tmp_path, token=admin, **settings) as node, Client(node.url, token=admin) as client:
+        client.put_topic("t")
+        hourly = client.put_schedule("t", "hourly", 0, every_ms=3_600_000)
+        with Client(node.url, token=client.create_token("m", ["manage", "publish:other"]).token) as manager:
+            assert manager.pause_schedule("t", "hourly").paused
+            for call in (
+                manager.resume_schedule,
+                manager.run_schedule,
+                lambda *named: manager.put_schedule(*named, 0, **RARELY),
+            ):
+                with pytest.raises(Forbidden, match="publish"):
+                    call("t", "hourly")
+        client.resume_schedule("t", "hourly")
+        for missed in ("once", "skip"):
+            client.put_schedule("t", missed, missed, every_ms=1000, missed=missed)
+        with pytest.raises(Overloaded, match="schedules_max"):
+            client.within(0.5).put_schedule("t", "fourth", 0, **RARELY)
+        node.kill()
+        time.sleep(3)  # This is the outage.
+        started_ms = time.time() * 1000
+        node.start()
+        patient = client.within(DEADLINE_SECONDS)
+        assert [each.schedule for each in patient.schedules("t", fresh=True)] == ["hourly", "once", "skip"]
+        wait_for("both have run", lambda: all(has_run_since(each, started_ms) for each in patient.schedules("t")[1:]))
+        assert all(each.runs["missed"] for each in patient.schedules("t")[1:])
+        stored = patient.peek("t", count=100).messages
+        made_up = [each for each in stored if ms_of(each.header(SCHEDULED_AT)) < started_ms < ms_of(each.timestamp)]
+        assert [each.message for each in made_up] == ["once"]
+        assert patient.schedule("t", "hourly").next_run_at == hourly.next_run_at
+
+
+async def test_each_run_is_published_once_across_a_killed_leader(cluster):
+    async with client_of(*cluster.nodes.values()) as client:
+        runs = await runs_across_a_killed_leader(client, cluster, 150, {"every_ms": 1000}, until_runs=4)
+        await client.delete_topic("timers")
+    assert set(runs.values()) == {1}
+    for name in {name for name, _ in runs}:
+        times_ms = sorted(at_ms for own, at_ms in runs if own == name)
+        assert times_ms == list(range(times_ms[0], times_ms[-1] + 1, 1000))
+    await cluster.compare_stores()
