@@ -13,6 +13,7 @@ from tests.cluster.clients import Http
 from tests.cluster.sharded import sharded
 from tests.cluster.sqs import Queue, sqs_client, sqs_url
 from tests.cluster.test_shard_faults import SETTINGS, judged, kill_leader
+from tests.cluster.timed_scenarios import ms_of
 from tests.cluster.waiting import DEADLINE_SECONDS, until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -56,6 +57,26 @@ async def test_ids_keys_leases_receipts_polls_and_streams_hold_there_and_back(cl
     queue.delete(*receipts)
     assert queue.attributes()["ApproximateNumberOfMessagesNotVisible"] == "0"
     assert (await client.topic("shop.orders")).delayed_count == 1
+
+
+async def test_schedules_and_rates_hold_there_and_back(cluster, client):
+    await client.put_topic("timers")
+    await client.put_consumer("timers", "daily", {"rate": {"messages": 1, "perMs": 86_400_000}})
+    await client.put_schedule("timers", "tick", "tick", every_ms=1000)
+    assert await client.pull("timers", "daily", wait_ms=20_000)
+    for target in ("shard-1", "shard-0"):
+        await cluster.run("shard", "move", "timers", target)
+        before = (await client.schedule("timers", "tick")).runs["published"]
+
+        async def has_run(before=before):
+            return (await client.schedule("timers", "tick")).runs["published"] > before
+
+        await until("the schedule runs in its new shard", has_run)
+        assert not await client.pull("timers", "daily")
+    paused = await client.pause_schedule("timers", "tick")
+    messages = await client.pull("timers", "all", count=400)
+    times_ms = [ms_of(each.header("falconq-scheduled-at")) for each in messages]
+    assert times_ms == [times_ms[0] + 1000 * number for number in range(paused.runs["published"])]
 
 
 async def test_a_move_that_would_part_a_link_or_names_no_family_is_refused(cluster, client):

@@ -109,6 +109,7 @@ class Http:
         while not task.done():
             await asyncio.sleep(0)
             self._rig.cluster.settle()
+            self._rig.cluster.confirm_reads()
         return await task
 
     async def state(self) -> list[Any]:
