@@ -84,6 +84,7 @@ from falconq_cluster.machine.commands.sqs import (
     DeleteQueue,
     PurgeQueue,
     SetQueue,
+    StartLimitedMove,
     StartMove,
     UseGroups,
 )
@@ -250,6 +251,8 @@ def commands(disk_id: str) -> list[list[AnyOperation]]:
         [SetRatedConsumer(0, "rated", "c", ConsumerSettings(), rate=Rate(9, 1000, 5), key_rate=Rate(1, 60_000))],
         [lease("rated", "c", 2)],
         [SetSchedule(0, "rated", "nightly", Timing("0 3 * * *", "UTC"), ScheduleOptions(), b"m", START_MS, 10)],
+        [queue("limited-dead"), queue("limited", "limited-dead"), append("limited-dead", "103", "104", "105")],
+        [StartLimitedMove(0, "limited-dead", "two", "limited", 1, 2)],
         [SetTopic(0, "straggler", 0, is_change=False, given=TopicSettings(retention=Retention(acked=True)))],
         [append("straggler", "95", "96", "97"), append("straggler", "98"), lease("straggler", "c", 4)],
         [AckRanges(0, "straggler", "c", [LeaseRange(0, 1, 3, NONCE)])],

@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from falconq_cluster.machine.commands.consumers import Seek, Start, StartKind
+from falconq_cluster.machine.commands.consumers import ConsumerSettings, Rate, Seek, SetRatedConsumer, Start, StartKind
 from falconq_cluster.machine.commands.deliver import SettleKind
 from falconq_cluster.machine.commands.topics import DeleteTopic, Purge
 from falconq_cluster.machine.stored_settings import TopicConfig
@@ -40,6 +40,18 @@ async def test_rates_count_dead_letters_as_delivered_but_not_as_acknowledged_or_
         assert [point["backlog"] for point in report["history"]] == list(range(15, 121, 15))
     assert (await node.get("activity"))["totals"]["deadLetters"] == 40
     assert (await node.consumer("t"))["status"] == "falling_behind"
+
+
+@pytest.mark.parametrize(("per_second", "status"), [(5, "rate_limited"), (50, "catching_up")])
+async def test_a_consumer_at_its_rate_is_told_from_one_with_too_few_workers(node, per_second, status):
+    node.put("t", 1000)
+    node.command(SetRatedConsumer(0, "t", "c", ConsumerSettings(), rate=Rate(per_second, 1000, 20)))
+    for _ in range(30):
+        node.work("t", 10)
+        node.wait()
+    row = await node.consumer("t")
+    assert (row["status"], row["needsAttention"]) == (status, False)
+    assert (("t", "c") in node.sampler.rate_limited) == (status == "rate_limited")
 
 
 async def test_seeks_purges_expiry_and_replays_are_no_traffic(node: Watched) -> None:
