@@ -140,7 +140,7 @@ def _make(client: Client, changes: list[Change]) -> None:
             if each.wanted.queue is not None:
                 client.ask(put_queue(each.wanted.topic, attributes_of(each.settings), each.settings.get(TAGS)))
             elif each.wanted.schedule is not None:
-                client.ask(declare(each.wanted.topic, each.wanted.schedule, msgspec.json.encode(each.wanted.settings)))
+                client.ask(declare(each.wanted.topic, each.wanted.schedule, _schedule_body(client, each.wanted)))
             elif each.wanted.consumer is None:
                 client.put_topic(each.wanted.topic, each.settings)
             else:
@@ -183,6 +183,14 @@ def _changes(client: Client, wanted: list[Wanted]) -> Iterator[Change]:
             yield Change(each, before, other)
 
 
+def _schedule_body(client: Client, wanted: Wanted) -> bytes:
+    from falconq_cluster.cli.publish import priority_of
+
+    return msgspec.json.encode(
+        wanted.settings | {"priority": priority_of(client, wanted.topic, wanted.settings.get("priority"))}
+    )
+
+
 def _schedule_changes(client: Client, wanted: Wanted, name: str) -> Iterator[Change]:
     from falconq_cluster.client.errors import ScheduleNotFound, TopicNotFound
     from falconq_cluster.gateway.routes.schedule_shapes import ScheduleBody
@@ -192,7 +200,7 @@ def _schedule_changes(client: Client, wanted: Wanted, name: str) -> Iterator[Cha
     except (TopicNotFound, ScheduleNotFound):
         yield Change(wanted, None, wanted.settings)
         return
-    with_defaults = msgspec.json.decode(msgspec.json.encode(wanted.settings), type=ScheduleBody)
+    with_defaults = msgspec.json.decode(_schedule_body(client, wanted), type=ScheduleBody)
     after = msgspec.json.decode(msgspec.json.encode(with_defaults))
     after |= {"timeZone": after["cron"] and (after["timeZone"] or "UTC"), "headers": after["headers"] or None}
     encode = msgspec.json.Encoder(order="sorted").encode  # In Python, 1 equals True.

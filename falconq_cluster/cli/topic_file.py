@@ -153,8 +153,6 @@ def _schedule(topic: str, name: str, typed: object) -> Wanted:
     try:
         check_name(name)
         settings |= converted({field: value for field, value in settings.items() if field in _CONVERTED_OF_SCHEDULES})
-        if isinstance(priority := settings.get("priority"), str) and priority.isascii() and priority.isdigit():
-            settings["priority"] = int(priority)
         first_run_ms(read_schedule(msgspec.json.encode(settings), depth_max=DEPTH_MAX).timing, 0)
     except (ValueError, FalconQError) as error:
         raise ValueError(f"{what}: {error}") from error

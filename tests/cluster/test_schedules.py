@@ -14,6 +14,7 @@ from falconq_cluster.client.errors import (
     BadRequest,
     BodyTooLarge,
     Forbidden,
+    KeyReused,
     Overloaded,
     ScheduleNotFound,
     TopicFull,
@@ -70,6 +71,9 @@ def test_only_another_timing_shifts_the_next_run(client, topic):
     assert client.put_schedule(topic, "s", "a", every_ms=3_600_000) == first
     ran = client.run_schedule(topic, "s", idempotency_key="once")
     assert client.run_schedule(topic, "s", idempotency_key="once") == ran
+    client.put_schedule(topic, "other", "a", **RARELY)
+    with pytest.raises(KeyReused):
+        client.run_schedule(topic, "other", idempotency_key="once")
     assert [each.id for each in client.peek(topic).messages] == [ran.last_run.id]
     assert ran.next_run_at == client.put_schedule(topic, "s", "b", every_ms=3_600_000).next_run_at == first.next_run_at
     assert client.put_schedule(topic, "s", "b", **RARELY).next_run_at.endswith("-02-29T00:00:00.000Z")

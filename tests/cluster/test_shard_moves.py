@@ -86,6 +86,17 @@ async def test_a_move_that_would_part_a_link_or_names_no_family_is_refused(clust
     assert await client.moves("shard-1") == []
 
 
+async def test_a_running_redrive_keeps_its_families_together(cluster, client):
+    await cluster.place(origin="shard-0", letters="shard-0")
+    await client.put_topic("origin", {"deadLetterTopic": "letters"})
+    await client.publish_batch("letters", list(range(1000)))
+    await client.redrive("origin", rate=1)
+    await client.put_topic("origin", {"deadLetterTopic": ""})
+    for family in ("origin", "letters"):
+        assert "both families" in (await cluster.run("shard", "move", family, "shard-1", code=65)).stderr
+    await client.delete_topic("origin")
+
+
 async def test_unused_queues_that_are_linked_move_together_to_one_that_has_messages(cluster, client):
     await cluster.place(busy="shard-1")
     sqs = sqs_client(sqs_url(cluster.node()), tries=5)

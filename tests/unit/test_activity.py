@@ -46,8 +46,9 @@ async def test_rates_count_dead_letters_as_delivered_but_not_as_acknowledged_or_
 async def test_a_consumer_at_its_rate_is_told_from_one_with_too_few_workers(node, per_second, status):
     node.put("t", 1000)
     node.command(SetRatedConsumer(0, "t", "c", ConsumerSettings(), rate=Rate(per_second, 1000, 20)))
-    for _ in range(30):
+    for _ in range(40):
         node.work("t", 10)
+        node.stepped_ms -= 1000  # Elapsed time passes too.
         node.wait()
     row = await node.consumer("t")
     assert (row["status"], row["needsAttention"]) == (status, False)

@@ -63,13 +63,21 @@ class Schedules:
         if len(message) > limits.schedule_bytes_max:
             text = f"the message has {len(message)} bytes, and schedule_bytes_max is {limits.schedule_bytes_max}"
             raise FalconQError("body_too_large", f"{text}; schedule a reference to the data instead")
+        while True:
+            try:
+                return await self._changed(await self._setting(topic, name, settings, deadline_ms), deadline_ms)
+            except FalconQError as error:
+                if error.code.code != "precondition_failed":  # Otherwise a run came first, so the next one is later.
+                    raise
+
+    async def _setting(self, topic: str, name: str, settings: ScheduleSettings, deadline_ms: int) -> SetSchedule:
         now_ms = await self._confirmed_now_ms(deadline_ms)
         next_ms, found = first_run_ms(settings.timing, now_ms), self._topic(topic)
         if found.is_dead_letters:
             raise FalconQError("bad_request", f"topic {topic!r} holds dead letters, so it can't have a schedule")
         part_of(found, name, settings.message, next_ms)  # The runs of a message that doesn't fit would all be refused.
-        fields = settings.timing, settings.options, message, next_ms, limits.schedules_max
-        return await self._changed(SetSchedule(NO_DEADLINE, topic, name, *fields), deadline_ms)
+        message, count_max = msgspec.msgpack.encode(settings.message), self._proposals.limits.schedules_max
+        return SetSchedule(NO_DEADLINE, topic, name, settings.timing, settings.options, message, next_ms, count_max)
 
     async def delete(self, topic: str, name: str, *, deadline_ms: int) -> int:
         """Deletes the schedule, and returns the log index of the deletion."""

@@ -33,7 +33,8 @@ class Rows(msgspec.Struct, frozen=True):
 @dataclass(slots=True)
 class _Running:
     export: Export
-    families: tuple[str, ...]
+    move: tuple[tuple[str, ...], int]
+    """The families, and the number of their target."""
     called_ms: int
     last: Rows | None = None
     """It is kept for a call that is retried."""
@@ -46,14 +47,14 @@ class Exports:
         self._local = local
         self._running: dict[bytes, _Running] = {}
 
-    def rows(self, families: tuple[str, ...], attempt: bytes, sequence: int, target_version: int) -> Rows:
+    def rows(self, families: tuple[str, ...], attempt: bytes, sequence: int, target: int, target_version: int) -> Rows:
         """Returns the page with this number. Raises: precondition_failed if the move must begin again, overloaded."""
         local = self._local
         local.check_available()
         if target_version < local.state.cluster.version:
             raise refused(f"{local.name} has a later cluster version than the target; upgrade the target first")
         if attempt not in self._running and not sequence:
-            self._begin(families, attempt)
+            self._begin(families, attempt, target)
         running = self._running.get(attempt)
         if running is None or running.export.machine is not local.machine:
             raise refused(f"the member {local.member.node} of {local.name} has restarted, or installed a snapshot")
@@ -67,15 +68,13 @@ class Exports:
             running.last = Rows(page, finish, export.is_caught_up, export.sent_bytes, export.total_bytes())
         return running.last
 
-    def _begin(self, families: tuple[str, ...], attempt: bytes) -> None:
-        local = self._local
+    def _begin(self, families: tuple[str, ...], attempt: bytes, target: int) -> None:
+        local, move = self._local, (families, target)
         self._check(families)
-        self._keep(
-            {key: each for key, each in self._fresh().items() if each.families != families and not _is_over(each)}
-        )
+        self._keep({key: each for key, each in self._fresh().items() if each.move != move and not _is_over(each)})
         if len(self._running) >= EXPORTS_MAX:
             raise FalconQError("overloaded", f"{local.name} is already copying families to {EXPORTS_MAX} shards")
-        running = _Running(Export(local.machine, families, attempt), families, local.clock.monotonic_ms())
+        running = _Running(Export(local.machine, families, attempt), move, local.clock.monotonic_ms())
         self._keep(self._running | {attempt: running})
 
     def _check(self, families: tuple[str, ...]) -> None:

@@ -105,6 +105,8 @@ def crossing_link(state: State, families: Collection[str], family_dots: int) -> 
 def _targets(topic: TopicState) -> Iterator[str]:
     """Yields the topics to which the machine moves this one's messages, and "" for each setting that names none."""
     yield topic.config.dead_letter_topic
+    if topic.redrive_left:  # A redrive goes on after its destination has named another dead-letter topic.
+        yield topic.redrive_to
     if topic.sqs is not None:
         yield topic.sqs.config.dead_letter_topic
         yield from (task.destination for task in topic.sqs.tasks if task.status is MoveStatus.RUNNING)

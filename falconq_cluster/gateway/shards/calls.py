@@ -130,8 +130,9 @@ class GetRows(_Call, frozen=True, kw_only=True):
     families: tuple[str, ...]
     attempt: bytes
     sequence: int
+    target: int
     version: int
-    """The caller's cluster version, which must be able to read the rows."""
+    """The caller's shard number, and its cluster version, which must be able to read the rows."""
 
 
 class Fence(_Call, frozen=True, kw_only=True):

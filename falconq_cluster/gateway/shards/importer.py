@@ -104,7 +104,11 @@ class Importer:
             self._progress = {families: self._progress.get(families) or _Progress() for families in groups}
             now_ms = local.clock.monotonic_ms()
             due = next((families for families in groups if self._progress[families].retry_ms <= now_ms), None)
-            if due is None:
+            if complete := next(filter(self._is_complete, groups), None):
+                # Its clients wait for the switch, so no back-off or other copy may come first.
+                await self._attempt(complete, self._progress[complete])
+                await local.rest(BACKOFF_MS)
+            elif due is None:
                 await local.rest(LOOK_MS)
             else:
                 await self._attempt(due, self._progress[due])
@@ -161,8 +165,10 @@ class Importer:
 
         async def fetch(sequence: int) -> Rows:
             position = max(fence_position, local.position)
-            version = local.state.cluster.version
-            call = GetRows(families=families, attempt=attempt, sequence=sequence, version=version, position=position)
+            target, version = local.state.shard_number, local.state.cluster.version
+            call = GetRows(
+                families=families, attempt=attempt, sequence=sequence, target=target, version=version, position=position
+            )
             return await _retried(lambda: pool.call(call, Rows, STEP_MS), once=not sequence)
 
         rows = await fetch(0)

@@ -128,7 +128,7 @@ class Shards:
                 is_leader = self.local.raft.is_leader and await self.local.fresh()
                 return calls.Moves(self._importer.moves(), is_leader)
             case calls.GetRows():
-                return self._exports.rows(call.families, call.attempt, call.sequence, call.version)
+                return self._exports.rows(call.families, call.attempt, call.sequence, call.target, call.version)
             case calls.Fence():
                 return await self.mover.fence(call)
             case calls.EndMove():

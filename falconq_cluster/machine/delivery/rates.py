@@ -24,6 +24,8 @@ SLACK_MS = 100
 """A pull comes a little after its delivery is allowed. This much of the delay is made up, to reach the rate."""
 USAGE_KEPT_MS = 60_000
 """A key's row stays this long after it has drained, so that a busy key's timer is seldom written."""
+RECHECK_MS = 1_000
+"""A wait that no change of the rates can end lasts at most this long."""
 _UNUSED = UsageRow()
 
 
@@ -98,19 +100,30 @@ def waits_for_rate(topic: TopicState, consumer: ConsumerState, now_ms: int) -> b
 
 def is_at_rate(consumer: ConsumerState, now_ms: int) -> bool:
     """Whether the consumer takes all that its rates allow at this elapsed time, so that more workers would not help."""
-    rates, index = consumer.rates, consumer.key_index
+    rates = consumer.rates
     if rates is None:
         return False
     if rates.total.messages and _used(rates.total, rates.usage, now_ms):
         return True
-    is_resting = rates.first_rest is not None and rates.first_rest[0] > now_ms - SLACK_MS
-    return is_resting and index is not None and not any(ring.count for ring in index.rings)
+    return rates.first_rest is not None and rates.first_rest[0] > now_ms - SLACK_MS and _has_no_turn(consumer)
 
 
 def next_allowed_ms(consumer: ConsumerState) -> int:
     """Returns the elapsed time from which the total rate allows a delivery, or 0 without one. It may have passed."""
     rates = consumer.rates
     return 0 if rates is None else allowed_ms(rates.total, rates.usage)
+
+
+def wait_ms(consumer: ConsumerState, now_ms: int) -> int:
+    """Returns for how long the rates allow no delivery at all, up to `RECHECK_MS`. Reads only."""
+    rates, until_ms = consumer.rates, next_allowed_ms(consumer)
+    if rates is not None and rates.first_rest is not None and _has_no_turn(consumer):
+        until_ms = max(until_ms, rates.first_rest[0])
+    return min(max(until_ms - now_ms, 0), RECHECK_MS)
+
+
+def _has_no_turn(consumer: ConsumerState) -> bool:
+    return consumer.key_index is not None and not any(ring.count for ring in consumer.key_index.rings)
 
 
 def has_due_timer(consumer: ConsumerState, now_ms: int) -> bool:

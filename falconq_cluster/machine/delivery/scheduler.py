@@ -35,6 +35,7 @@ from falconq_cluster.machine.delivery.key_index import is_keyed, update_index
 from falconq_cluster.machine.delivery.key_turns import KeyTurns
 from falconq_cluster.machine.delivery.ordering import OrderingGate
 from falconq_cluster.machine.delivery.queue import Queue, Room, Taken
+from falconq_cluster.machine.delivery.rates import RECHECK_MS
 from falconq_cluster.machine.delivery.retries import first_due, recall
 from falconq_cluster.machine.delivery.retry_index import KeyFinder
 from falconq_cluster.machine.events import InFlightChanged
@@ -348,7 +349,7 @@ class _Choice:
         rates = None if self.turns is None else self.turns.rates
         if rates is not None and not rates.allowed_count(key := self.finder.key_of(held)):
             if may_postpone:
-                self._postpone(held, rates.allowed_ms(key))
+                self._postpone(held, min(rates.allowed_ms(key), self.tx.elapsed_ms + RECHECK_MS))
             return False
         if not self.room.take(1, row.size_bytes):
             return False

@@ -65,7 +65,7 @@ def manage_schedule(
                 _store(tx, topic, name, replace(row, is_paused=operation.is_paused, next_ms=next_ms))
                 tx.events.append(ScheduleChanged())
         case RunSchedule():
-            result = _append(tx, topic, operation.part, operation.routed_by, operation.key)
+            result = _append(tx, topic, operation.part, operation.routed_by, _dedupe_id(operation))
             if isinstance(result, Appended):
                 _store(tx, topic, name, _published(tx, topic, row, result))
             return result
@@ -85,6 +85,8 @@ def _set(tx: Transaction, topic: TopicState, row: ScheduleRow | None, operation:
         changed = ScheduleRow(operation.timing, operation.options, tx.next_number(), tx.log_time_ms, operation.next_ms)
     elif (row.timing, row.options, tx.latest(key)) == (operation.timing, operation.options, operation.message):
         return ScheduleSet(is_new=False)
+    elif row.timing != operation.timing and row.last is not None and operation.next_ms <= row.last.at_ms:
+        return _CHANGED  # It has run since that time was computed, perhaps for that very time.
     else:
         next_ms = row.next_ms if row.timing == operation.timing else operation.next_ms
         settings = {"timing": operation.timing, "options": operation.options}
@@ -124,13 +126,16 @@ def _run(tx: Transaction, topic: TopicState, row: ScheduleRow, run: DueRun) -> S
     return _published(tx, topic, row, result)
 
 
+def _dedupe_id(operation: RunSchedule) -> DedupeId | None:
+    """The message of a retry has another time in its headers, so the digest has only the schedule's name."""
+    return DedupeId(operation.key, 0, digest_of((0, operation.name.encode()))) if operation.key else None
+
+
 def _append(
-    tx: Transaction, topic: TopicState, part: Part, routed_by: int, key: str = ""
+    tx: Transaction, topic: TopicState, part: Part, routed_by: int, dedupe_id: DedupeId | None = None
 ) -> Appended | Duplicate | Refused:
     if part.count != 1 or part.delay_ms or part.due_ms or part.expires_ms:
         return Refused("bad_request", "a run of a schedule publishes one message, without a delay or an expiry time")
-    # The message of a retry has another time in its headers, so the digest leaves it out.
-    dedupe_id = DedupeId(key, 0, digest_of((0, b"run of a schedule"))) if key else None
     result = append_many(tx, AppendMany(NO_DEADLINE, topic.name, [part], False, (), dedupe_id, routed_by))
     assert isinstance(result, Appended | Duplicate | Refused)
     return result

@@ -200,9 +200,10 @@ class Views(StoredMessages):
             return min(fresh_count + ready_count + due_count, max(room, due_count))
         if rates.first_rest is not None and rates.first_rest[0] <= elapsed_ms:
             fresh_count = max(fresh_count, sum(self.pending(name, consumer)), 1)
-        elif rates.first_rest is not None and index is not None and not any(ring.count for ring in index.rings):
-            # All due retries that are sorted belong to resting keys.
-            ready_count = sum(in_flight.ready_counts().values()) + has_unsorted(self.state, topic, state, elapsed_ms)
+        elif rates.first_rest is not None and index and not any(ring.count for ring in index.rings[level_min:]):
+            # All due retries of these levels that are sorted belong to resting keys.
+            ready_count = sum(map(in_flight.ready_count, range(level_min, len(topic.config.levels))))
+            ready_count += has_unsorted(self.state, topic, state, elapsed_ms)
         return min(fresh_count + ready_count + due_count, max(room, due_count), total_allowed(state, elapsed_ms))
 
     def has_rates(self, name: str, consumer: str) -> bool:
@@ -242,10 +243,12 @@ class Views(StoredMessages):
         return (leased_count, most) if ready_count or any(self.pending(name, consumer)[level_min:]) else None
 
     def next_return_ms(self, name: str, consumer: str) -> int | None:
-        """Elapsed time at which the consumer's next lease or retry delay ends; None without one."""
+        """Elapsed time at which the consumer's next lease or retry delay ends and its rate allows one; else None."""
         topic = self._topic(name)
         state = None if topic is None else topic.consumers.get(consumer)
-        return None if state is None else next_return_ms(state)
+        if state is None or (return_ms := next_return_ms(state)) is None:
+            return None
+        return max(return_ms, next_allowed_ms(state))
 
     def next_offset(self, name: str, consumer: str, partition: int) -> int | None:
         """The lowest undelivered offset of the consumer; None for an unknown topic or partition."""

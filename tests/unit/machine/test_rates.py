@@ -9,6 +9,7 @@ from falconq_cluster.machine.commands.consumers import (
     NO_RATE,
     ConsumerSettings,
     Expire,
+    Ordering,
     Rate,
     Seek,
     SetRatedConsumer,
@@ -128,3 +129,26 @@ def test_the_rows_of_keys_leave_the_store_once_their_usage_has_drained():
 
 def test_a_rate_without_a_period_is_refused():
     assert "'rate.perMs' is 0" in set_rates(limited({"a": 1}), rate=Rate(5, 0)).detail
+
+
+@pytest.mark.parametrize("ordering", [Ordering.NONE, Ordering.KEY], ids=lambda each: each.name)
+def test_a_released_message_of_an_exhausted_key_waits_quietly_until_the_rate_is_removed(ordering):
+    node = limited({"a": 2}, key_rate=Rate(1, DAY_MS))
+    node.result(SetRatedConsumer(0, "t", "c", ConsumerSettings(ordering=ordering)))
+    [first] = pull(node, auto_commit=False)
+    node.result(Settle(0, "t", "c", [SettleItem(SettleKind.RELEASE, 0, first.offset, NONCE, 0)]))
+    for _ in range(3):
+        assert pull(node, auto_commit=False) == []
+        node.now_ms += 5000
+    assert not could_deliver(node)
+    set_rates(node, key_rate=NO_RATE)
+    assert first.offset in [each.offset for each in pull(node, auto_commit=False)]
+
+
+def test_the_retry_of_an_exhausted_key_wakes_no_poll_for_its_priority():
+    node = limited({"b": 3}, key_rate=Rate(1, DAY_MS))
+    node.result(Append(0, "t", 0, 1, 1, pack_record(b"1", "a"), may_create=True))
+    [urgent] = pull(node, 1, auto_commit=False)
+    node.result(Settle(0, "t", "c", [SettleItem(SettleKind.NACK, 0, urgent.offset, NONCE, 0)]))
+    assert not node.result(LeasePull(0, "t", "c", 1, 1 << 20, 0, 1, NONCE, 0, False)).ranges
+    assert (node.views.leasable_count("t", "c", 1, node.elapsed_ms), could_deliver(node)) == (0, True)

@@ -18,7 +18,9 @@ from msgspec.structs import replace
 
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.consumers import NOTHING, Redrive, Redriven
+from falconq_cluster.machine.commands.deliver import SQS_CONSUMER
 from falconq_cluster.machine.commands.edit import RedriveMessage
+from falconq_cluster.machine.delivery.rates import wait_ms
 from falconq_cluster.machine.events import LeftUndone
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import Record, pack_record
@@ -108,7 +110,9 @@ def redrive_message(tx: Transaction, operation: RedriveMessage) -> Redriven | Re
 
 
 def redrive_wait_ms(dead_topic: TopicState, elapsed_ms: int) -> int:
-    """Time until the next dead letter may go, by the redrive's rate; 0 for now. Reads only."""
+    """Time until the next dead letter may go, by the rates of the redrive and of an SQS queue. Reads only."""
+    if dead_topic.sqs is not None and (limited_ms := wait_ms(dead_topic.consumers[SQS_CONSUMER], elapsed_ms)):
+        return limited_ms
     rate = dead_topic.redrive.rate
     missing = _ONE - _credit(dead_topic.redrive, elapsed_ms) if rate else 0
     return -(-missing // rate) if missing > 0 else 0
