@@ -124,12 +124,15 @@ class KeyTurns:
 
     def take_oldest(self, level: int) -> None:
         """Gives a turn to the key of the oldest message. On a fair topic, the next key gets it instead."""
+        is_new_first = None
         if self._topic.fairness.policy != BY_KEY:
             found = self._next_queues(level)
             position = min(range(len(found)), key=lambda position: self._stamp_ms(*found[position]))
             if position:
                 self._queues.move_to_front(found[position - 1][0].key, *found[position])
-        self._turn(level, self._room.count_left, is_alone=False)
+            entry, queue = found[position]
+            is_new_first = bool(queue.count) and RUN.unpack_from(queue.head)[_STAMP] == self._stamp_ms(entry, queue)
+        self._turn(level, self._room.count_left, is_alone=False, is_new_first=is_new_first)
 
     def close(self) -> None:
         """Moves the cursors past what the turns have taken."""
@@ -145,8 +148,11 @@ class KeyTurns:
     def _next_queues(self, level: int) -> list[tuple[KeyEntry, KeyQueue]]:
         return list(islice(self._queues.in_turn(level), AGES_MAX))
 
-    def _turn(self, level: int, count_max: int, *, is_alone: bool) -> int:
-        """Gives the ring's first key its turn; a key that is alone takes many turns at once."""
+    def _turn(self, level: int, count_max: int, *, is_alone: bool, is_new_first: bool | None = None) -> int:
+        """Gives the ring's first key its turn; a key that is alone takes many turns at once.
+
+        The key's retries and new messages alternate, unless `is_new_first` decides between them.
+        """
         queues, room, work = self._queues, self._room, self._tx.key_work
         entry, queue = queues.linked(queues.index.rings[level].first, level)
         self._tx.consumer_changed(self._topic, self._consumer)
@@ -155,9 +161,11 @@ class KeyTurns:
         retries, bit = entry.retry_queue(level) if entry.retries else None, 1 << level
         fresh_max = queues.room(entry, queue) if queue.count else 0
         open_count = self._consumer.open_turns.pop(level, 0)
+        if is_new_first is None:
+            is_new_first = bool(entry.retried_levels & bit)
         if self.rates is not None and (entry.is_resting or not self.rates.allowed_count(entry.key)):
             count, keeps_turn = 0, False
-        elif retries is not None and not (fresh_max and entry.retried_levels & bit):
+        elif retries is not None and not (fresh_max and is_new_first):
             count = self._take_retry(entry, retries, level, count_max)
             entry.retried_levels |= bit if count else 0
             keeps_turn = not count and queues.may_deliver(entry, queue)  # Its retry was gone.
