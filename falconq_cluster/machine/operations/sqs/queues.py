@@ -54,6 +54,7 @@ from falconq_cluster.machine.state.sqs_queues import is_fifo
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.stored_settings import (
     BY_KEY,
+    DEAD_SUFFIX,
     LEASE_MS_MAX,
     LEASE_MS_MIN,
     RETURN_MS_MAX,
@@ -103,8 +104,9 @@ def _set(tx: Transaction, topic: TopicState | None, operation: SetQueue) -> Done
         return Refused("precondition_failed", "the queue has changed since it was read")
     if not _is_valid(config) or config.dead_letter_topic == operation.topic:
         return Refused("bad_request", "a setting of the queue is out of range")
-    if topic is not None and topic.is_dead_letters:
-        return Refused("bad_request", f"topic {topic.name!r} holds the dead letters of topics, so it can't be a queue")
+    if operation.topic.endswith(DEAD_SUFFIX) if topic is None else topic.is_dead_letters:
+        text = f"topic {operation.topic!r} holds the dead letters of topics, so it can't be a queue"
+        return Refused("bad_request", text)
     is_new_topic, follows_deleted = topic is None, before is None and topic is not None and any(topic.queue_ends)
     if follows_deleted and (refusal := refusal_of_deletion(tx)) is not None:
         return refusal

@@ -155,6 +155,8 @@ class Topic:
     """The messages that the topic had when its last SQS queue was deleted."""
     fifo_sends: list[Message] = field(default_factory=list)
     """The sends to its present queue that have not entered yet, in order."""
+    paused_ms: int | None = None
+    """The elapsed time since which its family is fenced."""
     runs: set[tuple[int, int]] = field(default_factory=set)
     """The version and the due time of each run of a schedule."""
     last_scheduled: dict[str, tuple[int, int]] = field(default_factory=dict)
@@ -194,6 +196,7 @@ class Model:
             self._follow_result(operation, result)
         self._follow_rows(operation)
         for topic in self.topics.values():
+            self._follow_pause(topic)
             self._follow_trimming(topic, operation)
             for consumer in topic.consumers.values():
                 self._follow_departures(topic, consumer, operation)
@@ -207,6 +210,16 @@ class Model:
             self._follow_deliveries(operation, result)
         assert not any(self._moving.values()), f"a move lost or invented messages: {self._moving}"
         self._moving.clear()
+
+    def _follow_pause(self, topic):
+        """Adds the time for which the family was fenced to the leases that were running when that began."""
+        state, since_ms = self._tx.state, topic.paused_ms
+        pause = state.pauses.get(state.directory.family_of(topic.state.name)) if state.pauses else None
+        topic.paused_ms = None if pause is None else pause.since_ms
+        if since_ms is not None and pause is None:
+            for held in (each for consumer in topic.consumers.values() for each in consumer.in_flight.values()):
+                if held.nonce and held.until_ms > since_ms:
+                    held.until_ms += self._tx.elapsed_ms - since_ms
 
     def follow_move_task(self, tx, pull, result):
         """Follows the pull with which a move task takes messages, in the middle of an `Expire`."""
@@ -266,6 +279,10 @@ class Model:
                 self._accept(operation, result)
             case AckAndAppend() if isinstance(result, Appended | AppendedMany):
                 self._accept(operation.append, result)
+                topic, places = self.topics[operation.topic], {lease[:2] for lease in operation.leases}
+                # A forward succeeds with a message that retention has removed, which counts as lost all the same.
+                removed = [each for each in map(topic.messages.get, places) if self._is_removed(topic, each)]
+                topic.consumers[operation.consumer].lost_count += sum(not each.has_ttl for each in removed)
                 items = [SettleItem(SettleKind.ACK, *lease) for lease in operation.leases]
                 self._settle(Settle(0, operation.topic, operation.consumer, items), {})
             case RunSchedule():

@@ -334,10 +334,10 @@ class Run:
         view = self.node.views.consumers.consumer(topic.state.name, name)
         doubtful_count = sum(each.is_cancelled or each.has_ttl or each.is_in_gap for each in topic.messages.values())
         assert sum(view.lag) <= doubtful_count
-        # Messages that version 7 has blocked stay in memory after a purge, until retention or a pull drops them.
+        # Messages that version 7 has blocked stay in memory after a purge or their expiry, until a pull drops them.
         left = [topic.messages[each.partition, each.offset] for each in consumer.state.in_flight if each.row.is_blocked]
         assert view.leased_count == 0
-        assert view.returned_count == sum(each.is_trimmed for each in left)
+        assert view.returned_count == sum(each.is_trimmed or each.is_expired(self.node.now_ms) for each in left)
         assert consumer.lost_count <= sum(view.lost) + view.returned_count <= consumer.lost_count + doubtful_count
 
     def _owed(self):
