@@ -138,7 +138,8 @@ def test_a_local_cluster_gets_a_second_shard_and_keeps_it_over_a_restart(tmp_pat
         with local.up("--shards", "2"):
             for topic in ("a", "b"):
                 assert call("POST", local.http_port, f"/topic/{topic}/publish", {"message": 1}).status == OK
-            assert call("GET", local.http_port, "/v1/families/b").body["shard"] == "shard-1"
+            # The family from before the second shard counts, so the first new one goes to the empty shard.
+            assert call("GET", local.http_port, "/v1/families/a").body["shard"] == "shard-1"
             for topic, stored in (("old", 1), ("a", count), ("b", count)):
                 peeked = call("GET", local.http_port + 1, f"/topic/{topic}/peek?offset=0&batch=9")
                 assert len(peeked.body["messages"]) == stored

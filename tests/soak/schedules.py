@@ -44,7 +44,9 @@ class Schedules(Actor):
         await world.retry("DELETE", f"{SCHEDULES}/{name}", "schedule request", allowed={404})
         for _ in range(8):
             # It acknowledges nothing, so redeliveries keep the consumer at its rate.
-            pulled = await world.retry("POST", f"/v1/topics/{TOPIC}/consumers/limited/pull?waitMs=500", "limited pull")
+            pulled = await world.retry(
+                "POST", f"/v1/topics/{TOPIC}/consumers/limited/pull", "limited pull", json={"waitMs": 500}
+            )
             for each in pulled.body["deliveries"] if pulled.body else ():
                 self._delivered_ms.append(ms_of(each["lease"]["expiresAt"]))
                 world.counts["limited delivery"] += 1

@@ -78,9 +78,11 @@ class Accepting:
                 raise refused(f"the cluster that is on record as {name} runs; to replace it, stop it first")
             await self._check_serves(name, "precondition_failed")
             return
-        candidate, status = await self._admin.candidate(name)
+        candidate, _ = await self._admin.candidate(name)
         with self._peers.visit(name, candidate.cluster_id, [each.shard_address for each in candidate.members]) as pool:
-            offer = _Offer(candidate, status, directory_of(await read_pages(pool)), pool, layout.family_dots)
+            # A member that has just restarted catches up for the pages. Until then its status may be that of a backup.
+            copy, status = directory_of(await read_pages(pool)), await pool.call(GetStatus(), Status, CALL_MS)
+            offer = _Offer(candidate, status, copy, pool, layout.family_dots)
             await self._admin.catch_up()
             if (
                 offer.copy.layout not in (None, layout)

@@ -14,7 +14,6 @@ from falconq_cluster.broker.proposals.homes import Homes, Target
 from falconq_cluster.broker.shards import changes
 from falconq_cluster.broker.shards.inspection import crossing_link
 from falconq_cluster.broker.shards.local import LocalShard
-from falconq_cluster.client.spread import TOPICS_MAX
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.shards.calls import GetTarget
 from falconq_cluster.gateway.shards.health import PROBE_MS, Health
@@ -26,6 +25,8 @@ from falconq_cluster.machine.operations.homes import chosen_home, topics_of
 RECOUNT_MS = 10_000
 """The families without an entry in the directory are counted this often at most, since that reads every topic."""
 _OF_A_STREAM = re.compile(r"(.+-)\d{1,2}")
+_STREAM_TOPICS_MAX = 100
+"""The client spreads a stream over topics whose names end in the numbers below this one."""
 
 
 class Placer(Homes):
@@ -97,7 +98,7 @@ class Placer(Homes):
         counts = directory.home_counts + Counter(chosen.values()) + Counter({FIRST: self._count_unplaced()})
         siblings: Counter[int | None] = Counter()
         if stream := _OF_A_STREAM.fullmatch(family):
-            for name in (f"{stream[1]}{number}" for number in range(TOPICS_MAX)):
+            for name in (f"{stream[1]}{number}" for number in range(_STREAM_TOPICS_MAX)):
                 siblings[home.shard if (home := directory.home(name)) else chosen.get(name)] += 1
         return min(shards, key=lambda shard: (siblings[shard.number], counts[shard.number], shard.number))
 

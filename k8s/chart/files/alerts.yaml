@@ -141,7 +141,7 @@ groups:
         annotations:
           summary: "{{ $labels.consumer }} fails to process the messages of {{ $labels.topic }}."
           description: At least half of its deliveries, or its last five, end in a nack, a rejection or an expired lease.
-          runbook: Read its last errors with falconq consumer show; falconq top lists all failing consumers. If there is no error, its workers crash or outlast their leases. While you fix the cause, falconq consumer pause keeps the messages from using up their deliveries.
+          runbook: Read its last errors with falconq consumer show or falconq top. If there is none, its workers crash or outlast their leases. While you fix the cause, falconq consumer pause keeps the messages from using up their deliveries.
       - alert: FalconQDeadLetters
         expr: sum by (namespace, job, topic) (increase(falconq_topic_dead_letters_total[10m])) > 0
         labels:

@@ -92,7 +92,9 @@ def message(value: Any, *, delivery_count: int = 1) -> Message:
 def test_a_message_of_any_http_client_is_a_task_if_it_has_a_body() -> None:
     payload = payload_of(message({"body": "[[1], {}, {}]", "headers": {"task": "add"}}, delivery_count=2), "tasks")
     assert payload is not None
-    assert (payload["content-type"], payload["headers"]) == ("application/json", {"task": "add"})
+    assert payload["content-type"] == "application/json"
+    task_id = payload["properties"]["correlation_id"]
+    assert payload["headers"] == {"task": "add", "id": task_id, "root_id": task_id}
     assert payload["properties"]["delivery_tag"] == "0.5.ab"
     assert payload["properties"]["delivery_info"] == {"exchange": "", "routing_key": "tasks", "redelivered": True}
     for value in ("text", 5, {"build": 17}, {"body": [1]}, {"body": "%", "properties": {"body_encoding": "base64"}}):
