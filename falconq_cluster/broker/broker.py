@@ -100,7 +100,7 @@ class Broker:
         self._settler = Settler(proposals)
         self._loop = loop
         self._messages = Messages(proposals, self._waits, asyncio.Lock())
-        self.schedules = Schedules(proposals, self._waits)
+        self.schedules = Schedules(proposals, self._waits, self.confirm_read)
         self._is_ending = False
 
     @property

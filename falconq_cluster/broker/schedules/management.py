@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 import msgspec
 
@@ -35,7 +35,10 @@ PAGE_BYTES_MAX = 1 << 20
 class Schedules:
     """Serves the requests about schedules on one node. Each method raises FalconQError."""
 
-    def __init__(self, proposals: Proposals, waits: AwaitedProposals) -> None:
+    def __init__(
+        self, proposals: Proposals, waits: AwaitedProposals, confirm_read: Callable[[int], Awaitable[None]]
+    ) -> None:
+        self._confirm_read = confirm_read
         self._proposals = proposals
         self._waits = waits
 
@@ -108,11 +111,7 @@ class Schedules:
 
     async def _confirmed_now_ms(self, deadline_ms: int) -> int:
         """Returns the log time once this node is up to date, since an operation carries what follows from both."""
-        refusal: FalconQError | None = await self._waits.result_of(
-            lambda done: self._proposals.linearizable.confirm(deadline_ms, done)
-        )
-        if refusal is not None:
-            raise refusal
+        await self._confirm_read(deadline_ms)
         if (now_ms := self._proposals.raft.log_time_ms()) <= 0:
             raise FalconQError("not_ready", "this node does not know the cluster's time yet; ask another one")
         return now_ms
