@@ -22,6 +22,8 @@ import taskiq
 from taskiq.utils import maybe_awaitable
 from typer.testing import CliRunner
 
+from tests.cluster.waiting import wait_for
+
 MODULES = "plyvel plyvel_next uvloop fcntl resource termios tty pwd grp"
 NAMES = {
     os: "fork register_at_fork fdatasync statvfs getuid geteuid killpg O_CLOEXEC O_DIRECTORY O_NONBLOCK",
@@ -59,7 +61,6 @@ def use_commands(url, folder):
         ("publish lines", "1\n2\n", 0, "published 2 messages"),
         ("consume lines c", "", 0, "1\n2\n"),
         ("apply -f - --yes", "topics: {lines: {consumers: {c: {leaseMs: 1m}}}}", 0, "applied 1 change"),
-        ("top --once --every 200ms", "", 0, "lines/c"),
         ("bench --duration 100ms --warm-up 0 -c 1", "", 0, "p99"),
         (f"cluster backup {folder}", "", 0, "wrote and verified"),
         ("dev up --data-dir /dev/null", "", 78, "only on Linux"),
@@ -67,6 +68,11 @@ def use_commands(url, folder):
     ):
         done = CliRunner().invoke(app, ["--url", url, *shlex.split(line)], input=stdin, catch_exceptions=False)
         assert (done.exit_code, printed in done.output) == (code, True), (line, done.output)
+    top = ["--url", url, "top", "--once"]
+    wait_for(
+        "the node has sampled the new consumer",
+        lambda: "lines/c" in CliRunner().invoke(app, top, catch_exceptions=False).output,
+    )
     sys.argv = ["falconq", "serve", "--http-address", "127.0.0.1:0", "--data-dir", f"{folder}/unused"]
     with redirect_stderr(StringIO()) as errors, suppress(SystemExit):
         entry.main()
