@@ -141,7 +141,11 @@ class Settings(FromAllSources):
         800, ge=100, description="A disk sync that takes longer makes a node not ready, and a leader step down."
     )
     journal_segment_bytes: int = Field(16 * MIB, ge=64 * KIB, description="Size of one journal file.")
-    journal_cache_bytes: int = Field(64 * MIB, ge=MIB, description="Memory for the newest journal entries.")
+    journal_cache_bytes: int = Field(
+        64 * MIB,
+        ge=MIB,
+        description="Memory for journal entries that are not applied yet, or that a follower still needs.",
+    )
     journal_keep_entries: int = Field(
         10_000, ge=1, description="Entries that stay in the journal after a flush, for followers that lag."
     )

@@ -461,6 +461,8 @@ class RaftDriver:
         self.replication.offer_again()
         self.installing.beat()
         self.handover.make_way()
+        applied_index = self.core.library.last_applied
+        self.core.journal.release(min(applied_index, self.replication.needed_index() or applied_index))
         if self.core.journal.is_dirty or self.beat_timer.wants_step:
             self.request_step()
 

@@ -166,6 +166,10 @@ class Journal(JournalInterface):
             self._table.cut(index)
             self._pending.append(fmt.JournalRecord(fmt.CUT, index, 0, b""))
 
+    def release(self, index: int) -> None:
+        """Let the commands before `index` leave memory. They can still be read, from the disk."""
+        self._table.released_before = index
+
     def touch(self) -> None:
         """Write term and vote again with the next sync, to test the disk although nothing changed."""
         self._pending.append(fmt.JournalRecord(fmt.META, 0, self._term, self._vote.encode()))

@@ -3,9 +3,9 @@
 Rules:
 - Indexes are contiguous.
 - A command that is not durable is always in memory; durable ones, from `_cached_from` on, as far as `cache_bytes`
-  allows.
+  allows, and until they are released.
 - An entry that has not been written has segment 0.
-- The commands of entries that were cut leave memory in small steps: a flush cuts tens of thousands at once.
+- The commands of released and cut entries leave memory in small steps: a flush cuts tens of thousands at once.
 """
 
 from __future__ import annotations
@@ -14,8 +14,7 @@ from array import array
 from typing import NamedTuple, Protocol
 
 FORGET_MAX = 10
-"""Commands of cut entries that leave memory with each entry that is added, so that all have left long before the next
-flush."""
+"""Commands of released or cut entries that leave memory with each entry that is added."""
 
 
 class EntryLocation(NamedTuple):
@@ -47,6 +46,8 @@ class EntryTable:
     _sizes: array[int]
     _segments: array[int]
     _positions: array[int]
+    released_before: int
+    """Commands before this index are probably not needed again."""
     _cache: dict[int, bytes]
     _cached_from: int
     _cached_bytes: int
@@ -124,9 +125,9 @@ class EntryTable:
         self.first_index = index
 
     def evict(self, durable_index: int) -> None:
-        """Drop some cached commands of cut entries, and the oldest up to `durable_index` while the cache is full."""
-        cut_until = min(self._cached_from + FORGET_MAX, self.first_index)
-        while self._cached_from < cut_until:
+        """Drop some released and cut commands, and the oldest up to `durable_index` while the cache is full."""
+        unneeded_until = max(self.first_index, min(self.released_before, durable_index))
+        for _ in range(min(FORGET_MAX, unneeded_until - self._cached_from)):
             self._forget(self._cached_from)
             self._cached_from += 1
         while self._cached_bytes > self._cache_bytes_max and self._cached_from <= durable_index:
@@ -137,7 +138,7 @@ class EntryTable:
         self._cached_bytes -= len(self._cache.pop(index))
 
     def _clear(self) -> None:
-        self.first_index = self.last_index = 0
+        self.first_index = self.last_index = self.released_before = 0
         self._terms = array("Q")
         self._sizes = array("I")
         self._segments = array("Q")

@@ -72,6 +72,24 @@ def test_the_commands_of_many_entries_that_are_cut_leave_memory_in_small_steps()
     assert list(cached) == list(range(2_990, 3_601))
 
 
+def test_released_commands_leave_memory_and_are_read_from_the_disk() -> None:
+    journal = open_journal(MemoryFileSystem())
+    _fill(journal, 1, 100)
+    before = journal.entries(1, 100)
+    journal.release(90)
+    _fill(journal, 101, 120)
+    assert list(journal._table._cache) == list(range(90, 121))
+    assert journal.entries(1, 100) == before
+
+
+def test_a_released_command_stays_in_memory_until_it_is_durable() -> None:
+    journal = open_journal(MemoryFileSystem())
+    journal.release(20)
+    for index in range(1, 21):
+        journal.add(b"%d" % index, index, 1)
+    assert [command for command, _, _ in journal] == [b"%d" % index for index in range(1, 21)]
+
+
 def test_terms_and_entries_are_found_by_index_and_absent_ones_are_none() -> None:
     journal = open_journal(MemoryFileSystem())
     assert (journal.first_index, journal.last_index, journal.last_term) == (0, 0, 0)
