@@ -70,7 +70,7 @@ FAILURE_DETAILS_VERSION = 9
 SETTLED_GAPS_VERSION = 9
 """With `retention.acked`, settled messages count toward no limit, and become gaps while older ones are unsettled."""
 LONG_TURNS_VERSION = 9
-"""In a large pull, a key delivers several messages in its turn."""
+"""In a large pull, a key delivers several messages in its turn, and turns share lease runs."""
 LINK_LAST_VERSION = 9
 """A topic's settings are checked before the shard of its dead-letter topic, so a refused request moves no family."""
 FAMILY_MOVES_VERSION = 9

@@ -19,7 +19,7 @@ from falconq_cluster.machine.commands.deliver import Range
 from falconq_cluster.machine.delivery.consumers import note_expired
 from falconq_cluster.machine.delivery.key_index import update_index
 from falconq_cluster.machine.delivery.key_queues import NO_KEY, UNLIMITED, KeyQueues
-from falconq_cluster.machine.delivery.queue import Room, Taken
+from falconq_cluster.machine.delivery.queue import Room, Taken, continues
 from falconq_cluster.machine.delivery.rates import KeyRates
 from falconq_cluster.machine.delivery.retries import stored_retry
 from falconq_cluster.machine.delivery.retry_index import has_unsorted, sort_due, with_key
@@ -290,7 +290,7 @@ class KeyTurns:
                 taken.batches[partition, offset] = batch
                 order_key = taken.order_keys[partition, offset] = self._order_key(key)
                 self._consumer.in_flight.claim(order_key, (partition, offset))
-        elif last is not None and last is taken.ranges[-1] and _continues(last, found):
+        elif last is not None and last is taken.ranges[-1] and continues(last, found):
             count = last.count + found.count
             self._last = taken.ranges[-1] = Range(partition, last.level, last.batch_offset, last.offset, count)
         else:
@@ -303,8 +303,3 @@ class KeyTurns:
             return key + UNRANKED
         # A key that has blocked messages from before cluster version 8 keeps their form until they are settled.
         return key if key in self._consumer.in_flight.order_keys else key + self._tx.next_number().to_bytes(8, "big")
-
-
-def _continues(last: Range, found: Range) -> bool:
-    is_same_batch = last.partition == found.partition and last.batch_offset == found.batch_offset
-    return is_same_batch and last.offset + last.count == found.offset

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from operator import attrgetter
 
 from falconq_cluster.machine.commands.deliver import Range
 from falconq_cluster.machine.delivery.consumers import note_expired
@@ -53,6 +54,24 @@ class Taken:
             for offset in range(found.offset + 1, found.offset + found.count):
                 self.ranges.append(Range(found.partition, found.level, found.batch_offset, offset, 1))
                 self.batches[found.partition, offset] = self.batches[found.partition, found.offset]
+
+    def joined_fresh(self) -> list[Range]:
+        """Returns the new messages in stored order, in as few ranges as their record batches allow."""
+        joined: list[Range] = []
+        for found in sorted(self.ranges, key=attrgetter("partition", "offset")):
+            if (found.partition, found.offset) in self.returned:
+                continue
+            if joined and continues(last := joined[-1], found):
+                joined[-1] = Range(last.partition, last.level, last.batch_offset, last.offset, last.count + found.count)
+            else:
+                joined.append(found)
+        return joined
+
+
+def continues(last: Range, found: Range) -> bool:
+    """Whether `found` begins where `last` ends, in the same record batch."""
+    is_same_batch = last.partition == found.partition and last.batch_offset == found.batch_offset
+    return is_same_batch and last.offset + last.count == found.offset
 
 
 @dataclass(slots=True)

@@ -79,6 +79,19 @@ def test_deliveries_of_a_hundred_waiting_keys_differ_by_at_most_one_turn(count, 
     assert counts == backlogs
 
 
+def test_neighbours_that_turns_deliver_apart_share_a_lease_run_and_are_settled_alone():
+    node = keyed_node("key")
+    node.result(put("a1", "b1", "a2", "b2", "a3", "b3"))
+    worker = Worker(node)
+    assert worker.pull(20) == ["a1", "a2", "b1", "b2", "a3", "b3"]
+    node.reload()
+    [run] = node.machine.state.topics["t"].consumers["c"].in_flight.runs
+    assert run.offsets() == list(range(6))
+    worker.ack("a1", "b2", "a3", "b3")
+    worker.settle(SettleKind.RELEASE, "a2", "b1")
+    assert sorted(worker.pull(20)) == ["a2", "b1"]
+
+
 def test_the_work_of_a_pull_and_the_keys_of_an_entry_do_not_grow_with_the_number_of_keys():
     calls = []
     for key_count in (100, 5000):

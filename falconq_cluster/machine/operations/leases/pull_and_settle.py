@@ -62,7 +62,12 @@ from falconq_cluster.machine.state.leases_in_flight import InFlightMessage, Phas
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.stored_settings import LEASE_MS_MAX, LEASE_MS_MIN, RETURN_MS_MAX
 from falconq_cluster.machine.transaction import Transaction
-from falconq_cluster.machine.versions import FAILURE_DETAILS_VERSION, KEY_QUEUES_VERSION, LEASE_RUNS_VERSION
+from falconq_cluster.machine.versions import (
+    FAILURE_DETAILS_VERSION,
+    KEY_QUEUES_VERSION,
+    LEASE_RUNS_VERSION,
+    LONG_TURNS_VERSION,
+)
 
 NONCE_BYTES = 16
 _LOST = "the lease was already settled, or has expired"
@@ -133,7 +138,7 @@ def lease_pull(tx: Transaction, operation: LeasePull, nonces: Sequence[bytes] = 
     if nonces:
         taken.split()
     leasing = _Leasing(tx, topic, consumer, until_ms, first_number, taken)
-    ranges = list(map(leasing.deliver, taken.ranges, nonces or [operation.nonce] * len(taken.ranges)))
+    ranges = list(map(leasing.deliver, taken.ranges, nonces)) if nonces else leasing.deliver_all(operation.nonce)
     # A leased pull goes on without its attempt if the table is full, because its messages can't be lost.
     if operation.attempt and (operation.auto_commit or not refusal_of_attempt(tx, consumer, operation.attempt, "")):
         counts = [(found.delivery_count, found.acquired_count) for found in ranges]
@@ -304,6 +309,23 @@ class _Leasing:
         self._retry = retry_of(topic, consumer)
         self._first_range_ms = self._retry.range_ms(1)
         """Turns give each message a range of its own, so what they share is computed once."""
+
+    def deliver_all(self, nonce: bytes) -> list[LeasedRange]:
+        """Leases all messages under one nonce, and returns them in delivery order."""
+        taken = self._taken
+        has_turns = self._consumer.key_index is not None and self._tx.state.cluster.version >= LONG_TURNS_VERSION
+        if not has_turns or not self._until_ms or self._number or taken.order_keys:
+            return [self.deliver(found, nonce) for found in taken.ranges]
+        # Turns deliver the neighbours of a record batch apart, but they can still share a lease run.
+        first_ms = 0
+        for found in taken.joined_fresh():
+            first_ms = self.deliver(found, nonce).first_ms
+        return [
+            self.deliver(found, nonce)
+            if (found.partition, found.offset) in taken.returned
+            else LeasedRange(found, 1, 1, first_ms)
+            for found in taken.ranges
+        ]
 
     def deliver(self, found: Range, nonce: bytes) -> LeasedRange:
         before = self._taken.returned.get((found.partition, found.offset))  # A redelivered message has an old row.
