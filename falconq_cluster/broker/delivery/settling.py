@@ -27,14 +27,16 @@ Done = Callable[[Settled | FalconQError], None]
 class _SharedSettlement:
     """A proposed operation and the requests that it serves."""
 
-    __slots__ = ("items", "members", "waiter")
+    __slots__ = ("count", "items", "members", "waiter")
     waiter: Waiter
 
     def __init__(self, items: list[Any]) -> None:
         self.items = items
-        """The operation's own list of leases or receipts."""
+        """The operation's own list of leases, ranges or receipts."""
+        self.count = 0
+        """The number of leases or receipts."""
         self.members: list[tuple[int, Callable[[Outcome], None]]] = []
-        """For each request, the number of its items and its callback."""
+        """For each request, the number of its leases or receipts, and its callback."""
 
 
 class Settler:
@@ -60,11 +62,11 @@ class Settler:
             version = views.version
             if version >= AckRanges.since and (ranges := as_ranges(request)) is not None:
                 acknowledged = partial(self._acknowledged, request, levels, done)
-                proposals.submit(ranges, deadline_ms=request.deadline_ms, done=acknowledged)
+                self._share(ranges, ranges.ranges, ranges.count, request.deadline_ms, acknowledged)
             elif (settlement := Settlement(request, levels, version)).items:
                 operation = Settle(NO_DEADLINE, request.topic, request.consumer, settlement.items.copy())
                 settled = partial(_settled, settlement, done)
-                self._share(operation, request.consumer, operation.items, request.deadline_ms, settled)
+                self._share(operation, operation.items, len(operation.items), request.deadline_ms, settled)
             else:
                 done(settlement.settled(None, proposals.raft.applied_index))
         except FalconQError as error:
@@ -75,22 +77,26 @@ class Settler:
     ) -> None:
         """Settles each receipt independently. Raises: FalconQError if nothing was proposed."""
         operation = SettleReceipts(NO_DEADLINE, topic, receipts.copy())
-        self._share(operation, None, operation.receipts, deadline_ms, done)
+        self._share(operation, operation.receipts, len(receipts), deadline_ms, done)
 
     def _share(
         self,
-        operation: Settle | SettleReceipts,
-        consumer: str | None,
+        operation: Settle | AckRanges | SettleReceipts,
         items: list[Any],
+        count: int,
         deadline_ms: int,
         done: Callable[[Outcome], None],
     ) -> None:
         """Adds the operation's items to the last operation of its kind, if possible, or else proposes it."""
-        proposals, key = self._proposals, (operation.topic, consumer, deadline_ms // SHARED_DEADLINE_MS)
+        consumer = "" if isinstance(operation, SettleReceipts) else operation.consumer
+        proposals, key = (
+            self._proposals,
+            (type(operation), operation.topic, consumer, deadline_ms // SHARED_DEADLINE_MS),
+        )
         shared = self._latest.get(key)
         if (
             shared is not None
-            and len(shared.items) + len(items) <= COUNT_MAX
+            and shared.count + count <= COUNT_MAX
             and proposals.outbox.may_join(shared.waiter, deadline_ms)
         ):
             shared.items += items
@@ -100,7 +106,8 @@ class Settler:
             applied = partial(self._applied, key, shared)
             shared.waiter = proposals.submit(operation, deadline_ms=deadline_ms, done=applied)
             self._latest[key] = shared
-        shared.members.append((len(items), done))
+        shared.count += count
+        shared.members.append((count, done))
 
     def _applied(self, key: Hashable, shared: _SharedSettlement, outcome: Outcome) -> None:
         if self._latest.get(key) is shared:
@@ -121,6 +128,8 @@ class Settler:
         metrics, operation = self._proposals.metrics, shared.waiter.operation
         if isinstance(operation, Settle):
             metrics.count_settled(operation.topic, operation.items, failed)
+        elif isinstance(operation, AckRanges):
+            metrics.count_acked(operation.topic, shared.count - len(failed))
         else:
             timeouts = [each.visibility_ms for index, each in enumerate(shared.items) if index not in failed]
             metrics.count_acked(operation.topic, timeouts.count(DELETE))
@@ -128,12 +137,10 @@ class Settler:
     def _acknowledged(self, request: SettleRequest, levels: tuple[str, ...], done: Done, outcome: Outcome) -> None:
         """Reports acknowledgements that travelled as ranges. Their leases are listed only if some have failed."""
         result = outcome.result
-        if isinstance(result, LeaseSettled):
-            self._proposals.metrics.count_acked(request.topic, result.ok_count)
-            if not result.failed:
-                done(Settled(ok_count=result.ok_count, failed=[], index=outcome.index))
-                return
-        _settled(Settlement(request, levels), done, outcome)
+        if isinstance(result, LeaseSettled) and not result.failed:
+            done(Settled(ok_count=result.ok_count, failed=[], index=outcome.index))
+        else:
+            _settled(Settlement(request, levels), done, outcome)
 
 
 def _settled(settlement: Settlement, done: Done, outcome: Outcome) -> None:

@@ -75,6 +75,16 @@ def test_acknowledgements_share_an_operation_before_the_pulls_and_fail_alone():
     assert workers[2].answer.reason == "in_flight_full"
 
 
+def test_acknowledged_ranges_share_an_operation_and_fail_alone():
+    rig = rig_with(5)
+    [three], [two] = (rig.pull(count=count).answer.lease_ids for count in (3, 2))
+    acks = [acknowledge(rig, lease_id) for lease_id in (three, three, two)]
+    rig.cluster.settle()
+    assert last_command(rig) == ["AckRanges"]
+    outcomes = [(settled.ok_count, {each.code for each in settled.failed}) for (settled,) in acks]
+    assert outcomes == [(3, set()), (0, {"lease_lost"}), (2, set())]
+
+
 def test_pulls_beyond_a_quota_are_refused_and_those_within_it_are_served():
     rig = rig_with(5)
     quota = SetLimitedTopic(0, "t", 0, is_change=True, given=TopicSettings(), quotas=Quotas(in_flight=2))
