@@ -91,8 +91,8 @@ rolling-update: $(VENV)/.installed ## Pods are updated and rolled back under 500
 kube-test: $(VENV)/.installed ## The guides' commands on a real Kubernetes; ARGS=--short for install and kills only; needs root
 	$(BIN)/python -m tests.kube $(ARGS)
 
-shard-faults: $(VENV)/.installed ## ROUNDS (default 3) of kills, partitions and splits of real shards, under the chaos judge
-	ROUNDS=$(or $(ROUNDS),3) $(BIN)/python -m pytest -q -s tests/cluster/test_shard_faults.py
+shard-faults: $(VENV)/.installed ## ROUNDS (default 3) of kills, partitions, moves and splits of real shards, under the chaos judge
+	ROUNDS=$(or $(ROUNDS),3) $(BIN)/python -m pytest -q -s tests/cluster/test_shard_faults.py tests/cluster/test_shard_moves.py
 
 full-load: $(VENV)/.installed ## The fault tests of real processes, with publishers that never slow down
 	FULL_LOAD=1 $(BIN)/python -m pytest -q $$(grep -l 'Publishers(' tests/cluster/test_*.py) $(ARGS)

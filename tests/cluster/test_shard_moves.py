@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import json
+from contextlib import asynccontextmanager
+from itertools import product
 
 import pytest
 import pytest_asyncio
 
 from falconq_cluster.client import AsyncClient
+from tests.cluster import held_moves
 from tests.cluster.clients import Http
 from tests.cluster.sharded import sharded
 from tests.cluster.sqs import Queue, sqs_client, sqs_url
-from tests.cluster.test_shard_faults import SETTINGS, judged, kill_leader
+from tests.cluster.test_shard_faults import IS_LONG, SETTINGS, judged, kill_leader
 from tests.cluster.timed_scenarios import ms_of
 from tests.cluster.waiting import DEADLINE_SECONDS, until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
+SHARDS = ("shard-0", "shard-1")
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -118,8 +122,12 @@ async def test_a_drain_empties_a_shard_and_keeps_linked_families_together(cluste
     assert [each.message for each in await client.pull("f1.kept", "reader")] == [1]
 
 
-async def test_a_move_under_load_loses_and_doubles_nothing_although_leaders_are_killed(cluster, client):
-    for _ in range(20):
+async def test_a_move_under_load_loses_and_doubles_nothing_although_a_leader_is_killed_at_each_step(cluster, client):
+    for node in (node for shard in cluster for node in shard.nodes.values()):
+        node.kill()
+        node.wrapper = held_moves.wrapper(cluster.directory)
+        node.start()
+    for _ in range(4):
         await client.publish_batch("moves.ballast", ["x" * 100_000] * 8)
     sent = []
 
@@ -128,19 +136,35 @@ async def test_a_move_under_load_loses_and_doubles_nothing_although_leaders_are_
             sent.append((await client.publish("moves.python", len(sent))).offset)
             await asyncio.sleep(0.05)
 
+    @asynccontextmanager
+    async def held_move(target, step):
+        reached = cluster.directory / f"{step}.reached"
+
+        async def is_reached():
+            return reached.exists()
+
+        (cluster.directory / step).touch()
+        await cluster.run("shard", "move", "moves", target, "--no-wait")
+        await until(f"the move reaches the step {step}", is_reached)
+        yield
+        reached.unlink()
+
     async with judged(cluster, {"moves": "shard-0"}, has_sessions=False) as load:
         publishing = asyncio.create_task(publish())
         await load.progress()
         with load.fault("a move is aborted"):
-            await client.move_families(["moves"], "shard-1")
-            await cluster.run("shard", "move", "moves", "shard-1", "--abort")
-        for source, target in (("shard-0", "shard-1"), ("shard-1", "shard-0")):
-            with load.fault(f"both leaders are killed during the move to {target}"):
-                await cluster.run("shard", "move", "moves", target, "--no-wait")
-                for name in (target, source):
-                    await kill_leader(cluster, name)
-                assert f"is in {target}" in (await cluster.run("shard", "move", "moves", target)).stdout
-            await load.progress()
+            async with held_move("shard-1", "before-fence"):
+                await cluster.run("shard", "move", "moves", "shard-1", "--abort")
+        await load.progress()
+        assert (await client.home("moves")).shard == "shard-0"
+        for index, step in enumerate(held_moves.STEPS):
+            # A shard is the source in one direction, and the target in the other.
+            for victim, target in product(SHARDS if IS_LONG else [SHARDS[index % 2]], SHARDS[::-1]):
+                with load.fault(f"the leader of {victim} is killed at the step {step} of the move to {target}"):
+                    async with held_move(target, step):
+                        await kill_leader(cluster, victim)
+                    assert f"is in {target}" in (await cluster.run("shard", "move", "moves", target)).stdout
+                await load.progress()
         assert not publishing.done(), publishing.result()
         publishing.cancel()
     assert sent == list(range(len(sent)))

@@ -1,0 +1,58 @@
+"""Runs a node whose moves stop at a chosen step, so that a test can kill a leader exactly there.
+
+The first argument is a directory. If the file `STEP` exists in it, the first move that reaches this step renames it
+to `STEP.reached`, and waits until that is removed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+from falconq_cluster import entry
+from falconq_cluster.gateway.shards.calls import EndMove, Fence
+from falconq_cluster.gateway.shards.importer import Importer
+from falconq_cluster.gateway.shards.peers import Peers
+from falconq_cluster.machine.commands.imports import FinishImport
+
+STEPS = ("copy", "before-fence", "after-fence", "finish", "before-switch", "after-switch")
+
+
+def wrapper(directory: Path) -> list[str]:
+    """Returns the value for `Node.wrapper`."""
+    return [sys.executable, "-P", __file__, str(directory)]
+
+
+def main() -> None:
+    directory = Path(sys.argv[1])
+    call, store = Peers.call, Importer._store
+
+    async def hold(step):
+        with suppress(FileNotFoundError):
+            reached = (directory / step).rename(directory / f"{step}.reached")
+            while reached.exists():  # noqa: ASYNC110 (another process removes the file)
+                await asyncio.sleep(0.01)
+
+    async def held_call(self, shard, request, *rest, **options):
+        is_switch = isinstance(request, EndMove) and request.is_complete
+        name = "fence" if isinstance(request, Fence) else "switch" if is_switch else "other"
+        await hold(f"before-{name}")
+        result = await call(self, shard, request, *rest, **options)
+        await hold(f"after-{name}")
+        return result
+
+    async def held_store(self, operation):
+        if isinstance(operation, FinishImport):
+            await hold("finish")
+        await store(self, operation)
+        await hold("copy")
+
+    Peers.call, Importer._store = held_call, held_store
+    sys.argv[1:] = sys.argv[sys.argv.index("serve") :]
+    entry.main()
+
+
+if __name__ == "__main__":
+    main()
