@@ -14,7 +14,7 @@ from falconq_cluster.tasks.taskiq import TaskiqBroker
 from tests.cluster.processes import Node, free_ports
 from tests.cluster.releases import earlier_release
 from tests.cluster.task_apps.work import worker as process
-from tests.cluster.test_task_brokers import DEADLINE_MS, becomes, dramatiq_worker, taskiq_worker
+from tests.cluster.task_workers import DEADLINE_MS, becomes, dramatiq_worker, taskiq_worker
 from tests.history import RELEASE_0_2_0
 
 HOUR = timedelta(hours=1)

@@ -7,81 +7,15 @@ repeats the faults for longer.
 from __future__ import annotations
 
 import asyncio
-import os
 import sys
-from collections.abc import AsyncIterator, Iterator
-from contextlib import ExitStack, asynccontextmanager, contextmanager
-from functools import partial
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
-from rich.console import Console
-
-from chaos.clients.leasing import Queue
-from chaos.clients.workloads import Clients
-from chaos.judge.coverage import Requirements
-from chaos.judge.history import HistoryWriter, read_history
-from chaos.judge.judge import judge
-from chaos.shutdown import Ending
 from falconq_cluster.client import AsyncClient
 from tests.cluster.processes import node_environment
+from tests.cluster.shard_load import ROUNDS, SETTINGS, judged, kill_leader
 from tests.cluster.sharded import Sharded, sharded
-from tests.cluster.waiting import DEADLINE_SECONDS, until
-
-ROUNDS = int(os.environ.get("ROUNDS", "1"))
-IS_LONG = ROUNDS > 1
-PAUSE_SECONDS = 0.01 if IS_LONG else 0.08
-SETTINGS = {"request_timeout_ms": 2000}
-
-
-class Judged:
-    """The clients of all families."""
-
-    def __init__(self, families: dict[str, Clients]) -> None:
-        self.families = families
-
-    async def progress(self, *names: str) -> None:
-        """Waits until these families, or all, have had more publishes acknowledged."""
-        for clients in [self.families[name] for name in names] or self.families.values():
-            more = partial(clients.have_more_than, len(clients.acknowledged) + (500 if IS_LONG else 10))
-            await until(f"publishes to {clients.topic} are acknowledged", more)
-
-    @contextmanager
-    def fault(self, name: str) -> Iterator[None]:
-        for clients in self.families.values():
-            clients.note("info", "fault begins", detail=name, mode="any")
-        yield
-        for clients in self.families.values():
-            clients.note("info", "fault ends", detail=name)
-
-
-@asynccontextmanager
-async def judged(cluster: Sharded, homes: dict[str, str], *, has_sessions: bool = True) -> AsyncIterator[Judged]:
-    """Loads the families. In the end they must be in these `homes`, and the judge must find every history valid."""
-    urls = {
-        f"{name}/{node.name}": node.url for name, shard in cluster.clusters.items() for node in shard.nodes.values()
-    }
-    families, endings = {}, []
-    with ExitStack() as stack:
-        try:
-            for seed, (family, home) in enumerate(homes.items()):
-                writer = stack.enter_context(HistoryWriter(cluster.directory / f"{family}.jsonl"))
-                members = {name: url for name, url in urls.items() if name.startswith(f"{home}/")}
-                clients = families[family] = Clients(
-                    members, writer, seed, services=urls, prefix=f"{family}.", pause_seconds=PAUSE_SECONDS
-                )
-                queue = Queue(clients, seed)
-                clients.open()
-                clients.start(publishers=1, keyed=1, batches=int(IS_LONG), consumers=1, readers=int(has_sessions))
-                queue.start(publishers=1, workers=1)
-                endings.append(partial(Ending(list(members), DEADLINE_SECONDS, Console()).end, clients, queue))
-            yield Judged(families)
-            await asyncio.wait_for(asyncio.gather(*(end() for end in endings)), 2 * DEADLINE_SECONDS)
-        finally:
-            for clients in families.values():
-                await clients.close()
-    for family in homes:
-        verdict = judge(read_history(cluster.directory / f"{family}.jsonl"), Requirements(acknowledged_min=30))
-        print(family, *verdict.describe(), sep="\n")
-        assert verdict.kind == "valid", "\n".join(verdict.describe())
+from tests.cluster.waiting import DEADLINE_SECONDS
 
 
 async def others_serve(cluster: Sharded, broken: str) -> None:
@@ -167,12 +101,6 @@ async def reaches(process: asyncio.subprocess.Process, step: str) -> None:
             line = await process.stderr.readline()
             assert line, printed
             printed += line
-
-
-async def kill_leader(cluster: Sharded, name: str) -> None:
-    leader = await cluster[name].leader()
-    leader.kill()
-    leader.start()
 
 
 async def test_a_split_under_load_loses_and_doubles_nothing_although_its_command_and_leaders_are_killed(tmp_path, http):

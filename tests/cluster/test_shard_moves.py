@@ -13,9 +13,9 @@ import pytest_asyncio
 from falconq_cluster.client import AsyncClient
 from tests.cluster import held_moves
 from tests.cluster.clients import Http
+from tests.cluster.shard_load import IS_LONG, SETTINGS, judged, kill_leader
 from tests.cluster.sharded import sharded
 from tests.cluster.sqs import Queue, sqs_client, sqs_url
-from tests.cluster.test_shard_faults import IS_LONG, SETTINGS, judged, kill_leader
 from tests.cluster.timed_scenarios import ms_of
 from tests.cluster.waiting import DEADLINE_SECONDS, until
 

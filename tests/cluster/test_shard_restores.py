@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 
 from tests.cluster.processes import free_ports
+from tests.cluster.shard_topics import publish, stored, wait_topics
 from tests.cluster.sharded import sharded
 from tests.cluster.shards import FIRST
-from tests.cluster.test_splitting import publish, stored, wait_topics
 from tests.cluster.waiting import until
 
 

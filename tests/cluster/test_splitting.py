@@ -5,30 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 from tests.cluster.clients import Answer, Http
+from tests.cluster.shard_topics import publish, stored, wait_topics
 from tests.cluster.sharded import check_backup, invoke
 from tests.cluster.shards import FIRST, Shards, running_shards
 from tests.cluster.waiting import until
 
 ADMIN = "an-admin-token-that-is-long-enough-for-a-node"
-
-
-async def publish(shards: Shards, topic: str, message: object, *, through: str = FIRST, key: str = "") -> Answer:
-    body = {"message": message}
-    headers = {"headers": {"Idempotency-Key": key}} if key else {}
-    return await shards.call(shards.node(through), "POST", f"/v1/topics/{topic}/messages", body, **headers)
-
-
-async def stored(shards: Shards, topic: str, *, through: str = FIRST) -> list[object]:
-    page = await shards.insist("GET", f"/topic/{topic}/peek?offset=0&batch=100&consistency=linearizable", shard=through)
-    return [each["message"] for each in page.body["messages"]]
-
-
-async def wait_topics(shards: Shards, **counts: int) -> None:
-    async def probe() -> bool:
-        listed = (await shards.insist("GET", "/v1/shards")).body["shards"]
-        return {each["name"].replace("-", ""): (each["status"] or {}).get("topics") for each in listed} == counts
-
-    await until(f"the shards have {counts} topics", probe, timeout=30)
 
 
 async def test_a_split_moves_families_with_their_leases_and_keys_and_can_be_aborted(tmp_path: Path, http: Http) -> None:

@@ -7,7 +7,7 @@ import os
 import threading
 import time
 import warnings
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import contextmanager
 
 import dramatiq
 import pytest
@@ -17,7 +17,6 @@ from kombu import Connection, Queue
 from kombu.exceptions import OperationalError
 from taskiq import Context, TaskiqDepends, TaskiqMiddleware
 from taskiq.kicker import AsyncKicker
-from taskiq.receiver import Receiver
 
 from falconq_cluster.client import Client
 from falconq_cluster.client.errors import Forbidden, NoLeader, OperationUnknown
@@ -27,10 +26,10 @@ from falconq_cluster.tasks.leases import LeaseKeeper
 from falconq_cluster.tasks.queues import QUEUE_SETTINGS
 from falconq_cluster.tasks.taskiq import TaskiqBroker
 from tests.cluster.single import single_node
-from tests.cluster.waiting import DEADLINE_SECONDS, until
+from tests.cluster.task_workers import DEADLINE_MS, becomes, dramatiq_worker, taskiq_worker
+from tests.cluster.waiting import DEADLINE_SECONDS
 
 ADMIN = "an-admin-token-that-is-long-enough-for-a-node"
-DEADLINE_MS = int(DEADLINE_SECONDS * 1000)
 
 
 @pytest.fixture(scope="module")
@@ -70,13 +69,6 @@ def celery_url(url, token):
 
 def reasons(client, topic):
     return [letter.reason for letter in client.dead_letters(topic).dead_letters]
-
-
-async def becomes(what, condition):
-    async def probe():
-        return bool(condition())
-
-    await until(what, probe)
 
 
 # Celery.
@@ -190,16 +182,6 @@ def actors(url, token=ADMIN):
         broker.close()
 
 
-@contextmanager
-def dramatiq_worker(broker):
-    worker = dramatiq.Worker(broker, worker_threads=1, worker_timeout=50)
-    worker.start()
-    try:
-        yield worker
-    finally:
-        worker.stop()
-
-
 @pytest.mark.parametrize("cause", ["role", "size"])
 def test_a_dramatiq_task_whose_retry_is_refused_is_redelivered(url, client, queue, cause, caplog):
     caplog.set_level("CRITICAL")
@@ -287,18 +269,6 @@ async def test_a_stopping_dramatiq_worker_releases_prefetched_tasks_while_its_la
 
 
 # Taskiq.
-
-
-@asynccontextmanager
-async def taskiq_worker(broker):
-    finish = asyncio.Event()
-    listening = asyncio.create_task(Receiver(broker, max_async_tasks=2).listen(finish))
-    try:
-        yield
-    finally:
-        finish.set()
-        await listening
-        await broker.shutdown()
 
 
 @pytest.mark.parametrize("hook", ["pre_execute", "post_execute", "on_error"])

@@ -15,7 +15,7 @@ from falconq_cluster.tasks.dramatiq import DramatiqBroker
 from falconq_cluster.tasks.taskiq import TaskiqBroker
 from tests.cluster.single import single_node
 from tests.cluster.task_apps.work import worker
-from tests.cluster.test_task_brokers import DEADLINE_MS, becomes, dramatiq_worker, taskiq_worker
+from tests.cluster.task_workers import DEADLINE_MS, becomes, dramatiq_worker, taskiq_worker
 
 
 @pytest.fixture(scope="module")

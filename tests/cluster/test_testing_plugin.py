@@ -9,7 +9,7 @@ import boto3
 import pytest
 
 from falconq_cluster.testing import node
-from tests.cluster.test_task_brokers import becomes
+from tests.cluster.task_workers import becomes
 
 SESSION = """
 import signal

@@ -20,7 +20,7 @@ from falconq_cluster.raft.snapshots.legacy import convert, is_legacy
 from falconq_cluster.storage.files import RealFileSystem
 from falconq_cluster.storage.leveldb import LevelStore
 from tests.stored.opened import LEGACY, unpack
-from tests.unit.test_stored_versions import pairs_of, replica_of
+from tests.stored.replicas import pairs_of, replica_of
 
 MEMBERS = ("n1", "n2", "n3")
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.sim.ablations.ablations import ABLATIONS, guard_disabled
-from tests.unit.raft.test_holes import WANTED
+from tests.unit.raft.rules import WANTED
 
 ROOT = Path(__file__).parents[2]
 CITED = re.compile(r"\b([PSL][0-9]{1,2})\b")

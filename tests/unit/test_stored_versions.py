@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
-from falconq_cluster.machine.format import keys, rows
-from falconq_cluster.machine.limits import MachineLimits
+from falconq_cluster.machine.format import rows
 from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.state.leases_in_flight import Phase
 from falconq_cluster.machine.stored_settings import NO_QUOTAS
@@ -19,15 +16,12 @@ from falconq_cluster.node.offline import check_backup, restore_backup
 from falconq_cluster.node.verification import verify
 from falconq_cluster.raft.journal.journal import Journal
 from falconq_cluster.raft.membership.disk_identity import read_identity
-from falconq_cluster.raft.replica import Replica
-from falconq_cluster.raft.snapshots.transfer import KEY_SPACE_END
 from falconq_cluster.storage.files import RealFileSystem
-from falconq_cluster.storage.leveldb import LevelStore
-from falconq_cluster.storage.store import Reader
 from tests.memory_store import MemoryStore
 from tests.stored.make import QUOTAS, write
 from tests.stored.opened import archive_of, unpack
-from tests.unit.machine.test_golden import ROWS
+from tests.stored.replicas import pairs_of, replica_of
+from tests.unit.machine.golden import ROWS
 
 HELD = {
     "jobs": ["0", "1", "2", "10", "11", "12", "13", "14", "3", "15", "0", "4"],
@@ -49,18 +43,6 @@ IN_FLIGHT = {
 @pytest.fixture(params=range(1, LATEST_VERSION + 1))
 def data(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     return unpack(archive_of(request.param), tmp_path)
-
-
-@contextmanager
-def replica_of(data: Path) -> Iterator[Replica]:
-    directory = str(data / "store")
-    replica = Replica(files=RealFileSystem(), directory=directory, open_store=LevelStore.open, limits=MachineLimits())
-    yield replica
-    replica.close()
-
-
-def pairs_of(reader: Reader) -> list[tuple[bytes, bytes]]:
-    return [pair for pair in reader.scan(b"", KEY_SPACE_END) if pair[0] != keys.CLUSTER]
 
 
 def test_a_data_directory_is_read_with_all_that_it_holds(data: Path) -> None:

@@ -12,7 +12,7 @@ from falconq_cluster.broker.delivery import dispatcher as pulls
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.machine.format.records import skip_records
 from falconq_cluster.machine.views import reading
-from tests.unit.broker import test_pulls
+from tests.unit.broker import consume_rig
 from tests.unit.broker.lease_rig import Worker
 from tests.unit.broker.loopback import append
 from tests.unit.broker.service_rig import Rig
@@ -20,7 +20,7 @@ from tests.unit.broker.service_rig import Rig
 MESSAGES = [f'"{number}"' for number in range(30)]
 
 
-class Heavy(test_pulls.Rig):
+class Heavy(consume_rig.Rig):
     """Large pulls of several consumers of one topic, each of which has all messages before it."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, *, limits: BrokerLimits | None = None) -> None:

@@ -12,7 +12,7 @@ from falconq_cluster.machine.commands.deliver import AckAndAppend
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.operations.dedupe import DIGEST_BYTES
 from tests.unit.machine.helpers import Node, node_at_once
-from tests.unit.machine.test_leases import lease_pull, places
+from tests.unit.machine.leasing import lease_pull, places
 
 KEY = DedupeId(" of leases", digest=bytes(DIGEST_BYTES))
 NONCE = bytes(16)

@@ -10,34 +10,20 @@ from msgspec.structs import replace
 from falconq_cluster.machine.commands.append import (
     Appended,
     AppendedMany,
-    AppendMany,
     BatchPosition,
-    DedupeId,
     Duplicate,
-    Part,
     ReleaseScheduled,
 )
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.topics import DeleteTopic, EraseDeleted
 from falconq_cluster.machine.events import LevelGrew, Scheduled, ScheduledReleased
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.operations.dedupe import DIGEST_BYTES
 from falconq_cluster.machine.operations.delayed.scheduled import DELAY_MS_MAX
 from falconq_cluster.machine.state.state import Delays
 from falconq_cluster.machine.stored_settings import TopicConfig
+from tests.unit.machine.delays import delayed, part
 from tests.unit.machine.helpers import Node, append
-
-
-def part(*messages: str, delay_ms: int = 100, level: int = 0, partition: int = 0) -> Part:
-    records = b"".join(pack_record(message.encode()) for message in messages)
-    return Part(partition, level, len(messages), records, delay_ms)
-
-
-def delayed(*parts: Part, topic: str = "t", key: str | None = None) -> AppendMany:
-    dedupe_id = None if key is None else DedupeId(key, digest=bytes(DIGEST_BYTES))
-    return AppendMany(0, topic, list(parts), may_create=True, dedupe_id=dedupe_id)
 
 
 def stored(node: Node, topic: str = "t") -> list[tuple[int, int, str, str]]:

@@ -6,7 +6,7 @@ import pytest
 
 from falconq_cluster.machine.commands.deliver import SettleKind
 from falconq_cluster.machine.stored_settings import Scheduler
-from tests.unit.machine.test_edit_model import AmendingAndModel
+from tests.unit.machine.edit_model import AmendingAndModel
 
 
 @pytest.mark.parametrize("kind", SettleKind)

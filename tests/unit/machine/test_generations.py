@@ -12,8 +12,8 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.operations.dedupe import DROPPED_PER_COMMAND_MAX
 from falconq_cluster.machine.state.dedupe_table import GENERATIONS_MAX
+from tests.unit.machine.deduplication import LIMITS, WINDOW_MS, code_of, keyed, numbered, rows_of, set_window
 from tests.unit.machine.helpers import Node, append
-from tests.unit.machine.test_dedupe import LIMITS, WINDOW_MS, code_of, keyed, numbered, rows_of, set_window
 
 
 def test_a_full_table_refuses_new_keys_and_forgets_none_early():

@@ -5,18 +5,15 @@ from __future__ import annotations
 import pytest
 
 from falconq_cluster.errors import CorruptionError
-from falconq_cluster.machine.commands import directory as d
 from falconq_cluster.machine.commands.access import CreateToken, RevokeToken
 from falconq_cluster.machine.commands.append import (
-    Append,
-    AppendDeduped,
     AppendMany,
     DedupeId,
     Part,
     ReleaseScheduled,
 )
 from falconq_cluster.machine.commands.capacity import Capacity, WithinCapacity
-from falconq_cluster.machine.commands.cluster import Form, OpenOrigin, RaiseVersion, SetDisk, Tick
+from falconq_cluster.machine.commands.cluster import RaiseVersion, Tick
 from falconq_cluster.machine.commands.codec import (
     Command,
     Header,
@@ -30,7 +27,6 @@ from falconq_cluster.machine.commands.consumers import (
     DeleteConsumer,
     Expire,
     PauseConsumer,
-    Rate,
     Redrive,
     Seek,
     SetConsumer,
@@ -40,16 +36,12 @@ from falconq_cluster.machine.commands.consumers import (
 from falconq_cluster.machine.commands.deliver import (
     LeasePull,
     OpenStream,
-    Pull,
-    Range,
     Settle,
     SettleItem,
     SettleKind,
     StreamKind,
 )
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage
-from falconq_cluster.machine.commands.schedules import RunOutcome, ScheduleOptions, Timing
-from falconq_cluster.machine.commands.sqs import QueueConfig
 from falconq_cluster.machine.commands.topics import (
     ANY_VERSION,
     MISSING_VERSION,
@@ -63,21 +55,7 @@ from falconq_cluster.machine.commands.topics import (
 from falconq_cluster.machine.format import keys, rows
 from falconq_cluster.machine.format.records import BatchHeader, pack_batch, pack_record
 from falconq_cluster.machine.stored_settings import Retry, TopicConfig, TopicSettings
-
-EVERYTHING = Command(
-    "n1",
-    5,
-    6,
-    [
-        Append(1000, "t", 1, 2, 1, b"\x01\x02", may_create=True),
-        Pull(1001, "t", "c", -1, 10, 4096, "a"),
-        OpenOrigin("n1", b"\xaa"),
-        Tick(),
-        Form("cid", {"n1": "d1"}),
-        SetDisk("n2", "d2"),
-        AppendDeduped(1000, "t", 1, 2, 1, b"\x01\x02", may_create=True, dedupe_id=DedupeId("k", 3, b"\xaa")),
-    ],
-)
+from tests.unit.machine.golden import EVERYTHING, ROWS
 
 COMMAND = (
     "010200050000000000000006000000000000006e31979901cd03e8a174010201c4020102c3009902cd03e9a174a163ff0acd"
@@ -306,92 +284,6 @@ def test_key_order_is_delivery_order_within_a_level():
     order = [keys.batch_key(prefix, keys.RecordBatch(base, 1, 1, 1)) for base in (0, 1, 255, 256, 65_536, 1 << 40)]
     assert order == sorted(order)
     assert order[-1] < keys.prefix_end(prefix) <= keys.level_prefix(1, 0, 1)
-
-
-ROWS = [
-    (rows.KeyRow([rows.KeyQueue(1, 2, b"h", b"t", 3, 4, b"n")]), "019191970102c40168c401740304c4016e"),
-    (
-        rows.CursorRow(
-            [rows.CursorPosition(1, 2, 3, 4)], (rows.KeyPosition(5, True, rows.CursorPosition(6, 7, 8, 9)),)
-        ),
-        "0192919401020304919305c39406070809",
-    ),
-    (rows.MetaRow(7, 2, 1000, bytes(16), 900), "01950702cd03e8c41000000000000000000000000000000000cd0384"),
-    (rows.ClusterRow("cid", {"n2": "", "n1": "d1"}, 9, version=2), "0196a363696482a26e31a26431a26e32a00990a002"),
-    (rows.TokenRow(b"\xaa", ("publish:t",), 1000, 2000), "0194c401aa91a97075626c6973683a74cd03e8cd07d0"),
-    (rows.DirectoryRow(d.Layout(1, "cid", 0)), "0191940101a363696400"),
-    (
-        rows.DirectoryRow(d.Shard(2, "s", 2, d.ShardState.ACTIVE, "c", True, (d.Member("n", "a:1", "a:2"),))),
-        "0191980202a1730201a163c39193a16ea3613a31a3613a32",
-    ),
-    (
-        rows.DirectoryRow(d.Home(3, "f", 2, -1, 1, (d.TopicSeed("f", b"\1", (("c", b"\2"),)),))),
-        "0191970303a16602ff019193a166c401019192a163c40102",
-    ),
-    (rows.DirectoryRow(d.TokensChanged(4)), "0191920404"),
-    (rows.CopyRow(d.CopyState(1, "s", 2, "c", "cid", 4, 5)), "01919701a17302a163a36369640405"),
-    (rows.OriginRow(5, 6, b"\xaa"), "01930506c401aa"),
-    (
-        rows.TopicRow(258, 1000, TopicConfig(), 259),
-        (
-            "0198cd0102cd03e89d0192a36c6f77a46869676893a67374726963749090cd7530cd03e814a093cd03e8ce000493e0cd07d0"
-            "94000000c2ab64726f702d6f6c64657374ce000493e0c3a86561726c69657374cd0103c200a09400000000"
-        ),
-    ),
-    (rows.DeletionRow(258, b"\x20\x01"), "0194cd0102c40220010000"),
-    (
-        rows.PartitionRow(1, 9, [rows.LevelCounts(5, 500, 1, 100, 1, 0, 1, 1000, 0), rows.LevelCounts(3, 300)]),
-        "01930109929905cd01f40164010001cd03e8009903cd012c00000000000000",
-    ),
-    (rows.ConsumerRow(772, 1000, -1), "019bcd0304cd03e8ff9090959200000000ce240c840000c20000c40000"),
-    (
-        rows.InFlightRow(1, 4, 30, 0, 2, 3, b"n", 1000, 5, is_last=True, reason="r"),
-        "01dc001001041e000203c4016ecd03e805c3a17200c400c200c0",
-    ),
-    (rows.AdditionRow((4, 5)), "0191920405"),
-    (rows.CursorRow([rows.CursorPosition(4, 6, 5), rows.CursorPosition(0, 0, 0)]), "01919294040605009400000000"),
-    (
-        rows.DedupeRow(1000, 3, 7, b"\xaa", 1, 2, 4, 1, 0, until_ms=2000),
-        "019ccd03e80307c401aa0102040100c40000cd07d0",
-    ),
-    (rows.GenerationsRow(((772, 2000, 3),)), "01919193cd0304cd07d003"),
-    (rows.DelayedRow(1, 2, b"\xaa"), "01940102c401aa00"),
-    (rows.PlacedRow(1, 2, 300), "01930102cd012c"),
-    (rows.AttemptRow("a", 1000, [Range(0, 1, 4, 6, 2)], [(0, 6)]), "0196a161cd03e89195000104060291920006a090"),
-    (rows.MoveTask("t", "q", 5, 1000, 3, 2, rows.MoveStatus.RUNNING), "0197a174a17105cd03e8030201"),
-    (
-        rows.QueueRow(QueueConfig(1, 2, 3, "d", 4, {"b": "1", "a": "2"}, {}), 5, 6, 7, True, "s"),
-        "019997010203a1640482a161a132a162a13180050607c3a173c20090",
-    ),
-    (
-        rows.InFlightRow(0, 1, 2, 0, 0, 1, b"n", 9, 0, received=(7, 8)),
-        "01dc0011000102000001c4016e0900c2a000c400c200c0920708",
-    ),
-    (
-        rows.InFlightRow(0, 1, 2, 0, 0, 1, b"n", 9, 0, key_hash=b"k", is_postponed=True, error="e"),
-        "01dc0014000102000001c4016e0900c2a000c400c200c0c0c4016bc3a165",
-    ),
-    (rows.RetryTallyRow(2, ((0, 1), (0, 3))), "01920292920001920003"),
-    (rows.ErrorsRow((rows.LastError("e", 7, 2),)), "01919193a1650702"),
-    (rows.UsageRow(7, 1_000_000), "019207ce000f4240"),
-    (rows.KeyRow([], is_resting=True), "0194909000c3"),
-    (
-        rows.ConsumerRow(1, 2, -1, rates=rows.Rates(Rate(1, 2, 3), first_rest=(4, b"k"))),
-        "01dc00110102ff9090959200000000ce240c840000c20000c4000001c09000909593010203930000009200009204c4016bc0",
-    ),
-    (
-        rows.ScheduleRow(Timing(every_ms=5), ScheduleOptions(), 1, 2, 3, last=rows.LastRun(4, RunOutcome.MISSED)),
-        "019993a0a00592c2c2010203c2930402a09400000000c0",
-    ),
-    (rows.ArrivalRow(5), "019105"),
-    (rows.PauseRow(7, 3), "01920703"),
-    (rows.ImportsRow(9, rows.Staging(("f",), b"a", 2, -5, ((1, 4),))), "0192099591a166c4016102fb91920104"),
-    (rows.PartitionRow(0, 3, [], (2,)), "01940003909102"),
-    (
-        rows.ConsumerRow(1, 2, -1, open_turns=((0, 3),)),
-        "01dc00100102ff9090959200000000ce240c840000c20000c4000001c0900091920003",
-    ),
-]
 
 
 @pytest.mark.parametrize(("row", "golden"), ROWS)

@@ -23,7 +23,7 @@ from falconq_cluster.machine.commands.topics import ApplyRetention, EraseDeleted
 from falconq_cluster.machine.format import keys, rows
 from falconq_cluster.machine.stored_settings import Retention, Retry, TopicConfig
 from tests.unit.machine.helpers import Node, append
-from tests.unit.machine.test_leases import lease_pull, places
+from tests.unit.machine.leasing import lease_pull, places
 
 NONCE = bytes(16)
 

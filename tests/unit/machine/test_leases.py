@@ -8,46 +8,15 @@ from msgspec.structs import replace
 
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.codec import Result
-from falconq_cluster.machine.commands.deliver import Leased, LeasePull, LeaseSettled, Settle, SettleItem
+from falconq_cluster.machine.commands.deliver import Leased, LeaseSettled, Settle, SettleItem
 from falconq_cluster.machine.commands.deliver import SettleKind as Kind
 from falconq_cluster.machine.commands.topics import DeleteTopic
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.stored_settings import Retry, TopicConfig
 from tests.unit.machine.helpers import AT_ONCE, Node, append, node_at_once
+from tests.unit.machine.leasing import Item, lease_pull, places, settle
 
-Item = tuple[int, int]
 LIMITS = MachineLimits(lease_count_max=6, held_per_consumer_max=12)
-
-
-def lease_pull(
-    count: int = 10,
-    *,
-    lease_ms: int = 1000,
-    level_min: int = 0,
-    nonce: bytes = bytes(16),
-    in_flight_max: int = 100,
-    bytes_max: int = 1 << 20,
-    consumer: str = "c",
-    auto_commit: bool = False,
-) -> LeasePull:
-    return LeasePull(0, "t", consumer, count, bytes_max, lease_ms, level_min, nonce, in_flight_max, auto_commit)
-
-
-def places(result: Result) -> list[Item]:
-    assert isinstance(result, Leased), result
-    return [
-        (found.messages.partition, found.messages.offset + place)
-        for found in result.ranges
-        for place in range(found.messages.count)
-    ]
-
-
-def settle(node: Node, kind: Kind, *wanted: Item, nonce: bytes = bytes(16), ms: int = 0, priority: int = -1) -> int:
-    """How many items took effect."""
-    result = node.result(Settle(0, "t", "c", [SettleItem(kind, *place, nonce, ms, priority) for place in wanted]))
-    assert isinstance(result, LeaseSettled)
-    assert result.ok_count + len(result.failed) == len(wanted)
-    return result.ok_count
 
 
 def test_a_leased_message_is_given_to_nobody_else_until_its_lease_ends() -> None:

@@ -11,7 +11,7 @@ from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.stored_settings import Retention
 from tests.unit.machine.dead_topics import NONCE, lease
 from tests.unit.machine.helpers import START_MS, Node
-from tests.unit.machine.test_retention import kept, topic, trim
+from tests.unit.machine.retention import kept, topic, trim
 
 
 def test_what_is_left_of_a_batch_is_found_by_its_time() -> None:

@@ -11,7 +11,7 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.stored_settings import DROP_LOWEST, REJECT, Retention
 from tests.unit.machine.helpers import Node, append
-from tests.unit.machine.test_retention import kept, refused, topic, trim
+from tests.unit.machine.retention import kept, refused, topic, trim
 
 
 def test_a_full_topic_that_rejects_takes_nothing_and_changes_nothing():

@@ -21,7 +21,7 @@ from falconq_cluster.machine.format.records import (
     pack_record,
     read_batch_header,
 )
-from tests.unit.machine.test_golden import EVERYTHING
+from tests.unit.machine.golden import EVERYTHING
 
 records = st.lists(
     st.builds(Record, st.binary(max_size=50), st.none() | st.text(max_size=9), st.none() | st.binary(max_size=9)),

@@ -13,10 +13,10 @@ from falconq_cluster.machine.commands.deliver import SettleKind as Kind
 from falconq_cluster.machine.commands.topics import ANY_VERSION, SetTopic, TopicSet
 from falconq_cluster.machine.operations.cleanup import is_due
 from falconq_cluster.machine.stored_settings import Retry, TopicConfig, TopicSettings
+from tests.unit.machine.delays import delayed, part
 from tests.unit.machine.edits import explain
 from tests.unit.machine.helpers import Node, append, node_at_once, pull
-from tests.unit.machine.test_delays import delayed, part
-from tests.unit.machine.test_leases import lease_pull, places, settle
+from tests.unit.machine.leasing import lease_pull, places, settle
 
 HOUR_MS = 3_600_000
 OTHER = b"o" * 16

@@ -13,8 +13,8 @@ from falconq_cluster.machine.format.rows import DedupeRow, decode_row
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.state.dedupe_table import GENERATIONS_MAX
 from falconq_cluster.machine.stored_settings import DEDUPE_WINDOW_MS, TopicSettings
+from tests.unit.machine.deduplication import code_of
 from tests.unit.machine.helpers import Node, append
-from tests.unit.machine.test_dedupe import code_of
 
 
 class TopicsAndWindows(RuleBasedStateMachine):

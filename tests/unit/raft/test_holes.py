@@ -13,12 +13,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.unit.raft.rules import WANTED
+
 UNIT = Path(__file__).parents[1]
-WANTED = (
-    *(f"S{number}" for number in range(1, 23)),
-    *(f"L{number}" for number in range(1, 14)),
-    *(f"P{number}" for number in (*range(1, 12), 18)),
-)
 
 CLOSED: dict[str, tuple[str, ...]] = {
     "S1": (
