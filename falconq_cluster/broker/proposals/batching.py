@@ -17,11 +17,10 @@ from msgspec.structs import replace
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.broker.proposals.waiters import Waiter
 from falconq_cluster.machine.commands.append import Append, Appended, AppendMany, Part
+from falconq_cluster.machine.commands.base import TopicRequest
 from falconq_cluster.machine.commands.capacity import Capacity, WithinCapacity
 from falconq_cluster.machine.commands.codec import ClientOperation
-from falconq_cluster.machine.commands.consumers import Seek, SetConsumer
-from falconq_cluster.machine.commands.deliver import AckAndAppend, LeasePull, Pull
-from falconq_cluster.machine.commands.sqs import PurgeQueue
+from falconq_cluster.machine.commands.deliver import AckAndAppend
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.state.state import TopicState
 
@@ -51,20 +50,18 @@ class BatchedOperation:
 
 def cursors_max(operation: ClientOperation, topic: TopicState | None) -> int:
     """Most cursors that the operation may write, counted in partitions."""
-    if topic is not None and isinstance(operation, PurgeQueue):
-        return len(topic.partitions)
-    if topic is None or not isinstance(operation, Pull | LeasePull | SetConsumer | Seek):
+    if topic is None or not isinstance(operation, TopicRequest):
         return 1
-    if operation.consumer not in topic.consumers or isinstance(operation, SetConsumer | Seek):
-        return len(topic.partitions)  # A new consumer gets a cursor in each, after the trimmed messages.
-    if isinstance(operation, Pull) and operation.partition >= 0:
-        return 1
-    consumer = topic.consumers.get(operation.consumer)
-    if isinstance(operation, LeasePull) and consumer is not None and (consumer.config.ordering or consumer.key_index):
+    count, reach = len(topic.partitions), operation.reach
+    if reach is None:
+        return count if operation.writes_all_cursors else 1
+    consumer = topic.consumers.get(reach.consumer)
+    if consumer is None:
+        return count  # A new consumer gets a cursor in each, after the trimmed messages.
+    if reach.may_use_keys and (consumer.config.ordering or consumer.key_index):
         # Blocked or indexed messages may be in any partition, and a pull writes further keys for them.
-        return len(topic.partitions) + BLOCKED_MAX
-    # Partitions with a delivered message, and those where only expired ones were skipped.
-    return min(2 * operation.count_max, len(topic.partitions))
+        return count + BLOCKED_MAX
+    return min(reach.partitions_max, count)
 
 
 class KeyCount:

@@ -32,10 +32,20 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, gc=False, tag_fiel
     """Workers send many of it, each for few messages, so it may wait a moment for others."""
 
 
+class PullReach(NamedTuple):
+    """Which of a consumer's cursors a pull may move."""
+
+    consumer: str
+    partitions_max: int
+    may_use_keys: bool
+
+
 class TopicRequest(Operation, frozen=True):
     """The base of the operations that a client asks for on one topic. Only the topic's shard applies them."""
 
     deletes_topic: ClassVar[bool] = False
+    writes_all_cursors: ClassVar[bool] = False
+    """It may write a consumer's cursors in every partition."""
     not_after_ms: int
     """The log time after which the operation is refused as `expired` (P10), or NO_DEADLINE."""
     topic: str
@@ -49,6 +59,11 @@ class TopicRequest(Operation, frozen=True):
     def creates_topic(self) -> bool:
         """Whether it creates its topic if that is missing."""
         return False
+
+    @property
+    def reach(self) -> PullReach | None:
+        """None unless it is a pull."""
+        return None
 
 
 class Unsupported(Operation, frozen=True, tag=51):

@@ -82,6 +82,7 @@ CREATED_CONFIG = ConsumerConfig(expire_after_ms=0)
 class SetConsumer(TopicRequest, frozen=True, tag=22):
     """Create a consumer, or change the given settings of one."""
 
+    writes_all_cursors: ClassVar[bool] = True
     consumer: str
     given: ConsumerSettings
     offsets: tuple[int, ...] = ()
@@ -143,6 +144,7 @@ class DeleteConsumer(TopicRequest, frozen=True, tag=23):
 class Seek(TopicRequest, frozen=True, tag=24):
     """Move a consumer's cursors. All its leases end."""
 
+    writes_all_cursors: ClassVar[bool] = True
     consumer: str
     to: Start
     offsets: tuple[int, ...] = ()

@@ -8,7 +8,7 @@ from typing import Annotated, ClassVar
 import msgspec
 
 from falconq_cluster.machine.commands.append import AppendMany
-from falconq_cluster.machine.commands.base import KeysWritten, Refused, TopicRequest
+from falconq_cluster.machine.commands.base import KeysWritten, PullReach, Refused, TopicRequest
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.versions import EXISTING_CONSUMER_VERSION, LEASE_EACH_VERSION, LEASE_RUNS_VERSION
 
@@ -52,6 +52,11 @@ class Pull(TopicRequest, frozen=True, tag=2):
     worker: str = ""
     """With a worker, its attempts are numbers that grow."""
 
+    @property
+    def reach(self) -> PullReach:
+        """Partitions with a delivered message, and as many in which only expired ones were skipped."""
+        return PullReach(self.consumer, 1 if self.partition >= 0 else 2 * self.count_max, may_use_keys=False)
+
     def size_bytes(self) -> int:
         remembered = self.count_max * _RANGE_BYTES if self.attempt else 0
         return len(self.topic) + len(self.consumer) + len(self.attempt) + len(self.worker) + 64 + remembered
@@ -84,6 +89,10 @@ class LeasePull(TopicRequest, frozen=True, tag=20):
     attempt: str = ""
     worker: str = ""
     """Both are as in `Pull`, and need `auto_commit`. The consumer of an SQS queue also takes an attempt without it."""
+
+    @property
+    def reach(self) -> PullReach:
+        return PullReach(self.consumer, 2 * self.count_max, may_use_keys=True)
 
     def size_bytes(self) -> int:
         named = len(self.attempt) + len(self.worker) + self.count_max * LEASE_BYTES

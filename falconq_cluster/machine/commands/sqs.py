@@ -80,6 +80,7 @@ class DeleteQueue(QueueCommand, frozen=True, tag=111):
 class PurgeQueue(QueueCommand, frozen=True, tag=112):
     """Remove all messages, also hidden and delayed ones, and forget their deduplication ids."""
 
+    writes_all_cursors: ClassVar[bool] = True
     travels_alone: ClassVar[bool] = True
 
 
