@@ -88,6 +88,10 @@ class MemoryStore(_View):
     def is_behind(self) -> bool:
         return False
 
+    @property
+    def is_nearly_behind(self) -> bool:
+        return False
+
     def drop_history(self, bytes_min: int) -> None:
         """This store keeps no records of its work."""
 

@@ -101,6 +101,10 @@ class RaftView(Protocol):
     def is_serving(self) -> bool:
         """Whether this node may take writes: its disk is on record, it has caught up and is not stopping (P9)."""
 
+    @property
+    def is_store_busy(self) -> bool:
+        """Whether this node's store has so much to merge that further bulk writes would delay all commands."""
+
     def awaited_upgrades(self) -> list[str]:
         """Members that must run a newer release before the cluster's version can rise (P18)."""
 

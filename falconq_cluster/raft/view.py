@@ -102,6 +102,10 @@ class NodeView:
         reading = core.log_time.lead_ms() if core.library.leads else core.log_time.now_ms()
         return max(reading, core.replica.machine.log_time_ms) if reading else 0
 
+    @property
+    def is_store_busy(self) -> bool:
+        return self._core.replica.store.is_nearly_behind
+
     def elapsed_ms(self) -> int:
         core = self._core
         return max(core.log_time.elapsed_ms(), core.replica.machine.elapsed_ms) if core.log_time.is_known else 0

@@ -40,6 +40,8 @@ _KEY_SPACE_END = b"\xff" * 32
 
 _LEVEL0_SLOWDOWN = 8
 """With this many level-0 tables LevelDB delays each write by 1 ms, and with 12 it blocks them: on the event loop."""
+_LEVEL0_MARGIN = 2
+"""LevelDB begins to merge at 4 tables, so it is at work when only this many are left before the slowdown."""
 
 _ERROR_NUMBERS = sorted(errno.errorcode)
 
@@ -295,6 +297,10 @@ class LevelStore(_LevelReader):
     @property
     def is_behind(self) -> bool:
         return self.level0_file_count >= _LEVEL0_SLOWDOWN
+
+    @property
+    def is_nearly_behind(self) -> bool:
+        return self.level0_file_count >= _LEVEL0_SLOWDOWN - _LEVEL0_MARGIN
 
     @property
     def disk_bytes(self) -> int:

@@ -67,6 +67,10 @@ class Store(Reader, Protocol):
     def is_behind(self) -> bool:
         """Whether unmerged tables slow writes down: write less until they are merged."""
 
+    @property
+    def is_nearly_behind(self) -> bool:
+        """Whether writes that can wait should, so that the others are not slowed down."""
+
     def compact(self, start: bytes, stop: bytes) -> None:
         """Block until deleted data of the range takes no space. May run in another thread during `write`.
 

@@ -39,6 +39,8 @@ LOOK_MS = 100
 BACKOFF_MS, BACKOFF_MS_MAX = 250, 30_000
 AHEAD_MS_MAX = 60_000
 """A page raises the target's log time to the source's, so a source whose clock is further ahead is refused."""
+BUSY_WAIT_MS = 2000
+"""A page waits at most this long for a busy store, so that the copy ends although others keep the store busy."""
 ATTEMPT_BYTES = 16
 Families = tuple[str, ...]
 
@@ -175,6 +177,8 @@ class Importer:
         while rows.finish is None:
             progress.copied_bytes, progress.total_bytes = rows.sent_bytes, rows.total_bytes
             following = rows.page.sequence + 1
+            if not fence_position:
+                await self._let_store_merge()
             if not rows.is_caught_up:
                 fetching = asyncio.ensure_future(fetch(following))
                 try:
@@ -193,6 +197,13 @@ class Importer:
         await self._store(rows.page)
         await local.reach(fence_position, local.clock.monotonic_ms() + STEP_MS)
         await self._store(rows.finish)
+
+    async def _let_store_merge(self) -> None:
+        """A store that falls behind delays every command of the shard, and with them the end of the pause."""
+        local = self._local
+        until_ms = local.clock.monotonic_ms() + BUSY_WAIT_MS
+        while local.raft.is_store_busy and local.clock.monotonic_ms() < until_ms:
+            await local.rest(LOOK_MS)
 
     async def _store(self, operation: ImportRows | FinishImport) -> None:
         local = self._local

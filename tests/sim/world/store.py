@@ -134,6 +134,10 @@ class SimStore(_Reads):
     def is_behind(self) -> bool:
         return False
 
+    @property
+    def is_nearly_behind(self) -> bool:
+        return False
+
     def drop_history(self, bytes_min: int) -> None:
         """This store keeps no records of its work."""
 

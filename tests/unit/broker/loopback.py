@@ -106,6 +106,8 @@ class Member:
     def log_time_ms(self) -> int:
         return self.elapsed_ms() + self.log.ahead_ms
 
+    is_store_busy = False
+
     def elapsed_ms(self) -> int:
         return START_MS + self.log.clock.now_ms
 

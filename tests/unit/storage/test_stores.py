@@ -269,7 +269,9 @@ def test_a_store_counts_the_tables_that_are_not_merged_yet_and_is_behind_from_ei
         store.flush()
         counts.append(store.level0_file_count)
     assert counts == [0, 0, 1, 2]
-    assert not store.is_behind
+    assert not store.is_nearly_behind
+    monkeypatch.setattr("falconq_cluster.storage.leveldb._LEVEL0_SLOWDOWN", 4)
+    assert (store.is_nearly_behind, store.is_behind) == (True, False)
     monkeypatch.setattr("falconq_cluster.storage.leveldb._LEVEL0_SLOWDOWN", 2)
     assert store.is_behind
     store.compact(*ALL)
