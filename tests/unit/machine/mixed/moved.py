@@ -122,7 +122,8 @@ class MovedRun(Run):
         steps = steps[: self.workload.pick(0, 1, 2, 3, 3, 3, 3, 3)]
         for step in steps if len(steps) == 3 else [*steps, self.pair.abort]:
             step()
-        assert [problem for node in self.pair.nodes for problem in problems_of(node)] == []
+        problems = [problem for node in self.pair.nodes for problem in problems_of(node)]
+        assert problems == [], problems
 
     def _delete_everything(self):
         self.pair.abort()

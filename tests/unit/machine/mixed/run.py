@@ -137,7 +137,7 @@ class Run:
                 self._set_up()
                 for _ in range(ENTRY_COUNT):
                     self._step()
-                assert problems_of(self.node) == []
+                assert (problems := problems_of(self.node)) == [], problems
                 self._remove_settled()
                 self._drain()
                 self._delete_everything()
@@ -325,7 +325,7 @@ class Run:
             idle_count = 0 if acks or state.held_count.value != held_count else idle_count + 1
             assert idle_count < 100, f"these messages are never delivered: {self._owed()}"
         self._catch_up()
-        assert problems_of(self.node) == []
+        assert (problems := problems_of(self.node)) == [], problems
         for topic, name, consumer in self._consumers():
             self._check_counts(self.model.topics[topic], name, consumer)
 
