@@ -19,7 +19,7 @@ from falconq_cluster.machine.delivery.key_index import is_indexed, take_out_of_t
 from falconq_cluster.machine.delivery.rates import waits_for_rate
 from falconq_cluster.machine.delivery.retries import recall, store_idle, unsettled
 from falconq_cluster.machine.delivery.taken import TakenBits
-from falconq_cluster.machine.events import LeftUndone
+from falconq_cluster.machine.events import Event, LeftUndone
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import pack_record, read_batch_header
 from falconq_cluster.machine.format.rows import MoveStatus, MoveTask, QueueRow, RedriveRow
@@ -159,11 +159,15 @@ def _move_visible(tx: Transaction, topic: TopicState, count_max: int) -> tuple[i
     if count_max < 1 or tx.move_bytes_left < 1:
         return 0, True
     consumer = topic.consumers[SQS_CONSUMER]
+    earlier: list[Event] = []
     if tx.state.cluster.version >= CHECKED_MOVES_VERSION:
         advance(tx, topic, consumer)  # A restarted node announces ready messages again, which is no progress.
+        earlier, tx.events = tx.events, []  # Nor may that announcement hide an equal event of this step.
     events_count = len(tx.events)
     pull = LeasePull(NO_DEADLINE, topic.name, SQS_CONSUMER, count_max, tx.move_bytes_left, 0, 0, bytes(NONCE_BYTES), 0)
     leased = lease_pull(tx, pull)
+    has_events = len(tx.events) > events_count
+    tx.events[:0] = earlier
     if isinstance(leased, Refused):
         _update_task(topic, 0, MoveStatus.OVER_QUOTA)
         return 0, False
@@ -187,7 +191,7 @@ def _move_visible(tx: Transaction, topic: TopicState, count_max: int) -> tuple[i
     mover.close()
     tx.move_count_left = max(tx.move_count_left - (_MOVES_EACH * count_max - moved_count), 0)
     # A pull that did something without delivering may get further in the next step.
-    is_stuck = len(tx.events) == events_count and not waits_for_rate(topic, consumer, tx.elapsed_ms)
+    is_stuck = not has_events and not waits_for_rate(topic, consumer, tx.elapsed_ms)
     is_over = moved_count == topic.redrive_left or is_stuck
     status = stop or (MoveStatus.COMPLETED if is_over else MoveStatus.RUNNING)
     _update_task(topic, moved_count, status)

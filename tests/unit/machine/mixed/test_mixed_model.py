@@ -12,6 +12,9 @@ from tests.unit.machine.mixed.run import OPERATIONS, Run
 
 SEARCHED_SEEDS = range(1, 201)
 
+KEPT_SEEDS = (458379566, 458379624)
+"""They reach a move task whose pull only drops messages, and a dropped index whose ring holds an empty key."""
+
 
 def run_until_a_seed_fails():
     for seed in SEARCHED_SEEDS:
@@ -22,7 +25,7 @@ def test_every_operation_of_the_codec_has_a_generator():
     assert {*GENERATORS, *OF_MOVES} == set(OPERATIONS)
 
 
-@pytest.mark.parametrize("seed", range(1, 9))
+@pytest.mark.parametrize("seed", [*range(1, 9), *KEPT_SEEDS])
 def test_a_restarting_twin_writes_the_same_rows_and_every_promise_holds(seed):
     Run(seed).run()
 
