@@ -32,7 +32,7 @@ from falconq_cluster.machine.state.levels import Cursor, LevelState, PartitionSt
 from falconq_cluster.machine.state.state import ConsumerState, Deletion, State, TopicState
 from falconq_cluster.machine.stored_settings import NO_FAIRNESS
 from falconq_cluster.machine.transaction import Transaction
-from falconq_cluster.machine.versions import KEY_QUEUES_VERSION
+from falconq_cluster.machine.versions import KEY_QUEUES_VERSION, STORED_RETRIES_VERSION
 
 INDEX_AFTER_COUNT = 256
 """Appends check the indexes of their topic once for this many messages."""
@@ -124,7 +124,11 @@ def erase_index(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> 
     """Has the rows of the consumer's key queues erased later (P12)."""
     index = consumer.key_index
     has_timers = consumer.rates is not None and consumer.rates.first_rest is not None
-    if index is not None and (index.count or has_timers or any(line.queued_count for line in consumer.retries)):
+    if index is None:
+        return
+    # A key stays in its ring until its next turn, even if its messages have left in another way.
+    has_turns = tx.state.cluster.version >= STORED_RETRIES_VERSION and any(ring.count for ring in index.rings)
+    if index.count or has_timers or has_turns or any(line.queued_count for line in consumer.retries):
         number = tx.next_number()
         tx.state.deletions[number] = deletion = Deletion(topic.number, b"", index.number)
         tx.put(keys.deletion_key(number), deletion.row())
