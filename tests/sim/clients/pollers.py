@@ -71,6 +71,8 @@ class _Request:
     """What the log delivered for it."""
     consumers: set[tuple[str, str]] = field(default_factory=set)
     """The consumers from which it has pulled."""
+    overlooked: Deliveries | None = None
+    """Its empty response, if messages were waiting on its node. Only a publish behind its own pull excuses that."""
 
 
 class Pollers(Workload):
@@ -167,7 +169,7 @@ class Pollers(Workload):
             for part in parts:
                 self._acknowledge(part)
             if request.kind == CONSUME and not request.taken:
-                _check_not_overlooked(dispatcher, parts[0])
+                request.overlooked = parts[0] if _has_overlooked(dispatcher, parts[0]) else None
         self._end(request)
 
     def _end(self, request: _Request) -> None:
@@ -187,6 +189,8 @@ class Pollers(Workload):
     def check(self, machine: Machine, reader: Reader) -> None:
         """Compares every response with the log. Raises: Violation."""
         for request in self._requests.values():
+            if (empty := request.overlooked) is not None:
+                raise Violation(f"a consume of {empty.topic} came back empty, with {empty.pending} waiting on its node")
             taken, logged = request.taken, request.logged
             # The outcome for one of several topics may be unknown, while the messages of another one are returned.
             if taken is not None and taken != logged and not (request.kind == TOPICS and set(taken) <= set(logged)):
@@ -200,13 +204,18 @@ class Pollers(Workload):
         self.done_count = sum(len(request.taken or ()) for request in self._requests.values())
 
     def replayed(self, applied: Applied, operations: Sequence[AnyOperation], views: Views) -> None:
-        for operation, result in unmerged(operations, applied.results):
+        outcomes = list(unmerged(operations, applied.results))
+        for position, (operation, result) in enumerate(outcomes):
             if not isinstance(operation, Pull | LeasePull) or operation.topic not in POLLED:
                 continue
             request = self._request_of(operation)
             consumer = operation.topic, operation.consumer
             if type(operation) in (Pull, LeasePull) and consumer in request.consumers - self._existing:
                 raise Violation(f"entry {applied.index} creates {consumer} again for {request.kind} {request.number}")
+            if request.overlooked is not None and request.overlooked.index == applied.index:
+                later = (each for each, _ in outcomes[position:] if isinstance(each, Append))
+                if any(each.topic == operation.topic for each in later):
+                    request.overlooked = None
             if isinstance(result, Pulled | Leased):
                 messages = views.read_ranges(operation.topic, ranges_of(result))
                 request.logged += [(operation.topic, each.id, each.message) for each in messages]
@@ -220,9 +229,9 @@ class Pollers(Workload):
         return self._by_nonce.get(operation.nonce) or self._requests[operation.lease_ms]
 
 
-def _check_not_overlooked(dispatcher: Dispatcher, empty: Deliveries) -> None:
-    """A consume must not come back empty while its node has messages for it that no pull is about to take."""
+def _has_overlooked(dispatcher: Dispatcher, empty: Deliveries) -> bool:
+    """Whether the node of an empty consume has messages for it that no pull is about to take."""
     consumer = empty.topic, READER
     is_due = consumer in dispatcher._outstanding or consumer in dispatcher._to_wake
-    if any((empty.pending or {}).values()) and not is_due and dispatcher._proposals.views().consumer_exists(*consumer):
-        raise Violation(f"a consume of {empty.topic} came back empty, with {empty.pending} waiting on its node")
+    exists = dispatcher._proposals.views().consumer_exists(*consumer)
+    return any((empty.pending or {}).values()) and not is_due and exists

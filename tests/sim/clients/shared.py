@@ -44,7 +44,7 @@ from falconq_cluster.machine.commands.sqs import DELETE, NO_QUEUE, QueueConfig, 
 from falconq_cluster.machine.machine import Applied, Machine
 from falconq_cluster.machine.stored_settings import BY_KEY, UNFAIR, Quotas, Retention, Retry, TopicSettings
 from falconq_cluster.machine.views.topics import Views
-from falconq_cluster.storage.store import Reader
+from falconq_cluster.storage.store import Reader, StoreClosedError
 from tests.sim.clients.publishers import Clients
 from tests.sim.clients.workload import DEADLINES_MS, Workload, ignore
 from tests.sim.models.shared import SHARED, VISITOR, Sent, SharedModel
@@ -166,6 +166,8 @@ class SharedTopics(Workload):
             error = None if task.cancelled() else task.exception()
             if task.cancelled() or isinstance(error, Crashed) or not task.get_loop().process.is_alive:
                 return
+            if isinstance(error, StoreClosedError):
+                error = FalconQError("unknown_outcome", "the gateway says so while a snapshot replaces the store")
             if error is not None and not isinstance(error, FalconQError):
                 self._world.at(0, partial(self._world.on_error, task.get_loop().process, error))
             else:

@@ -27,6 +27,7 @@ from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.state.state import State
 from falconq_cluster.machine.stored_settings import LEASE_MS_MAX
 from falconq_cluster.machine.transaction import index_of
+from falconq_cluster.storage.store import StoreClosedError
 from tests.sim.clients import workload
 from tests.sim.models.sqs import SqsModel
 from tests.sim.world.nodes import RunningNode
@@ -112,7 +113,10 @@ class SqsClients(workload.Workload):
 
         host = self._any_host()
         views = host.node.node.proposals.views() if isinstance(host.node, RunningNode) else None
-        operation = self._workload.operation(views)
+        try:
+            operation = self._workload.operation(views)
+        except StoreClosedError:  # A snapshot is replacing the store.
+            operation = self._workload.operation(None)
         if isinstance(operation, LeaseEach):
             operation = operation.as_pull(1)  # Only a node's outbox makes one of those.
         self._submit_to(host, operation, then)

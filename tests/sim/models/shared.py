@@ -4,6 +4,7 @@
 - A cancelled message is never delivered.
 - A consumer does not get a message again while it is leased, or after it is settled.
 - An ordered consumer gets the messages of a key and priority in order, and leases a key to one pull at a time.
+  Only a message that its worker has given back may go to another pull while later ones of its key are leased.
 - Every response to a pull shows what the log delivered.
 - In the end each consumer has received each acknowledged message, unless a feature was allowed to remove it.
 """
@@ -71,6 +72,8 @@ class _Consumer:
     leases: dict[Position, _Lease] = field(default_factory=dict)
     settled: set[Position] = field(default_factory=set)
     received: set[bytes] = field(default_factory=set)
+    ranks: dict[Position, int] = field(default_factory=dict)
+    """The order of the first deliveries."""
     last_ids: dict[tuple[str, int], tuple[int, ...]] = field(default_factory=dict)
     """The id of the latest first delivery for each key and priority."""
 
@@ -153,6 +156,7 @@ class SharedModel:
             raise Violation(f"{message} is delivered after it was settled")
         if (lease := consumer.leases.get(position)) is not None and lease.until_ms > applied.elapsed_ms:
             raise Violation(f"{message} is delivered {lease.until_ms - applied.elapsed_ms} ms before its lease ends")
+        consumer.ranks.setdefault(position, len(consumer.ranks))
         if message.key is not None and topic.consumers[result.consumer].config.ordering is Ordering.KEY:
             self._check_key_is_free(applied, topic, consumer, message, result.nonce)
             if not (is_redriven or is_changed or sent.is_delayed or message.message in consumer.received):
@@ -180,8 +184,10 @@ class SharedModel:
     def _check_key_is_free(
         self, applied: Applied, topic: TopicState, consumer: _Consumer, message: DeliveredMessage, nonce: bytes
     ) -> None:
-        for lease in consumer.leases.values():
+        for position, lease in consumer.leases.items():
             other = lease.message
+            if consumer.ranks[position] > consumer.ranks[message.partition, message.offset]:
+                continue
             if other.key == message.key and lease.nonce != nonce and lease.until_ms > applied.elapsed_ms:
                 is_trimmed = topic.partitions[other.partition].levels[other.level].is_trimmed(other.offset)
                 if not is_trimmed:

@@ -54,6 +54,7 @@ class Consumer:
     """The number of messages that were trimmed before the consumer settled them."""
 
     has_trimmed_in_flight: bool = False
+    index_number: int = 0
     """A trimmed message may still hold its key, until the leader or a pull ends its lease."""
 
     def holders(self, key: str | None) -> list[Message]:
@@ -77,6 +78,11 @@ class TenantModel:
         topic = state.topics.get(TENANTS)
         if topic is None:
             return
+        for name, consumer in self._consumers.items():
+            index = topic.consumers[name].key_index
+            if index is not None and index.number != consumer.index_number:
+                consumer.index_number = index.number
+                consumer.owed.clear()  # The turns begin anew with each index.
         for operation, result in zip(operations, applied.results, strict=True):
             if getattr(operation, "topic", "") == TENANTS:
                 try:

@@ -541,8 +541,9 @@ class Model:
                 if isinstance(operation, OpenStream) and held.event_number and held.nonce and not found.row.nonce:
                     held.nonce, held.until_ms = b"", 0
                 continue
+            is_seen = isinstance(operation, OpenStream) and 0 < held.event_number <= operation.acked_number
             if message.is_trimmed or message.is_expired(self._tx.log_time_ms):
-                consumer.lost_count += not message.has_ttl
+                consumer.lost_count += not message.has_ttl and not is_seen
             elif isinstance(operation, LeasePull) and operation.auto_commit:
                 continue  # It must be among the pull's messages; otherwise the next operation misses it.
             elif isinstance(operation, Expire) and topic.state.name in operation.redrives:
@@ -551,7 +552,6 @@ class Model:
                 assert not is_forged, f"{message} was returned to a queue that it has never been in"
                 self._moving[message.body] += 1
             else:
-                is_seen = isinstance(operation, OpenStream) and 0 < held.event_number <= operation.acked_number
                 assert is_seen, f"{message} has vanished from flight"
             del consumer.in_flight[message]
 
