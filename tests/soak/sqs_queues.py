@@ -196,6 +196,11 @@ class QueueAdministration(Actor):
         shown = (await call("GetQueueAttributes", QueueUrl=name, AttributeNames=["All"])).get("Attributes", {})
         settings = [shown.get(each) for each in ("VisibilityTimeout", "Policy", "ApproximateNumberOfMessages")]
         expect("a queue shows its changes", settings, ["77", None, "0"])
+        native, headers = f"/v1/topics/{name}/sqs-queue", self.world.admin
+        changes = {"tags": {"team": "media"}}
+        outcomes.append(await self.world.retry("PUT", native, "queue declared", json=changes, headers=headers))
+        read = await self.world.retry("GET", f"{native}?consistency=linearizable", "linearizable read", headers=headers)
+        expect("the native API shows a queue", read.body.get("tags"), {"team": "media"})
         await call("DeleteQueue", QueueUrl=name, allowed={NO_QUEUE})
         gone = await call("GetQueueUrl", QueueName=name, allowed={NO_QUEUE})
         expect("a deleted queue is not found", gone.get("Code"), NO_QUEUE)
