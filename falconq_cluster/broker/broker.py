@@ -394,6 +394,13 @@ class Broker:
         """Reads one page of the topic's delayed messages on this node."""
         return self._messages.delayed(topic, after, limit)
 
+    async def confirm_absence(self, topic: str) -> None:
+        """Keeps a node that is catching up, as on a new disk, from denying a topic. Raises: not_ready."""
+        if self._proposals.raft.is_serving or self._proposals.topic_config(topic) is not None:
+            return
+        if not await self._waits.fresh():
+            raise FalconQError("not_ready", "this node is catching up, and may not know the topic yet; ask another one")
+
     async def confirm_read(self, deadline_ms: int) -> None:
         """Returns once this node shows everything acknowledged anywhere before the call (P17).
 

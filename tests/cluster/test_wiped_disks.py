@@ -143,3 +143,17 @@ async def test_an_empty_node_that_is_alone_tells_no_stream_that_its_topic_is_gon
     await cluster.readiness(cluster["n3"])
     answer = await http.get(cluster["n3"], "/v1/topics/t/consumers/c/events")
     assert (answer.status, answer.body["code"]) == (503, "not_ready")
+
+
+async def test_a_wiped_node_denies_no_topic_before_it_has_caught_up(make_cluster, http):
+    cluster = make_cluster()
+    cluster.start()
+    await cluster.wait_ready()
+    await http.call("PUT", f"{cluster['n1'].url}/v1/topics/orders")
+    cluster.kill_all()
+    cluster["n1"].wipe()
+    cluster.start("n1")
+    await until("the node listens", lambda: http.ask(cluster["n1"], "/livez"))
+    for path in ("", "/consumers", "/delayed-messages", "/dead-letters", "/schedules"):
+        response = await http.call("GET", f"{cluster['n1'].url}/v1/topics/orders{path}")
+        assert (response.status, response.body["code"]) == (503, "not_ready")

@@ -65,6 +65,8 @@ class Routes(ABC):
         if choice == LINEARIZABLE:
             await self._service.confirm_read(request.deadline_ms)
             _check_token(request)
+        elif request.topic:
+            await self._service.confirm_absence(request.topic)
         if request.operation.has_large_responses:
             self._service.responses.check()
 

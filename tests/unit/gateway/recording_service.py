@@ -296,6 +296,9 @@ class RecordingService(RecordingMessages):
     def end_waits(self) -> None:
         self.is_waiting_over = True
 
+    async def confirm_absence(self, topic: str) -> None:
+        """This node is never behind."""
+
     async def confirm_read(self, deadline_ms: int) -> None:
         self.confirmed_count += 1
 
