@@ -15,7 +15,7 @@ from falconq_cluster.machine.commands.deliver import Leased, Pulled
 from falconq_cluster.machine.commands.imports import ImportOperation
 from falconq_cluster.machine.commands.schedules import RunDueSchedules
 from falconq_cluster.machine.commands.topics import ApplyRetention, ApplyRetentionWithGaps, EraseDeleted, RemoveSettled
-from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format import keys, sqs_messages
 from falconq_cluster.machine.format.pairs import name_of
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.state.directory import family_of
@@ -45,7 +45,16 @@ class MovedRun(Run):
         self.weights = {kind: n for kind, n in self.weights.items() if issubclass(kind, (TopicRequest, *_UPKEEP))}
 
     def run(self):
-        with patch.object(export, "PAGE_ROWS_MAX", self.workload.pick(5, 40, 800)):
+        message_id = sqs_messages.message_id
+
+        def in_any_shard(seed, native_id):
+            """A queue's ids name the group that created it, and that is sometimes the other shard."""
+            return message_id(seed.rpartition(" ")[2], native_id)
+
+        with (
+            patch.object(export, "PAGE_ROWS_MAX", self.workload.pick(5, 40, 800)),
+            patch.object(sqs_messages, "message_id", in_any_shard),
+        ):
             super().run()
         self.replicas.effects += self.pair.effects
 
