@@ -145,7 +145,7 @@ async def test_an_empty_node_that_is_alone_tells_no_stream_that_its_topic_is_gon
     assert (answer.status, answer.body["code"]) == (503, "not_ready")
 
 
-async def test_a_wiped_node_denies_no_topic_before_it_has_caught_up(make_cluster, http):
+async def test_a_wiped_node_denies_no_topic_or_shard_before_it_has_caught_up(make_cluster, http):
     cluster = make_cluster()
     cluster.start()
     await cluster.wait_ready()
@@ -154,6 +154,7 @@ async def test_a_wiped_node_denies_no_topic_before_it_has_caught_up(make_cluster
     cluster["n1"].wipe()
     cluster.start("n1")
     await until("the node listens", lambda: http.ask(cluster["n1"], "/livez"))
-    for path in ("", "/consumers", "/delayed-messages", "/dead-letters", "/schedules"):
-        response = await http.call("GET", f"{cluster['n1'].url}/v1/topics/orders{path}")
+    lists = ("", "/consumers", "/delayed-messages", "/dead-letters", "/schedules")
+    for path in (*(f"/v1/topics/orders{each}" for each in lists), "/v1/shards/shard-1/families"):
+        response = await http.call("GET", cluster["n1"].url + path)
         assert (response.status, response.body["code"]) == (503, "not_ready")

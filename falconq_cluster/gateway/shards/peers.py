@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TypeVar, cast
 
+from falconq_cluster.broker.reads.freshness import unconfirmed
 from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.shards.calls import Call
@@ -70,10 +71,11 @@ class Peers:
         return sorted((each for each in shards if each.state is not ShardState.SPLITTING), key=lambda each: each.name)
 
     def named(self, name: str) -> Shard:
-        """Raises: shard_not_found."""
+        """Raises: shard_not_found, or not_ready while this node is catching up."""
         shard = self._local.directory.shard_named(name)
         if shard is None:
-            raise FalconQError("shard_not_found", f"there is no shard {name!r}; GET /v1/shards lists them")
+            error = FalconQError("shard_not_found", f"there is no shard {name!r}; GET /v1/shards lists them")
+            raise error if self._local.raft.is_serving else unconfirmed(error)
         return shard
 
     def is_own(self, shard: Shard) -> bool:
