@@ -62,9 +62,8 @@ def measure(kinds: Mapping[str, Callable[[Path], Servers]], rounds: int, seconds
                     servers, works = sides[name]
                     servers.prepare(title, seconds)
                     if title == CELERY_WORK:
-                        works[CELERY_SEND](
-                            seconds * fewer
-                        )  # The worker of the last turn may have run more than its share.
+                        # The worker of the last turn may have run more than its share.
+                        works[CELERY_SEND](seconds * fewer)
                     results[name][title].append(servers.measure(works[title], seconds * fewer))
         for name, (servers, _) in sides.items():
             if re.search(only, FAILOVER) and (pause_ms := servers.fail_over()) is not None:

@@ -89,10 +89,8 @@ class Settler:
     ) -> None:
         """Adds the operation's items to the last operation of its kind, if possible, or else proposes it."""
         consumer = "" if isinstance(operation, SettleReceipts) else operation.consumer
-        proposals, key = (
-            self._proposals,
-            (type(operation), operation.topic, consumer, deadline_ms // SHARED_DEADLINE_MS),
-        )
+        key = type(operation), operation.topic, consumer, deadline_ms // SHARED_DEADLINE_MS
+        proposals = self._proposals
         shared = self._latest.get(key)
         if (
             shared is not None

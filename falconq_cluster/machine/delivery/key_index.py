@@ -123,9 +123,9 @@ def open_index(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> K
 def erase_index(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> None:
     """Has the rows of the consumer's key queues erased later (P12)."""
     index = consumer.key_index
-    has_timers = consumer.rates is not None and consumer.rates.first_rest is not None
     if index is None:
         return
+    has_timers = consumer.rates is not None and consumer.rates.first_rest is not None
     # A key stays in its ring until its next turn, even if its messages have left in another way.
     has_turns = tx.state.cluster.version >= STORED_RETRIES_VERSION and any(ring.count for ring in index.rings)
     if index.count or has_timers or has_turns or any(line.queued_count for line in consumer.retries):
