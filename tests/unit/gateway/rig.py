@@ -116,7 +116,7 @@ def only_shard(service: Broker, proposals: Any = None, metrics: Metrics | None =
     proposals = proposals or SimpleNamespace(
         clock=LoopClock(loop),
         limits=BrokerLimits(),
-        raft=SimpleNamespace(leader="n1"),
+        raft=SimpleNamespace(leader="n1", is_serving=True),
         views=lambda: views,
         listen=lambda *_: None,
         freshness=SimpleNamespace(when_fresh=lambda done: done(True)),
