@@ -202,6 +202,9 @@ class _Process:
         await self._watch_until(stop, report)
         await self._stop()
 
+    def _new_tokens(self) -> AccessTokens:
+        return AccessTokens(self._node.proposals, asyncio.get_running_loop(), self._shards.copy_check.catch_up)
+
     def _new_gateway(self, report: NodeReport) -> Gateway:
         settings, monotonic_ms = self._settings, self._clock.monotonic_ms
         gateway = Gateway(
@@ -211,7 +214,7 @@ class _Process:
             metrics=self._metrics,
             limits=self._gateway_limits(),
             pages=page_rules(settings),
-            tokens=AccessTokens(self._node.proposals, asyncio.get_running_loop()),
+            tokens=self._new_tokens(),
             admin_tokens=settings.admin_tokens,
             key_secret=next(iter(settings.sqs_secrets), ""),
             web_tokens=open_web_tokens(settings.web_tokens, self._clock),
@@ -239,7 +242,7 @@ class _Process:
             service=self._service,
             queues=QueueService(proposals, loop),
             access=self._gateway.access,
-            tokens=AccessTokens(proposals, loop),
+            tokens=self._new_tokens(),
             all_shards=partial(queue_names, self._shards.local, self._shards.peers),
             clock=self._clock,
         )

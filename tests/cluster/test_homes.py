@@ -11,7 +11,7 @@ import aiohttp
 import pytest
 
 from tests.cluster.clients import Answer, Http
-from tests.cluster.shards import Shards, started_shards
+from tests.cluster.shards import Shards, running_shards, started_shards
 from tests.cluster.waiting import until
 
 ADMIN = "an-admin-token-that-is-long-enough-for-a-node"
@@ -299,6 +299,32 @@ async def test_a_token_holds_in_every_shard_until_it_is_revoked(shards: Shards) 
     assert (await shards.call(shards.node(), "GET", "/topics", headers=headers)).body == {"topics": ["mine"]}
     assert (await shards.call(shards.node("shard-2"), "DELETE", "/v1/tokens/app")).status == 200
     assert await statuses("mine") == [401] * 3
+
+
+async def test_a_shard_that_has_missed_a_token_does_not_call_it_wrong(tmp_path, http: Http) -> None:
+    async with running_shards(tmp_path, http, 1, 1, admin_token=ADMIN) as shards:
+        await shards.place(mine="shard-1")
+        await publish(shards, "mine")
+        shards.node("shard-1").kill()
+        created = await shards.call(shards.node(), "POST", "/v1/tokens", {"name": "app", "roles": ["publish:mine"]})
+        assert created.headers["FalconQ-Late-Shards"] == "shard-1"
+        shards.node().kill()
+        shards["shard-1"].start()
+        await shards["shard-1"].wait_ready()
+
+        async def status_with(token: str) -> int:
+            node, headers = shards.node("shard-1"), {"Authorization": f"Bearer {token}"}
+            return (await shards.call(node, "POST", "/v1/topics/mine/messages", {"message": 1}, headers=headers)).status
+
+        async def is_accepted() -> bool:
+            status = await status_with(created.body["token"])
+            assert status in (201, 503)
+            return status == 201
+
+        assert await status_with(created.body["token"]) == 503
+        shards["shard-0"].start()
+        await until("the shard has copied the token", is_accepted)
+        assert await asyncio.gather(*(status_with(f"wrong-{number}") for number in range(20))) == [401] * 20
 
 
 async def test_only_an_empty_shard_is_removed_and_its_families_are_placed_anew(shards: Shards) -> None:

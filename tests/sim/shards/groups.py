@@ -227,7 +227,7 @@ class Groups:
             metrics=metrics,
             limits=GatewayLimits(**self._limits),
             pages=page_rules(_defaults()),
-            tokens=AccessTokens(proposals, loop),
+            tokens=AccessTokens(proposals, loop, shards.copy_check.catch_up),
             shards=shards,
             sqs_queues=NativeQueues(QueueService(proposals, loop)),
             admin_tokens=[ADMIN],
