@@ -18,7 +18,7 @@ import os
 import re
 import threading
 from functools import partial
-from itertools import takewhile
+from itertools import count, takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
@@ -37,6 +37,9 @@ if TYPE_CHECKING:
 
 _KEY_SPACE_END = b"\xff" * 32
 """No table covers it, so compacting this range only flushes."""
+
+_MARKER = b"\xff" * 31 + b"\xfe"
+"""No stored key is as high as the keys with this prefix. `LevelStore.compact` says why they are deleted."""
 
 _LEVEL0_SLOWDOWN = 8
 """With this many level-0 tables LevelDB delays each write by 1 ms, and with 12 it blocks them: on the event loop."""
@@ -171,6 +174,8 @@ class LevelStore(_LevelReader):
         self._snapshots: WeakSet[LevelSnapshot] = WeakSet()
         self._working = threading.Lock()
         """Held by every blocking call, so that a close waits for them."""
+        self._is_compacting = False
+        self._marker_numbers = count(2**64 - 1, -1)
 
     @classmethod
     def open(
@@ -227,6 +232,8 @@ class LevelStore(_LevelReader):
             self._working.release()
 
     def write(self, changes: Sequence[Change]) -> None:
+        if self._is_compacting:
+            changes = [*changes, (_MARKER + next(self._marker_numbers).to_bytes(8, "big"), None)]
         self._write(self._source, changes)
 
     def _write(self, database: Any, changes: Sequence[Change]) -> None:
@@ -284,10 +291,19 @@ class LevelStore(_LevelReader):
         return size
 
     def compact(self, start: bytes, stop: bytes) -> None:
-        """Merge the tables of the range, so that deleted data leaves the disk now; LevelDB alone may take long."""
+        """Merges the tables of the range, so that deleted data leaves the disk now; LevelDB alone may take long.
+
+        LevelDB merges level 0 again as long as it has a table that reaches the highest key of the last round. Under
+        heavy writes that never ends, and each round rewrites all of level 1, which nothing drains meanwhile. So each
+        write deletes a marker that is lower than the last one: no later table reaches an earlier table's marker.
+        """
         with self._working:
             self._check_open()
-            self._database.compact_range(start=start, stop=stop)
+            self._is_compacting = True
+            try:
+                self._database.compact_range(start=start, stop=stop)
+            finally:
+                self._is_compacting = False
 
     @property
     def level0_file_count(self) -> int:

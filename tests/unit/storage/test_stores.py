@@ -279,6 +279,25 @@ def test_a_store_counts_the_tables_that_are_not_merged_yet_and_is_behind_from_ei
     store.close()
 
 
+def test_a_compaction_does_not_go_on_as_long_as_tables_arrive(tmp_path: Path) -> None:
+    store = LevelStore.open(str(tmp_path), write_buffer_bytes=1 << 18)
+
+    def write(number: int) -> None:
+        store.write([(b"a", b"first"), (b"m%08d" % number, bytes(1 << 15)), (b"z", b"last")])
+
+    for number in range(300):
+        write(number)
+    with ThreadPoolExecutor(1) as pool:
+        compacting = pool.submit(store.compact, b"m", b"m00000100")
+        while not compacting.done() and number < 3000:
+            write(number := number + 1)
+        compacting.result()
+    assert list(store.scan_keys(*ALL)) == [b"a", *(b"m%08d" % each for each in range(number + 1)), b"z"]
+    # There are two rounds at most, and a last look that finds nothing.
+    assert (tmp_path / "LOG").read_text().count("Manual compaction at level-0") <= 3
+    store.close()
+
+
 class Watched:
     """A database that says when it is closed, and stays in its flush until it may go on."""
 
