@@ -15,6 +15,7 @@ from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.shards import accepting, adoption
 from falconq_cluster.gateway.shards.health import Health
+from falconq_cluster.gateway.shards.importer import BUSY_WAIT_MS
 from falconq_cluster.gateway.shards.pool import Pool
 from falconq_cluster.gateway.shards.pulls import ShardedPull
 from falconq_cluster.gateway.shards.standing import Standing
@@ -26,6 +27,7 @@ from tests.sim.shards import stories
 from tests.sim.shards.groups import Groups
 from tests.sim.shards.restores import Restores
 from tests.sim.world.loop import AsyncWorld
+from tests.sim.world.store import SimStore
 from tests.sim.world.time import Violation
 
 Story = Callable[[Groups], Coroutine[Any, Any, None]]
@@ -77,6 +79,17 @@ def test_an_invariant_holds_with_its_guard_and_fails_without(
 @pytest.mark.parametrize("step", ["expected", "copying", "fenced", "imported"])
 def test_a_move_ends_by_itself_whichever_leader_dies_at_any_step(step: str, victim: str) -> None:
     play(lambda groups: stories.a_leader_dies_during_a_move(groups, step, victim))
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_a_copy_waits_for_a_busy_store_but_not_for_ever_or_in_the_pause(monkeypatch, is_busy: bool) -> None:
+    async def story(groups: Groups) -> None:
+        copy_s, pause_s = await stories.time_a_move(groups)
+        assert (copy_s >= BUSY_WAIT_MS / 1000) == is_busy
+        assert pause_s < BUSY_WAIT_MS / 1000
+
+    monkeypatch.setattr(SimStore, "is_nearly_behind", is_busy)
+    play(story)
 
 
 def restore(seed: int) -> None:

@@ -220,6 +220,24 @@ async def a_leader_dies_during_a_move(groups: Groups, step: str, victim: str) ->
     await ledger.check()
 
 
+async def time_a_move(groups: Groups) -> tuple[float, float]:
+    """Returns the seconds of a move until its fence, and those of its pause."""
+    ledger, loop = Ledger(groups), asyncio.get_running_loop()
+    await groups.form(1, 1)
+    first = groups["shard-0"]
+    await ledger.publish(first.leader(), "shop")
+    began_s = loop.time()
+    asking = begin(groups.insist("POST", "/v1/shards/shard-1/moves", {"families": ["shop"]}))
+    await until(lambda: first.state().directory.moving, step_s=0.0002)
+    fenced_s = loop.time()
+    await until(lambda: not first.state().directory.moving, step_s=0.0002)
+    switched_s = loop.time()
+    await asking
+    assert "shop" in groups["shard-1"].state().topics
+    await ledger.check()
+    return fenced_s - began_s, switched_s - fenced_s
+
+
 async def pulls_name_a_shard_that_hangs(groups: Groups) -> None:
     """Once the shard is known to hang, they take no longer than without it."""
     ledger = Ledger(groups)
