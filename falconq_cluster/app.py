@@ -35,7 +35,6 @@ from falconq_cluster.assembly import (
     page_rules,
     store_opener,
 )
-from falconq_cluster.broker.access import AccessTokens
 from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.broker.sqs_queues import QueueService
@@ -48,6 +47,7 @@ from falconq_cluster.gateway.http.endpoints import Endpoint
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.server import Gateway
 from falconq_cluster.gateway.shards.lists import queue_names
+from falconq_cluster.gateway.shards.tokens import ShardTokens
 from falconq_cluster.node.activity import SAMPLED_EVENTS, Sampler
 from falconq_cluster.node.damage import DamageGuard
 from falconq_cluster.node.disk_space import space_of
@@ -202,8 +202,8 @@ class _Process:
         await self._watch_until(stop, report)
         await self._stop()
 
-    def _new_tokens(self) -> AccessTokens:
-        return AccessTokens(self._node.proposals, asyncio.get_running_loop(), self._shards.copy_check.catch_up)
+    def _new_tokens(self) -> ShardTokens:
+        return ShardTokens(self._node.proposals, asyncio.get_running_loop(), self._shards.local, self._shards.peers)
 
     def _new_gateway(self, report: NodeReport) -> Gateway:
         settings, monotonic_ms = self._settings, self._clock.monotonic_ms

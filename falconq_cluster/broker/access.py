@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 
 from falconq_cluster.broker.api.access import Token, TokenRequest
 from falconq_cluster.broker.proposals.futures import AwaitedProposals
-from falconq_cluster.broker.proposals.pipeline import Proposals
 from falconq_cluster.broker.proposals.waiters import accepted
 from falconq_cluster.machine.commands.access import CreateLimitedToken, CreateToken, RevokeToken
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
@@ -26,20 +24,6 @@ class AccessTokens(AwaitedProposals):
     _now_ms = 0
     _read_ms = 0
     """When `_now_ms` was read."""
-
-    def __init__(
-        self,
-        proposals: Proposals,
-        loop: asyncio.AbstractEventLoop,
-        catch_up_copy: Callable[[], Awaitable[bool]] | None = None,
-    ) -> None:
-        """`catch_up_copy` waits until this shard's copy of the directory is current, and returns whether it is."""
-        super().__init__(proposals, loop)
-        self._catch_up_copy = catch_up_copy
-
-    async def fresh(self) -> bool:
-        """Returns whether this node has learned of all tokens that exist now. Other shards get them from shard 0."""
-        return await super().fresh() and (self._catch_up_copy is None or await self._catch_up_copy())
 
     def tokens(self) -> Mapping[str, Token]:
         """Returns all tokens by name. The result is the same object until a token is created or revoked."""

@@ -14,7 +14,7 @@ from falconq_cluster.gateway.shards.calls import GetFamilies, GetPage
 from falconq_cluster.gateway.shards.health import PROBE_MS
 from falconq_cluster.gateway.shards.peers import Peers
 from falconq_cluster.gateway.shards.pool import Pool
-from falconq_cluster.machine.commands.directory import FIRST, Shard, ShardState
+from falconq_cluster.machine.commands.directory import Shard, ShardState
 from falconq_cluster.machine.state.directory import Directory
 
 PAGE_MS = 4000
@@ -55,38 +55,3 @@ async def kept_copies(local: LocalShard, peers: Peers, home: Shard) -> dict[Fami
     ]
     # Numbers grow with time, so the youngest holder wins.
     return dict({size.family: (size, holder) for size, holder in sorted(found, key=lambda x: x[1].number)}.values())
-
-
-class CopyCheck:
-    """Compares this node's copy of the directory with shard 0.
-
-    Every unknown token causes a check, so one call serves all requests that arrived before it was sent.
-    """
-
-    def __init__(self, local: LocalShard, peers: Peers) -> None:
-        self._local = local
-        self._peers = peers
-        self._lock = asyncio.Lock()
-        self._begun_count = 0
-        self._answered = 0, False
-        """The number of the last check that has ended, and its result."""
-
-    async def catch_up(self) -> bool:
-        """Waits until the copy has all that shard 0 has now, and returns whether it has."""
-        if self._local.is_first or FIRST not in self._local.directory.shards:
-            return True
-        earlier_count = self._begun_count
-        async with self._lock:
-            if self._answered[0] <= earlier_count:
-                self._begun_count += 1
-                self._answered = self._begun_count, await self._check()
-            return self._answered[1]
-
-    async def _check(self) -> bool:
-        local = self._local
-        deadline_ms = local.clock.monotonic_ms() + PROBE_MS
-        try:
-            page = await self._peers.call(self._peers.first(), GetPage(after=local.position), Page, PROBE_MS)
-        except FalconQError:
-            return False
-        return await local.reach(page.last, deadline_ms)

@@ -24,7 +24,6 @@ from falconq_cluster.gateway.shards.accepting import Accepting
 from falconq_cluster.gateway.shards.admin import Admin
 from falconq_cluster.gateway.shards.adoption import Adoption
 from falconq_cluster.gateway.shards.calls import Call, Failure
-from falconq_cluster.gateway.shards.copies import CopyCheck
 from falconq_cluster.gateway.shards.health import Health
 from falconq_cluster.gateway.shards.importer import Importer
 from falconq_cluster.gateway.shards.links import Dialler
@@ -75,7 +74,6 @@ class Shards:
         )
         self.responder = Responder(local, service)
         self.peers = Peers(local, dialler, limits=settings.relay, serve=self.responder.serve)
-        self.copy_check = CopyCheck(local, self.peers)
         self.health = Health(local, self.peers)
         self.placer = Placer(local, self.peers, self.health)
         local.use_homes(self.placer)

@@ -17,7 +17,6 @@ from unittest.mock import patch
 from prometheus_client import CollectorRegistry
 
 from falconq_cluster.assembly import page_rules
-from falconq_cluster.broker.access import AccessTokens
 from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.broker.sqs_queues import QueueService
@@ -28,6 +27,7 @@ from falconq_cluster.gateway.server import Gateway
 from falconq_cluster.gateway.shards import pulls
 from falconq_cluster.gateway.shards.pool import RelayLimits
 from falconq_cluster.gateway.shards.shards import Shards, ShardSettings
+from falconq_cluster.gateway.shards.tokens import ShardTokens
 from falconq_cluster.machine.commands.directory import Member
 from falconq_cluster.machine.events import DirectoryChanged
 from falconq_cluster.machine.state.state import State
@@ -227,7 +227,7 @@ class Groups:
             metrics=metrics,
             limits=GatewayLimits(**self._limits),
             pages=page_rules(_defaults()),
-            tokens=AccessTokens(proposals, loop, shards.copy_check.catch_up),
+            tokens=ShardTokens(proposals, loop, local, shards.peers),
             shards=shards,
             sqs_queues=NativeQueues(QueueService(proposals, loop)),
             admin_tokens=[ADMIN],
