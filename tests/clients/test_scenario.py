@@ -57,8 +57,8 @@ def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module", autouse=True)
-async def streams(cluster: Cluster) -> AsyncIterator[Streams]:
-    """They flow through all the troubles."""
+async def streams(cluster: Cluster, program: Path) -> AsyncIterator[Streams]:
+    """They flow through all the troubles. They start after `program`, which blocks the loop beyond their timeout."""
     node = cluster["n1"]
     assert (await cluster.http.call("PUT", f"{node.url}/v1/topics/{TOPIC}", json={})).status == 201
     flowing = Streams([node.url for node in cluster.nodes.values()])
