@@ -79,6 +79,9 @@ AGES = frozenset(("oldestAgeMs",))
 """They are of the moment of asking, not of an index."""
 AGES_OF_MESSAGES = frozenset(("state", "ahead", "waitsFor", "dueAt", "leaseExpiresAt"))
 """The same of one message, whose lease may end at any moment."""
+RELEASED = ("returned", "visible")
+"""What a consumer and an SQS queue add a message to when its lease ends. That needs no entry, so only the sum with
+`inFlight` is of an index."""
 WHOLE_MAX = 2**53
 OK = 200
 MIN_INDEX = "FalconQ-Min-Index"
@@ -295,11 +298,10 @@ class Fuzzer:
         if other.status_code in TROUBLE or any(one.headers.get(name) != other.headers.get(name) for name in SAME_VIEW):
             return
         self.findings.compared_count += 1
-        if one.status_code != other.status_code or _lasting(one) != _lasting(other):
-            shown = [f"{each.status_code} {each.content[:SHOWN_CHARS_MAX]!r}" for each in (one, other)]
+        if shown := list(differences(*({"status": each.status_code, "body": _lasting(each)} for each in (one, other)))):
             self.findings.note(
                 f"{case.method} {case.path}: two nodes differ at one index",
-                f"{case.as_curl_command()[:SHOWN_CHARS_MAX]} -> {' / '.join(shown)}",
+                f"{case.as_curl_command()[:SHOWN_CHARS_MAX]} -> {'; '.join(shown)[:SHOWN_CHARS_MAX]}",
             )
 
     def _compare_streams(self, case: Request, one: Any, place: int) -> None:
@@ -394,15 +396,33 @@ def _of_known_message(drawn: tuple[Request, tuple[str, str] | None]) -> Request:
     return case
 
 
+def differences(one: Any, other: Any, path: str = "") -> Iterator[str]:
+    """Names each place at which two answers differ, with both values."""
+    if isinstance(one, dict) and isinstance(other, dict) and one.keys() == other.keys():
+        for name in one:
+            yield from differences(one[name], other[name], f"{path}/{name}")
+    elif isinstance(one, list) and isinstance(other, list) and len(one) == len(other):
+        for place, pair in enumerate(zip(one, other, strict=True)):
+            yield from differences(*pair, f"{path}/{place}")
+    elif one != other:
+        yield f"{path}: {one!r} or {other!r}"
+
+
+def lasting(value: Any) -> Any:
+    """Returns a JSON value without what changes while nothing is written."""
+    if isinstance(value, list):
+        return [lasting(part) for part in value]
+    if not isinstance(value, dict):
+        return value
+    ages = AGES | AGES_OF_MESSAGES if "ahead" in value else AGES
+    kept = {name: lasting(part) for name, part in value.items() if name not in ages}
+    for name in RELEASED:
+        if isinstance(kept.get(name), int) and isinstance(kept.get("inFlight"), int):
+            kept[f"inFlight+{name}"] = kept.pop("inFlight") + kept.pop(name)
+    return kept
+
+
 def _lasting(response: Any) -> Any:
-    """What is answered, without what goes on while nothing happens."""
-
-    def lasting(value: Any) -> Any:
-        if isinstance(value, dict):
-            ages = AGES | AGES_OF_MESSAGES if "ahead" in value else AGES
-            return {name: lasting(part) for name, part in value.items() if name not in ages}
-        return [lasting(part) for part in value] if isinstance(value, list) else value
-
     if response.content.startswith(BACKUP):
         return held_by(response.content)
     try:

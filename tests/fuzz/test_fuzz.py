@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from falconq_cluster.raft.snapshots.backup import MAGIC, End, Head, Pairs, _framed
-from tests.fuzz.fuzzer import held_by, messages_of
+from tests.fuzz.fuzzer import differences, held_by, lasting, messages_of
 from tests.fuzz.passes import run_pass
 
 SEED = 4
@@ -24,6 +24,15 @@ async def test_requests_made_from_the_document_are_answered_as_it_says_and_alike
     assert findings.compared_count > 50
     silent = findings.never_succeeded()
     assert not silent, f"no request succeeded of {silent}: tests/fuzz/pools.py has no values for them"
+
+
+def test_a_lease_that_ends_between_two_reads_is_no_difference_but_a_missing_message_is():
+    def page(leased: int, returned: int) -> dict:
+        return lasting({"consumers": [{"consumer": "audit", "inFlight": leased, "returned": returned}]})
+
+    assert not list(differences(page(5, 1), page(2, 4)))
+    assert list(differences(page(5, 1), page(2, 3))) == ["/consumers/0/inFlight+returned: 6 or 5"]
+    assert lasting({"inFlight": 1, "visible": 0}) == lasting({"inFlight": 0, "visible": 1})
 
 
 def test_messages_of_a_stream_are_known_by_their_id_whoever_holds_their_lease():
