@@ -22,6 +22,11 @@ MESSAGE = 1_000_000
 """The usage of one delivery."""
 SLACK_MS = 100
 """A pull comes a little after its delivery is allowed. This much of the delay is made up, to reach the rate."""
+SLACK_MAX = MESSAGE * 3 // 4
+"""The slack stays below one message, so that no period has more deliveries than the rate and the burst.
+
+The last quarter is a margin for the clocks that users see, which differ a little from elapsed time.
+"""
 USAGE_KEPT_MS = 60_000
 """A key's row stays this long after it has drained, so that a busy key's timer is seldom written."""
 RECHECK_MS = 1_000
@@ -34,8 +39,7 @@ def burst_of(rate: Rate) -> int:
 
 
 def _capacity(rate: Rate) -> int:
-    """The slack stays below one message, so that no period has more deliveries than the rate and the burst."""
-    return burst_of(rate) * MESSAGE + min(SLACK_MS * rate.messages * MESSAGE // rate.per_ms, MESSAGE - 1)
+    return burst_of(rate) * MESSAGE + min(SLACK_MS * rate.messages * MESSAGE // rate.per_ms, SLACK_MAX)
 
 
 def _used(rate: Rate, usage: UsageRow, now_ms: int) -> int:

@@ -66,6 +66,18 @@ def test_a_worker_that_wakes_a_little_late_gets_the_rate_and_no_more(setting, ra
     assert all(last_ms - first_ms >= rate.per_ms for first_ms, last_ms in zip(times_ms, times_ms[most:], strict=False))
 
 
+@pytest.mark.parametrize("setting", ["rate", "key_rate"])
+@pytest.mark.parametrize("rate", [Rate(10, 1000), Rate(50, 1000, 5)], ids=str)
+def test_the_limit_holds_by_a_clock_that_differs_by_a_few_milliseconds(setting, rate):
+    """Users see log time, which is drawn to the wall clock and so differs a little from elapsed time."""
+    node, count = limited({"a": 100}, **{setting: rate}), 0
+    end_ms = node.now_ms + rate.per_ms + 3
+    while node.now_ms <= end_ms:
+        count += len(pull(node))
+        node.now_ms += 1
+    assert count == rate.messages + burst_of(rate)
+
+
 def test_an_exhausted_key_delays_no_other_and_both_rates_apply():
     node = limited({"flood": 1000, "b": 1, "c": 5}, rate=Rate(4, 60_000, 4), key_rate=Rate(2, 60_000, 2))
     assert Counter(each.key for each in pull(node)) == {"flood": 2, "b": 1, "c": 1}
