@@ -20,6 +20,8 @@ from tests.cluster.harness import Cluster
 from tests.cluster.ledger import Ledger
 from tests.cluster.processes import node_environment
 from tests.cluster.single import single_node
+from tests.cluster.timed_scenarios import ms_of
+from tests.cluster.waiting import DEADLINE_SECONDS, wait_for
 
 
 def download(url: str, file: Path) -> int:
@@ -96,6 +98,30 @@ async def test_a_file_that_was_cut_off_is_not_restored(
     cluster.start()
     await cluster.wait_ready()
     await cluster.verify(ledger, "t")
+
+
+def test_schedules_and_rates_go_on_from_a_restored_backup(tmp_path):
+    file = tmp_path / "falconq.backup"
+    with single_node(tmp_path) as node, Client(node.url, timeout_s=DEADLINE_SECONDS) as client:
+        client.put_topic("t")
+        client.put_consumer("t", "daily", {"rate": {"messages": 1, "perMs": 86_400_000}})
+        client.put_schedule("t", "tick", "tick", every_ms=1000)
+        hourly = client.put_schedule("t", "hourly", "hourly", every_ms=3_600_000)
+        assert client.pull("t", "daily", wait_ms=20_000)
+        download(f"{node.url}/v1/cluster/backup", file)
+        before = client.schedule("t", "tick").runs["published"]
+        wait_for("the schedule has run since", lambda: client.schedule("t", "tick").runs["published"] > before)
+        node.kill()
+        node.wipe()
+        restored = Cluster.cli("node", "restore", str(file), "--data-dir", str(node.data))
+        assert restored.returncode == 0, restored
+        node.start()
+        assert client.schedule("t", "hourly", fresh=True).next_run_at == hourly.next_run_at
+        wait_for("the schedule runs again", lambda: client.schedule("t", "tick").runs["published"] > before + 1)
+        assert not client.pull("t", "daily")
+        published_count = client.pause_schedule("t", "tick").runs["published"]
+        times_ms = [ms_of(each.header("falconq-scheduled-at")) for each in client.pull("t", "all", count=400)]
+    assert times_ms == [times_ms[0] + 1000 * number for number in range(published_count)]
 
 
 def test_a_backup_shows_its_megabytes_on_a_terminal_and_nowhere_else(tmp_path: Path) -> None:
