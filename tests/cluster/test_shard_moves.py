@@ -122,11 +122,56 @@ async def test_a_drain_empties_a_shard_and_keeps_linked_families_together(cluste
     assert [each.message for each in await client.pull("f1.kept", "reader")] == [1]
 
 
-async def test_a_move_under_load_loses_and_doubles_nothing_although_a_leader_is_killed_at_each_step(cluster, client):
+def restart_with_held_moves(cluster):
     for node in (node for shard in cluster for node in shard.nodes.values()):
         node.kill()
         node.wrapper = held_moves.wrapper(cluster.directory)
         node.start()
+
+
+@asynccontextmanager
+async def held_move(cluster, family, target, step):
+    reached = cluster.directory / f"{step}.reached"
+
+    async def is_reached():
+        return reached.exists()
+
+    (cluster.directory / step).touch()
+    await cluster.run("shard", "move", family, target, "--no-wait")
+    await until(f"the move reaches the step {step}", is_reached)
+    yield
+    reached.unlink()
+
+
+async def test_two_families_leave_one_shard_for_two_others_at_once(tmp_path):
+    homes = {"held": "shard-1", "passing": "shard-2"}
+    async with Http() as http:
+        with sharded(tmp_path, http, **SETTINGS) as shards:
+            await shards.form(1, 1, 1)
+            await shards.place(**dict.fromkeys(homes, "shard-0"))
+            restart_with_held_moves(shards)
+            await asyncio.gather(*(shard.wait_ready() for shard in shards))
+            async with AsyncClient(shards.node().url, timeout_s=DEADLINE_SECONDS) as client:
+
+                async def publish(moment):
+                    for family in homes:
+                        await client.publish(family, [family, moment])
+
+                await publish("before")
+                async with held_move(shards, "held", "shard-1", "before-fence"):
+                    async with held_move(shards, "passing", "shard-2", "copy"):
+                        await publish("during both")
+                    await shards.run("shard", "move", "passing", "shard-2")
+                    await publish("during one")
+                await shards.run("shard", "move", "held", "shard-1")
+                for family, shard in homes.items():
+                    assert (await client.home(family)).shard == shard
+                    pulled = [each.message for each in await client.pull(family, "c", count=10)]
+                    assert pulled == [[family, moment] for moment in ("before", "during both", "during one")]
+
+
+async def test_a_move_under_load_loses_and_doubles_nothing_although_a_leader_is_killed_at_each_step(cluster, client):
+    restart_with_held_moves(cluster)
     for _ in range(4):
         await client.publish_batch("moves.ballast", ["x" * 100_000] * 8)
     sent = []
@@ -136,24 +181,11 @@ async def test_a_move_under_load_loses_and_doubles_nothing_although_a_leader_is_
             sent.append((await client.publish("moves.python", len(sent))).offset)
             await asyncio.sleep(0.05)
 
-    @asynccontextmanager
-    async def held_move(target, step):
-        reached = cluster.directory / f"{step}.reached"
-
-        async def is_reached():
-            return reached.exists()
-
-        (cluster.directory / step).touch()
-        await cluster.run("shard", "move", "moves", target, "--no-wait")
-        await until(f"the move reaches the step {step}", is_reached)
-        yield
-        reached.unlink()
-
     async with judged(cluster, {"moves": "shard-0"}, has_sessions=False) as load:
         publishing = asyncio.create_task(publish())
         await load.progress()
         with load.fault("a move is aborted"):
-            async with held_move("shard-1", "before-fence"):
+            async with held_move(cluster, "moves", "shard-1", "before-fence"):
                 await cluster.run("shard", "move", "moves", "shard-1", "--abort")
         await load.progress()
         assert (await client.home("moves")).shard == "shard-0"
@@ -161,7 +193,7 @@ async def test_a_move_under_load_loses_and_doubles_nothing_although_a_leader_is_
             # A shard is the source in one direction, and the target in the other.
             for victim, target in product(SHARDS if IS_LONG else [SHARDS[index % 2]], SHARDS[::-1]):
                 with load.fault(f"the leader of {victim} is killed at the step {step} of the move to {target}"):
-                    async with held_move(target, step):
+                    async with held_move(cluster, "moves", target, step):
                         await kill_leader(cluster, victim)
                     assert f"is in {target}" in (await cluster.run("shard", "move", "moves", target)).stdout
                 await load.progress()
