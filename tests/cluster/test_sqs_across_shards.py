@@ -8,15 +8,16 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import trustme
+from botocore.exceptions import ClientError
 
 from falconq_cluster.broker.api.response_budget import ResponseBudget
 from falconq_cluster.client import Client
 from falconq_cluster.gateway.shards.links import Dialler, Link
 from falconq_cluster.tls import BUFFER_BYTES, Tls, TlsFiles
 from tests.cluster.processes import SECRET
-from tests.cluster.shards import started_shards
+from tests.cluster.shards import running_shards, started_shards
 from tests.cluster.sqs import INVALID, NO_QUEUE, Queue, refused, sqs_client, sqs_url
-from tests.cluster.waiting import DEADLINE_SECONDS
+from tests.cluster.waiting import DEADLINE_SECONDS, until
 
 ADMIN = "an-admin-token-only-for-these-tests"
 NAMES = ("shard-0", "shard-1", "shard-2")
@@ -41,15 +42,21 @@ def admin(shards):
         yield client
 
 
-def clients_of(shards, admin, name, *roles):
-    keys = admin.create_token(name, roles).keys
-    return [sqs_client(sqs_url(shards.node(each)), keys=(keys.access_key_id, keys.secret_access_key)) for each in NAMES]
+def keys_of(shards, name, *roles):
+    with Client(shards.node().url, token=ADMIN, timeout_s=DEADLINE_SECONDS) as admin:
+        keys = admin.create_token(name, roles).keys
+    return keys.access_key_id, keys.secret_access_key
+
+
+def clients_of(shards, name, *roles):
+    keys = keys_of(shards, name, *roles)
+    return [sqs_client(sqs_url(shards.node(each)), keys=keys) for each in NAMES]
 
 
 @pytest.fixture(scope="module")
-def clients(shards, admin):
+def clients(shards):
     """One client for each shard."""
-    return clients_of(shards, admin, "owner", "admin")
+    return clients_of(shards, "owner", "admin")
 
 
 def home(queue):
@@ -150,7 +157,7 @@ def test_a_move_task_gets_its_destination_into_its_shard(clients):
 
 def test_the_home_checks_roles_and_revocations(shards, admin, clients):
     mine, theirs = Queue(clients[0], "mine"), Queue(clients[0], "theirs")
-    limited = clients_of(shards, admin, "limited", "publish:mine")
+    limited = clients_of(shards, "limited", "publish:mine")
     for client in limited:
         client.send_message(QueueUrl=mine.url, MessageBody="m")
         assert len(client.list_queues()["QueueUrls"]) == 1
@@ -193,3 +200,28 @@ async def test_the_shard_address_needs_a_certificate_the_secret_and_the_right_sh
         with pytest.raises(OSError, match=reason):
             await connect(**mistake)
     await asyncio.sleep(0)
+
+
+async def test_a_shard_that_has_missed_a_token_does_not_call_its_key_unknown(tmp_path, http):
+    async with running_shards(tmp_path, http, 1, 1, has_sqs=True, admin_token=ADMIN) as shards:
+        await shards.place(mine="shard-1")
+        queue = Queue(sqs_client(sqs_url(shards.node()), keys=keys_of(shards, "owner", "admin")), "mine")
+        shards.node("shard-1").kill()
+        keys = keys_of(shards, "app", "publish:mine")
+        shards.node().kill()
+        shards["shard-1"].start()
+        await shards["shard-1"].wait_ready()
+        sqs = sqs_client(sqs_url(shards.node("shard-1")), keys=keys)
+
+        async def is_accepted():
+            try:
+                await asyncio.to_thread(sqs.send_message, QueueUrl=queue.url, MessageBody="m")
+            except ClientError as error:
+                if error.response["Error"]["Code"] != "ServiceUnavailable":
+                    raise
+                return False
+            return True
+
+        assert not await is_accepted()
+        shards["shard-0"].start()
+        await until("the shard has copied the token", is_accepted)
