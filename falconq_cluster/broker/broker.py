@@ -149,7 +149,7 @@ class Broker:
 
     async def _leases_of_first_try(self, request: PullRequest) -> Deliveries | None:
         await self.confirm_read(request.deadline_ms)
-        operation = retried_pulls.extension(self._proposals, request)
+        operation = retried_pulls.settlement(self._proposals, request)
         if operation is None:
             return None
         outcome = await self._waits.outcome(operation, request.deadline_ms)

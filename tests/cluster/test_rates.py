@@ -13,10 +13,11 @@ from falconq_cluster.client import Client, NewMessage
 from falconq_cluster.client.errors import BadRequest, UnknownField
 from tests.cluster.clients import Http
 from tests.cluster.harness import Cluster
+from tests.cluster.relay import cut_at, relay
 from tests.cluster.single import single_node
 from tests.cluster.sqs import Queue, sqs_address, sqs_client, sqs_url
 from tests.cluster.timed_scenarios import limited_deliveries, most_within, ms_of
-from tests.cluster.waiting import stays, wait_for
+from tests.cluster.waiting import DEADLINE_SECONDS, stays, wait_for
 
 DAILY = {"messages": 1, "perMs": 86_400_000}
 QUICK = {"messages": 10, "perMs": 1000}
@@ -79,6 +80,25 @@ def test_an_exhausted_key_delays_no_other(client):
     assert (key.partition_key, key.waiting, key.waits_for) == ("flood", 498, "key_rate")
     client.put_consumer("keyed", "c", {"ratePerKey": QUICK})
     assert [bodies(client.pull("keyed", "c", count=10, wait_ms=20_000)) for _ in range(3)] == [[2], [3], [4]]
+
+
+@pytest.mark.parametrize("setting", ["rate", "ratePerKey"])
+@pytest.mark.parametrize(("burst", "received"), [(1, []), (2, ["a"])])
+def test_the_retry_of_a_pull_whose_response_was_lost_counts_against_the_rate(node, client, setting, burst, received):
+    topic = f"lost-{setting}-{burst}"
+    client.publish_batch(topic, ["a", "b"])
+    client.put_consumer(topic, "c", {setting: DAILY | {"burst": burst}, "leaseMs": 600_000})
+    with relay(node.http_port) as proxy, Client(proxy.url, timeout_s=DEADLINE_SECONDS) as behind:
+        proxy.actions.append(cut_at(b"expiresAt"))
+        messages = list(behind.pull(topic, "c"))
+        assert b"Pull-Retry" in proxy.heads[1]
+    assert bodies(messages) == received
+    assert not client.pull(topic, "c")
+    client.put_consumer(topic, "c", {setting: None})
+    while len(messages) < 2:
+        [message] = client.pull(topic, "c", wait_ms=20_000)
+        messages.append(message)
+    assert sorted((each.message, each.delivery_count) for each in messages) == [("a", 1), ("b", 1)]
 
 
 def test_consume_and_streams_keep_the_rate(client):

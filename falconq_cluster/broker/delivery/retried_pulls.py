@@ -5,6 +5,9 @@ nothing more is stored. The id is hashed, because a lease id shows its nonce and
 
 The node first learns of everything that is committed, and then extends what it finds, so that the client has a whole
 lease time. A first try that is committed even later is not found; its leases expire, as they would without an id.
+
+A delivery rate counted the first try at its own time, so handing out its messages later could exceed the rate. The node
+therefore releases the leases of a consumer with a rate, and the retry goes on as an ordinary pull.
 """
 
 from __future__ import annotations
@@ -29,14 +32,18 @@ def nonce_of(pull_id: str) -> bytes:
     return blake2b(pull_id.encode(), digest_size=NONCE_BYTES).digest()
 
 
-def extension(proposals: Proposals, request: PullRequest) -> Settle | None:
-    """Returns the operation that renews the leases of the first try, or None if it has none."""
+def settlement(proposals: Proposals, request: PullRequest) -> Settle | None:
+    """Returns the operation that renews or releases the leases of the first try, or None if it has none."""
     held = _held(proposals, request)
     if not held:
         return None
     topic = proposals.views().state.topics[request.topic]
-    lease_ms = request.lease_ms or lease_ms_of(topic, topic.consumers[request.consumer])
-    items = [SettleItem(SettleKind.EXTEND, each.partition, each.offset, each.row.nonce, lease_ms) for each in held]
+    consumer = topic.consumers[request.consumer]
+    if consumer.rates is None:
+        kind, duration_ms = SettleKind.EXTEND, request.lease_ms or lease_ms_of(topic, consumer)
+    else:
+        kind, duration_ms = SettleKind.RELEASE, 0
+    items = [SettleItem(kind, each.partition, each.offset, each.row.nonce, duration_ms) for each in held]
     return Settle(NO_DEADLINE, request.topic, request.consumer, items)
 
 
