@@ -73,11 +73,23 @@ class Story:
         assert found == [("hopeless", True)], f"{self.name} has the dead letters {dead}"
 
 
-async def play(stories: Sequence[Story], cluster: Cluster, trouble: AbstractAsyncContextManager[None]) -> None:
-    """All clients publish and work at once when the trouble begins, and it lasts until they are through."""
+async def play(
+    stories: Sequence[Story], cluster: Cluster, trouble: AbstractAsyncContextManager[None], *, holds_workers: bool
+) -> None:
+    """All clients publish and work at once when the trouble begins, and it lasts until they are through.
+
+    With `holds_workers`, no worker starts before the trouble has set in, since their work could avert it.
+    """
+    has_set_in = asyncio.Event()
+
+    async def work(story: Story) -> None:
+        if holds_workers:
+            await has_set_in.wait()
+        await story.way.work(story.topic, story.done)
+
     await asyncio.gather(*(story.way.publish(story.topic, EARLY) for story in stories))
     publishing = [asyncio.create_task(story.way.publish(story.topic, JOBS)) for story in stories]
-    working = [asyncio.create_task(story.way.work(story.topic, story.done)) for story in stories]
+    working = [asyncio.create_task(work(story)) for story in stories]
 
     async def all_are_over() -> bool:
         for worker in working:
@@ -87,6 +99,7 @@ async def play(stories: Sequence[Story], cluster: Cluster, trouble: AbstractAsyn
 
     try:
         async with asyncio.timeout(DEADLINE_SECONDS), trouble:
+            has_set_in.set()
             await asyncio.gather(*publishing)
             await until("all jobs are done", all_are_over)
     except TimeoutError as error:

@@ -26,6 +26,7 @@ from tests.cluster.clients import Http
 from tests.cluster.harness import Cluster
 from tests.cluster.pages import example
 from tests.cluster.processes import Node
+from tests.cluster.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -100,10 +101,14 @@ async def is_slow(cluster: Cluster, leader: Node) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def takes_no_more(cluster: Cluster, _: Node) -> AsyncIterator[None]:
-    """The topics are full, until jobs are done."""
+    """The topics are full and refuse publishes, until jobs are done."""
+
+    async def has_refused() -> bool:
+        told = [await cluster.http.get(node, "/metrics") for node in cluster.running]
+        return any(re.search(r'falconq_http_requests_total\{.*status="429"', each.body["text"]) for each in told)
+
+    await until("a publish is refused", has_refused)
     yield
-    told = [await cluster.http.get(node, "/metrics") for node in cluster.running]
-    assert any(re.search(r'falconq_http_requests_total\{.*status="429"', each.body["text"]) for each in told)
 
 
 @pytest.mark.parametrize(
@@ -128,7 +133,7 @@ async def test_each_job_is_stored_once_and_done_through_any_client_while_the_lea
     for story in stories:
         body = {"maxDeliveries": 0, **settings}
         assert (await cluster.http.call("PUT", f"{leader.url}/v1/topics/{story.topic}", json=body)).status == 201
-    await play(stories, cluster, trouble(cluster, leader))
+    await play(stories, cluster, trouble(cluster, leader), holds_workers=trouble is takes_no_more)
 
 
 async def test_the_program_in_go_does_what_its_page_says_though_a_node_is_gone(
