@@ -217,7 +217,8 @@ PULL_ID = Text(
 )
 PULL_RETRY = Choice(
     name="Pull-Retry",
-    text="`true` if an earlier try with this `Pull-Id` got no response: the leases of that try are returned, renewed.",
+    text="`true` if an earlier try with this `Pull-Id` got no response: the leases of that try are returned, renewed. "
+    "A consumer with a delivery rate releases them and pulls anew.",
     choices=("false", "true"),
 )
 PREFER = Text(
