@@ -32,7 +32,7 @@ from falconq_cluster.gateway.http.endpoints import Endpoint, EndpointRouter, wit
 from falconq_cluster.gateway.http.gate import LoadGate
 from falconq_cluster.gateway.http.heads import HEADERS_MAX, Head, Heads
 from falconq_cluster.gateway.http.lane import Lane, LaneConnection, LaneRequest
-from falconq_cluster.gateway.http.listener import ClientListener
+from falconq_cluster.gateway.http.listener import HANDSHAKE_SECONDS, ClientListener
 from falconq_cluster.gateway.http.origins import Origins, PageRules
 from falconq_cluster.gateway.http.request_budget import SMALL_BYTES, RequestBudget
 from falconq_cluster.gateway.http.routing import Request, Response, Router
@@ -184,7 +184,8 @@ class Gateway:
 
     async def start_for_shards(self, address: Address) -> Address:
         """Serves the nodes of all shards at this address. Raises: OSError."""
-        return await self._listen(address, self.shard_connection, self._shards.server_tls)
+        handshake_seconds = self._shards.port.handshake_timeout_ms / 1000
+        return await self._listen(address, self.shard_connection, self._shards.server_tls, handshake_seconds)
 
     def shard_connection(self) -> asyncio.Protocol:
         """Creates the handler of a new connection to the shard address."""
@@ -192,9 +193,13 @@ class Gateway:
         return self._shared_server().connection_of(partial(ShardConnection, lanes=lanes, port=self._shards.port))
 
     async def _listen(
-        self, address: Address, make_protocol: Callable[[], asyncio.Protocol], tls: Callable[[], SSLContext] | None
+        self,
+        address: Address,
+        make_protocol: Callable[[], asyncio.Protocol],
+        tls: Callable[[], SSLContext] | None,
+        handshake_seconds: float = HANDSHAKE_SECONDS,
     ) -> Address:
-        listener = ClientListener(make_protocol, tls)
+        listener = ClientListener(make_protocol, tls, handshake_seconds)
         await listener.open(address.host, address.port)
         self._listeners.append(listener)
         return Address(address.host, listener.port)

@@ -6,7 +6,7 @@ import asyncio
 import json
 import ssl
 import warnings
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 
 import pytest
 import trustme
@@ -15,10 +15,11 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
 from falconq_cluster.client import Client
+from falconq_cluster.gateway.http.listener import HANDSHAKE_SECONDS
 from tests.cluster.memory import MB, Crowd, Memory, first_bytes, memory_cap, unsent_bytes
 from tests.cluster.processes import Node, free_ports
 from tests.cluster.shards import running_shards
-from tests.cluster.waiting import DEADLINE_SECONDS
+from tests.cluster.waiting import DEADLINE_SECONDS, stays
 
 ADMIN = "an-admin-token-only-for-these-tests"
 GIB = 1 << 30
@@ -188,6 +189,20 @@ async def test_a_node_that_relays_for_clients_that_do_not_read_stays_bounded(tmp
                 check_growth(memory, UNREAD_GROWTH_MAX, unsent_bytes(relay.http_port))
             assert {"200"} <= statuses(responses) <= {"200", "429"}
             work_once(client, WIDE)
+
+
+async def test_the_shard_address_waits_for_a_tls_handshake_as_long_as_it_is_set_to(tmp_path, http):
+    ca_file, pair = certificate(tmp_path, "n1")
+    files = {"raft_cert_file": pair, "raft_key_file": pair, "raft_ca_file": ca_file}
+    async with running_shards(tmp_path, http, 1, **files, handshake_timeout_ms=600_000) as shards:
+        host, port = shards.node("shard-0").settings["shard_address"].split(":")
+        reader, writer = await asyncio.open_connection(host, port)
+
+        async def is_open():
+            return not reader.at_eof() and reader.exception() is None
+
+        with closing(writer):
+            await stays("the silent connection is open", is_open, seconds=HANDSHAKE_SECONDS + 1)
 
 
 async def test_strangers_on_the_ports_between_nodes_cost_little(make_cluster):

@@ -41,11 +41,15 @@ class ClientListener:
     """
 
     def __init__(
-        self, make_protocol: Callable[[], asyncio.Protocol], tls: Callable[[], ssl.SSLContext] | None = None
+        self,
+        make_protocol: Callable[[], asyncio.Protocol],
+        tls: Callable[[], ssl.SSLContext] | None = None,
+        handshake_seconds: float = HANDSHAKE_SECONDS,
     ) -> None:
         """`tls` is called for each connection. Without it, connections are not encrypted."""
         self._make_protocol = make_protocol
         self._tls = tls
+        self._handshake_seconds = handshake_seconds
         self._decrypted = memoryview(bytearray(0 if tls is None else BUFFER_BYTES))
         self._sockets: list[socket.socket] = []
         self._handshakes: set[asyncio.Task[None]] = set()
@@ -130,7 +134,7 @@ class ClientListener:
                     lambda: TlsReadBuffer(self._make_protocol(), self._decrypted),
                     accepted,
                     ssl=self._tls(),
-                    ssl_handshake_timeout=HANDSHAKE_SECONDS,
+                    ssl_handshake_timeout=self._handshake_seconds,
                     ssl_shutdown_timeout=SHUTDOWN_SECONDS,
                 )
         except OSError as error:
