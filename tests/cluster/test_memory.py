@@ -130,7 +130,7 @@ async def test_sqs_requests_that_only_name_a_key_share_the_request_budget(tmp_pa
         request, memory = served.sqs_request(bytes(8 * MB), roles=["publish"], secret="wrong"), Memory(served.node)
         clients = await crowd.send(served.sqs_port, request[:-1], 60)
         work_once(served.client, WIDE)
-        check_growth(memory, REQUESTS_GROWTH_MAX)
+        check_growth(memory, 150 * MB)
         assert b"RequestThrottled" in (await first_bytes(clients[:1]))[0]
 
 

@@ -27,6 +27,8 @@ WITHOUT_BODY = (204, 304)
 """Responses with these statuses have neither a body nor a Content-Length (RFC 9110, section 8.6)."""
 BODY_REFUSED = (408, 413)
 EVENT_STREAM = "text/event-stream"
+PART_BYTES_MIN = 4096
+"""Smaller reads of a body are merged, because each part costs memory that the request budget does not see."""
 PHRASES = {status.value: status.phrase for status in HTTPStatus}
 
 
@@ -95,15 +97,20 @@ class AiohttpRequest(Request):
             connection.body_timeout = None
 
     async def _read(self) -> bytes:
-        data = bytearray()
+        """Keeps the body in parts, because buffers that grow side by side leave gaps of twice their size."""
+        parts, size = [b""], 0
         try:
             while chunk := await self._request.content.readany():
-                data += chunk
-                self._check_size(len(data))
+                size += len(chunk)
+                self._check_size(size)
+                if len(parts[-1]) < PART_BYTES_MIN:
+                    parts[-1] += chunk
+                else:
+                    parts.append(chunk)
                 del chunk
-            return bytes(data)
+            return b"".join(parts)
         finally:
-            data.clear()  # The traceback of an error would keep it.
+            parts.clear()  # The traceback of an error would keep it.
 
     def _check_size(self, size: int) -> None:
         if size > self._body_bytes_max:
