@@ -218,7 +218,7 @@ PULL_ID = Text(
 PULL_RETRY = Choice(
     name="Pull-Retry",
     text="`true` if an earlier try with this `Pull-Id` got no response: the leases of that try are returned, renewed. "
-    "A consumer with a delivery rate releases them and pulls anew.",
+    "If the consumer has a delivery rate, they are released instead, and the retry is a new pull.",
     choices=("false", "true"),
 )
 PREFER = Text(
