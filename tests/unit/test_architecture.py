@@ -109,7 +109,9 @@ MACHINE_MAY_IMPORT = frozenset(
         "zlib",
     ]
 ) | {"msgspec", PACKAGE}
-NOT_IN_MACHINE = frozenset(("hash", "id", "open", "input", "eval", "exec"))
+MACHINE_MAY_IMPORT_OF_OURS = frozenset(("errors", "__version__", "storage.store"))
+"""Any other module outside `machine/` could hand it a clock, a setting or a file, which differ between nodes."""
+NOT_IN_MACHINE = frozenset(("hash", "id", "open", "input", "eval", "exec", "__import__"))
 CALLBACK_LAYERS = ("machine", "storage", "broker", "raft")
 MAY_AWAIT = (
     "broker/broker",
@@ -172,7 +174,7 @@ def _imports_of(path: Path) -> Iterator[str]:
     for node in ast.walk(tree_of(path)):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
-        elif isinstance(node, ast.ImportFrom) and node.module is not None:
+        elif isinstance(node, ast.ImportFrom):
             assert node.level == 0, f"{path}: imports are absolute"
             yield node.module
             yield from (f"{node.module}.{alias.name}" for alias in node.names if node.module == PACKAGE)
@@ -240,10 +242,15 @@ def test_each_library_has_its_place(path: Path) -> None:
 
 @by_part
 def test_the_machine_is_pure(path: Path) -> None:
-    if not part_of(path).startswith("machine/"):
+    """The same rules hold for the modules that the machine imports, so nothing reaches it through them."""
+    part = part_of(path)
+    if not part.startswith("machine/") and part.replace("/", ".") not in MACHINE_MAY_IMPORT_OF_OURS:
         return
     for name in imports_of(path):
-        assert name.split(".")[0] in MACHINE_MAY_IMPORT, f"{path.name} imports {name}"
+        library, _, module = name.partition(".")
+        assert library in MACHINE_MAY_IMPORT, f"{path.name} imports {name}"
+        if library == PACKAGE and module and module.partition(".")[0] != "machine":
+            assert module in MACHINE_MAY_IMPORT_OF_OURS, f"{path.name} imports {name}"
     for node in ast.walk(tree_of(path)):
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
             assert node.func.id not in NOT_IN_MACHINE, f"{path.name}:{node.lineno} calls {node.func.id}"
