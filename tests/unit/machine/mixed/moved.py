@@ -1,4 +1,7 @@
-"""A run whose topics have a twin that keeps moving between two shards. Both must give the same results."""
+"""A run whose topics have a twin that keeps moving between two shards. Both must give the same results.
+
+A result shows only the rows that some operation happens to read, so each finished copy is also compared row by row.
+"""
 
 from __future__ import annotations
 
@@ -12,12 +15,13 @@ from falconq_cluster.machine.commands.append import ReleaseScheduled
 from falconq_cluster.machine.commands.base import Refused, TopicRequest
 from falconq_cluster.machine.commands.consumers import Expire
 from falconq_cluster.machine.commands.deliver import Leased, Pulled
-from falconq_cluster.machine.commands.imports import ImportOperation
+from falconq_cluster.machine.commands.imports import FinishImport, ImportOperation
 from falconq_cluster.machine.commands.schedules import RunDueSchedules
 from falconq_cluster.machine.commands.topics import ApplyRetention, ApplyRetentionWithGaps, EraseDeleted, RemoveSettled
 from falconq_cluster.machine.format import keys, sqs_messages
-from falconq_cluster.machine.format.pairs import name_of
+from falconq_cluster.machine.format.pairs import KINDS, name_of
 from falconq_cluster.machine.limits import MachineLimits
+from falconq_cluster.machine.operations.imports.translation import translated_pair
 from falconq_cluster.machine.state.directory import family_of
 from falconq_cluster.machine.state.invariants import broken
 from falconq_cluster.machine.versions import LATEST_VERSION
@@ -32,6 +36,53 @@ OF_MOVES = get_args(ImportOperation)
 """These operations need a second shard, so only this run makes them."""
 _UPKEEP = Expire, ApplyRetention, RemoveSettled, ReleaseScheduled, EraseDeleted, RunDueSchedules
 FAMILIES = sorted({family_of(name, 0) for name in (*TOPICS, "failed", "billing")})
+_OF_SHARDS = {
+    *(keys.META, keys.CLUSTER, keys.ORIGIN, keys.TOKEN, keys.DIRECTORY, keys.DIRECTORY_COPY),
+    *(keys.ARRIVAL, keys.PAUSE, keys.IMPORTS),
+}
+"""These tables stay with their shard. Every other table must move, so a new one is compared without being listed."""
+MOVED_TABLES = sorted(name for prefix, (name, _) in KINDS.items() if prefix not in {*_OF_SHARDS, keys.PARKED})
+"""A run counts the copies that had rows of each among its effects. Parked rows exist only during a copy."""
+
+
+class ComparedPair(ShardPair):
+    """A pair of shards that requires each finished copy to have exactly the rows of its source."""
+
+    def _propose(self, operation):
+        staging = self.other.machine.state.imports.staging
+        super()._propose(operation)
+        if isinstance(operation, FinishImport):
+            expected, copied = _rows_of_topics(self.home, staging.shift_ms), _rows_of_topics(self.other, 0)
+            differing = {key for _, key, _ in expected ^ copied}
+            assert not differing, f"the copy differs from its source in: {', '.join(map(name_of, sorted(differing)))}"
+            self.effects.update({KINDS[key[:1]][0] for _, key, _ in expected})
+
+
+def _rows_of_topics(node, shift_ms):
+    """Returns (topic name, key, value) of each row of the node's topics, without the numbers that a move changes."""
+    state = node.machine.state
+    names = {topic.number: name for name, topic in state.topics.items()}
+    erased = {deletion.topic for deletion in state.deletions.values()}
+    found = {(name, keys.topic_key(name), None) for name in state.topics if node.store.get(keys.topic_key(name))}
+    for key, value in node.everything():
+        if key[:1] == keys.DUE:
+            waiting = keys.read_due_key(key)
+            if node.store.get(keys.delayed_key(waiting)) is None:
+                continue  # An erasure leaves a due key that was already reached to the release, so it need not move.
+            number, row = waiting.topic, (keys.due_key(waiting._replace(topic=0)), value)
+        elif key[:1] == keys.DELETION:
+            deletion = state.deletions[keys.read_deletion_key(key)]
+            what = deletion.consumer, deletion.generation, keys.with_topic_number(deletion.purged_to, 0)
+            number, row = deletion.topic, (keys.DELETION, what)
+        elif key[:1] in _OF_SHARDS or key[:1] == keys.TOPIC:
+            continue
+        else:
+            number = keys.read_topic_number(key)
+            assert number in names or number in erased, f"{name_of(key)} belongs to no topic, and not to the shard"
+            row = translated_pair(key, value, 0, shift_ms)
+        if number in names:
+            found.add((names[number], *row))
+    return found
 
 
 class MovedRun(Run):
@@ -41,7 +92,7 @@ class MovedRun(Run):
         self.node.limits = self.replicas.twin.limits = MachineLimits()
         self.node.reload()
         self.replicas.twin.reload()
-        self.pair = ShardPair(FAMILIES)
+        self.pair = ComparedPair(FAMILIES)
         self.weights = {kind: n for kind, n in self.weights.items() if issubclass(kind, (TopicRequest, *_UPKEEP))}
 
     def run(self):
