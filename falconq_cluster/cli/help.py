@@ -2,12 +2,16 @@
 
 A command's docstring is its help. The first line appears in the list of commands, and the lines after `Examples:` are
 printed as they are. Typer's own format shows Python types as placeholders, and differs between its releases.
+
+Typer's types of parameters are internal, so a placeholder comes from the option's `metavar` or from our own annotation.
+tests/unit/test_help.py lists the names of Typer that may be used.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from pathlib import Path
+from typing import Any, TypeVar, get_args, get_type_hints
 
 import typer
 from typer.core import TyperCommand, TyperGroup
@@ -34,7 +38,7 @@ ALIASES = {
     "dead-letters": ("dlq",),
 }
 """An alias stands for the first of its commands that the group has."""
-_PLACEHOLDERS = {"int": "N", "float": "N", "path": "PATH", "file": "FILE", "directory": "DIR"}
+_PLACEHOLDERS: dict[object, str] = {int: "N", float: "N", Path: "FILE"}
 _COLUMN_MAX = 34
 
 
@@ -107,11 +111,13 @@ def _sections(command: Any, ctx: Any) -> dict[str, list[tuple[str, str]]]:
     sections: dict[str, list[tuple[str, str]]] = {}
     for name, each in getattr(command, "commands", {}).items():
         sections.setdefault(_panel(each, "Commands"), []).append((name, each.help.partition("\n")[0]))
+    annotations = get_type_hints(command.callback) if command.callback else {}
     for each in _visible(command, ctx):
         if each.param_type_name == "argument":
-            sections.setdefault("Arguments", []).append((_placeholder(each), _description(each)))
+            sections.setdefault("Arguments", []).append((_name(each), _description(each)))
         else:
-            sections.setdefault(_panel(each, "Options"), []).append((_spelling(each), _description(each)))
+            spelling = _spelling(each, annotations.get(each.name))
+            sections.setdefault(_panel(each, "Options"), []).append((spelling, _description(each)))
     return sections
 
 
@@ -125,21 +131,25 @@ def _panel(item: Any, default: str) -> str:
     return panel if isinstance(panel, str) else default
 
 
-def _placeholder(parameter: Any) -> str:
-    if parameter.metavar or parameter.param_type_name == "argument":
-        return str(parameter.metavar or parameter.name.upper())
-    return next((word for kind, word in _PLACEHOLDERS.items() if parameter.type.name.startswith(kind)), "TEXT")
+def _name(argument: Any) -> str:
+    return str(argument.metavar or argument.name.upper())
+
+
+def _placeholder(annotation: object) -> str:
+    """Returns the word for a value of this type, which may be optional or repeated."""
+    kinds = get_args(annotation)
+    return _placeholder(kinds[0]) if kinds else _PLACEHOLDERS.get(annotation, "TEXT")
 
 
 def _usage(argument: Any) -> str:
-    word = _placeholder(argument) + ("..." if argument.nargs == -1 else "")
+    word = _name(argument) + ("..." if argument.nargs == -1 else "")
     return word if argument.required else f"[{word}]"
 
 
-def _spelling(option: Any) -> str:
+def _spelling(option: Any, annotation: object) -> str:
     names = ", ".join(sorted(option.opts, key=len) + option.secondary_opts)
     indented = f"    {names}" if names.startswith("--") else names
-    return indented if option.is_flag else f"{indented} {_placeholder(option)}"
+    return indented if option.is_flag else f"{indented} {option.metavar or _placeholder(annotation)}"
 
 
 def _description(parameter: Any) -> str:

@@ -59,12 +59,12 @@ def _load(name: str) -> Any:
     heading = _HEADINGS[name]
     module, attribute = COMMANDS[heading][name]
     command = getattr(import_module(f".{module}", __package__), attribute)
-    parent = App()
+    parent = App(callback=lambda: None, add_completion=False)  # With a callback, even one command makes a group.
     if isinstance(command, App):
         parent.add_typer(command, name=name, rich_help_panel=heading)
     else:
         parent.command(name, rich_help_panel=heading)(command)
-    return typer.main.get_group(parent).commands[name]
+    return cast(Group, typer.main.get_command(parent)).commands[name]
 
 
 class _Commands(Mapping[str, Any]):

@@ -59,12 +59,10 @@ def main() -> None:
     app = application()
     if not _is_read_by_programs():
         app()
-    usage_error = typer.BadParameter.__mro__[1]
-    assert issubclass(usage_error, Exception)
     try:
         sys.exit(app(standalone_mode=False) or 0)
-    except usage_error as error:
-        exited = _refuse_start(str(error), node=_raw_setting("node_id", None) or "n1", code=EXIT_USAGE)
+    except typer.TyperException as error:
+        exited = _refuse_start(error.format_message(), node=_raw_setting("node_id", None) or "n1", code=EXIT_USAGE)
         sys.exit(exited.exit_code)
 
 

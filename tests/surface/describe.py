@@ -10,8 +10,9 @@ import importlib
 import inspect
 import json
 import re
+from enum import EnumType
 from pathlib import Path
-from typing import Any, Literal, get_args, get_origin
+from typing import Annotated, Any, Literal, get_args, get_origin, get_type_hints
 
 import typer
 from prometheus_client import CollectorRegistry
@@ -55,6 +56,7 @@ def commands(command: Any, name: str) -> dict[str, Any]:
     parameters = {}
     arguments = [each for each in command.params if each.param_type_name == "argument"]
     for each in command.params:
+        kind, declared = _declaration(command.callback, each.name)
         spellings = [f"argument {arguments.index(each) + 1}"] if each in arguments else each.opts + each.secondary_opts
         described = {
             "required": each.required,
@@ -62,9 +64,9 @@ def commands(command: Any, name: str) -> dict[str, Any]:
             "repeats": each.multiple or each.nargs == -1,
             "variable": each.envvar,
             "default": each.default if isinstance(each.default, PLAIN) else None,
-            "enum": [str(choice) for choice in getattr(each.type, "choices", ())] or None,
-            "minimum": getattr(each.type, "min", None),
-            "maximum": getattr(each.type, "max", None),
+            "enum": [str(choice.value) for choice in kind] if isinstance(kind, EnumType) else None,
+            "minimum": getattr(declared, "min", None),
+            "maximum": getattr(declared, "max", None),
         }
         parameters |= dict.fromkeys(spellings, _without_none(described))
     found = {name: parameters}
@@ -72,6 +74,13 @@ def commands(command: Any, name: str) -> dict[str, Any]:
     for word in command.list_commands(context) if hasattr(command, "list_commands") else ():
         found |= commands(command.get_command(context, word), f"{name} {word}")
     return found
+
+
+def _declaration(function: Any, name: str) -> tuple[Any, Any]:
+    """Returns the type of a parameter, and the `typer.Option` or `typer.Argument` that its annotation has."""
+    annotation = get_type_hints(function, include_extras=True).get(name) if function else None
+    kind, declared = get_args(annotation) if get_origin(annotation) is Annotated else (annotation, None)
+    return next(iter(get_args(kind)), kind), declared
 
 
 def settings() -> dict[str, Any]:

@@ -1,16 +1,33 @@
-"""Every command has plain help with an example that the command accepts."""
+"""Every command has plain help with an example that the command accepts, and none relies on Typer's internals."""
 
+import ast
 import re
 import shlex
+import sys
+from pathlib import Path
 
 import pytest
 import typer
+from typer.core import TyperArgument, TyperCommand, TyperGroup, TyperOption
 from typer.testing import CliRunner
 
 from falconq_cluster.cli.main import app
 from falconq_cluster.cli.tables import layout
 
 ROOT = typer.main.get_command(app)
+PROJECT = Path(__file__).parents[2]
+PUBLIC_NAMES = {
+    *(f"typer.{name}" for name, value in vars(typer).items() if callable(value) and not name.startswith("_")),
+    *("typer.main.get_command", "typer.testing.CliRunner", "typer.testing.Result"),
+    *(f"typer.core.Typer{kind}" for kind in ("Argument", "Command", "Group", "Option")),
+}
+PUBLIC_ATTRIBUTES = {
+    # These are the keywords with which a command or a parameter is declared.
+    *("callback", "default", "help", "hidden", "metavar", "name", "rich_help_panel"),
+    # These belong to the interface of Click, which Typer's classes keep. `type` was one until Typer 0.28 removed it.
+    *("commands", "format_usage", "get_command", "get_params", "is_flag", "nargs", "opts", "param_type_name"),
+    *("params", "required", "secondary_opts"),
+}
 
 
 def commands(group=ROOT, path=()):
@@ -56,6 +73,49 @@ def test_serve_lists_its_limits_only_on_request():
     assert "--data-dir DIR" in shown
     assert "--help-all" in shown
     assert "--heartbeat-ms" not in shown
+
+
+def test_placeholders_name_the_kind_of_value():
+    shown = "".join(CliRunner().invoke(app, [*name.split(), "-h"]).stdout for name in ("dev up", "publish"))
+    assert {"--nodes N", "--apply FILE", "--data-dir DIR", "--file FILE"} <= set(re.findall(r"--[a-z-]+ [A-Z]+", shown))
+
+
+def names_of_typer(path):
+    """Yields each whole dotted name that a file imports from Typer or reaches through it."""
+    nodes = list(ast.walk(ast.parse(path.read_text())))
+    inner = {node.value for node in nodes if isinstance(node, ast.Attribute)}
+    for node in nodes:
+        if isinstance(node, ast.ImportFrom):
+            names = [f"{node.module}.{alias.name}" for alias in node.names]
+        elif isinstance(node, ast.Import):
+            names = [f"{alias.name} as {alias.asname}" if alias.asname else alias.name for alias in node.names]
+        else:
+            names = [ast.unparse(node)] if isinstance(node, ast.Attribute) and node not in inner else []
+        yield from (name for name in names if re.fullmatch(r"typer[. ][\w. ]+", name))
+
+
+def test_no_file_uses_a_private_name_of_typer():
+    folders = ("falconq_cluster", "chaos", "bench", "deploy", "k8s", "examples", "tests")
+    files = [path for folder in folders for path in (PROJECT / folder).rglob("*.py") if "typer" in path.read_text()]
+    used = {name: path.name for path in files for name in names_of_typer(path)}
+    assert "typer.Option" in used
+    assert {name: file for name, file in used.items() if name not in PUBLIC_NAMES} == {}
+
+
+def test_help_reads_only_public_attributes_of_typers_objects(monkeypatch):
+    read = set()
+
+    def noting(self, name):
+        if sys._getframe(1).f_globals["__name__"].startswith("falconq_cluster."):
+            read.add(name)
+        return object.__getattribute__(self, name)
+
+    for kind in (TyperArgument, TyperCommand, TyperGroup, TyperOption):
+        monkeypatch.setattr(kind, "__getattribute__", noting, raising=False)
+    for words in ("", "topic", "topic set", "publish", "dev up", "serve"):
+        assert CliRunner().invoke(app, [*words.split(), "--help"]).exit_code == 0
+    assert "metavar" in read
+    assert read - PUBLIC_ATTRIBUTES - {"__class__", "resolve"} == set()
 
 
 def test_a_table_is_cut_only_to_fit_a_terminal_and_only_in_the_marked_columns():
