@@ -137,7 +137,7 @@ class ScheduleChanged(msgspec.Struct, frozen=True, gc=False):
 
 
 class SchedulesRan(msgspec.Struct, frozen=True, gc=False):
-    """A RunDueSchedules was applied."""
+    """A RunDueSchedules or RewindSchedules was applied."""
 
     runs: tuple[tuple[str, str, int, int], ...]
     """The topic, name, `RunOutcome` and number of missed runs of each that took effect."""

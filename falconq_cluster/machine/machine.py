@@ -45,6 +45,7 @@ from falconq_cluster.machine.commands.imports import ExpectFamilies, FinishImpor
 from falconq_cluster.machine.commands.schedules import (
     DeleteSchedule,
     PauseSchedule,
+    RewindSchedules,
     RunDueSchedules,
     RunSchedule,
     SetSchedule,
@@ -82,7 +83,7 @@ from falconq_cluster.machine.operations.leases.pull_and_settle import lease_each
 from falconq_cluster.machine.operations.members import change_record
 from falconq_cluster.machine.operations.pull import pull
 from falconq_cluster.machine.operations.retention import apply_retention, purge
-from falconq_cluster.machine.operations.schedules import manage_schedule, run_due
+from falconq_cluster.machine.operations.schedules import manage_schedule, rewind, run_due
 from falconq_cluster.machine.operations.sqs.moves import redrive_from_queue
 from falconq_cluster.machine.operations.sqs.queues import manage_queue
 from falconq_cluster.machine.operations.stream import open_stream
@@ -344,6 +345,8 @@ def _apply_operation(tx: Transaction, operation: AnyOperation) -> Result:
             return manage_schedule(tx, operation)
         case RunDueSchedules():
             run_due(tx, operation)
+        case RewindSchedules():
+            rewind(tx, operation)
         case Expire():
             expire(tx, operation)
         case ReleaseScheduled():

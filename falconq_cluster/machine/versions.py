@@ -83,6 +83,10 @@ UNGROUPED_ORDER_VERSION = 9
 """In a fair SQS queue, messages without a group go before later messages."""
 PARTIAL_MOVES_VERSION = 9
 """A dead-letter queue can return one message, or a limited number of them."""
+OWNED_SCHEDULES_VERSION = 10
+"""A schedule records the token that set it, and a request can name the version of the schedule that it expects."""
+SCHEDULE_HISTORY_VERSION = 10
+"""A schedule follows its last message through edits, and remembers its planned times, so that it can be rewound."""
 
 
 def require_readable(version: int, reads: int = LATEST_VERSION) -> None:

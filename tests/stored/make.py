@@ -78,7 +78,15 @@ from falconq_cluster.machine.commands.directory import (
 )
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveMessage
 from falconq_cluster.machine.commands.imports import ExpectFamilies, FinishImport, ImportRows, MovedTopic
-from falconq_cluster.machine.commands.schedules import DueRun, RunDueSchedules, ScheduleOptions, SetSchedule, Timing
+from falconq_cluster.machine.commands.schedules import (
+    DueRun,
+    RunDueSchedules,
+    ScheduleOptions,
+    ScheduleOwner,
+    SetOwnedSchedule,
+    SetSchedule,
+    Timing,
+)
 from falconq_cluster.machine.commands.sqs import (
     CancelMove,
     DeleteQueue,
@@ -134,6 +142,7 @@ START_MS = 1_700_000_000_000
 SEGMENT_BYTES = 4096
 NONCE = bytes(range(16))
 QUOTAS = Quotas(1, 2, 3, 4000, 5, 6)
+NIGHTLY = Timing("0 3 * * *", "UTC"), ScheduleOptions(), b"m", START_MS, 10
 
 
 def records(*messages: str, key: str | None = None) -> bytes:
@@ -250,12 +259,14 @@ def commands(disk_id: str) -> list[list[AnyOperation]]:
         [append("rated", "101", "102", key="a")],
         [SetRatedConsumer(0, "rated", "c", ConsumerSettings(), rate=Rate(9, 1000, 5), key_rate=Rate(1, 60_000))],
         [lease("rated", "c", 2)],
-        [SetSchedule(0, "rated", "nightly", Timing("0 3 * * *", "UTC"), ScheduleOptions(), b"m", START_MS, 10)],
+        [SetSchedule(0, "rated", "nightly", *NIGHTLY)],
         [queue("limited-dead"), queue("limited", "limited-dead"), append("limited-dead", "103", "104", "105")],
         [StartLimitedMove(0, "limited-dead", "two", "limited", 1, 2)],
         [SetTopic(0, "straggler", 0, is_change=False, given=TopicSettings(retention=Retention(acked=True)))],
         [append("straggler", "95", "96", "97"), append("straggler", "98"), lease("straggler", "c", 4)],
         [AckRanges(0, "straggler", "c", [LeaseRange(0, 1, 3, NONCE)])],
+        [RaiseVersion(10)],
+        [SetOwnedSchedule(0, "rated", "nightly", *NIGHTLY, ScheduleOwner("limited"), 5)],
     ]
 
 

@@ -7,6 +7,8 @@ there, and a run that is proposed twice takes effect once.
 from __future__ import annotations
 
 from collections.abc import Callable
+from heapq import merge
+from itertools import repeat
 
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.broker.schedules.runs import due_run
@@ -51,7 +53,7 @@ class ScheduleRunner:
     def consider(self) -> None:
         """Has the leader look for due runs, because the next one may have changed."""
         self.stop()
-        if self._raft.is_leader and self._views().state.next_runs:
+        if self._raft.is_leader and self._views().state.schedules.next_owners:
             self._must_check = True
             self._raft.request_step()
 
@@ -66,7 +68,9 @@ class ScheduleRunner:
         refusal = "disk_low" if self._raft.disks_low() else ""
         runs: list[DueRun] = []
         work, size, wait_ms = 0, 0, WAIT_MS_MAX
-        for (due_ms, _), (topic, name) in views.state.next_runs.in_order():
+        groups = ((t, group) for t, owners in views.state.schedules.of_topics.items() for group in owners.values())
+        lines = (zip(group.next_runs.in_order(), repeat(t)) for t, group in groups)
+        for ((due_ms, _), name), topic in merge(*lines):
             if due_ms > now_ms or work >= WORK_MAX or size >= limits.command_bytes_max:
                 wait_ms = min(due_ms - now_ms, wait_ms)
                 break

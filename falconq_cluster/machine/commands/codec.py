@@ -57,7 +57,7 @@ from falconq_cluster.machine.commands.deliver import (
 from falconq_cluster.machine.commands.directory import DirectoryOperation
 from falconq_cluster.machine.commands.edit import EditOperation, MessageChanged
 from falconq_cluster.machine.commands.imports import ImportOperation
-from falconq_cluster.machine.commands.schedules import RunDueSchedules, ScheduleOperation, ScheduleSet
+from falconq_cluster.machine.commands.schedules import RewindSchedules, RunDueSchedules, ScheduleOperation, ScheduleSet
 from falconq_cluster.machine.commands.sqs import SqsOperation
 from falconq_cluster.machine.commands.topics import (
     ApplyRetention,
@@ -119,6 +119,7 @@ NodeOperation = (
     | ApplyRetentionWithGaps
     | RemoveSettled
     | RunDueSchedules
+    | RewindSchedules
     | Expire
     | ReleaseScheduled
     | WithinCapacity

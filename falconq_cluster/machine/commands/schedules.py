@@ -13,10 +13,17 @@ import msgspec
 
 from falconq_cluster.machine.commands.append import Part
 from falconq_cluster.machine.commands.base import KeysWritten, Operation, TopicRequest
-from falconq_cluster.machine.versions import SCHEDULES_VERSION
+from falconq_cluster.machine.versions import OWNED_SCHEDULES_VERSION, SCHEDULE_HISTORY_VERSION, SCHEDULES_VERSION
 
 RUNS_MAX = 200
 """The most runs in one `RunDueSchedules`, with up to three keys each (P12)."""
+SPANS_MAX = 4
+"""The number of earlier spans of runs that a schedule remembers."""
+ANY_SCHEDULE, NO_SCHEDULE = -1, 0
+"""In place of an expected version: the schedule may have any or be missing, or it must be missing."""
+
+Span = tuple[int, int]
+"""The planned times of the first and the last of some runs that followed each other."""
 
 
 class Timing(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -32,6 +39,13 @@ class ScheduleOptions(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether the runs that were missed in an outage are left out. Otherwise one run stands for all of them."""
     skips_while_unsettled: bool = False
     """Whether a run is left out while a consumer has not settled the last message."""
+
+
+class ScheduleOwner(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The token that set a schedule. A later token with the same name takes its place."""
+
+    name: str
+    is_web_token: bool = False
 
 
 class ScheduleRequest(TopicRequest, frozen=True):
@@ -63,8 +77,29 @@ class SetSchedule(ScheduleRequest, frozen=True, tag=122):
         return len(self.topic) + len(self.name) + len(self.timing.cron) + len(self.message) + 320
 
 
+class SetOwnedSchedule(SetSchedule, frozen=True, tag=127):
+    """The same, and the schedule belongs to this token from now on."""
+
+    since: ClassVar[int] = OWNED_SCHEDULES_VERSION
+    owner: ScheduleOwner | None
+    """This is None while access control is off."""
+    owned_max: int
+    """With this many schedules the owner gets no new one, and none of another token."""
+    expected_version: int = ANY_SCHEDULE
+
+    def size_bytes(self) -> int:
+        return SetSchedule.size_bytes(self) + (0 if self.owner is None else len(self.owner.name))
+
+
 class DeleteSchedule(ScheduleRequest, frozen=True, tag=123):
     """Delete a schedule. Its messages stay."""
+
+
+class DeleteScheduleVersion(DeleteSchedule, frozen=True, tag=128):
+    """The same, if the schedule has this version."""
+
+    since: ClassVar[int] = OWNED_SCHEDULES_VERSION
+    version: int
 
 
 class PauseSchedule(ScheduleRequest, frozen=True, tag=124):
@@ -120,6 +155,25 @@ class RunDueSchedules(Operation, frozen=True, tag=126):
     runs: list[DueRun]
 
 
+class Rewind(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """An earlier time for a schedule's next run. It has no effect unless the schedule has this version and time."""
+
+    topic: str
+    name: str
+    version: int
+    from_ms: int
+    next_ms: int
+    spans: tuple[Span, ...]
+    """The planned times that lie ahead again, and are left out because they have had their runs."""
+
+
+class RewindSchedules(Operation, frozen=True, tag=129):
+    """Bring back schedules, also paused ones, whose next run was computed before log time went back."""
+
+    since: ClassVar[int] = SCHEDULE_HISTORY_VERSION
+    rewinds: list[Rewind]
+
+
 class RunOutcome(IntEnum):
     PUBLISHED = 1
     MISSED = 2
@@ -134,4 +188,6 @@ class ScheduleSet(msgspec.Struct, frozen=True, tag=True):
     is_new: bool
 
 
-ScheduleOperation = SetSchedule | DeleteSchedule | PauseSchedule | RunSchedule
+ScheduleOperation = (
+    SetSchedule | SetOwnedSchedule | DeleteSchedule | DeleteScheduleVersion | PauseSchedule | RunSchedule
+)

@@ -20,7 +20,7 @@ from falconq_cluster.errors import CorruptionError
 from falconq_cluster.machine.commands.consumers import NO_RATE, ConsumerConfig, Ordering, Rate
 from falconq_cluster.machine.commands.deliver import Range
 from falconq_cluster.machine.commands.directory import CopyState, Entry
-from falconq_cluster.machine.commands.schedules import RunOutcome, ScheduleOptions, Timing
+from falconq_cluster.machine.commands.schedules import RunOutcome, ScheduleOptions, ScheduleOwner, Span, Timing
 from falconq_cluster.machine.commands.sqs import QueueConfig
 from falconq_cluster.machine.format.keys import DueRetry, Timer
 from falconq_cluster.machine.stored_settings import NO_FAIRNESS, NO_QUOTAS, Fairness, Quotas, TopicConfig
@@ -412,10 +412,11 @@ class LastRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class ScheduleRow(Row, frozen=True):
     """A schedule, without its message. All times are log times."""
 
+    later_count: ClassVar[int] = 5
     timing: Timing
     options: ScheduleOptions
     version: int
-    """This number changes with the timing, the options and the message."""
+    """This number changes with the timing, the options, the message and the owner."""
     created_ms: int
     next_ms: int
     """This is 0 if no run follows. During a pause it is the run that was next when the pause began."""
@@ -425,6 +426,15 @@ class ScheduleRow(Row, frozen=True):
     """The number of runs with each `RunOutcome`, in that order."""
     last_message: tuple[int, int, int, int] | None = None
     """The partition, level, offset and ordinal of the last message that it has published."""
+    owner: ScheduleOwner | None = None
+    last_id: tuple[int, int] | None = None
+    """The id of that message, by which it is found after an edit has moved it."""
+    checked_to: str = ""
+    """While a run takes several entries, the consumers up to this name are known to have settled that message."""
+    streak: Span | None = None
+    """The runs since the last missed one."""
+    spans: tuple[Span, ...] = ()
+    """Earlier streaks, in order. They matter only after log time has gone back."""
 
 
 class ConsumerRow(Row, frozen=True):

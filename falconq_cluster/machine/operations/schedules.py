@@ -13,29 +13,36 @@ from msgspec.structs import replace
 from falconq_cluster.machine.commands.append import Appended, AppendMany, DedupeId, Duplicate, Part
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done, Refused
 from falconq_cluster.machine.commands.schedules import (
+    ANY_SCHEDULE,
+    NO_SCHEDULE,
     RUNS_MAX,
+    SPANS_MAX,
     DeleteSchedule,
+    DeleteScheduleVersion,
     DueRun,
     PauseSchedule,
+    RewindSchedules,
     RunDueSchedules,
     RunOutcome,
     RunSchedule,
     ScheduleOperation,
     ScheduleSet,
+    SetOwnedSchedule,
     SetSchedule,
 )
-from falconq_cluster.machine.delivery.retries import unsettled
-from falconq_cluster.machine.delivery.taken import TakenBits
 from falconq_cluster.machine.events import ScheduleChanged, SchedulesRan
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import LastRun, ScheduleRow
 from falconq_cluster.machine.operations.append import PARTITIONS_CHANGED, append_many
 from falconq_cluster.machine.operations.dedupe import digest_of
 from falconq_cluster.machine.operations.homes import misplaced
+from falconq_cluster.machine.operations.last_run import CHECKS_MAX, check_count, is_settled, last_id
 from falconq_cluster.machine.operations.leases.pull_and_settle import refused_early
+from falconq_cluster.machine.operations.quota_refusals import QUOTA_EXCEEDED
 from falconq_cluster.machine.state.names import is_name
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.machine.versions import SCHEDULE_HISTORY_VERSION
 
 _CHANGED = Refused("precondition_failed", "the schedule was changed during the request; retry it")
 
@@ -52,6 +59,8 @@ def manage_schedule(
     if row is None:
         return Refused("schedule_not_found", f"topic {topic.name!r} has no schedule {name[:200]!r}")
     match operation:
+        case DeleteScheduleVersion() if operation.version != row.version:
+            return _CHANGED
         case DeleteSchedule():
             tx.state.set_schedule(topic, name, None)
             for prefix in (keys.SCHEDULE, keys.SCHEDULE_MESSAGE):
@@ -78,47 +87,107 @@ def _set(tx: Transaction, topic: TopicState, row: ScheduleRow | None, operation:
     name, key = operation.name, keys.schedule_key(keys.SCHEDULE_MESSAGE, topic.number, operation.name)
     if not is_name(name) or operation.next_ms < 1:
         return Refused("bad_request", f"{name[:200]!r} can't be the name of a schedule, or it would never run")
+    owner = None
+    if isinstance(operation, SetOwnedSchedule):
+        if (refusal := _refusal_of_owned(tx, row, operation)) is not None:
+            return refusal
+        owner = operation.owner
     if row is None:
-        if (count := tx.state.schedule_count) >= operation.count_max:
+        if (count := tx.state.schedules.count) >= operation.count_max:
             text = f"there are {count} schedules, and schedules_max is {operation.count_max}"
             return Refused("overloaded", f"{text}; delete some, or raise that setting on the nodes")
         changed = ScheduleRow(operation.timing, operation.options, tx.next_number(), tx.log_time_ms, operation.next_ms)
-    elif (row.timing, row.options, tx.latest(key)) == (operation.timing, operation.options, operation.message):
+    elif (row.timing, row.options, row.owner) == (operation.timing, operation.options, owner) and (
+        tx.latest(key) == operation.message
+    ):
         return ScheduleSet(is_new=False)
-    elif row.timing != operation.timing and row.last is not None and operation.next_ms <= row.last.at_ms:
+    elif (
+        row.timing != operation.timing
+        and row.last is not None
+        and operation.next_ms <= row.last.at_ms <= tx.log_time_ms
+    ):
         return _CHANGED  # It has run since that time was computed, perhaps for that very time.
     else:
         next_ms = row.next_ms if row.timing == operation.timing else operation.next_ms
         settings = {"timing": operation.timing, "options": operation.options}
         changed = replace(row, **settings, version=tx.next_number(), next_ms=next_ms)
     tx.changes.append((key, operation.message))
-    _store(tx, topic, name, changed)
+    _store(tx, topic, name, replace(changed, owner=owner))
     tx.events.append(ScheduleChanged())
     return ScheduleSet(is_new=row is None)
 
 
+def _refusal_of_owned(tx: Transaction, row: ScheduleRow | None, operation: SetOwnedSchedule) -> Refused | None:
+    if operation.expected_version not in (ANY_SCHEDULE, NO_SCHEDULE if row is None else row.version):
+        return _CHANGED
+    # A schedule from before there were owners is adopted at any count, so its program can still declare it.
+    if operation.owner is None or (row is not None and row.owner in (None, operation.owner)):
+        return None
+    if (count := tx.state.schedules.count_of(operation.owner)) < operation.owned_max:
+        return None
+    text = f"the token {operation.owner.name!r} has {count} schedules, and its share is {operation.owned_max}"
+    advice = "delete some, or ask an administrator to raise token_schedules_max or schedules_max"
+    return Refused(QUOTA_EXCEEDED, f"{text}: {advice}", {"schedules": operation.owned_max})
+
+
 def run_due(tx: Transaction, operation: RunDueSchedules) -> None:
-    done = []
+    done, has_history = [], tx.state.cluster.version >= SCHEDULE_HISTORY_VERSION
+    checks_left = CHECKS_MAX
     for run in operation.runs[:RUNS_MAX]:
         topic = tx.state.topics.get(run.topic)
         row = None if topic is None else topic.schedules.get(run.name)
         if topic is None or row is None or row.is_paused or (row.version, row.next_ms) != (run.version, run.due_ms):
             continue
         is_valid = 0 < run.due_ms <= tx.log_time_ms and (run.next_ms > run.due_ms or not run.next_ms)
-        if is_valid and misplaced(tx.state, topic.name) is None and (after := _run(tx, topic, row, run)) is not None:
+        if not is_valid or misplaced(tx.state, topic.name) is not None:
+            continue
+        if has_history:
+            if checks_left <= 0:
+                break  # The leader proposes the other runs again.
+            checks_left -= check_count(topic, row)
+            row = replace(row, last_id=last_id(tx, topic, row))
+        if (after := _run(tx, topic, row, run)) is not None:
             assert after.last is not None
-            missed = _counted(after, RunOutcome.MISSED, run.missed_count)
-            _store(tx, topic, run.name, replace(missed, next_ms=run.next_ms))
-            done.append((topic.name, run.name, after.last.outcome, run.missed_count))
+            outcome, after = after.last.outcome, _counted(after, RunOutcome.MISSED, run.missed_count)
+            after = _remembered(after, run, outcome) if has_history else after
+            _store(tx, topic, run.name, replace(after, next_ms=run.next_ms))
+            done.append((topic.name, run.name, outcome, run.missed_count))
     tx.events.append(SchedulesRan(tuple(done)))
+
+
+def _remembered(row: ScheduleRow, run: DueRun, outcome: RunOutcome) -> ScheduleRow:
+    """Adds the run's planned time to the streak, which ends if runs are missed after it."""
+    streak = row.streak
+    if outcome is not RunOutcome.MISSED:
+        streak = run.due_ms if streak is None else min(streak[0], run.due_ms), run.due_ms
+    if streak is None or not (run.missed_count or outcome is RunOutcome.MISSED):
+        return replace(row, streak=streak)
+    return replace(row, streak=None, spans=tuple(sorted((*row.spans, streak)))[-SPANS_MAX:])
+
+
+def rewind(tx: Transaction, operation: RewindSchedules) -> None:
+    for each in operation.rewinds[:RUNS_MAX]:
+        topic = tx.state.topics.get(each.topic)
+        row = None if topic is None else topic.schedules.get(each.name)
+        if topic is None or row is None or (row.version, row.next_ms) != (each.version, each.from_ms):
+            continue
+        if 0 < each.next_ms < row.next_ms and misplaced(tx.state, topic.name) is None:
+            spans = each.spans[: SPANS_MAX + 1]
+            _store(tx, topic, each.name, replace(row, next_ms=each.next_ms, streak=None, spans=spans, checked_to=""))
+    tx.events.append(SchedulesRan(()))
 
 
 def _run(tx: Transaction, topic: TopicState, row: ScheduleRow, run: DueRun) -> ScheduleRow | None:
     """Returns the row with the run's outcome, or None if the run must be proposed again."""
     if run.part is None:
         return _ended(tx, row, RunOutcome.REFUSED if run.refusal else RunOutcome.MISSED, run.refusal)
-    if row.options.skips_while_unsettled and _is_unsettled(tx, topic, row):
-        return _ended(tx, row, RunOutcome.SKIPPED)
+    if row.options.skips_while_unsettled:
+        verdict = is_settled(tx, topic, row)
+        if isinstance(verdict, str):
+            _store(tx, topic, run.name, replace(row, checked_to=verdict))
+            return None
+        if not verdict:
+            return _ended(tx, row, RunOutcome.SKIPPED)
     result = _append(tx, topic, run.part, run.routed_by)
     if isinstance(result, Refused):
         return None if result.code == PARTITIONS_CHANGED else _ended(tx, row, RunOutcome.REFUSED, result.code)
@@ -144,38 +213,18 @@ def _append(
 def _published(tx: Transaction, topic: TopicState, row: ScheduleRow, result: Appended) -> ScheduleRow:
     ordinal = topic.partitions[result.partition].levels[result.level].appended_count - 1
     message = None if result.due_ms else (result.partition, result.level, result.base_offset, ordinal)
-    return _ended(tx, replace(row, last_message=message), RunOutcome.PUBLISHED, f"{tx.id_index}.{result.first_id}")
+    has_history = tx.state.cluster.version >= SCHEDULE_HISTORY_VERSION
+    row = replace(row, last_message=message, last_id=(tx.id_index, result.first_id) if has_history else None)
+    return _ended(tx, row, RunOutcome.PUBLISHED, f"{tx.id_index}.{result.first_id}")
 
 
 def _ended(tx: Transaction, row: ScheduleRow, outcome: RunOutcome, detail: str = "") -> ScheduleRow:
-    return replace(_counted(row, outcome, 1), last=LastRun(tx.log_time_ms, outcome, detail))
+    return replace(_counted(row, outcome, 1), last=LastRun(tx.log_time_ms, outcome, detail), checked_to="")
 
 
 def _counted(row: ScheduleRow, outcome: RunOutcome, count: int) -> ScheduleRow:
     counts = (before + count * (each is outcome) for each, before in zip(RunOutcome, row.counts, strict=True))
     return replace(row, counts=tuple(counts))
-
-
-def _is_unsettled(tx: Transaction, topic: TopicState, row: ScheduleRow) -> bool:
-    """Whether a consumer has the schedule's last message, or will get it. So will the first, if there is none."""
-    if row.last_message is None:
-        return False
-    partition, number, offset, ordinal = row.last_message
-    level = topic.partitions[partition].levels[number]
-    batch = None if level.is_trimmed(offset) else level.last_batch(tx.reader, offset)
-    if batch is None or batch.is_cancelled:
-        return False
-    is_expired = batch.is_expired(tx.log_time_ms)
-    for consumer in topic.consumers.values():
-        if (held := unsettled(tx.key_store.rows, topic, consumer, partition, offset)) is not None:
-            if not is_expired or (held.row.nonce and held.row.until_ms > tx.elapsed_ms):
-                return True
-        elif not is_expired:
-            cursor = consumer.cursors_of(topic.partitions[partition])[number]
-            is_taken = TakenBits(tx.key_store, consumer, level, cursor).read(ordinal, 1)
-            if cursor.delivered_count <= ordinal and not is_taken:
-                return True
-    return not topic.consumers and not is_expired
 
 
 def _store(tx: Transaction, topic: TopicState, name: str, row: ScheduleRow) -> None:

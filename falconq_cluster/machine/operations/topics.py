@@ -215,8 +215,7 @@ def delete_topic(tx: Transaction, operation: DeleteTopic) -> Done | Refused:
     tx.state.trimmable.pop(topic.name, None)
     tx.state.dedupe.forget(topic.number)
     tx.state.set_queue(topic, None)
-    for name in list(topic.schedules):
-        tx.state.set_schedule(topic, name, None)
+    tx.state.schedules.remove_topic(topic.name)
     for consumer in topic.consumers.values() if topic.held_count.value or tx.state.attempt_count.value else ():
         consumer.in_flight.forget()
         consumer.attempts.forget()

@@ -92,6 +92,8 @@ class References:
                 return
             if owner not in self._consumers:
                 yield "its consumer is neither there nor deleted"
+        if key[:1] in (keys.SCHEDULE, keys.SCHEDULE_MESSAGE):
+            yield from self._see_schedule(key)
         match row:
             case rows.PartitionRow():
                 self._partitions[keys.read_partition_key(key)] = row
@@ -127,6 +129,12 @@ class References:
                 self._generations |= {(topic, number): weight for number, _, weight in row.generations}
             case _:
                 return
+
+    def _see_schedule(self, key: bytes) -> Iterator[str]:
+        """A schedule and its message are written and deleted together."""
+        for prefix, missing in ((keys.SCHEDULE, "its schedule"), (keys.SCHEDULE_MESSAGE, "the schedule's message")):
+            if prefix != key[:1] and self._reader.get(prefix + key[1:]) is None:
+                yield f"{missing} is missing"
 
     def _is_scheduled(self, waiting: keys.Waiting) -> bool:
         """Whether the messages will be released: their topic exists, and they were not purged."""

@@ -35,8 +35,8 @@ from falconq_cluster.machine.state.dedupe_table import DedupeTable
 from falconq_cluster.machine.state.directory import Directory
 from falconq_cluster.machine.state.leases_in_flight import InFlight, InFlightCount
 from falconq_cluster.machine.state.levels import Cursor, PartitionState
-from falconq_cluster.machine.state.line import Line
 from falconq_cluster.machine.state.names import Named
+from falconq_cluster.machine.state.schedules import ScheduleIndex
 from falconq_cluster.machine.state.sorted_table import SortedTable
 from falconq_cluster.machine.state.sqs_queues import SqsQueues
 from falconq_cluster.machine.stored_settings import NO_FAIRNESS, NO_QUOTAS, Fairness, Quotas, Retention, TopicConfig
@@ -336,9 +336,7 @@ class State:
     """Total weight of the remembered attempts of all consumers."""
     lost_count: LostCount = field(default_factory=LostCount)
     delays: Delays = field(default_factory=Delays)
-    schedule_count: int = 0
-    next_runs: Line[tuple[str, str]] = field(default_factory=Line, compare=False)
-    """The (topic, name) of the schedules that have a next run, by its log time. The order of ties decides nothing."""
+    schedules: ScheduleIndex = field(default_factory=ScheduleIndex)
     trimmable: dict[str, None] = field(default_factory=dict)
     """Topics that may have something to trim or erase, now or later."""
 
@@ -358,14 +356,11 @@ class State:
 
     def set_schedule(self, topic: TopicState, name: str, row: ScheduleRow | None) -> None:
         """Adds, replaces or removes a schedule."""
-        self.schedule_count += (row is not None) - (name in topic.schedules)
-        self.next_runs.drop((topic.name, name))
+        self.schedules.replace(topic.name, name, topic.schedules.get(name), row)
         if row is None:
             del topic.schedules[name]
-            return
-        topic.schedules[name] = row
-        if row.next_ms and not row.is_paused:
-            self.next_runs.put((topic.name, name), (row.next_ms, 0))
+        else:
+            topic.schedules[name] = row
 
     def is_paused(self, topic: str) -> bool:
         """Whether the topic's family is fenced, so that none of its leases and consumers may expire."""

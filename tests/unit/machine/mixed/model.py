@@ -62,6 +62,7 @@ from falconq_cluster.machine.versions import (
     KEY_QUEUES_VERSION,
     LONG_TURNS_VERSION,
     QUEUE_ENDS_VERSION,
+    SCHEDULE_HISTORY_VERSION,
     UNGROUPED_ORDER_VERSION,
 )
 from tests.unit.machine.mixed.rates import RateCheck
@@ -159,8 +160,8 @@ class Topic:
     """The elapsed time since which its family is fenced."""
     runs: set[tuple[int, int]] = field(default_factory=set)
     """The version and the due time of each run of a schedule."""
-    last_scheduled: dict[str, tuple[int, int]] = field(default_factory=dict)
-    """By schedule, the position of its last message before the present operation."""
+    last_scheduled: dict[str, tuple[tuple[int, int], bool]] = field(default_factory=dict)
+    """By schedule, the position of its last message before the present operation, and whether it has noted the id."""
 
     def at(self, ranges):
         return [self.messages[each.partition, each.offset + n] for each in ranges for n in range(each.count)]
@@ -204,7 +205,9 @@ class Model:
                 consumer.rates[0].use(rates.total)
                 consumer.rates[1].use(rates.per_key)
             rows = topic.state.schedules.items()
-            topic.last_scheduled = {name: row.last_message[:3:2] for name, row in rows if row.last_message}
+            topic.last_scheduled = {
+                name: (row.last_message[:3:2], row.last_id is not None) for name, row in rows if row.last_message
+            }
             assert len(topic.scheduled) == topic.state.delayed_count, "an accepted message is not stored or delayed"
         if not isinstance(result, Refused):
             self._follow_deliveries(operation, result)
@@ -365,9 +368,19 @@ class Model:
                 self._check_skipping(topic, schedule, is_skipped=outcome is RunOutcome.SKIPPED)
 
     def _check_skipping(self, topic, schedule, *, is_skipped):
-        last = topic.messages.get(topic.last_scheduled.get(schedule))
-        if last is not None and last.has_ttl:
+        position, has_id = topic.last_scheduled.get(schedule, (None, False))
+        last, is_followed = topic.messages.get(position), self._version >= SCHEDULE_HISTORY_VERSION
+        if last is not None and (last.has_ttl or (is_followed and last.is_cancelled and not has_id)):
             return
+        if last is not None and is_followed:
+            if last.id in topic.scheduled:
+                assert is_skipped, f"{schedule} came while {last} was delayed"
+                return
+            last = [each for each in topic.messages.values() if each.id == last.id][-1]
+            leases = (each.in_flight[last] for each in topic.consumers.values() if last in each.in_flight)
+            if any(held.nonce and held.until_ms > self._tx.elapsed_ms for held in leases):
+                assert is_skipped, f"{schedule} came while {last} was leased"
+                return
         is_needed = any(last in each.waiting or last in each.in_flight for each in topic.consumers.values())
         is_stored = last is not None and not last.is_trimmed and not last.is_cancelled
         assert is_skipped == (is_stored and (is_needed or not topic.consumers)), f"{schedule} came after {last}"

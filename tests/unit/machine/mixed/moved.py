@@ -16,7 +16,7 @@ from falconq_cluster.machine.commands.base import Refused, TopicRequest
 from falconq_cluster.machine.commands.consumers import Expire
 from falconq_cluster.machine.commands.deliver import Leased, Pulled
 from falconq_cluster.machine.commands.imports import FinishImport, ImportOperation
-from falconq_cluster.machine.commands.schedules import RunDueSchedules
+from falconq_cluster.machine.commands.schedules import RewindSchedules, RunDueSchedules
 from falconq_cluster.machine.commands.topics import ApplyRetention, ApplyRetentionWithGaps, EraseDeleted, RemoveSettled
 from falconq_cluster.machine.format import keys, sqs_messages
 from falconq_cluster.machine.format.pairs import KINDS, name_of
@@ -34,7 +34,7 @@ from tests.unit.machine.shard_pair import CLOCK_OFFSET_MS, ShardPair
 
 OF_MOVES = get_args(ImportOperation)
 """These operations need a second shard, so only this run makes them."""
-_UPKEEP = Expire, ApplyRetention, RemoveSettled, ReleaseScheduled, EraseDeleted, RunDueSchedules
+_UPKEEP = Expire, ApplyRetention, RemoveSettled, ReleaseScheduled, EraseDeleted, RunDueSchedules, RewindSchedules
 FAMILIES = sorted({family_of(name, 0) for name in (*TOPICS, "failed", "billing")})
 _OF_SHARDS = {
     *(keys.META, keys.CLUSTER, keys.ORIGIN, keys.TOKEN, keys.DIRECTORY, keys.DIRECTORY_COPY),

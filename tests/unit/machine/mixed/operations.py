@@ -413,13 +413,38 @@ def continue_work(w, kind):
 # Schedules.
 
 
-@generates(schedules.SetSchedule, schedules.DeleteSchedule, weight=0.5)
+@generates(schedules.SetSchedule, schedules.SetOwnedSchedule, weight=0.5)
 def set_schedule(w, kind):
-    if kind is schedules.DeleteSchedule:
-        return kind(*w.head(), w.pick(*SCHEDULES))
     timing, options = schedules.Timing(every_ms=w.pick(20, 300)), schedules.ScheduleOptions(False, w.pick(True, False))
-    next_ms = w.node.now_ms + timing.every_ms
-    return kind(*w.head(), w.pick(*SCHEDULES), timing, options, w.pick(b"a", b"b"), next_ms, w.pick(2, 100))
+    name, next_ms = w.pick(*SCHEDULES), w.node.now_ms + timing.every_ms
+    fields = *w.head(), name, timing, options, w.pick(b"a", b"b"), next_ms, w.pick(2, 100)
+    if kind is schedules.SetSchedule:
+        return kind(*fields)
+    owner = w.pick(None, schedules.ScheduleOwner(w.pick(*TOKENS), w.pick(False, True)))
+    return kind(*fields, owner, w.pick(1, 100), w.pick(*[schedules.ANY_SCHEDULE] * 3, _schedule_version(w, name)))
+
+
+def _schedule_version(w, name):
+    row = w.topic_state and w.topic_state.schedules.get(name)
+    return w.pick(row.version, row.version, 1) if row else schedules.NO_SCHEDULE
+
+
+@generates(schedules.DeleteSchedule, schedules.DeleteScheduleVersion, weight=0.15)
+def delete_schedule(w, kind):
+    name = w.pick(*SCHEDULES)
+    return (
+        kind(*w.head(), name) if kind is schedules.DeleteSchedule else kind(*w.head(), name, _schedule_version(w, name))
+    )
+
+
+@generates(schedules.RewindSchedules, weight=0.3, is_alone=True)
+def rewind_schedules(w, kind):
+    rows = w.topic_state.schedules.items() if w.topic_state else ()
+    rewinds = [
+        schedules.Rewind(w.topic, name, row.version, row.next_ms, w.node.now_ms + w.pick(1, 50), row.spans[:1])
+        for name, row in rows
+    ]
+    return kind(rewinds) if rewinds else None
 
 
 def _scheduled_part(w):
@@ -443,7 +468,11 @@ def run_due_schedules(w, kind):
     runs = []
     for name, row in w.topic_state.schedules.items() if w.topic_state else ():
         part, next_ms = w.pick(*[_scheduled_part(w)] * 5, None), w.node.now_ms + row.timing.every_ms
-        runs += [schedules.DueRun(w.topic, name, row.version, row.next_ms, next_ms, 0, part, w.config.partitions)]
+        runs += [
+            schedules.DueRun(
+                w.topic, name, row.version, row.next_ms, next_ms, w.pick(0, 0, 2), part, w.config.partitions
+            )
+        ]
     return kind(runs * w.pick(1, 2)) if runs else None
 
 

@@ -1,0 +1,80 @@
+"""An index of a shard's schedules by owner and by topic.
+
+Each owner gets its share of their number and of the runs. The schedules of an owner that is over its rate, or of a
+topic that moves or is deleted, are passed in one step.
+
+Only the counts decide what an entry writes. The order of ties in the lines depends on the node's history.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from falconq_cluster.machine.commands.schedules import ScheduleOwner
+from falconq_cluster.machine.format.rows import ScheduleRow
+from falconq_cluster.machine.state.line import Line
+
+
+@dataclass(slots=True)
+class ScheduleGroup:
+    """The schedules of one owner, or those that it has in one topic."""
+
+    count: int = 0
+    next_runs: Line[str] = field(default_factory=Line, compare=False)
+    """The owner's topics, or the names in the topic, that have a next run, by its log time."""
+
+
+@dataclass(slots=True)
+class ScheduleIndex:
+    """A group without schedules is absent."""
+
+    count: int = 0
+    of_owners: dict[ScheduleOwner | None, ScheduleGroup] = field(default_factory=dict)
+    of_topics: dict[str, dict[ScheduleOwner | None, ScheduleGroup]] = field(default_factory=dict)
+    next_owners: Line[ScheduleOwner | None] = field(default_factory=Line, compare=False)
+    """The owners that have a next run, by its log time."""
+
+    def count_of(self, owner: ScheduleOwner | None) -> int:
+        return self.of_owners[owner].count if owner in self.of_owners else 0
+
+    def replace(self, topic: str, name: str, old: ScheduleRow | None, new: ScheduleRow | None) -> None:
+        """Follows a schedule that is added, changed or removed."""
+        is_kept = old is not None and new is not None and old.owner == new.owner
+        if old is not None and not is_kept:
+            self.of_topics[topic][old.owner].next_runs.drop(name)
+            self._update(topic, old.owner, -1)
+        if new is None:
+            return
+        groups = self.of_topics.setdefault(topic, {})
+        group = groups.get(new.owner) or groups.setdefault(new.owner, ScheduleGroup())
+        if new.next_ms and not new.is_paused:
+            group.next_runs.put(name, (new.next_ms, 0))
+        else:
+            group.next_runs.drop(name)
+        self._update(topic, new.owner, 0 if is_kept else 1)
+
+    def remove_topic(self, topic: str) -> None:
+        for owner, group in list(self.of_topics.get(topic, {}).items()):
+            self._update(topic, owner, -group.count)
+
+    def _update(self, topic: str, owner: ScheduleOwner | None, added_count: int) -> None:
+        """Counts added or removed schedules, and moves the topic and the owner to the places of their next runs."""
+        groups = self.of_topics[topic]
+        group, owned = groups[owner], self.of_owners.get(owner) or self.of_owners.setdefault(owner, ScheduleGroup())
+        self.count += added_count
+        owned.count += added_count
+        group.count += added_count
+        if group.count and (first := group.next_runs.first()) is not None:
+            owned.next_runs.put(topic, first[0])
+        else:
+            owned.next_runs.drop(topic)
+        if (first := owned.next_runs.first()) is not None:
+            self.next_owners.put(owner, first[0])
+        else:
+            self.next_owners.drop(owner)
+        if not group.count:
+            del groups[owner]
+        if not groups:
+            del self.of_topics[topic]
+        if not owned.count:
+            del self.of_owners[owner]
