@@ -1,7 +1,7 @@
 """`falconq apply` makes topics, consumers, schedules and SQS queues match a file.
 
-The whole file is validated, and the changes are shown, before anything is changed. Only the settings that the file
-names are compared, except that a schedule is replaced whole. Nothing is ever deleted.
+The whole file is validated, and its changes are rehearsed and shown, before anything is changed. Only the settings that
+the file names are compared, except that a schedule is replaced whole. Nothing is ever deleted.
 """
 
 from __future__ import annotations
@@ -19,7 +19,18 @@ import typer
 from falconq_cluster.cli.connection import Connection, with_connection
 from falconq_cluster.cli.input_files import existing_or_stdin
 from falconq_cluster.cli.options import STANDARD_STREAM, AsJson, Yes
-from falconq_cluster.cli.output import EXIT_NOTHING, EXIT_USAGE, as_text, confirm, counted, echo, print_json, stop, warn
+from falconq_cluster.cli.output import (
+    EXIT_NOTHING,
+    EXIT_REFUSED,
+    EXIT_USAGE,
+    as_text,
+    confirm,
+    counted,
+    echo,
+    print_json,
+    stop,
+    warn,
+)
 from falconq_cluster.cli.responses import as_dictionary
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.text import decode
@@ -115,6 +126,9 @@ def apply_wanted(
     """Shows and makes the changes, or ends the command."""
     with connection.client() as client:
         changes = list(_changes(client, wanted))
+        if changes:
+            _rehearse(client, changes)
+            _check_permissions(client, changes, has_token=connection.target.token is not None, dry_run=dry_run)
         if as_json:
             print_json([each.as_json() for each in changes])
         else:
@@ -129,8 +143,35 @@ def apply_wanted(
         echo(f"applied {counted(len(changes), 'change')}")
 
 
+def _rehearse(client: Client, changes: list[Change]) -> None:
+    """Names every change that the cluster would refuse, and ends the command if there is one."""
+    from falconq_cluster.cli.apply_rehearsal import Rehearsal
+
+    rehearsal, count = Rehearsal(client), 0
+    for each in changes:
+        if reason := rehearsal.refusal(each.wanted, each.settings, each.before):
+            warn(f"{each.wanted.name}: {reason}")
+            count += 1
+    if count:
+        raise stop(f"nothing was changed, because the cluster would refuse {counted(count, 'change')}", EXIT_USAGE)
+
+
+def _check_permissions(client: Client, changes: list[Change], *, has_token: bool, dry_run: bool) -> None:
+    """Ends the command if a node would deny a change. A dry run only warns of a role, as its token may be read-only."""
+    from falconq_cluster.cli.apply_permissions import denial
+
+    for each in changes:
+        if (error := denial(client, each.wanted, each.settings, has_token=has_token)) is None:
+            continue
+        is_role = error.code.code == "forbidden"
+        if not (is_role and dry_run):
+            text = f"{each.wanted.name}: {error.message}; nothing was changed"
+            raise stop(text, EXIT_REFUSED if is_role else EXIT_USAGE)
+        warn(f"this token could not change {each.wanted.name}: {error.message}")
+
+
 def _make(client: Client, changes: list[Change]) -> None:
-    """Makes the changes in order. If one fails, it reports how many were made."""
+    """Makes the changes in order. If one fails all the same, it reports how many were made."""
     from falconq_cluster.cli.queue_declarations import TAGS, attributes_of
     from falconq_cluster.client.calls.schedules import declare
     from falconq_cluster.client.calls.sqs_queues import put_queue

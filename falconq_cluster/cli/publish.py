@@ -26,6 +26,7 @@ from falconq_cluster.cli.input_files import existing_or_stdin
 from falconq_cluster.cli.message_input import Entry, NotJsonError, read_argument, read_entries
 from falconq_cluster.cli.options import STANDARD_STREAM, AsJson, duration_option, to_ms
 from falconq_cluster.cli.output import EXIT_UNKNOWN, EXIT_USAGE, as_text, counted, show, stop, warn
+from falconq_cluster.cli.values import priority_among
 from falconq_cluster.errors import FalconQError, quoted
 
 if TYPE_CHECKING:
@@ -347,15 +348,14 @@ def _batch_entries(entry: Entry) -> Iterator[Draft]:
 
 
 def priority_of(client: Client, topic: str, typed: str | None) -> str | int | None:
-    """Digits are the number of a level, unless the topic has a level with that name."""
+    """Returns a typed priority as the API takes it. Only digits need the topic's levels."""
     from falconq_cluster.client.errors import Forbidden, TopicNotFound
 
-    if typed is None or not (typed.isascii() and typed.isdigit()):
-        return typed and typed.strip('"')
-    with suppress(TopicNotFound, Forbidden):
-        if typed in client.topic(topic, fresh=False).settings["levels"]:
-            return typed
-    return int(typed)
+    levels = []
+    if typed is not None and typed.isdigit():
+        with suppress(TopicNotFound, Forbidden):
+            levels = client.topic(topic, fresh=False).settings["levels"]
+    return priority_among(levels, typed)
 
 
 def headers_of(words: list[str]) -> dict[str, str] | None:

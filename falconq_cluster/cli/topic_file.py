@@ -7,6 +7,7 @@ True, read `5:00` as 300, and keep only the last of two equal keys. Settings are
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -15,7 +16,7 @@ import yaml
 
 from falconq_cluster.broker.schedules.timing import first_run_ms
 from falconq_cluster.cli.queue_declarations import in_order, queue_settings
-from falconq_cluster.cli.values import converted
+from falconq_cluster.cli.values import converted, priority_among
 from falconq_cluster.config.addresses import check_name
 from falconq_cluster.config.problems import suggestion
 from falconq_cluster.errors import FalconQError, quoted
@@ -53,6 +54,10 @@ class Wanted:
             return f"schedule {self.topic}/{self.schedule}"
         return f"topic {self.topic}" if self.consumer is None else f"consumer {self.topic}/{self.consumer}"
 
+    def schedule_settings(self, levels: Sequence[str]) -> dict[str, Any]:
+        """Returns the body of the schedule for a topic with these levels."""
+        return self.settings | {"priority": priority_among(levels, self.settings.get("priority"))}
+
 
 def read_topic_file(text: str, source: str) -> list[Wanted]:
     """Returns the queues, then each topic with its consumers and schedules. Raises ValueError, which names the mistake.
@@ -67,13 +72,20 @@ def read_topic_file(text: str, source: str) -> list[Wanted]:
         return _wanted(documents[0] if documents else None)
     except yaml.MarkedYAMLError as error:
         where = f"line {error.problem_mark.line + 1}: " if error.problem_mark else ""
-        raise ValueError(f"{source} is not valid YAML: {where}{error.problem}") from error
+        raise ValueError(f"{source} is not valid YAML: {where}{error.problem}{_advice(error)}") from error
     except yaml.YAMLError as error:
         raise ValueError(f"{source} is not valid YAML: {' '.join(str(error).split())}") from error
     except RecursionError as error:
         raise ValueError(f"{source} is nested too deeply, or has an alias that contains itself") from error
     except ValueError as error:
         raise ValueError(f"{source}: {error}") from error
+
+
+def _advice(error: yaml.MarkedYAMLError) -> str:
+    """Returns the remedy for a value that begins with a character of YAML's own, as `*/5 * * * *` and `@daily` do."""
+    mark = error.context_mark or error.problem_mark
+    first = mark.buffer[mark.pointer] if mark and mark.buffer else ""
+    return f"; if a value begins with {first}, put it in quotes" if first in ("*", "@", "%", "`", "&") else ""
 
 
 def _check_spaces(text: str) -> None:

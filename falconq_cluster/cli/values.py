@@ -141,3 +141,10 @@ def parse_time(text: str) -> str:
     except (ValueError, OverflowError):
         pass
     raise ValueError(f"{quoted(text)} is not a time with a time zone, such as 2026-01-31T12:00:00Z")
+
+
+def priority_among(levels: Sequence[str], typed: str | None) -> str | int | None:
+    """Digits are the number of a level, unless the topic has a level with that name."""
+    if typed is None or typed in levels or not (typed.isascii() and typed.isdigit()):
+        return typed and typed.strip('"')
+    return int(typed)

@@ -79,9 +79,7 @@ class NativeQueues:
             queue = self._queues.views.queue(topic)
             defaults = settings.config_of(settings.default_attributes(is_fifo=is_fifo(topic)), {})
             old, version = (defaults, NO_QUEUE) if queue is None else (queue.row.config, queue.row.version)
-            config = settings.config_of(
-                settings.with_explained_attributes(old.attributes, attributes), settings.with_tags(old.tags, tags)
-            )
+            config = settings.changed(old, attributes, tags)
             if config.dead_letter_topic != old.dead_letter_topic:
                 await self._changes.check_target(context, config, is_sure=is_sure)
             if await self._changes.store(context, version, config, given=attributes):

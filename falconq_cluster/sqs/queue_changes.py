@@ -10,7 +10,7 @@ from falconq_cluster.broker.sqs_queues import QueueService
 from falconq_cluster.errors import FalconQError, quoted
 from falconq_cluster.gateway.http.moves import check_may_move
 from falconq_cluster.machine.commands.sqs import QueueConfig
-from falconq_cluster.machine.state.sqs_queues import is_fifo, queue_name, topic_of
+from falconq_cluster.machine.state.sqs_queues import queue_name, topic_of
 from falconq_cluster.machine.views.sqs_queues import QueueView
 from falconq_cluster.sqs import queue_settings as settings
 from falconq_cluster.sqs.context import QueueContext
@@ -62,17 +62,8 @@ class QueueChanges:
         check_may_move(context.caller, context.topic, config.dead_letter_topic)
         name = queue_name(config.dead_letter_topic)
         target = await self._queues.target_attributes(context.topic, config.dead_letter_topic)
-        if name == context.queue_name:
-            problem = "Dead letter target is the queue itself."
-        elif target is None:
-            if not is_sure:
-                raise unconfirmed_queue(name)
-            problem = "Dead letter target does not exist."
-        elif is_fifo(name) != is_fifo(context.queue_name):
-            problem = "Dead-letter queue must be same type of queue as the source."
-        elif not settings.allows_source(target, context.queue_name):
-            problem = "The RedriveAllowPolicy of the dead-letter queue does not allow this queue."
-        else:
-            self._queues.check_beside(context.topic, config.dead_letter_topic)
-            return
-        raise invalid_value(settings.REDRIVE, config.attributes[settings.REDRIVE], problem)
+        if target is None and name != context.queue_name and not is_sure:
+            raise unconfirmed_queue(name)
+        if problem := settings.target_problem(context.queue_name, config, target):
+            raise invalid_value(settings.REDRIVE, config.attributes[settings.REDRIVE], problem)
+        self._queues.check_beside(context.topic, config.dead_letter_topic)

@@ -13,7 +13,7 @@ from falconq_cluster.aws.query_protocol import NOT_XML
 from falconq_cluster.config.problems import suggestion
 from falconq_cluster.errors import quoted
 from falconq_cluster.machine.commands.sqs import QueueConfig
-from falconq_cluster.machine.state.sqs_queues import topic_of
+from falconq_cluster.machine.state.sqs_queues import is_fifo, queue_name, topic_of
 from falconq_cluster.sqs.errors import INVALID_ATTRIBUTE_NAME, INVALID_ATTRIBUTE_VALUE, OVER_LIMIT
 from falconq_cluster.sqs.names import NAME, name_in_arn, queue_of_arn
 
@@ -144,6 +144,25 @@ def config_of(attributes: Attributes, tags: Mapping[str, str]) -> QueueConfig:
         attributes=dict(attributes),
         tags=dict(tags),
     )
+
+
+def changed(old: QueueConfig, attributes: Attributes, tags: Mapping[str, str]) -> QueueConfig:
+    """Returns the settings after a change through the native API. Raises: AwsError."""
+    return config_of(with_explained_attributes(old.attributes, attributes), with_tags(old.tags, tags))
+
+
+def target_problem(source: str, config: QueueConfig, target: Attributes | None) -> str | None:
+    """Returns why a queue can't have the dead-letter queue that it names. `target` is None if that does not exist."""
+    name = queue_name(config.dead_letter_topic)
+    if name == source:
+        return "Dead letter target is the queue itself."
+    if target is None:
+        return "Dead letter target does not exist."
+    if is_fifo(name) != is_fifo(source):
+        return "Dead-letter queue must be same type of queue as the source."
+    if not allows_source(target, source):
+        return "The RedriveAllowPolicy of the dead-letter queue does not allow this queue."
+    return None
 
 
 def allows_source(attributes: Attributes, source: str) -> bool:

@@ -103,12 +103,3 @@ def test_a_token_file_may_be_empty_or_missing_while_it_is_replaced(node: Node, t
         client.publish("renewed", "b")
         file.unlink()
         assert client.publish("renewed", "c").offset == 2
-
-
-def test_apply_says_how_far_it_came(node: Node, client: Client, tmp_path: Path) -> None:
-    file = tmp_path / "topics.yaml"
-    client.put_topic("second", {"partitions": 2})
-    file.write_text("topics: {first: {}, second: {partitions: 1}, third: {}}")
-    done = CliRunner().invoke(app, ["apply", "-f", str(file), "--yes", "--url", node.url], env={"FALCONQ_TOKEN": ADMIN})
-    assert (done.exit_code, "applied 1 of 3 changes, and stopped at topic second" in done.stderr) == (65, True)
-    assert client.topic("first")

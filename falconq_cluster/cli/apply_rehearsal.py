@@ -1,0 +1,205 @@
+"""Rehearses the changes of `falconq apply`, so that a file which the cluster would refuse half way changes nothing.
+
+A setting can contradict the cluster, or an earlier change of the same file. The rehearsal copies the settings of the
+topics concerned into an empty state in memory, and applies the machine's own operations to it. So a rule that the
+machine gains is rehearsed too. The state has no messages, and none of the limits that are settings of a node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from falconq_cluster.broker.api.consumers import ConsumerRequest
+from falconq_cluster.broker.consumers import set_operation
+from falconq_cluster.broker.schedules.runs import part_of
+from falconq_cluster.cli.queue_declarations import TAGS, attributes_of
+from falconq_cluster.cli.responses import as_dictionary
+from falconq_cluster.cli.topic_file import DEPTH_MAX, Wanted
+from falconq_cluster.client import Client
+from falconq_cluster.client.calls import shards, sqs_queues, topics
+from falconq_cluster.client.calls.building import nothing, path
+from falconq_cluster.client.connections.exchange import Call
+from falconq_cluster.client.errors import Forbidden, TopicNotFound
+from falconq_cluster.errors import FalconQError
+from falconq_cluster.gateway.parsing.topic_settings import SETTINGS, read_settings
+from falconq_cluster.gateway.routes.consuming.consumer_shapes import ConsumerBody, read_consumer_settings, read_rate
+from falconq_cluster.gateway.routes.schedule_shapes import read_schedule
+from falconq_cluster.machine.commands.base import NO_DEADLINE, Refused
+from falconq_cluster.machine.commands.consumers import SetConsumer
+from falconq_cluster.machine.commands.schedules import SetSchedule
+from falconq_cluster.machine.commands.sqs import NO_QUEUE, QueueConfig, SetQueue
+from falconq_cluster.machine.commands.topics import ANY_VERSION, SetTopic
+from falconq_cluster.machine.machine import Machine
+from falconq_cluster.machine.operations.consumers import manage_consumer
+from falconq_cluster.machine.operations.sqs.queues import manage_queue
+from falconq_cluster.machine.operations.topics import create_topic, set_topic
+from falconq_cluster.machine.state.sqs_queues import is_fifo, queue_name
+from falconq_cluster.machine.state.state import TopicState
+from falconq_cluster.machine.stored_settings import DEAD_SUFFIX, TopicConfig, with_default_names, with_settings
+from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.machine.versions import LATEST_VERSION
+from falconq_cluster.sqs import queue_settings
+
+
+class _NoRows:
+    """Implements `Reader` for a store that is empty."""
+
+    def get(self, key: bytes) -> bytes | None:  # noqa: ARG002 (it implements a protocol)
+        return None
+
+    def scan(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[Any]:  # noqa: ARG002 (likewise)
+        return iter(())
+
+    scan_keys = scan
+
+
+class _Unknown(Exception):
+    """The change depends on settings that the token may not read, or that only a later release understands."""
+
+
+class Rehearsal:
+    """Takes the changes of one file in their order. It only reads from the cluster."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        machine = Machine.load(_NoRows())
+        machine.state.cluster = replace(machine.cluster, version=LATEST_VERSION)
+        self._tx = Transaction(machine.state, machine.reader, machine.limits, 1, 1, 1)
+        self._version = client.cluster().cluster_version or LATEST_VERSION
+        self._copied: set[str] = set()
+        self._undecided: set[str] = set()
+        """The topics whose settings are not known after a change, so that nothing can be said about later ones."""
+
+    def refusal(self, wanted: Wanted, settings: Mapping[str, Any], before: Mapping[str, Any] | None) -> str | None:
+        """Makes the change, or returns why the cluster would refuse it. `before` is what the cluster shows now."""
+        if wanted.topic in self._undecided:
+            return None
+        try:
+            if self._topic(wanted.topic) is None and (wanted.consumer or wanted.schedule):
+                return "its topic has just been deleted; try again"
+            if wanted.queue is not None:
+                reason = self._set_queue(wanted.topic, settings)
+            elif wanted.schedule is not None:
+                reason = self._set_schedule(wanted.topic, wanted.schedule, wanted)
+            elif wanted.consumer is not None:
+                reason = self._set_consumer(wanted.topic, wanted.consumer, settings, before)
+            else:
+                reason = self._set_topic(wanted.topic, settings)
+        except _Unknown:
+            self._undecided.add(wanted.topic)
+            return None
+        if reason and wanted.consumer is None and wanted.schedule is None:
+            self._undecided.add(wanted.topic)
+        return reason
+
+    def _set_topic(self, name: str, settings: Mapping[str, Any]) -> str | None:
+        given, later = read_settings(msgspec.json.encode(settings), depth_max=DEPTH_MAX)
+        if name not in self._tx.state.topics and name.endswith(DEAD_SUFFIX):
+            self._topic(name.removesuffix(DEAD_SUFFIX))
+        if given.dead_letter_topic and (target := self._topic(given.dead_letter_topic)) and not target.is_dead_letters:
+            self._copy_use(target)
+        operation = SetTopic(NO_DEADLINE, name, ANY_VERSION, is_change=False, given=given)
+        operation = later.added_to(operation, self._version)
+        return self._too_new(operation.since) or _reason(set_topic(self._tx, operation))
+
+    def _set_consumer(
+        self, topic: str, name: str, settings: Mapping[str, Any], before: Mapping[str, Any] | None
+    ) -> str | None:
+        if before is not None and name not in self._tx.state.topics[topic].consumers:
+            shown = {field: before[field] for field in ConsumerBody.__struct_encode_fields__ if field in before}
+            try:
+                manage_consumer(self._tx, self._consumer_operation(topic, name, shown))
+            except (ValueError, FalconQError) as error:
+                raise _Unknown from error
+        if before is not None and "ordering" in settings and (before["inFlight"] or before["returned"]):
+            return "it has messages in flight, so its ordering can't change; settle them first"
+        operation = self._consumer_operation(topic, name, settings)
+        return self._too_new(operation.since) or _reason(manage_consumer(self._tx, operation))
+
+    def _consumer_operation(self, topic: str, name: str, settings: Mapping[str, Any]) -> SetConsumer:
+        body = msgspec.json.decode(msgspec.json.encode(settings), type=ConsumerBody, strict=False)
+        request = ConsumerRequest(
+            topic=topic,
+            consumer=name,
+            given=read_consumer_settings(body),
+            messages_per_key=body.messages_per_key or None,
+            rate=read_rate(body.rate),
+            key_rate=read_rate(body.rate_per_key),
+            deadline_ms=NO_DEADLINE,
+        )
+        return set_operation(request, (0,) * self._tx.state.topics[topic].config.partitions, self._version)
+
+    def _set_schedule(self, topic: str, name: str, wanted: Wanted) -> str | None:
+        found = self._tx.state.topics[topic]
+        if found.is_dead_letters:
+            return f"topic {topic!r} holds dead letters, so it can't have a schedule"
+        body = msgspec.json.encode(wanted.schedule_settings(found.config.levels))
+        try:
+            part_of(found, name, read_schedule(body, depth_max=DEPTH_MAX).message, 0)
+        except FalconQError as error:
+            return error.message
+        return self._too_new(SetSchedule.since)
+
+    def _set_queue(self, topic: str, settings: Mapping[str, Any]) -> str | None:
+        row = found.sqs if (found := self._topic(topic)) else None
+        defaults = queue_settings.config_of(queue_settings.default_attributes(is_fifo=is_fifo(topic)), {})
+        old, version = (defaults, NO_QUEUE) if row is None else (row.config, row.version)
+        try:
+            config = queue_settings.changed(old, attributes_of(settings), settings.get(TAGS, {}))
+        except FalconQError as error:
+            return error.message
+        if config.dead_letter_topic not in ("", old.dead_letter_topic, *self._undecided):
+            target = self._topic(config.dead_letter_topic)
+            attributes = target.sqs.config.attributes if target and target.sqs else None
+            if problem := queue_settings.target_problem(queue_name(topic), config, attributes):
+                return problem
+        return self._too_new(SetQueue.since) or self._store_queue(topic, version, config)
+
+    def _store_queue(self, topic: str, version: int, config: QueueConfig) -> str | None:
+        return _reason(manage_queue(self._tx, SetQueue(NO_DEADLINE, topic, version, config)))
+
+    def _too_new(self, since: int) -> str | None:
+        """Returns why the cluster lacks an operation. Each shard has its own version, and only one of them is known."""
+        if since <= self._version or len(self._client.ask(shards.shards()).shards) > 1:
+            return None
+        return f"it needs cluster version {since}, and the cluster has {self._version}; upgrade all nodes first"
+
+    def _topic(self, name: str) -> TopicState | None:
+        """Returns the topic after the changes so far. It is copied from the cluster when it is first needed."""
+        if name not in self._copied:
+            try:
+                self._copy(name, self._client.ask(as_dictionary(topics.topic(name))))
+            except TopicNotFound:
+                pass
+            except Forbidden as error:
+                raise _Unknown from error
+            self._copied.add(name)
+        return self._tx.state.topics.get(name)
+
+    def _copy(self, name: str, shown: dict[str, Any]) -> None:
+        known = {setting: value for setting, value in shown.items() if setting in SETTINGS}
+        try:
+            given, _ = read_settings(msgspec.json.encode(known), depth_max=DEPTH_MAX)
+        except FalconQError as error:
+            raise _Unknown from error
+        config = with_default_names(name, with_settings(TopicConfig(), given))
+        create_topic(self._tx, name, config, is_dead_letters=shown.get("holdsDeadLetters", False))
+        if shown.get("sqsQueue"):
+            queue = self._client.ask(sqs_queues.queue(name))
+            self._store_queue(name, NO_QUEUE, queue_settings.config_of(queue["attributes"], queue[TAGS]))
+
+    def _copy_use(self, topic: TopicState) -> None:
+        """Copies whether the topic has ever had messages, which decides whether it may take dead letters."""
+        with suppress(TopicNotFound):
+            partitions = self._client.ask(as_dictionary(Call("GET", path("topics", topic.name, "partitions"), nothing)))
+            topic.partitions[0].next_offset = sum(each["nextOffset"] for each in partitions["partitions"])
+            topic.delayed_count = self._client.topic(topic.name).delayed_count
+
+
+def _reason(result: object) -> str | None:
+    return result.detail if isinstance(result, Refused) else None
