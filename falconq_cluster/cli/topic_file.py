@@ -82,10 +82,14 @@ def read_topic_file(text: str, source: str) -> list[Wanted]:
 
 
 def _advice(error: yaml.MarkedYAMLError) -> str:
-    """Returns the remedy for a value that begins with a character of YAML's own, as `*/5 * * * *` and `@daily` do."""
+    """Returns the remedy for a character that YAML can't read where it stands, as in `*/5 * * * *` or `@daily`."""
     mark = error.context_mark or error.problem_mark
-    first = mark.buffer[mark.pointer] if mark and mark.buffer else ""
-    return f"; if a value begins with {first}, put it in quotes" if first in ("*", "@", "%", "`", "&") else ""
+    rest = mark.buffer[mark.pointer :] if mark and mark.buffer else ""
+    if rest.startswith("```"):
+        return "; remove the lines of Markdown's code fence"
+    if rest.startswith("\t"):
+        return "; use spaces instead of tabs"
+    return f"; if a value begins with {rest[0]}, put it in quotes" if rest.startswith(tuple("*@%`&")) else ""
 
 
 def _check_spaces(text: str) -> None:

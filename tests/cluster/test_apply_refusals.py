@@ -160,3 +160,11 @@ def test_apply_says_how_far_it_came_when_a_limit_of_the_node_stops_it(node, clie
 def test_a_cron_expression_that_yaml_cannot_read_gets_the_advice_to_quote_it(node, cron):
     done = apply(node, f"topics:\n  t:\n    schedules:\n      s:\n        cron: {cron}\n", "--dry-run")
     assert (done.exit_code, "line 5" in done.stderr, "put it in quotes" in done.stderr) == (2, True, True)
+
+
+@pytest.mark.parametrize(
+    ("text", "advice"), [("```yaml\ntopics: {}\n```", "code fence"), ("topics:\n\tt: {}", "spaces instead of tabs")]
+)
+def test_other_text_that_yaml_cannot_read_gets_its_own_advice(node, text, advice):
+    done = apply(node, text, "--dry-run")
+    assert (done.exit_code, advice in done.stderr) == (2, True)
