@@ -20,6 +20,7 @@ from bench.peers.moto import Moto
 from bench.peers.nats import Nats
 from bench.peers.rabbitmq import Rabbit
 from bench.servers import Servers
+from bench.stalls import run as stalls
 from falconq_cluster.node.open_files import raise_limit
 
 PEERS = {"NATS": Nats, "RabbitMQ": Rabbit, "moto": Moto}
@@ -40,6 +41,13 @@ def speed(options: argparse.Namespace) -> str:
         return compare.report(compare.measure(kinds, options.rounds, options.seconds, options.only))
 
 
+def longest_steps(options: argparse.Namespace) -> str:
+    chosen = stalls.Options(scale=options.scale, states=options.states, clients=options.clients, only=options.only)
+    periods = asyncio.run(stalls.measure(chosen))
+    options.has_failed = any(period.step_ms > stalls.STEP_MS_MAX for period in periods)
+    return stalls.report(periods, chosen)
+
+
 BENCHMARKS: dict[str, Callable[[argparse.Namespace], str]] = {
     "speed": speed,
     "growth": lambda options: "\n".join(growth.measure(options.rounds, options.seconds)),
@@ -49,6 +57,7 @@ BENCHMARKS: dict[str, Callable[[argparse.Namespace], str]] = {
     "timed": lambda options: asyncio.run(timed.measure(options.only)),
     "dashboard": lambda _: asyncio.run(dashboard.measure()),
     "overload": lambda options: "\n".join(overload.measure(4 * options.seconds)),
+    "stalls": longest_steps,
 }
 
 
@@ -60,19 +69,28 @@ def main() -> None:
     parser.add_argument("--only", default="", metavar="PATTERN", help="only the works whose titles match")
     parser.add_argument("--seconds", type=float, help=f"length of a turn; default {compare.TURN_S} for speed, else 2")
     parser.add_argument("--rounds", type=int, help=f"turns of each server; default {compare.ROUNDS} for speed, else 3")
+    of_stalls = parser.add_argument_group("stalls")
+    of_stalls.add_argument("--scale", type=float, default=1, help="share of each state's full size; default 1")
+    of_stalls.add_argument(
+        "--states", nargs="+", choices=stalls.STATES, default=list(stalls.STATES), help="default: all"
+    )
+    of_stalls.add_argument("--clients", type=int, default=stalls.CLIENTS, help=f"default {stalls.CLIENTS}")
+    parser.set_defaults(has_failed=False)
     options = parser.parse_args()
     rounds, seconds = (compare.ROUNDS, compare.TURN_S) if options.benchmark == "speed" else (3, 2)
     options.rounds, options.seconds = options.rounds or rounds, options.seconds or seconds
-    if shutil.which("wrk") is None:
+    has_turns = options.benchmark != "stalls"
+    if has_turns and shutil.which("wrk") is None:
         parser.error("wrk is needed to generate the load.")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     raise_limit()
-    head = f"{compare.machine()}; {options.rounds} turns of {options.seconds:g} s."
+    head = compare.machine() + (f"; {options.rounds} turns of {options.seconds:g} s." if has_turns else ".")
     text = f"{head}\n\n{BENCHMARKS[options.benchmark](options)}\n"
     print(text)
     target = ROOT / "build" / "bench"
     target.mkdir(parents=True, exist_ok=True)
     (target / f"{options.benchmark}.md").write_text(text)
+    sys.exit(options.has_failed)
 
 
 if __name__ == "__main__":

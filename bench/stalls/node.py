@@ -1,0 +1,162 @@
+"""A real node whose steps are recorded, and the clients that call it."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import aiohttp
+import msgspec
+
+from bench.falconq import ROOT
+from tests.cluster.processes import Node, free_ports
+from tests.cluster.waiting import until
+
+SEND_S = 0.03
+"""After the clients' tasks have run, their requests get this long to reach the sockets of the paused node."""
+EVENT_STREAM = "text/event-stream"
+STEPS = "steps.jsonl"
+OTHER_SHARD = "shard-1"
+
+
+class Request(NamedTuple):
+    method: str
+    url: str
+    body: object = None
+    """It is sent as JSON, unless it is None."""
+    headers: Mapping[str, str] = {}
+
+
+class Response(NamedTuple):
+    status: int
+    body: bytes
+
+
+@dataclass(slots=True)
+class Period:
+    """A named time in which the node did one thing, and its longest step."""
+
+    title: str
+    began_s: float = field(default_factory=time.monotonic)
+    step_ms: float = 0
+    cause: str = ""
+    note: str = ""
+
+
+class _Process(Node):
+    def command(self) -> list[str]:
+        arguments = super().command()
+        steps = str(self.directory / STEPS)
+        return [sys.executable, "-m", "bench.stalls.meter", steps, *arguments[arguments.index("serve") :]]
+
+
+class MeasuredNode:
+    """One node alone, with an address for SQS, and a second one that may become its shard. Limits are the defaults."""
+
+    def __init__(self, directory: Path, session: aiohttp.ClientSession) -> None:
+        http, sqs, shard, other_http, other_shard = free_ports(5)
+        addresses: dict[str, object] = {"sqs_address": f"127.0.0.1:{sqs}", "shard_address": f"127.0.0.1:{shard}"}
+        self.process = _Process("n1", directory, http, 0, settings=addresses)
+        joining = {"shard": OTHER_SHARD, "shard_address": f"127.0.0.1:{other_shard}", "directory": f"127.0.0.1:{shard}"}
+        self.other = _Process("n2", directory, other_http, 0, settings=dict(joining))
+        self.url, self.sqs_url = self.process.url, f"http://127.0.0.1:{sqs}"
+        self.token = ""
+        self.periods: list[Period] = []
+        self._session = session
+        self._steps = directory / STEPS
+        self._steps.touch()
+        self._read_bytes = 0
+
+    async def start(self) -> None:
+        async def is_ready() -> bool:
+            assert self.process.is_running, self.process.log_tail()
+            try:
+                return (await self.send(Request("GET", f"{self.url}/readyz"))).status == 200
+            except aiohttp.ClientError:
+                return False
+
+        self.process.start(PYTHONPATH=str(ROOT))
+        await until("the node is ready", is_ready, timeout=600)
+
+    def start_other(self) -> None:
+        self.other.start(PYTHONPATH=str(ROOT))
+
+    def close(self) -> None:
+        self.process.kill()
+        self.other.kill()
+
+    @contextmanager
+    def period(self, title: str) -> Iterator[Period]:
+        """Counts the steps from now until the next period begins, so that the upkeep after a request is included."""
+        self.periods.append(period := Period(title))
+        yield period
+        self.read_steps()
+        print(f"{period.step_ms:5.0f} ms  {title}  {period.note}  {period.cause}", file=sys.stderr)
+
+    def read_steps(self) -> None:
+        with self._steps.open("rb") as steps:
+            steps.seek(self._read_bytes)
+            lines = [line for line in steps if line.endswith(b"\n")]
+        self._read_bytes += sum(map(len, lines))
+        for began_s, step_ms, cause in map(json.loads, lines):
+            # A step that ends an idle time may have begun a moment before the period whose requests it serves.
+            period = next(each for each in reversed(self.periods) if each.began_s <= began_s + 0.002)
+            if step_ms > period.step_ms:
+                period.step_ms, period.cause = step_ms, cause
+
+    async def send(self, request: Request) -> Response:
+        """Reads the whole response, or the first event of a stream."""
+        headers = {"Content-Type": "application/json", **request.headers}
+        if self.token:
+            headers["Authorization"] = f"Bearer {self.token}"
+        data = None if request.body is None else msgspec.json.encode(request.body)
+        async with self._session.request(request.method, request.url, data=data, headers=headers) as response:
+            if response.content_type != EVENT_STREAM:
+                return Response(response.status, await response.read())
+            try:
+                async with asyncio.timeout(1):
+                    return Response(response.status, await response.content.readuntil(b"data:"))
+            except TimeoutError:
+                return Response(response.status, b"")
+
+    async def send_together(self, requests: Sequence[Request]) -> list[Response]:
+        """Pauses the node while the requests are written, so that it finds them all in one poll of its sockets."""
+        self.process.pause()
+        try:
+            responses = asyncio.gather(*map(self.send, requests))
+            for _ in range(10):
+                await asyncio.sleep(SEND_S / 10)
+        finally:
+            self.process.resume()
+        return await responses
+
+    async def call(self, method: str, path: str, body: object = None, **headers: str) -> Any:
+        """Returns the JSON of a request that must succeed."""
+        return await self._succeed(Request(method, self.url + path, body, headers))
+
+    async def call_sqs(self, action: str, parameters: object) -> Any:
+        return await self._succeed(self.sqs_request(action, parameters))
+
+    def sqs_request(self, action: str, parameters: object) -> Request:
+        headers = {"Content-Type": "application/x-amz-json-1.0", "X-Amz-Target": f"AmazonSQS.{action}"}
+        return Request("POST", self.sqs_url, parameters, headers)
+
+    async def wait_for(self, path: str, name: str) -> Any:
+        """Returns a field of the path's JSON once it is not empty."""
+
+        async def read() -> Any:
+            return (await self.call("GET", path))[name] or None
+
+        return await until(f"{path} has {name}", read)
+
+    async def _succeed(self, request: Request) -> Any:
+        response = await self.send(request)
+        assert response.status < 300, f"{request.method} {request.url}: {response}"
+        return msgspec.json.decode(response.body or b"{}")
