@@ -13,7 +13,7 @@ from itertools import pairwise
 from statistics import median
 from unittest.mock import patch
 
-from falconq_cluster.app import spare_collections
+from falconq_cluster.node.garbage import GarbageCollection
 from tests.unit.gateway.rig import running_gateway
 from tests.unit.watched_machine import Watched
 
@@ -48,12 +48,13 @@ async def measure() -> str:
             node.work(name, 1)
         node.wait()
         await refresh(node)
+        GarbageCollection(has_followers=lambda: False).start()
         rounds = []
         for _ in range(ROUNDS):
             for name in names:
                 node.put(name, 1)
             gc.collect()
-            spare_collections()
+            gc.freeze()
             rounds.append((sample(node), await refresh(node)))
     lines = []
     for title, runs in zip(("one sample", "one refresh"), zip(*rounds, strict=True), strict=True):

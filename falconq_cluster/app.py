@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import faulthandler
-import gc
 import os
 import random
 import signal
@@ -51,6 +50,7 @@ from falconq_cluster.gateway.shards.tokens import ShardTokens
 from falconq_cluster.node.activity import SAMPLED_EVENTS, Sampler
 from falconq_cluster.node.damage import DamageGuard
 from falconq_cluster.node.disk_space import space_of
+from falconq_cluster.node.garbage import GarbageCollection
 from falconq_cluster.node.gossip import Bulletins
 from falconq_cluster.node.history import History
 from falconq_cluster.node.legacy import MakeTransport, convert_at_start, refusing_legacy_peers
@@ -84,9 +84,6 @@ SWITCH_INTERVAL_S = 0.0005
 TRANSFER_TIMEOUT_S = 2.0
 CLOSE_TIMEOUT_S = 5.0
 TRACES_TIMEOUT_S = 1.0
-COLLECTIONS = (20_000, 20, 50)
-"""Thresholds of Python's garbage collector, which finds almost no cycles here. With its defaults it blocks the loop for
-50 ms about twenty times a minute under load, scanning objects that live as long as the process."""
 
 
 def run(settings: Settings) -> int:
@@ -178,14 +175,15 @@ class _Process:
         report = NodeReport(self._node, self._raft_addresses, self._history, self._bulletins, self._sampler)
         self._tracing = open_tracing(settings, self._clock)
         self._gateway = self._new_gateway(report)
+        if settings.sqs_address is not None or settings.shard_address is not None:
+            self._gateway.use_endpoint(self._new_sqs_endpoint())
+        GarbageCollection(lambda: settings.is_cluster and node.raft.is_leader).start()
         self._damage.is_serving = True
         if self._transport is not None:
             await self._transport.start()
         self._node.start()
         self._shards.start()
         others = {}
-        if settings.sqs_address is not None or settings.shard_address is not None:
-            self._gateway.use_endpoint(self._new_sqs_endpoint())
         if settings.shard_address is not None:
             await listening("shard_address", settings.shard_address, self._gateway.start_for_shards)
         if settings.admin_address is not None:
@@ -260,7 +258,6 @@ class _Process:
         self._node.driver.core.on_change = self._history.look_soon
         self._bulletins.start()
         self._sampler.start()
-        spare_collections()
         await stop.wait()
         readiness.stop()
         pauses.stop()
@@ -396,12 +393,6 @@ async def listening(setting: str, address: Address, start: Callable[[Address], A
         return await start(address)
     except OSError as error:
         raise ConfigurationError(why_not_listening(setting, address, error)) from error
-
-
-def spare_collections() -> None:
-    """Excludes all present objects from garbage collection, and makes it rarer for new ones."""
-    gc.freeze()
-    gc.set_threshold(*COLLECTIONS)
 
 
 def _loop_failed(_loop: asyncio.AbstractEventLoop, context: dict[str, object]) -> None:

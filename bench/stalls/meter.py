@@ -58,7 +58,9 @@ class Meter:
         counts = Counter(name for stack in stacks for name in dict.fromkeys(stack))
         common = {name for name, count in counts.items() if count >= COMMON_SHARE * len(stacks)}
         best = max(([name for name in stack if name in common] for stack in stacks), key=len, default=[])
-        return " < ".join(best[:3]) or "many small pieces"
+        innermost = Counter(stack[0] for stack in stacks)
+        others = [name for name, _ in innermost.most_common(2) if name not in common]
+        return " < ".join(best[:3] or ["many pieces"]) + (f", with {' and '.join(others)}" if others else "")
 
     def _sample(self) -> None:
         while True:

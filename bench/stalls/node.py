@@ -98,7 +98,8 @@ class MeasuredNode:
         self.periods.append(period := Period(title))
         yield period
         self.read_steps()
-        print(f"{period.step_ms:5.0f} ms  {title}  {period.note}  {period.cause}", file=sys.stderr)
+        took_s = time.monotonic() - period.began_s
+        print(f"{period.step_ms:5.0f} ms in {took_s:5.1f} s  {title}  {period.note}  {period.cause}", file=sys.stderr)
 
     def read_steps(self) -> None:
         with self._steps.open("rb") as steps:

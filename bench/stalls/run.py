@@ -172,9 +172,10 @@ async def measure(options: Options) -> list[Period]:
 def report(periods: Sequence[Period], options: Options) -> str:
     longest = sorted(periods, key=lambda period: -period.step_ms)
     stalled_count = sum(period.step_ms > STEP_MS_MAX for period in periods)
+    states = ", ".join(options.states)
     lines = [
-        f"The states {', '.join(options.states)} had {options.scale:.1%} of their size, with {options.clients} clients.",
-        f"The longest step took {longest[0].step_ms:.0f} ms of CPU time. "
+        f"The states {states} had {options.scale:.1%} of their size, with {options.clients} clients.",
+        f"The longest step took {longest[0].step_ms:.0f} ms of CPU time.",
         f"Of {len(periods)} periods, {stalled_count} had a step of more than {STEP_MS_MAX} ms.",
         "",
         "| longest step, ms | during | responses | cause |",

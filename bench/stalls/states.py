@@ -1,4 +1,4 @@
-"""The large states. Each is built through the API, a few requests at a time, and ends as a topic that is then called."""
+"""The large states. Each is built in a topic of its own, through the API and with a few requests at a time."""
 
 from __future__ import annotations
 

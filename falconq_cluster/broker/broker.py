@@ -84,6 +84,7 @@ from falconq_cluster.machine.views.keys import KeysView
 from falconq_cluster.machine.views.leases import LeasesView
 
 T = TypeVar("T")
+Pulled = TypeVar("Pulled", bound=Deliveries | Sequence[Deliveries] | FalconQError)
 
 
 class Broker:
@@ -96,7 +97,7 @@ class Broker:
         self.begin_publish = publisher.publish
         self.check_room = publisher.check_room
         self._pulls = Dispatcher(proposals)
-        self.responses = self._pulls.responses
+        self.responses, self.work = self._pulls.responses, self._pulls.work
         self._settler = Settler(proposals)
         self._loop = loop
         self._messages = Messages(proposals, self._waits, asyncio.Lock())
@@ -140,12 +141,30 @@ class Broker:
             and not (request.follows_ack or request.is_consume)
         ):
             await request.token_quota.in_flight.refresh(request.count)
-        result: Deliveries | FalconQError = await self._waits.result_of(partial(self._pulls.pull, request))
+        result: Deliveries | FalconQError = await self._delivered(partial(self._pulls.pull, request))
         if request.follows_ack and isinstance(result, FalconQError) and IN_FLIGHT in result.details:
             # The acknowledgements were applied, and an error would hide their results.
             topic, consumer, index = request.topic, request.consumer, self._proposals.raft.applied_index
             return Deliveries(topic=topic, consumer=consumer, index=index, reason=IN_FLIGHT_FULL)
         return _unwrapped(result)
+
+    async def _delivered(self, begin: Callable[[Callable[[Pulled], None]], Cancellable]) -> Pulled:
+        """Awaits a pull. Its messages hold room in the response budget while its handler waits for the work budget."""
+        held_bytes = 0
+
+        def hold(done: Callable[[Pulled], None], result: Pulled) -> None:
+            nonlocal held_bytes
+            if not isinstance(result, FalconQError):
+                parts = (result,) if isinstance(result, Deliveries) else result
+                held_bytes = sum([len(each.stored.records) for part in parts for each in part.slices])
+                self.responses.reserved_bytes += held_bytes
+            done(result)
+
+        try:
+            return await self._waits.result_of(lambda done: begin(partial(hold, done)))
+        finally:
+            if held_bytes:
+                self._pulls.written(held_bytes)
 
     async def _leases_of_first_try(self, request: PullRequest) -> Deliveries | None:
         await self.confirm_read(request.deadline_ms)
@@ -162,7 +181,7 @@ class Broker:
         if request.options.token_quota is not None and request.options.token_quota.in_flight is not None:
             await request.options.token_quota.in_flight.refresh(request.options.count)
         result: Sequence[Deliveries] | FalconQError
-        result = await self._waits.result_of(partial(TopicsPull, self._pulls, self._proposals, request))
+        result = await self._delivered(partial(TopicsPull, self._pulls, self._proposals, request))
         return _unwrapped(result)
 
     async def open_stream(self, request: StreamRequest) -> AsyncGenerator[StreamPart, None] | None:
@@ -314,12 +333,11 @@ class Broker:
         return await self._consumer_set(PauseConsumer(NO_DEADLINE, topic, consumer, is_paused), deadline_ms)
 
     async def _consumer_set(self, operation: ConsumerOperation, deadline_ms: int) -> ConsumerInfo:
-        """Proposes the operation; returns the consumer as it is when the operation is applied."""
+        """Proposes the operation; returns the consumer as it is then, or as soon after as the work budget allows."""
 
         def begin(done: Callable[[ConsumerInfo | FalconQError], None]) -> Cancellable:
-            return self._proposals.submit(
-                operation, deadline_ms=deadline_ms, done=lambda outcome: done(self._consumer_after(operation, outcome))
-            )
+            report = partial(self.work.run, "consumers", lambda outcome: done(self._consumer_after(operation, outcome)))
+            return self._proposals.submit(operation, deadline_ms=deadline_ms, done=report)
 
         result: ConsumerInfo | FalconQError = await self._waits.result_of(begin)
         return _unwrapped(result)

@@ -51,6 +51,8 @@ class BrokerLimits:
     """The size that a pull assumes for each message when it reserves room for its response."""
     unread_bytes_max: int = 256 * MIB
     """Bytes of responses that clients have not read, or that proposed pulls may produce."""
+    request_work_ms_max: int = 10
+    """Time that one loop iteration gives to requests."""
     polls_max: int = 10_000
     """Pulls that wait for messages."""
     polls_per_topic_max: int = 0

@@ -329,6 +329,9 @@ class Settings(FromAllSources):
         le=1000,
         description="Batches and large reads that one iteration of the event loop works on; others wait.",
     )
+    request_work_ms_max: int = Field(
+        10, ge=1, description="Time that one iteration of the event loop gives to requests; others wait for the next."
+    )
     request_buffer_bytes_max: int = Field(
         64 * MIB, ge=MIB, description="Bytes of requests that arrive or are in progress, on all ports (429 beyond it)."
     )

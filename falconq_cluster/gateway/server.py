@@ -34,6 +34,7 @@ from falconq_cluster.gateway.http.heads import HEADERS_MAX, Head, Heads
 from falconq_cluster.gateway.http.lane import Lane, LaneConnection, LaneRequest
 from falconq_cluster.gateway.http.listener import HANDSHAKE_SECONDS, ClientListener
 from falconq_cluster.gateway.http.origins import Origins, PageRules
+from falconq_cluster.gateway.http.pacing import paced
 from falconq_cluster.gateway.http.request_budget import SMALL_BYTES, RequestBudget
 from falconq_cluster.gateway.http.routing import Request, Response, Router
 from falconq_cluster.gateway.http.sender import Sender
@@ -62,6 +63,8 @@ log = structlog.get_logger(__name__)
 LEAVE_MS = 300
 """How long a stopping node still serves open connections. A busy client's next request arrives sooner."""
 LEAVE_POLL_S = 0.02
+PUBLISHED = "published"
+"""The kind of work that responds to a publish without a task."""
 LINGER_SECONDS = 2.0
 """How long the rest of a refused body is read and dropped, so that the client sees the refusal and not a reset."""
 
@@ -89,7 +92,7 @@ class Gateway:
         has_lane: bool = True,
     ) -> None:
         """Without the lane, aiohttp parses all requests. The responses are the same."""
-        self._service, self._tls = service, tls
+        self._service, self._work, self._tls = service, service.work, tls
         self.access = Access(tokens, admin_tokens, web_tokens, clock.wall_ms, _usages(limits, clock, service))
         self._shards = shards
         self._node, self._clock = node, clock
@@ -139,7 +142,7 @@ class Gateway:
 
     def _new_lane(self, router: Router) -> Lane:
         heads = Heads(router, line_bytes_max=min(self._limits.request_line_bytes_max, self._limits.header_bytes_max))
-        return Lane(heads, takes=self._takes, serve=self._serve, gone=self._pipeline.leave)
+        return Lane(heads, self._work, takes=self._takes, serve=self._serve, gone=self._pipeline.leave)
 
     @property
     def inflight_count(self) -> int:
@@ -276,16 +279,13 @@ class Gateway:
             response = request
         else:
             with pipeline.in_progress(connection):
-                response = await pipeline.serve(request)
-                self._recorder.record(request, response, GENERAL)
+                response = await paced(self._work, request.kind, self._response_to(request, GENERAL))
                 usage = connection.usage
-            if len(response.body) >= COMPRESSED_BYTES_MIN:
-                response = replace(response, about=None)  # The stored messages must not stay in memory too.
-                response = await self._compressed(request, response)
         head = self._head(response, connection, parsed.headers)
         connection.needs_open_client = response.stream is not None
         if response.stream is not None:
-            return WireStream(parsed, response, head, self._sender, pipeline.in_progress(connection, usage))
+            held = pipeline.in_progress(connection, usage)
+            return WireStream(parsed, response, head, self._sender, held, self._work)
         return WireResponse(parsed, response, head, self._sender, closes=pipeline.is_draining or connection.is_spare)
 
     def _routed(self, parsed: web.BaseRequest, connection: ClientConnection, started_ns: int) -> Request | Response:
@@ -316,7 +316,13 @@ class Gateway:
         endpoint = self._endpoint
         return endpoint.exchange(request) if endpoint is not None and request.route is endpoint.route else request
 
-    async def _compressed(self, request: Request, response: Response) -> Response:
+    async def _response_to(self, request: Request, path: str) -> Response:
+        """Serves a request that is in progress, records its response, and compresses it."""
+        response = await self._pipeline.serve(request)
+        self._recorder.record(request, response, path)
+        if len(response.body) < COMPRESSED_BYTES_MIN:
+            return response
+        response = replace(response, about=None)  # The stored messages must not stay in memory too.
         if request.hop is not None:
             return response
         with self._service.responses.holding(len(response.body)):
@@ -334,16 +340,18 @@ class Gateway:
     def _serve(self, connection: LaneConnection, head: Head, body: bytes) -> Begun:
         request = LaneRequest(connection, head, body, self._clock.monotonic_ns(), self._limits.request_timeout_ms)
         self._pipeline.enter(connection)
-        begun = self._pipeline.begin_publish(request, head, body, partial(self._published, connection, request))
+        begun = self._pipeline.begin_publish(
+            request, head, body, partial(self._work.run, PUBLISHED, self._published, connection, request)
+        )
         return begun or asyncio.create_task(self._respond(connection, request))
 
     def _published(self, connection: LaneConnection, request: Request, response: Response | None) -> None:
         """Writes the response to a publish that has no task. Without a response, a task routes it again."""
-        if response is None:
+        if response is None and connection.transport is not None:
             connection.continue_with(asyncio.create_task(self._respond(connection, request)))
             return
         self._pipeline.leave(connection)
-        if (transport := connection.transport) is not None:
+        if (transport := connection.transport) is not None and response is not None:
             self._recorder.record(request, response, FAST)
             transport.write(b"".join(self._encoded(request, response)))
             connection.responded(closes=self._pipeline.is_draining)
@@ -351,11 +359,7 @@ class Gateway:
     async def _respond(self, connection: LaneConnection, request: Request) -> None:
         try:
             request = self._in_its_protocol(request)
-            response = await self._pipeline.serve(request)
-            self._recorder.record(request, response, FAST)
-            if len(response.body) >= COMPRESSED_BYTES_MIN:
-                response = replace(response, about=None)  # The stored messages must not stay in memory too.
-                response = await self._compressed(request, response)
+            response = await paced(self._work, request.kind, self._response_to(request, FAST))
             parts = self._encoded(request, response)
             del request, response  # Only the bytes may stay in memory while the client reads.
             await self._sender.write(connection, *parts)

@@ -277,6 +277,12 @@ class SqsExchange(Exchange):
         self.settlement: Settlement | None = None
         self.queue: QueueView | None = None
 
+    @property
+    def kind(self) -> str:
+        """Only the JSON protocol names the action before its body is read."""
+        action = self._endpoint.actions.get((self._target or "").removeprefix(TARGET_PREFIX))
+        return self.operation.id if action is None else action.route.pattern
+
     def asked_wait_ms(self) -> int | None:
         assert isinstance(self._parameters, requests.ReceiveMessage)
         wait_s = self._parameters.wait_time_seconds

@@ -11,7 +11,6 @@ import pytest
 import structlog
 from prometheus_client import CollectorRegistry, Histogram, generate_latest
 
-from falconq_cluster.app import COLLECTIONS, spare_collections
 from falconq_cluster.node.pauses import PERIOD_MS, PauseWatch
 from falconq_cluster.telemetry import Metrics, configure_logging
 from falconq_cluster.telemetry.collectors import ROWS_MAX, Histograms
@@ -73,18 +72,6 @@ def test_people_at_a_terminal_read_text_and_programs_json(log_format: str, *, is
         structlog.reset_defaults()
     assert stream.getvalue().startswith("{") is is_json
     assert "http://127.0.0.1:8080" in stream.getvalue()
-
-
-def test_what_lives_at_the_start_is_never_looked_at_again_by_the_collector() -> None:
-    before, alive = gc.get_threshold(), []
-    assert any(each is alive for each in gc.get_objects())
-    try:
-        spare_collections()
-        assert gc.get_threshold() == COLLECTIONS
-        assert not any(each is alive for each in gc.get_objects())
-    finally:
-        gc.unfreeze()
-        gc.set_threshold(*before)
 
 
 def test_a_histogram_has_the_samples_that_the_library_would_give() -> None:

@@ -17,7 +17,6 @@ from __future__ import annotations
 from collections import Counter, OrderedDict
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import islice
 from typing import cast
 
 import structlog
@@ -26,6 +25,7 @@ from msgspec.structs import replace
 import falconq_cluster.machine.events as e
 from falconq_cluster.broker.api.messages import EMPTY, RATE_LIMITED, Deliveries, PullRequest
 from falconq_cluster.broker.api.response_budget import ResponseBudget
+from falconq_cluster.broker.api.work_budget import WorkBudget
 from falconq_cluster.broker.delivery.planned_pulls import PullPlanner
 from falconq_cluster.broker.delivery.polls import ConsumePoll, ConsumerName, Done, LeasePoll, Poll, Watch, ranges_of
 from falconq_cluster.broker.delivery.results import dealt_out, joined
@@ -33,7 +33,6 @@ from falconq_cluster.broker.proposals.pipeline import Proposals
 from falconq_cluster.broker.proposals.waiters import Deadlines, Outcome, error_of
 from falconq_cluster.broker.quotas.rate_limits import refusal
 from falconq_cluster.broker.reads.freshness import unconfirmed
-from falconq_cluster.clock import Timer
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.codec import Result
@@ -54,8 +53,8 @@ HEARD: frozenset[type[e.Event]] = frozenset(
     )
 )
 """The events that concern waiting polls."""
-WAKES_MAX = 200
-"""Consumers that are woken in one loop iteration. One publish may wake thousands."""
+POLLS = "polls"
+"""The kind under which polls continue within the work budget. One entry or one reply may concern thousands."""
 READ_COUNT_MAX = 2_000
 """Messages that outstanding large pulls may read together, which takes about 10 ms if one entry holds them all."""
 SMALL_COUNT = 16
@@ -74,6 +73,7 @@ class Dispatcher:
     def __init__(self, proposals: Proposals) -> None:
         self._proposals = proposals
         self.responses = ResponseBudget(proposals.limits.unread_bytes_max)
+        self.work = WorkBudget(proposals.clock, proposals.limits.request_work_ms_max)
         self._planner = PullPlanner(proposals, self._pulled)
         self.waiting_count = 0
         self._waiting_counts: Counter[str] = Counter()
@@ -90,7 +90,7 @@ class Dispatcher:
         self._read_count = 0
         """The sum of the weights of proposed pulls."""
         self._to_wake: dict[ConsumerName, None] = {}
-        self._wake_timer: Timer | None = None
+        self._is_wake_due = False
         self._return_ms: dict[ConsumerName, int] = {}
         """For each consumer with waiting polls, the monotonic time at which to check for its next redelivery."""
         self._is_ending = False
@@ -186,7 +186,9 @@ class Dispatcher:
 
     def _make_fresh(self, poll: Poll) -> None:
         poll.is_fresh = True
-        self._proposals.freshness.when_fresh(lambda is_sure: self.begin(poll, is_sure=is_sure))
+        self._proposals.freshness.when_fresh(
+            lambda is_sure: self.work.run(POLLS, partial(self.begin, poll, is_sure=is_sure))
+        )
 
     # Waiting.
 
@@ -409,8 +411,8 @@ class Dispatcher:
         proposals, first = self._proposals, next(iter(served))
         result = cast("Result", served[first]) if len(served) == 1 else joined(cast("list[Leased]", [*served.values()]))
         whole = first.deliveries(proposals.views(), result, index)
-        # The handlers write the responses in the next loop iteration, and from then on these count as unread.
-        proposals.clock.call_later(0, partial(self._written, sum([poll.reserved_bytes for poll in served])))
+        # The callers get their results in this loop iteration, and from then on they count them.
+        proposals.clock.call_later(0, partial(self.written, sum([poll.reserved_bytes for poll in served])))
         for poll in served:
             poll.reserved_bytes = 0
         if isinstance(whole, FalconQError):
@@ -420,7 +422,8 @@ class Dispatcher:
         parts = [whole] if len(served) == 1 else dealt_out(whole, [poll.nonce for poll in served])
         return dict(zip(served, parts, strict=True))
 
-    def _written(self, reserved_bytes: int) -> None:
+    def written(self, reserved_bytes: int) -> None:
+        """Frees room in the response budget that was held for a delivered result."""
         self.responses.reserved_bytes -= reserved_bytes
         self._submit_held_back()
 
@@ -458,24 +461,30 @@ class Dispatcher:
         for topic in grown:
             changed.update(self._by_topic.get(topic, {}))
         self._to_wake |= changed
-        if self._wake_timer is None:
+        if not self._is_wake_due:
             self._wake_some()
 
     def wake_soon(self, consumers: dict[ConsumerName, None]) -> None:
         """Wakes these consumers in the next loop iteration."""
         self._to_wake |= consumers
-        if self._wake_timer is None:
-            self._wake_timer = self._proposals.clock.call_later(0, self._wake_some)
+        if not self._is_wake_due:
+            self._is_wake_due = True
+            self.work.defer(POLLS, self._wake_some)
 
     def _wake_some(self) -> None:
-        """Wakes the first of the changed consumers; the others follow in later loop iterations."""
-        self._wake_timer = None
-        for consumer in list(islice(self._to_wake, WAKES_MAX)):
+        """Wakes the changed consumers as far as the work budget allows; the others follow in later loop iterations."""
+        self._is_wake_due = False
+        for consumer in list(self._to_wake):
+            if self.work.is_spent:
+                break
             del self._to_wake[consumer]
-            self._wake(consumer)
-            self._watch_returns(consumer)
+            self.work.run(POLLS, self._changed, consumer)
         if self._to_wake:
             self.wake_soon({})
+
+    def _changed(self, consumer: ConsumerName) -> None:
+        self._wake(consumer)
+        self._watch_returns(consumer)
 
     def _topic_deleted(self, topic: str) -> None:
         """Fails the topic's polls, because a new topic of the same name would be a different one."""
@@ -507,8 +516,11 @@ class Dispatcher:
                 lacked_room = poll.no_room is not None
                 if lacked_room and not may_have_room:
                     break
+                if self.work.is_spent:
+                    self.wake_soon({consumer: None})
+                    return
                 self._leave(poll)
-                self._propose(poll)
+                self.work.run(POLLS, self._propose, poll)
                 if lacked_room:
                     break  # If it gets a message, that change wakes the next one.
                 if (poll.done is not None and poll.no_room is None) or isinstance(poll, Watch):
@@ -553,5 +565,4 @@ class Dispatcher:
 
     def _returned(self, consumer: ConsumerName) -> None:
         self._return_ms.pop(consumer, None)
-        self._wake(consumer)
-        self._watch_returns(consumer)
+        self._changed(consumer)

@@ -4,6 +4,7 @@ Rules:
 - It uses the same handlers and checks as aiohttp. A differential test verifies that both respond with the same bytes.
 - Other routes, slow bodies and heads that `Heads` does not accept are passed to aiohttp, byte for byte.
 - A connection serves one request at a time. Bytes that arrive meanwhile wait.
+- While the work budget is spent, a request waits as bytes, as if its socket had not been read yet.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from collections.abc import Callable
 from enum import IntEnum
 from typing import Any, Protocol
 
+from falconq_cluster.broker.api.work_budget import WorkBudget
 from falconq_cluster.gateway.http.budgeted import HEAD_END, BudgetedConnection
 from falconq_cluster.gateway.http.connections import BoundedServer, ClientConnection, Source
 from falconq_cluster.gateway.http.heads import HEAD_BYTES_MAX, Head, Heads
@@ -60,6 +62,7 @@ class Lane:
     def __init__(
         self,
         heads: Heads,
+        work: WorkBudget,
         *,
         takes: Callable[[Head], bool],
         serve: Callable[[LaneConnection, Head, bytes], Work],
@@ -67,6 +70,7 @@ class Lane:
     ) -> None:
         """`serve` starts the work on a request. That work ends by calling `LaneConnection.responded`."""
         self.heads = heads
+        self.work = work
         self.takes = takes
         self.serve = serve
         self.gone = gone
@@ -130,6 +134,24 @@ class LaneConnection(BudgetedConnection):
         if head is None or self.writing_paused:
             self._leave(data)
             return
+        work = self._lane.work
+        if work.is_spent and len(data) >= end + head.body_bytes:
+            self._state = _State.SERVING
+            self._keep(data)
+            work.defer(head.operation.id, self._begin_kept)
+        else:
+            began_ns = work.now_ns()
+            self._hand_over(head, data, end)
+            work.spend(began_ns)
+
+    def _begin_kept(self) -> None:
+        """Begins the request that has waited for the work budget, unless its client is gone."""
+        if self._state is _State.SERVING:
+            self._state = _State.IDLE
+            self._begin(self._take_later())
+
+    def _hand_over(self, head: Head, data: bytes, end: int) -> None:
+        """Passes a request to aiohttp or to the lane's handler. Its head ends at `end`."""
         size = end + head.body_bytes
         if not self._lane.takes(head):
             self._state = _State.LENT if len(data) == size else _State.LEFT
@@ -169,6 +191,12 @@ class LaneConnection(BudgetedConnection):
         if len(self._later) > LATER_BYTES_MAX and self.transport is not None:
             self.transport.pause_reading()
 
+    def _take_later(self) -> bytes:
+        data, self._later = bytes(self._later), bytearray()
+        if len(data) > LATER_BYTES_MAX and self.transport is not None:
+            self.transport.resume_reading()
+        return data
+
     @property
     def has_whole_request(self) -> bool:
         return self._state is _State.SERVING or super().has_whole_request
@@ -202,10 +230,7 @@ class LaneConnection(BudgetedConnection):
         if self._is_counted:
             self._end_request()
         if self._later:
-            data, self._later = bytes(self._later), bytearray()
-            if len(data) > LATER_BYTES_MAX and self.transport is not None:
-                self.transport.resume_reading()
-            LaneConnection.data_received(self, data)  # A subclass has unpacked these bytes already.
+            LaneConnection.data_received(self, self._take_later())  # A subclass has unpacked these bytes already.
         if self.is_half_closed and not self.has_request:
             self.force_close()
 

@@ -169,6 +169,11 @@ class Request(ABC):
 
     # Another protocol overrides the rest.
 
+    @property
+    def kind(self) -> str:
+        """The queue in which the request waits for the work budget."""
+        return self.operation.id
+
     async def identify(self) -> None:  # noqa: B027
         """Sets the caller, route, operation, role and topic of a signed request. Raises: FalconQError."""
 

@@ -16,9 +16,11 @@ from typing import cast
 from aiohttp import HttpVersion10, HttpVersion11, web
 from aiohttp.helpers import rfc822_formatted_time
 
+from falconq_cluster.broker.api.work_budget import WorkBudget
 from falconq_cluster.errors import FalconQError, quoted
 from falconq_cluster.gateway.http.budgeted import BudgetedConnection
 from falconq_cluster.gateway.http.connections import ClientConnection
+from falconq_cluster.gateway.http.pacing import paced
 from falconq_cluster.gateway.http.routing import Request, Response, Route
 from falconq_cluster.gateway.http.sender import Sender
 
@@ -202,12 +204,17 @@ class WireStream(WireResponse):
         head: str,
         sender: Sender,
         held: AbstractContextManager[None],
+        work: WorkBudget,
     ) -> None:
         super().__init__(request, response, head, sender, closes=True)
+        self._work = work
         self._held = held
         """This context is active while the response is sent."""
 
     async def write_eof(self, data: bytes = b"") -> None:  # noqa: ARG002 (aiohttp's signature)
+        await paced(self._work, "streams", self._write_parts())
+
+    async def _write_parts(self) -> None:
         """Writes the head, then each part as it arrives; ends when the client disconnects or stalls."""
         response = self._response
         assert response.stream is not None

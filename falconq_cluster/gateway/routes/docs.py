@@ -5,6 +5,7 @@ The document is built once. The page loads it from this node, and loads nothing 
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Sequence
 from functools import cached_property
 from importlib.resources import files
@@ -118,15 +119,17 @@ class DocsRoutes(Routes):
         return Response(encode(StartAnswer()), headers={"Vary": "Accept"})
 
     @cached_property
-    def _document(self) -> Tagged:
-        return tagged(encode(document(self._all_routes())), JSON)
+    def _document(self) -> asyncio.Future[Tagged]:
+        """A thread builds it, because that takes a tenth of a second."""
+        routes = self._all_routes()
+        return asyncio.get_running_loop().run_in_executor(None, lambda: tagged(encode(document(routes)), JSON))
 
     @cached_property
     def _page(self) -> Tagged:
         return tagged(files(__package__).joinpath("static", "docs.html").read_bytes(), HTML)
 
     async def openapi(self, request: Request) -> Response:
-        return revalidated(request, self._document)
+        return revalidated(request, await asyncio.shield(self._document))
 
     async def docs(self, request: Request) -> Response:
         return revalidated(request, self._page, POLICY)

@@ -8,10 +8,12 @@ from http import HTTPStatus
 
 import msgspec
 
+from falconq_cluster.broker.api.work_budget import WorkBudget
 from falconq_cluster.broker.shards.inspection import shards_with_prefixes
 from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import SHARD
+from falconq_cluster.gateway.http.pacing import paced
 from falconq_cluster.gateway.http.routing import Request, Response
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.shapes import TopicNamesAnswer
@@ -40,10 +42,11 @@ class _Named(msgspec.Struct):
 class Lists:
     """Requests a list from every shard, and merges the responses by name."""
 
-    def __init__(self, local: LocalShard, peers: Peers, sending: Sending) -> None:
+    def __init__(self, local: LocalShard, peers: Peers, sending: Sending, work: WorkBudget) -> None:
         self._local = local
         self._peers = peers
         self._sending = sending
+        self._work = work
 
     async def merged(self, request: Request) -> Response:
         """Raises: wrong_shard if topics moved meanwhile, so that the list may lack them, and other FalconQErrors."""
@@ -51,7 +54,8 @@ class Lists:
         budget = self._peers.responses
 
         async def list_of(shard: Shard) -> Response:
-            response = await self._sending.send(shard, Variant(request, query=f"{start}{SHARD.name}={shard.name}"))
+            part = Variant(request, query=f"{start}{SHARD.name}={shard.name}")
+            response = await paced(self._work, request.kind, self._sending.send(shard, part))  # It has its own task.
             budget.check()
             held.enter_context(budget.holding(len(response.body)))  # It waits for the slowest shard.
             return response

@@ -58,7 +58,7 @@ class Relay:
         self._limits = limits
         self._span_of = span_of
         self._sending = Sending(local, peers, limits)
-        self._lists = Lists(local, peers, self._sending)
+        self._lists = Lists(local, peers, self._sending, shards.work)
         self._routes: dict[str, Pool | bool] = {}
         """The results of `route_of`, until the directory changes."""
         self._on_record = {""}

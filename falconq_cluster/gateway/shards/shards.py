@@ -17,6 +17,7 @@ from falconq_cluster.broker.shards.exports import Exports
 from falconq_cluster.broker.shards.hop import Placement
 from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.errors import FalconQError, StopProcess
+from falconq_cluster.gateway.http.pacing import paced
 from falconq_cluster.gateway.http.routing import Response
 from falconq_cluster.gateway.http.wire import encode_response
 from falconq_cluster.gateway.shards import calls
@@ -72,8 +73,9 @@ class Shards:
             decrypted=memoryview(bytearray(0 if tls is None else BUFFER_BYTES)),
             responses=service.responses,
         )
+        self.work = service.work
         self.responder = Responder(local, service)
-        self.peers = Peers(local, dialler, limits=settings.relay, serve=self.responder.serve)
+        self.peers = Peers(local, dialler, limits=settings.relay, serve=self._serve)
         self.health = Health(local, self.peers)
         self.placer = Placer(local, self.peers, self.health)
         local.use_homes(self.placer)
@@ -138,10 +140,14 @@ class Shards:
             case _:
                 assert_never(call)
 
+    async def _serve(self, call: Call, wait: Wait | None = None) -> object:
+        """Serves a call of another shard or of this one. Raises: FalconQError."""
+        return await paced(self.work, type(call).__name__, self.responder.serve(call, wait))
+
     async def _respond(self, call: Call, wait: Wait | None) -> bytes:
         status, placement = 200, Placement.HERE
         try:
-            result = await self.responder.serve(call, wait)
+            result = await self._serve(call, wait)
         except FalconQError as error:
             result, status = Failure(error.code.code, error.message), error.code.status
             placement = PLACEMENTS.get(error.code.code, placement)

@@ -9,7 +9,7 @@ import sys
 
 import structlog
 
-from falconq_cluster.app import spare_collections
+from falconq_cluster.node.garbage import GarbageCollection
 from tests.fuzz.bytes.doors import DOORS
 from tests.fuzz.bytes.running import Pass, run
 from tests.fuzz.report import write_report
@@ -36,7 +36,7 @@ def main() -> int:
     arguments = parser.parse_args()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
     passes: dict[str, Pass] = {}
-    spare_collections()
+    GarbageCollection(has_followers=lambda: False).start()
     for name in arguments.only:
         done = asyncio.run(run(name, cases=arguments.cases, seed=arguments.seed, seconds=arguments.seconds))
         passes[name] = done

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from falconq_cluster.broker.api.messages import PullRequest
 from falconq_cluster.broker.limits import MIB, BrokerLimits
 from falconq_cluster.errors import FalconQError
+from tests.unit.broker import service_rig
 from tests.unit.broker.topics_rig import Rig
 
 LARGE = '"' + "x" * 900_000 + '"'
@@ -43,3 +46,16 @@ def test_pulls_beyond_the_reserved_room_wait_for_it_and_are_all_served():
     assert len(rig.ask("a", "b", count=50).got) == 11
     assert [result.count for result in results] == [1] * 9
     assert (budget.reserved_bytes, budget.unread_bytes) == (0, 0)
+
+
+async def test_messages_hold_their_room_until_their_handler_gets_its_turn():
+    rig = service_rig.Rig("n1")
+    await rig.publish(LARGE)
+    service = rig.services["n1"]
+    pull = service.pull(PullRequest(topic="t", consumer="c", deadline_ms=rig.deadline_ms))
+    pull.send(None)
+    rig.cluster.settle()
+    assert len(LARGE) <= service.responses.reserved_bytes < MIB
+    with pytest.raises(StopIteration):
+        pull.send(None)
+    assert service.responses.reserved_bytes == 0

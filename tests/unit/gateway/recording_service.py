@@ -30,8 +30,11 @@ from falconq_cluster.broker.api.response_budget import ResponseBudget
 from falconq_cluster.broker.api.schedules import ScheduledMessage, ScheduleInfo
 from falconq_cluster.broker.api.streams import StreamEnd, StreamPart, StreamRequest
 from falconq_cluster.broker.api.token_quota import TokenLimits, TokenQuota
+from falconq_cluster.broker.api.work_budget import WorkBudget
 from falconq_cluster.broker.broker import Broker
+from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.broker.quotas.token_quotas import Account
+from falconq_cluster.clock import LoopClock
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.schedules import ScheduleOptions, Timing
 from falconq_cluster.machine.commands.topics import SetTopic
@@ -95,6 +98,7 @@ class RecordingService(RecordingMessages):
         self.schedules = AnySchedule()
         self.requests: list[Request] = []
         self.responses = ResponseBudget(256 << 20)
+        self.work = WorkBudget(LoopClock(asyncio.get_running_loop()), BrokerLimits().request_work_ms_max)
         self.entries: dict[int, EntryTimes] = {}
         self.batches: list[PublishBatch] = []
         """The atomic batches."""

@@ -127,6 +127,8 @@ class ClusterRoutes(Routes):
         super().__init__(backend)
         self._metrics = metrics
         self._scraping = asyncio.Lock()
+        self._next_scrapes: dict[bool, list[bytes]] = {}
+        """For each format, the place for the body of the scrape that begins next."""
 
     def routes(self) -> list[Route]:
         return [
@@ -169,16 +171,20 @@ class ClusterRoutes(Routes):
         raise FalconQError("leader_not_moved", text)
 
     async def scrape(self, request: Request) -> Response:
-        """Encodes the metrics in parts, one per loop iteration."""
+        """Encodes the metrics in parts, one per loop iteration. Requests that wait for the same scrape share it."""
         is_open = OPEN_METRICS in (request.header(ACCEPT_METRICS.name) or "")
+        shared = self._next_scrapes.setdefault(is_open, [])
         # One scrape at a time: two would mix their consumer metrics.
         async with self._scraping:
-            parts = []
-            for part in self._metrics.scrape(is_open=is_open):
-                parts.append(part)
-                await asyncio.sleep(0)
+            if not shared:
+                self._next_scrapes.pop(is_open, None)
+                parts = []
+                for part in self._metrics.scrape(is_open=is_open):
+                    parts.append(part)
+                    await asyncio.sleep(0)
+                shared.append(b"".join(parts))
         content_type = OPEN_METRICS_CONTENT_TYPE if is_open else METRICS_CONTENT_TYPE
-        return Response(b"".join(parts), content_type=content_type)
+        return Response(shared[0], content_type=content_type)
 
 
 BACKUP_TYPE = "application/octet-stream"

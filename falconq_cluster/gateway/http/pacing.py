@@ -1,0 +1,62 @@
+"""Keeps a request's coroutine within the node's work budget.
+
+A handler runs in pieces: from its start or from an `await` that has waited, to the next one that waits. `paced` stands
+between the handler and its task. It counts the time of each piece, and holds the next one back while the budget is
+spent. So handlers need no code of their own for it, whatever they wait for. They only must keep each piece short.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import types
+from collections.abc import Callable, Coroutine, Generator
+from contextvars import Context, copy_context
+from typing import Any, TypeVar
+
+from falconq_cluster.broker.api.work_budget import WorkBudget
+
+T = TypeVar("T")
+
+
+class _Turn(asyncio.Future[None]):
+    """A future whose task continues within `take`.
+
+    With a plain future the task would continue in the next iteration, and the budget could not know how many to wake.
+    """
+
+    def add_done_callback(self, wake: Callable[[Any], object], /, *, context: Context | None = None) -> None:
+        self._wake, self._wake_context = wake, context or copy_context()
+        super().add_done_callback(wake, context=self._wake_context)
+
+    def take(self) -> None:
+        if not self.cancelled():
+            self.remove_done_callback(self._wake)
+            self.set_result(None)
+            self._wake_context.run(self._wake, self)
+
+
+@types.coroutine
+def paced(budget: WorkBudget, kind: str, coroutine: Coroutine[Any, Any, T]) -> Generator[Any, None, T]:
+    """Awaits the coroutine. A cancellation reaches it at once, so that a pull whose client is gone takes nothing."""
+    error: BaseException | None = None
+    while True:
+        if budget.is_spent and (error is None or isinstance(error, Exception)):
+            turn = _Turn()
+            budget.defer(kind, turn.take)
+            try:
+                yield from turn
+            except BaseException as interruption:  # noqa: BLE001  # The coroutine gets it.
+                error = interruption
+        began_ns = budget.now_ns()
+        try:
+            awaited = coroutine.send(None) if error is None else coroutine.throw(error)
+        except StopIteration as stop:
+            return stop.value  # type: ignore[no-any-return]
+        finally:
+            error = None
+            budget.spend(began_ns)
+        try:
+            yield awaited
+        except BaseException as raised:  # noqa: BLE001  # The coroutine gets it.
+            error = raised
+        del awaited  # A future keeps its result, which may be large.
