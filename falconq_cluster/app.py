@@ -177,7 +177,7 @@ class _Process:
         self._gateway = self._new_gateway(report)
         if settings.sqs_address is not None or settings.shard_address is not None:
             self._gateway.use_endpoint(self._new_sqs_endpoint())
-        GarbageCollection(lambda: settings.is_cluster and node.raft.is_leader).start()
+        GarbageCollection(loop, lambda: settings.is_cluster and node.raft.is_leader).start()
         self._damage.is_serving = True
         if self._transport is not None:
             await self._transport.start()

@@ -6,31 +6,34 @@ import subprocess
 import sys
 
 GROWTH = """
-import gc, sys, weakref
+import asyncio, gc, weakref
 from falconq_cluster.node import garbage
 
 class Cycle:
     def __init__(self):
         self.own = self
 
-scanned = []
 def count(phase, info):
     if phase == "start":
         scanned.append(sum(len(gc.get_objects(each)) for each in range(info["generation"] + 1)))
 
-has_followers = True
-garbage.FREEZES_MAX = 3
-garbage.GarbageCollection(lambda: has_followers).start()
-gc.callbacks.append(count)
-cycle = Cycle()
-is_alive, state = weakref.ref(cycle), []
-for step in range(2):
-    for _ in range(10):
-        state += [[] for _ in range(30_000)]
-        gc.collect()
-    del cycle
-    print(max(scanned), is_alive() is not None)
-    has_followers = cycle = False
+async def main():
+    garbage.FREEZES_MIN = 3
+    collection = garbage.GarbageCollection(asyncio.get_running_loop(), lambda: has_followers)
+    collection.start()
+    gc.callbacks.append(count)
+    cycle, state = Cycle(), []
+    is_alive = weakref.ref(cycle)
+    for has_followers in (True, False):
+        for _ in range(10):
+            state += [[] for _ in range(45_000)]
+            while collection._is_freeze_due:
+                await asyncio.sleep(0.001)
+        cycle = None
+        print(max(scanned), is_alive() is not None)
+
+scanned = []
+asyncio.run(main())
 """
 
 
@@ -38,5 +41,5 @@ def test_a_leader_scans_only_new_objects_and_a_follower_frees_old_cycles():
     """This needs a process of its own, because it changes the collector."""
     printed = subprocess.run([sys.executable, "-c", GROWTH], capture_output=True, text=True, check=True).stdout
     (most_scanned, is_alive_at_first), (_, is_alive_later) = (line.split() for line in printed.splitlines())
-    assert int(most_scanned) < 100_000
+    assert int(most_scanned) < 150_000
     assert (is_alive_at_first, is_alive_later) == ("True", "False")

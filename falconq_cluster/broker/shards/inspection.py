@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
 import msgspec
 
@@ -19,7 +19,7 @@ SEEDED_MAX = 100
 """A family moves without a backup only if it has at most this many topics and consumers together."""
 
 
-class FamilySize(msgspec.Struct, frozen=True):
+class FamilySize(msgspec.Struct, frozen=True, gc=False):
     """The topics of one family in one shard."""
 
     family: str
@@ -41,24 +41,19 @@ class Examination(msgspec.Struct, frozen=True):
     """With a link: these and all families that are linked to them, if none has ever held a message."""
 
 
-def family_sizes(state: State, family_dots: int) -> list[FamilySize]:
-    """Returns the families that have topics here, the largest first."""
-    families: dict[str, list[TopicState]] = {}
-    for name, topic in state.topics.items():
-        families.setdefault(family_of(name, family_dots), []).append(topic)
-    sizes = [
-        FamilySize(
+def add_sizes(sizes: dict[str, FamilySize], topics: Iterable[TopicState], family_dots: int) -> None:
+    """Adds each topic to the size of its family."""
+    for topic in topics:
+        family = family_of(topic.name, family_dots)
+        known = sizes.get(family) or FamilySize(family, 0, 0, 0)
+        links = {family_of(name, family_dots) for name in _targets(topic) if name} - {family}
+        sizes[family] = FamilySize(
             family,
-            len(topics),
-            sum(topic.retained_count + topic.delayed_count for topic in topics),
-            sum(topic.retained_bytes + topic.delayed_bytes for topic in topics),
-            tuple(
-                sorted({family_of(name, family_dots) for each in topics for name in _targets(each) if name} - {family})
-            ),
+            known.topics + 1,
+            known.messages + topic.retained_count + topic.delayed_count,
+            known.bytes + topic.retained_bytes + topic.delayed_bytes,
+            known.links if links.issubset(known.links) else tuple(sorted(links.union(known.links))),
         )
-        for family, topics in families.items()
-    ]
-    return sorted(sizes, key=lambda size: (-size.bytes, size.family))
 
 
 def foreign_topics(state: State) -> dict[int, list[str]]:

@@ -17,7 +17,7 @@ from falconq_cluster.broker.shards import changes
 from falconq_cluster.broker.shards.changes import Entries, refused
 from falconq_cluster.broker.shards.consent import foreign_losses, require_consent
 from falconq_cluster.broker.shards.copying import Page, merge_operation
-from falconq_cluster.broker.shards.inspection import crossing_link, family_sizes
+from falconq_cluster.broker.shards.inspection import crossing_link
 from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.shards.admin import CALL_MS, Admin
@@ -75,7 +75,7 @@ class Adoption:
             )
         await self._check_is_vacant(whole, copies)
         lost = _lost_shards(whole, {copy.shard for copy in copies}, without)
-        foreign = changes.foreign_sizes(whole, FIRST, family_sizes(local.state, whole.layout.family_dots))
+        foreign = changes.foreign_sizes(whole, FIRST, await self._responder.family_sizes(whole.layout.family_dots))
         link = crossing_link(local.state, {size.family for size in foreign}, whole.layout.family_dots)
         require_consent(foreign_losses(local.name, foreign, link, whole, lost), force=force)
         for copy in copies:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
+from operator import attrgetter
 from typing import Protocol, assert_never
 
 from falconq_cluster.broker.api.messages import PullRequest, TopicsPullRequest
@@ -10,9 +13,10 @@ from falconq_cluster.broker.api.wait import Wait
 from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.shards import changes
 from falconq_cluster.broker.shards.copying import page_after, resumed_position
-from falconq_cluster.broker.shards.inspection import examine, family_sizes, foreign_topics, target_of
+from falconq_cluster.broker.shards.inspection import FamilySize, add_sizes, examine, foreign_topics, target_of
 from falconq_cluster.broker.shards.local import LocalShard
 from falconq_cluster.errors import FalconQError
+from falconq_cluster.gateway.http.shared_reads import SharedReads
 from falconq_cluster.gateway.shards import calls
 from falconq_cluster.machine.commands.directory import Member, Shard, ShardState
 from falconq_cluster.machine.operations.homes import is_foreign
@@ -23,6 +27,8 @@ FOLLOW_WAIT_MS = 2000
 LEADER_CHECK_MS = 250
 """A member that is cut off must soon send its followers on, since new families wait for their copies."""
 POSITION_WAIT_MS = 1500
+STEP_TOPICS = 500
+"""The sizes of this many topics are added up in about 3 ms."""
 CANDIDATE_MS = 5000
 """A group that has not called for this long is no longer a candidate."""
 
@@ -43,6 +49,7 @@ class Responder:
     def __init__(self, local: LocalShard, service: Broker) -> None:
         self._local = local
         self._service = service
+        self._sizes: SharedReads[list[FamilySize]] = SharedReads()
         self.serve_move: Callable[[calls.MoveCall], Awaitable[object]]
         self.follower: Follower
         self.heard_ms: dict[str, int] = {}
@@ -73,7 +80,7 @@ class Responder:
                 return page_after(local.state, call.after)
             case calls.GetFamilies():
                 await self._catch_up()
-                return family_sizes(local.state, call.family_dots)
+                return await self.family_sizes(call.family_dots)
             case calls.Examine():
                 await self._catch_up()
                 return examine(local.state, call.families, call.family_dots, is_split=call.is_split)
@@ -92,6 +99,19 @@ class Responder:
                 return await self._watch(call, wait)
             case _:
                 assert_never(call)
+
+    async def family_sizes(self, family_dots: int) -> list[FamilySize]:
+        """Returns the families that have topics here, the largest first."""
+        return await self._sizes.result(family_dots, partial(self._read_sizes, family_dots))
+
+    async def _read_sizes(self, family_dots: int) -> list[FamilySize]:
+        topics = list(self._local.state.topics.values())
+        sizes: dict[str, FamilySize] = {}
+        for start in range(0, len(topics), STEP_TOPICS):
+            if start:
+                await asyncio.sleep(0)
+            add_sizes(sizes, topics[start : start + STEP_TOPICS], family_dots)
+        return sorted(sorted(sizes.values(), key=attrgetter("family")), key=attrgetter("bytes"), reverse=True)
 
     async def _catch_up(self) -> None:
         await self._service.confirm_read(self._local.clock.monotonic_ms() + POSITION_WAIT_MS)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import logging
 import sys
 
 import structlog
 
-from falconq_cluster.node.garbage import GarbageCollection
 from tests.fuzz.bytes.doors import DOORS
 from tests.fuzz.bytes.running import Pass, run
 from tests.fuzz.report import write_report
@@ -36,7 +36,8 @@ def main() -> int:
     arguments = parser.parse_args()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
     passes: dict[str, Pass] = {}
-    GarbageCollection(has_followers=lambda: False).start()
+    gc.freeze()  # Otherwise every collection scans all modules.
+    gc.set_threshold(20_000, 20, 50)
     for name in arguments.only:
         done = asyncio.run(run(name, cases=arguments.cases, seed=arguments.seed, seconds=arguments.seconds))
         passes[name] = done

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Generator
 from contextlib import closing
+from functools import partial
 from typing import Annotated
 
 import msgspec
@@ -29,6 +30,7 @@ from falconq_cluster.gateway.declarations import (
 )
 from falconq_cluster.gateway.http.audit import NAME_CHARS_MAX, acts_on
 from falconq_cluster.gateway.http.routing import Request, Response, Route
+from falconq_cluster.gateway.http.shared_reads import SharedReads
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.shapes import ClusterAnswer, LiveAnswer, QuorumAnswer, ReadyAnswer
 from falconq_cluster.gateway.routes.base import READ, Backend, Routes
@@ -126,9 +128,8 @@ class ClusterRoutes(Routes):
     def __init__(self, backend: Backend, metrics: Metrics) -> None:
         super().__init__(backend)
         self._metrics = metrics
-        self._scraping = asyncio.Lock()
-        self._next_scrapes: dict[bool, list[bytes]] = {}
-        """For each format, the place for the body of the scrape that begins next."""
+        self._scrapes: SharedReads[bytes] = SharedReads()
+        """Two scrapes at a time would mix their consumer metrics."""
 
     def routes(self) -> list[Route]:
         return [
@@ -171,20 +172,17 @@ class ClusterRoutes(Routes):
         raise FalconQError("leader_not_moved", text)
 
     async def scrape(self, request: Request) -> Response:
-        """Encodes the metrics in parts, one per loop iteration. Requests that wait for the same scrape share it."""
         is_open = OPEN_METRICS in (request.header(ACCEPT_METRICS.name) or "")
-        shared = self._next_scrapes.setdefault(is_open, [])
-        # One scrape at a time: two would mix their consumer metrics.
-        async with self._scraping:
-            if not shared:
-                self._next_scrapes.pop(is_open, None)
-                parts = []
-                for part in self._metrics.scrape(is_open=is_open):
-                    parts.append(part)
-                    await asyncio.sleep(0)
-                shared.append(b"".join(parts))
-        content_type = OPEN_METRICS_CONTENT_TYPE if is_open else METRICS_CONTENT_TYPE
-        return Response(shared[0], content_type=content_type)
+        body = await self._scrapes.result(is_open, partial(self._encode_metrics, is_open=is_open))
+        return Response(body, content_type=OPEN_METRICS_CONTENT_TYPE if is_open else METRICS_CONTENT_TYPE)
+
+    async def _encode_metrics(self, *, is_open: bool) -> bytes:
+        """Encodes the metrics in parts, one per loop iteration."""
+        parts = []
+        for part in self._metrics.scrape(is_open=is_open):
+            parts.append(part)
+            await asyncio.sleep(0)
+        return b"".join(parts)
 
 
 BACKUP_TYPE = "application/octet-stream"
