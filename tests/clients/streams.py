@@ -13,7 +13,6 @@ import sys
 from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
-from functools import partial
 
 from falconq_cluster.client import AsyncClient
 from tests.cluster.processes import node_environment
@@ -90,10 +89,7 @@ class Streams:
         """The command, which Ctrl-C ends."""
         environment = node_environment({"url": ",".join(self._urls)})
         command = [sys.executable, "-m", "falconq_cluster", *words]
-        heed = partial(signal.signal, signal.SIGINT, signal.SIG_DFL)  # whoever runs tests in the background ignores it
-        process = await asyncio.create_subprocess_exec(
-            *command, stdin=PIPE, stdout=PIPE, env=environment, preexec_fn=heed
-        )
+        process = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE, env=environment)
         try:
             yield process
         finally:

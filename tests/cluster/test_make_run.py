@@ -70,6 +70,12 @@ def test_make_says_for_which_python_there_are_packages(tmp_path: Path, version: 
     assert (len(told), says in "".join(told)) == (bool(says), True), done.stderr
 
 
+def test_ctrl_c_reaches_the_children_of_tests_that_a_script_runs_in_the_background() -> None:
+    child = "import signal; assert signal.getsignal(signal.SIGINT) is signal.default_int_handler"
+    tests = f"import subprocess, sys, tests.conftest; subprocess.run([sys.executable, '-c', {child!r}], check=True)"
+    subprocess.run(["sh", "-c", '"$0" -c "$1" & wait $!', sys.executable, tests], cwd=ROOT, check=True)
+
+
 def _environment() -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": str(ROOT)}
 
