@@ -47,7 +47,7 @@ $(VENV)/.installed: pyproject.toml falconq_cluster/__init__.py | $(BIN)/python
 	@touch $@
 
 run: $(VENV)/.runtime ## A local cluster of three nodes with a small demo; APPLY=topics.yaml declares topics and queues
-	$(BIN)/falconq dev up --demo $(if $(APPLY),--apply '$(APPLY)') $(ARGS)
+	$(BIN)/falconq dev up --demo --restart $(if $(APPLY),--apply '$(APPLY)') $(ARGS)
 
 # The values reach the program through the environment, so that the shell does not interpret them.
 deploy: ## Install or update on Kubernetes from a pushed IMAGE, and send a test message; docs/kubernetes.md has more variables
@@ -67,10 +67,10 @@ quick: $(VENV)/.installed ## Style, types and the fast tests, in under a minute
 	$(BIN)/mypy
 	$(BIN)/python -m pytest -q -n $(shell nproc) --maxprocesses 8 $(QUICK) $(ARGS)
 
-first-run: $(VENV)/.installed ## `make run` in a fresh copy, as a user without caches; needs the package index
+first-run: $(VENV)/.installed ## `make run`, the README and all help in a fresh copy, with the newest and the image's versions; needs the package index
 	$(BIN)/python -m pytest -q -s tests/first_run.py
 
-tutorial: $(VENV)/.installed ## The tutorial and the manual's Python, against the built wheel; needs the package index
+tutorial: $(VENV)/.installed ## The tutorial and the manual's Python, each with the wheel and the packages that it names; needs the package index
 	$(BIN)/python -m pytest -q tests/tutorial.py
 
 interpreters: $(VENV)/.installed ## Tests of the source distribution on each other Python; ARGS="tests/unit tests/cluster" for more

@@ -176,14 +176,21 @@ class LocalCluster:
             for port, flag in ports:
                 if port is None or _is_free(port):
                     continue
-                other = call("GET", port, "/v1/cluster").body.get("node") if port == node.http_port else None
-                if other is None:
+                status = call("GET", port, "/v1/cluster").body if port == node.http_port else {}
+                if (other := status.get("node")) is None:
                     return f"port {port} is taken by another program: stop it, or choose other ports with {flag}"
+                if status.get("leader") is None:
+                    return f"port {port} is taken by {other}, which still runs without a majority: stop it first"
                 return (
                     f"port {port} is taken by {other} of a cluster that already runs: use that one, or start this one "
                     f"with other --http-port, --raft-port and --data-dir"
                 )
         return None
+
+    def started_by_hand(self) -> list[LocalNode]:
+        """Returns the nodes whose own process has ended, and in whose place another one responds."""
+        ended = (node for node in self.nodes if node.exit_code is not None)
+        return [node for node in ended if call("GET", node.http_port, "/v1/cluster").body.get("node") == node.name]
 
     def start(self) -> None:
         """Starts all nodes; they are not ready yet."""

@@ -1,7 +1,7 @@
 """`falconq dev up` runs a local cluster in the foreground, with a demo and commands to try.
 
-The nodes are always stopped before the command returns. If a port is in use, nothing is started, so the demo never
-publishes to somebody else's cluster.
+The nodes that it has started are always stopped before it returns. If a port is in use, nothing is started, so the demo
+never publishes to somebody else's cluster.
 """
 
 from __future__ import annotations
@@ -64,7 +64,11 @@ def up(
             for node in cluster.stop():
                 console.print(f"[yellow]{node.label} did not stop in time and was killed[/]")
                 code = 1
-    console.print("All nodes have stopped; their data is kept.")
+    others = cluster.started_by_hand()
+    for node in others:
+        text = f"{node.label} still runs on port {node.http_port}, because it was started by hand; stop it there"
+        console.print(f"[yellow]{text}[/]", highlight=False, soft_wrap=True)
+    console.print(f"{'The other' if others else 'All'} nodes have stopped; their data is kept.")
     return code
 
 

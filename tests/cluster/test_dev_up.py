@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import signal
 import socket
 import subprocess
@@ -16,6 +17,7 @@ from falconq_cluster.dev.cluster import SHARD_PORT_OFFSET
 from falconq_cluster.dev.http import call
 from tests.cluster.processes import free_ports
 from tests.cluster.waiting import DEADLINE_SECONDS, wait_for
+from tests.deploy.tools import running
 
 ROOT = Path(__file__).parents[2]
 OK = 200
@@ -127,6 +129,22 @@ def test_the_printed_line_brings_a_killed_node_back_from_any_directory(tmp_path:
     finally:
         back.terminate()
         assert back.wait(DEADLINE_SECONDS) == 0
+
+
+def test_a_node_that_was_started_by_hand_is_not_reported_as_stopped_nor_offered_as_a_cluster(tmp_path: Path) -> None:
+    node = LocalNode(tmp_path)
+    with ExitStack() as stack:
+        with node.up("--nodes", "2"):
+            node.kill_node()
+            wait_for("the command is printed", lambda: " serve --node-id n1 " in node.text)
+            line = next(line for line in node.text.splitlines() if " serve --node-id n1 " in line)
+            stack.enter_context(running(shlex.split(line), env=node.environment))
+            wait_for("it serves again", node.is_ready)
+        assert f"n1 still runs on port {node.http_port}" in node.text
+        assert "All nodes have stopped" not in node.text
+        wait_for("it has no leader", lambda: call("GET", node.http_port, "/v1/cluster").body["leader"] is None)
+        again = subprocess.run(node.command, env=node.environment, capture_output=True, text=True, check=False)
+        assert (again.returncode, "still runs without a majority: stop it" in again.stdout) == (1, True)
 
 
 def test_a_local_cluster_gets_a_second_shard_and_keeps_it_over_a_restart(tmp_path: Path) -> None:
