@@ -1,11 +1,11 @@
 """`make first-run`: `make run` takes a newcomer from nothing to a cluster, on free ports.
 
-It installs the project from the package index, which `make test` does not need.
+The tools for tests hold some dependencies back, so these tests install the product alone: once with the newest allowed
+versions, as `make run` does, and once with those of the image. They need the package index, which `make test` does not.
 """
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import re
@@ -13,19 +13,36 @@ import shutil
 import signal
 import subprocess
 import tempfile
-import time
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
 
+from tests.cluster.guides.shell import STRICT_CURL, local_aws
 from tests.cluster.make_run import DEMO_END, FRESH, LEADER, NODES, ROOT, STOP_SECONDS, curl, ports_in_a_row
-from tests.cluster.waiting import until
-from tests.deploy.tools import leave_out, run
+from tests.cluster.pages import FENCED
+from tests.cluster.waiting import DEADLINE_SECONDS, wait_for
+from tests.deploy.tools import built, leave_out, run, tool
 
 NOBODY = "65534"
 INSTALL_SECONDS = 600
+PINS = ROOT / "deploy/docker/requirements.txt"
+README = (ROOT / "README.md").read_text()
+ALL_HELP = """
+import json, typer
+from typer.testing import CliRunner
+from falconq_cluster.cli.main import app
+
+def helps(command, *words):
+    done = CliRunner().invoke(app, [*words, "--help"], catch_exceptions=False)
+    yield " ".join(words), (done.exit_code, done.stdout)
+    for name in getattr(command, "commands", ()):
+        yield from helps(command.get_command(None, name), *words, name)
+
+print(json.dumps(dict(helps(typer.main.get_command(app)))))
+"""
+"""Prints every command's help in one process, which is a hundred times faster than one for each."""
 
 
 @pytest.fixture
@@ -38,9 +55,16 @@ def home() -> Iterator[Path]:
         shutil.copytree(
             ROOT / "falconq_cluster", folder / "falconq_cluster", ignore=shutil.ignore_patterns("__pycache__")
         )
-        if os.geteuid() == 0:
-            run("chown", "-R", NOBODY, folder)
+        hand_over(folder)
+        usable = "import ensurepip, sys; sys.exit(sys.version_info < (3, 11))"
+        if subprocess.run(as_newcomer(folder, "python3", "-c", usable), check=False).returncode:
+            leave_out("the system's own Python is too old, or lacks venv")
         yield folder
+
+
+def hand_over(home: Path) -> None:
+    if os.geteuid() == 0:
+        run("chown", "-R", "--no-dereference", NOBODY, home)
 
 
 def as_newcomer(home: Path, *command: str) -> list[str]:
@@ -49,43 +73,100 @@ def as_newcomer(home: Path, *command: str) -> list[str]:
     return [*user, "env", f"--chdir={home}", f"HOME={home}", "PATH=/usr/bin:/bin", *command]
 
 
-def test_a_newcomer_gets_from_nothing_to_a_message_that_survives_the_leader_and_installs_no_tools(home: Path) -> None:
-    usable = "import ensurepip, sys; sys.exit(sys.version_info < (3, 11))"
-    if subprocess.run(as_newcomer(home, "python3", "-c", usable), check=False).returncode:
-        leave_out("the system's own Python is too old, or lacks venv")
-    began, output, port = time.monotonic(), home / "up.log", ports_in_a_row(2 * NODES)
-    command = as_newcomer(home, "make", "run", f"ARGS=--http-port {port} --raft-port {port + NODES}")
-    publish, *_ = re.findall(r"^curl .*", (ROOT / "README.md").read_text(), re.MULTILINE)
-    replay = "curl 'localhost:8081/v1/topics/jobs/messages?consistency=linearizable'"
+def output_of(home: Path, *words: str) -> str:
+    return subprocess.check_output(as_newcomer(home, *words), text=True, timeout=INSTALL_SECONDS, env=FRESH)
+
+
+@contextmanager
+def until_ctrl_c(home: Path, output: Path, *words: str) -> Iterator[subprocess.Popen[bytes]]:
     with output.open("wb") as file:
-        up = subprocess.Popen(command, stdout=file, stderr=file, env=FRESH, start_new_session=True)
-
-    async def leaders_row() -> re.Match[str] | None:
-        assert up.poll() is None, output.read_text()
-        return LEADER.search(output.read_text()) if DEMO_END in output.read_text() else None
-
+        command = as_newcomer(home, *words)
+        process = subprocess.Popen(command, stdout=file, stderr=file, env=FRESH, start_new_session=True)
     try:
-        leader = asyncio.run(until("the table of nodes and the demo", leaders_row, timeout=INSTALL_SECONDS))
-        curl(publish.replace("8081", str(port)))
-        run(*as_newcomer(home, "kill", "-9", leader["pid"]))
-        other = str(port + (leader["port"] == str(port)))
-        curl(publish.replace("8081", other).replace("17}", "18}") + " --retry 9")
-        assert {17, 18} == {
-            each["message"]["build"] for each in json.loads(curl(replay.replace("8081", other)))["messages"]
-        }
-        print(f"from nothing to the message that survived: {time.monotonic() - began:.0f} s")
+        yield process
     finally:
         with suppress(ProcessLookupError):
-            os.killpg(up.pid, signal.SIGINT)
-        up.wait(STOP_SECONDS)
+            os.killpg(process.pid, signal.SIGINT)
+        process.wait(STOP_SECONDS)
 
-    def output_of(*words: str) -> str:
-        return subprocess.check_output(as_newcomer(home, *words), text=True, timeout=INSTALL_SECONDS, env=FRESH)
 
+def wait_for_text(process: subprocess.Popen[bytes], output: Path, text: str, timeout: float = DEADLINE_SECONDS) -> None:
+    wait_for(f"it prints {text!r}", lambda: process.poll() is not None or text in output.read_text(), timeout=timeout)
+    assert process.poll() is None, output.read_text()
+
+
+@contextmanager
+def make_run(home: Path) -> Iterator[tuple[subprocess.Popen[bytes], int]]:
+    """Yields the process and the first of its ports, which are those for HTTP, Raft and SQS in this order."""
+    output, port = home / "up.log", ports_in_a_row(3 * NODES)
+    ports = f"ARGS=--http-port {port} --raft-port {port + NODES} --sqs-port {port + 2 * NODES}"
+    with until_ctrl_c(home, output, "make", "run", ports) as up:
+        wait_for_text(up, output, DEMO_END, INSTALL_SECONDS)
+        yield up, port
+    assert "All nodes have stopped" in output.read_text()
+
+
+def follow_readme(home: Path, port: int) -> None:
+    """Runs the README's commands word for word, but for the ports."""
+    text = re.sub(r"localhost:808(\d)", lambda found: f"localhost:{port + int(found[1]) - 1}", README)
+    (_, of_curl), (_, program), (_, of_aws) = FENCED.findall(text)
+    [of_worker] = re.findall(r"^ {4}\. \.venv/bin/activate\n(?: {4}.*\n)+", text, re.MULTILINE)
+    assert output_of(home, "bash", "-ec", STRICT_CURL + of_curl).endswith('{"ok":1,"failed":[]}\n')
+    (home / "worker.py").write_text(program)
+    variables, log = (f"FALCONQ_URL=http://localhost:{port}", "PYTHONUNBUFFERED=1"), home / "worker.log"
+    with until_ctrl_c(home, log, *variables, "bash", "-ec", of_worker) as worker:
+        wait_for_text(worker, log, "building 18")
+    assert worker.returncode == 0, log.read_text()
+    aws = local_aws(f"http://127.0.0.1:{port + 2 * NODES}")
+    assert '"Body": "hello"' in output_of(home, "bash", "-ec", aws + of_aws)
+
+
+def check_help(home: Path) -> None:
+    helps = json.loads(output_of(home, ".venv/bin/python", "-I", "-c", ALL_HELP))
+    assert {"", "publish", "token create", "serve"} <= helps.keys()
+    assert {name: text for name, (code, text) in helps.items() if code or "Usage: " not in text} == {}
+    assert "--heartbeat-ms" in output_of(home, ".venv/bin/falconq", "serve", "--help-all")
+
+
+def installed(home: Path) -> dict[str, str]:
+    listed = run(tool("uv"), "pip", "list", "--quiet", "--format", "json", "--python", home / ".venv")
+    return {package["name"]: package["version"] for package in json.loads(listed)}
+
+
+def test_a_newcomer_gets_from_nothing_to_a_message_that_survives_the_leader_and_installs_no_tools(home: Path) -> None:
+    output = home / "up.log"
+    publish, *_ = re.findall(r"^curl .*", README, re.MULTILINE)
+    replay = "curl 'localhost:8081/v1/topics/jobs/messages?consistency=linearizable'"
+    with make_run(home) as (up, port):
+        follow_readme(home, port)
+        leader = LEADER.search(output.read_text())
+        run(*as_newcomer(home, "kill", "-9", leader["pid"]))
+        other = str(port + (leader["port"] == str(port)))
+        curl(publish.replace("8081", other).replace("17}", "19}") + " --retry 9")
+        wait_for_text(up, output, "was started again")
+        replayed = curl(replay.replace("8081", leader["port"]) + " --retry 9 --retry-connrefused")
+        assert {each["message"]["build"] for each in json.loads(replayed)["messages"]} == {17, 18, 19}
+    check_help(home)
     assert "  aiohttp" in output.read_text().splitlines(), "the installation shows no progress"
-    installed = {package["name"] for package in json.loads(output_of(".venv/bin/pip", "list", "--format", "json"))}
-    assert {"falconq-cluster", "pysyncobj"} <= installed
-    assert not installed & {"pytest", "mypy", "ruff", "hypothesis", "schemathesis", "playwright"}
-    assert output_of("make", "--dry-run", "run").split() == [".venv/bin/falconq", "dev", "up", "--demo"]
-    measured = json.loads(output_of(".venv/bin/falconq", "bench", "publish", "--dev", "--duration", "1", "--json"))
+    packages = installed(home).keys()
+    assert {"falconq-cluster", "pysyncobj"} <= packages
+    assert not packages & {"pytest", "mypy", "ruff", "hypothesis", "schemathesis", "playwright"}
+    assert output_of(home, "make", "--dry-run", "run").split()[:3] == [".venv/bin/falconq", "dev", "up"]
+    words = "bench publish --dev --duration 1 --json"
+    measured = json.loads(output_of(home, ".venv/bin/falconq", *words.split()))
     assert (measured["operations"][0]["requests"] > 0, measured["errors"]) == (True, {})
+
+
+def test_the_readme_and_all_help_work_with_the_versions_of_the_image(home: Path, tmp_path: Path) -> None:
+    wheel, _ = built(tmp_path)
+    output_of(home, "python3", "-m", "venv", "--without-pip", ".venv")
+    # The files are copied, because handing over a link would change the owner of the file in uv's cache.
+    install = (tool("uv"), "pip", "install", "--quiet", "--no-deps", "--link-mode=copy", "--python", home / ".venv")
+    run(*install, "--require-hashes", "--requirement", PINS, timeout=INSTALL_SECONDS)
+    run(*install, wheel)
+    (home / ".venv/.runtime").touch()
+    hand_over(home)
+    check_help(home)
+    with make_run(home) as (_, port):
+        follow_readme(home, port)
+    assert f"\ntyper=={installed(home)['typer']} " in PINS.read_text()

@@ -1,6 +1,6 @@
-"""`make tutorial`: the built wheel serves an application outside the checkout, as the manual says.
+"""`make tutorial`: the guides work with the built wheel, in the folder and with the packages that each of them names.
 
-The wheel and the tutorial's requirements are installed from the package index, which `make test` does not need.
+They are installed from the package index, which `make test` does not need.
 """
 
 from __future__ import annotations
@@ -12,36 +12,59 @@ import shutil
 import subprocess
 import sys
 from contextlib import suppress
+from pathlib import Path
 from textwrap import dedent
 
 import pytest
 
+from falconq_cluster.dev.http import call
 from falconq_cluster.testing.node import running_node
+from tests.cluster.pages import put_program
 from tests.cluster.processes import free_ports
-from tests.cluster.waiting import until
+from tests.cluster.waiting import until, wait_for
 from tests.deploy.tools import ROOT, built, run, running, tool
 
 INSTALL_SECONDS = 600
 FENCED = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 INDENTED = re.compile(r"(?<=\n\n) {4}\S.*\n(?:(?: {4}.*)?\n)*")
+IMPORTED = re.compile(r"^(?:from|import) (\w+)(?=[\w.]*(?: import |$))", re.MULTILINE)
 TUTORIAL = (ROOT / "docs/tutorial.md").read_text()
 
 
 @pytest.fixture(scope="module")
-def environment(tmp_path_factory):
-    """The variables of a shell in which a new virtual environment is active."""
-    folder = tmp_path_factory.mktemp("user")
-    wheel, _ = built(folder)
-    run(tool("uv"), "venv", "--quiet", "--python", sys.executable, folder / "venv")
-    packages = (wheel, "-r", ROOT / "examples/shop/requirements.txt", "django>=5.2", "pytest-xdist", "anyio")
-    run(tool("uv"), "pip", "install", "--quiet", "--python", folder / "venv", *packages, timeout=INSTALL_SECONDS)
+def wheel(tmp_path_factory):
+    return built(tmp_path_factory.mktemp("wheel"))[0]
+
+
+@pytest.fixture(scope="module")
+def node():
+    with running_node() as addresses:
+        yield addresses
+
+
+def activated(folder, *packages):
+    """Gives the folder's `.venv` exactly these packages, and returns the variables of a shell in which it is active.
+
+    Tests share one where they can, so that the product is compiled once. Its `pip` is uv's, which is faster.
+    """
+    run(tool("uv"), "venv", "--quiet", "--allow-existing", "--python", sys.executable, venv := folder / ".venv")
+    run(tool("uv"), "pip", "install", "--quiet", "--exact", "--python", venv, *packages, timeout=INSTALL_SECONDS)
+    put_program(venv / "bin/pip", f'#!/bin/sh\nexec {tool("uv")} pip "$@" --quiet --python {venv}\n')
     kept = {name: value for name, value in os.environ.items() if not name.startswith(("FALCONQ_", "PYTHON", "PYTEST"))}
-    return kept | {"PATH": f"{folder}/venv/bin:{kept['PATH']}"}
+    return kept | {"PATH": f"{venv}/bin:/usr/bin:/bin"}
 
 
-@pytest.fixture
-def shop(tmp_path):
-    return shutil.copytree(ROOT / "examples/shop", tmp_path / "shop", ignore=shutil.ignore_patterns("__pycache__"))
+@pytest.fixture(scope="module")
+def tutorial(wheel, tmp_path_factory):
+    """Returns the folder and the variables of a reader who has run the tutorial's first commands in a checkout."""
+    checkout = tmp_path_factory.mktemp("checkout")
+    for file in ROOT.iterdir():  # Tools look for their settings in the folders above, so those must be there.
+        if file.is_file():
+            shutil.copy(file, checkout)
+    shutil.copytree(ROOT / "examples", checkout / "examples", ignore=shutil.ignore_patterns("__pycache__"))
+    environment = activated(checkout, wheel)
+    folder = shell(f"{programs_without_fence(TUTORIAL)[0]}pwd", checkout, environment)
+    return Path(folder.splitlines()[-1]), environment
 
 
 def shell(command, folder, environment):
@@ -52,39 +75,50 @@ def shell(command, folder, environment):
     return done.stdout
 
 
+def programs_without_fence(text):
+    return [dedent(block) for block in INDENTED.findall(FENCED.sub("", text))]
+
+
 def programs(page):
     text = page.read_text()
-    return FENCED.findall(text) + [dedent(block) for block in INDENTED.findall(FENCED.sub("", text))]
+    return FENCED.findall(text) + programs_without_fence(text)
 
 
-def test_the_tests_of_the_tutorial_and_of_the_testing_page_pass_under_xdist_and_leave_nothing(environment, shop):
-    [example] = [text for text in programs(ROOT / "docs/testing.md") if "def test_" in text]
-    (shop / "test_page.py").write_text(example)
-    (temporary := shop / "temporary").mkdir()
-    printed = shell("pytest -q -n 2 -W error --basetemp=base", shop, environment | {"TMPDIR": str(temporary)})
-    assert "7 passed" in printed
-    assert not list(temporary.iterdir())
+def test_the_tests_of_the_tutorial_pass_in_their_folder(tutorial):
+    assert "4 passed" in shell("pytest -W error", *tutorial)
 
 
-async def test_the_commands_of_the_tutorial_print_what_it_says(environment, shop, monkeypatch):
+def test_the_tests_of_the_testing_page_pass_also_under_xdist_and_leave_nothing(wheel, tmp_path):
+    conftest, example, install = programs(ROOT / "docs/testing.md")[:3]
+    (tmp_path / "conftest.py").write_text(conftest)
+    (tmp_path / "test_page.py").write_text(example)
+    (temporary := tmp_path / "temporary").mkdir()
+    environment = activated(wheel.parent, wheel)
+    for setup, flags in ((install, ""), ("pip install pytest-xdist\n", "-n 2")):
+        command = f"{setup}TMPDIR={temporary} pytest -q -W error --basetemp=base {flags}"
+        assert "3 passed" in shell(command, tmp_path, environment)
+        assert not list(temporary.iterdir())
+
+
+async def test_the_commands_of_the_tutorial_print_what_it_says(tutorial, node, monkeypatch):
+    shop, environment = tutorial
     [port] = free_ports(1)
-    blocks = [dedent(block).replace(":8000", f":{port}") for block in INDENTED.findall(FENCED.sub("", TUTORIAL))]
+    blocks = [block.replace(":8000", f":{port}") for block in programs_without_fence(TUTORIAL)]
     [commands] = [block for block in blocks if block.startswith("curl")]
     [shown] = re.findall(r"^```text\n(.*?)^```$", TUTORIAL, re.MULTILINE | re.DOTALL)
     monkeypatch.chdir(shop)
-    with running_node() as node:
-        variables = environment | {"FALCONQ_URL": node.url}
+    variables = environment | {"FALCONQ_URL": node.url}
 
-        async def is_listening():
-            with suppress(AssertionError):
-                return json.loads(shell(f"curl -s localhost:{port}/openapi.json", shop, variables))
+    async def is_listening():
+        with suppress(AssertionError):
+            return json.loads(shell(f"curl -s localhost:{port}/openapi.json", shop, variables))
 
-        with (
-            running(["uvicorn", "web:app", "--port", str(port)], env=variables),
-            running(["python", "billing.py"], env=variables),
-        ):
-            await until("the application listens", is_listening)
-            assert shell(commands, shop, variables) == shown
+    with (
+        running(["uvicorn", "web:app", "--port", str(port)], env=variables),
+        running(["python", "billing.py"], env=variables),
+    ):
+        await until("the application listens", is_listening)
+        assert shell(commands, shop, variables) == shown
 
 
 DJANGO_TEST = """
@@ -107,14 +141,65 @@ def test_only_what_is_committed_is_published(falconq_client):
 """
 
 
-def test_the_django_example_publishes_only_after_the_commit(environment, shop):
+def test_the_django_example_publishes_only_after_the_commit(wheel, tmp_path):
     [example] = [text for text in programs(ROOT / "docs/client.md") if "django" in text]
-    (shop / "queueing.py").write_text(example)
-    (shop / "test_django.py").write_text(DJANGO_TEST)
-    assert "1 passed" in shell("pytest -q test_django.py", shop, environment)
+    (tmp_path / "queueing.py").write_text(example)
+    (tmp_path / "test_django.py").write_text(DJANGO_TEST)
+    environment = activated(wheel.parent, wheel, "django>=5.2", "pytest")
+    assert "1 passed" in shell("pytest -q -p falconq_cluster.testing", tmp_path, environment)
 
 
-def test_the_manuals_programs_pass_a_strict_type_check(environment, shop):
+@pytest.mark.parametrize(
+    ("extra", "file", "send", "work", "printed"),
+    [
+        ("celery", "tasks.py", "python -c 'import tasks; tasks.add.delay(2, 3)'", "celery -A tasks worker -c 1", "] 5"),
+        ("dramatiq", "jobs.py", "python jobs.py", "dramatiq jobs --processes 1", "hello plain"),
+        ("taskiq", "jobs.py", "python jobs.py", "taskiq worker jobs:broker --workers 1", "hello plain"),
+    ],
+    ids=("celery", "dramatiq", "taskiq"),
+)
+def test_a_task_library_runs_with_its_extra_alone(wheel, tmp_path, node, extra, file, send, work, printed):
+    program = next(text for text in programs(ROOT / "docs/tasks.md") if extra in text and "localhost:8081" in text)
+    (tmp_path / file).write_text(re.sub(r"localhost:808\d", node.url.removeprefix("http://"), program))
+    environment, log = activated(wheel.parent, f"{wheel}[{extra}]"), tmp_path / "log"
+    shell(send, tmp_path, environment)
+    with (
+        log.open("wb") as output,
+        running(["env", f"--chdir={tmp_path}", *work.split()], output=output, env=environment),
+    ):
+        wait_for(f"the task has run; see {log}", lambda: re.search(printed.replace(" ", r"\s+"), log.read_text()))
+
+
+def test_certificates_are_made_with_their_extra_alone(wheel, tmp_path):
+    [commands] = [text for text in programs(ROOT / "docs/security.md") if text.startswith("falconq certs init")]
+    assert "n3" in shell(commands.partition("\n\n")[0], tmp_path, activated(wheel.parent, f"{wheel}[certs]"))
+
+
+@pytest.mark.parametrize("extra", ["jwt", "otel"])
+def test_a_node_starts_with_the_extra_of_a_feature_alone(wheel, tmp_path, extra):
+    port, closed = free_ports(2)
+    flags = {
+        "jwt": f"--jwt-issuer issuer --jwt-audience falconq --jwt-keys https://127.0.0.1:{closed}/keys",
+        "otel": f"--traces-url http://127.0.0.1:{closed}/v1/traces",
+    }[extra]
+    settings = {"FALCONQ_ADMIN_TOKEN": "the-admin-token-of-this-test", "FALCONQ_JWT_ROLES": "sub=a -> admin"}
+    environment = activated(wheel.parent, f"{wheel}[{extra}]") | (settings if extra == "jwt" else {})
+    command = f"falconq serve --data-dir {tmp_path}/data --http-address 127.0.0.1:{port} {flags}"
+    with (log := tmp_path / "log").open("wb") as output, running(command.split(), output=output, env=environment):
+        wait_for(f"the node is ready; see {log}", lambda: call("GET", port, "/readyz").status == 200)
+
+
+def test_a_page_names_each_package_that_its_programs_need_beside_the_product(wheel, tmp_path):
+    listing = "import importlib.metadata as m; print(*m.packages_distributions())"
+    installed = shell(f"python -c '{listing}'", tmp_path, activated(wheel.parent, wheel)).split()
+    for page in (ROOT / "README.md", *(ROOT / "docs").glob("*.md")):
+        prose = INDENTED.sub("", FENCED.sub("", page.read_text())).lower()
+        needed = set(IMPORTED.findall("".join(programs(page)))) - {*sys.stdlib_module_names, *installed}
+        assert {name for name in needed if name not in prose} == set(), page
+
+
+def test_the_manuals_programs_pass_a_strict_type_check(tutorial, tmp_path):
+    shop, environment = shutil.copytree(tutorial[0], tmp_path / "shop"), tutorial[1]
     for page in (ROOT / "README.md", *(ROOT / "docs").glob("*.md")):
         whole = ""
         for number, text in enumerate(programs(page)):

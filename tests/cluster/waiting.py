@@ -28,9 +28,9 @@ async def until(what: str, probe: Callable[[], Awaitable[T | None]], *, timeout:
         await asyncio.sleep(min(POLL_SECONDS + waited / 10, SLOW_POLL_SECONDS))
 
 
-def wait_for(what: str, is_true: Callable[[], object]) -> None:
+def wait_for(what: str, is_true: Callable[[], object], *, timeout: float = DEADLINE_SECONDS) -> None:
     """Blocks until the condition holds. It is `until` for tests without an event loop."""
-    deadline = time.monotonic() + DEADLINE_SECONDS
+    deadline = time.monotonic() + timeout
     while not is_true():
         assert time.monotonic() < deadline, what
         time.sleep(POLL_SECONDS)

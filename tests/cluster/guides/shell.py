@@ -21,12 +21,12 @@ STRICT_CURL = 'curl() { command curl --fail-with-body "$@"; }\n'
 """A refused request fails the script, unless its response is piped into a command that shows it."""
 
 
-def local_aws(cluster):
+def local_aws(url):
     """Defines `aws` with an explicit endpoint, because Debian's version ignores the variable that the pages set."""
     if not DEBIAN_CLI.exists():
         leave_out("the AWS CLI is not installed (Debian: awscli)")
     variables = shlex.join(f"{name}={value}" for name, value in ENVIRONMENT.items())
-    return f'aws() {{ env {variables} {DEBIAN_CLI} --endpoint-url {sqs_url(cluster["n1"])} "$@"; }}\n'
+    return f'aws() {{ env {variables} {DEBIAN_CLI} --endpoint-url {url} "$@"; }}\n'
 
 
 async def follow(page, cluster, folder, variables=""):
@@ -38,7 +38,7 @@ async def follow(page, cluster, folder, variables=""):
         if language == "sh"
     ]
     script = "".join(f"{text}echo {END}" for text, _ in steps)
-    script = STRICT_CURL + (local_aws(cluster) if "aws sqs" in script else "") + variables + script
+    script = STRICT_CURL + (local_aws(sqs_url(cluster["n1"])) if "aws sqs" in script else "") + variables + script
     printed = (await run("bash", "-ec", script, folder=folder, cluster=cluster)).split(END)[:-1]
     for (commands, shown), output in zip(steps, printed, strict=True):
         assert shown in (None, output), f"{commands}\nprinted\n{output}"
