@@ -69,6 +69,11 @@ class Bulletins:
         report, at_ms = self._reports[member]
         return msgspec.structs.replace(report, age_ms=self._clock.monotonic_ms() - at_ms)
 
+    def reaches(self, member: str, peer: str) -> bool:
+        """Whether another member is connected to the peer, as far as it has told."""
+        peers = self._reports[member][0].peers if member in self._reports else []
+        return not self._history.has_lost(member, peer) if peers is None else peer in peers
+
     def has_reconnected(self, member: str) -> bool:
         """Whether the member's last report came over an earlier connection, and so perhaps from an earlier process."""
         return member in self._mailbox.silent

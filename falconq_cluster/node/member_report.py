@@ -55,6 +55,7 @@ class Vitals:
             disk=self._disk,
             admin_address=self._admin_address,
             host_name=self._host_name,
+            peers=[name for name in raft.members if name != raft.node_id and raft.is_connected(name)],
         )
 
 

@@ -1,10 +1,13 @@
-"""Decides whether a node may stop: the other members that can acknowledge a write now must be a majority.
+"""Decides whether a node may stop: the other members that can acknowledge a write now must be a connected majority.
 
 A connection proves little, because a member whose disk hangs keeps its connections. So a member counts only if its own
 recent report shows that it is ready and keeps up. In doubt it does not count: waiting is cheaper than an outage.
+The members that count must also reach each other: those that reach only this node can elect no leader without it.
 """
 
 from __future__ import annotations
+
+from itertools import combinations
 
 from falconq_cluster.node.gossip import REPORT_MS, Bulletins
 from falconq_cluster.node.probe import ONLY_MEMBER
@@ -22,13 +25,25 @@ def reasons_to_stay(raft: NodeView, bulletins: Bulletins) -> list[str]:
     if raft.is_forming:
         return []
     obstacles = {name: obstacle for name in others if (obstacle := _obstacle(name, raft, bulletins))}
-    serving_count, majority = len(others) - len(obstacles), len(raft.members) // 2 + 1
-    if serving_count >= majority:
-        return []
-    left = f"without this node {serving_count} of {len(raft.members)} members would serve and {majority} are needed"
+    serving, majority = [name for name in others if name not in obstacles], len(raft.members) // 2 + 1
+    if len(serving) >= majority:
+        return _missing_links(serving, majority, bulletins)
+    left = f"without this node {len(serving)} of {len(raft.members)} members would serve and {majority} are needed"
     return [
         f"{left}; not serving as this node sees it: {', '.join(obstacles) or 'nobody'}",
         *(f"{name} {obstacle}" for name, obstacle in obstacles.items()),
+    ]
+
+
+def _missing_links(serving: list[str], majority: int, bulletins: Bulletins) -> list[str]:
+    """Name the missing connections, unless a majority of these members is connected without them."""
+    pairs = combinations(serving, 2)
+    cut = [pair for pair in pairs if not (bulletins.reaches(*pair) and bulletins.reaches(*reversed(pair)))]
+    if any(all(pair not in cut for pair in combinations(group, 2)) for group in combinations(serving, majority)):
+        return []
+    return [
+        f"without this node no {majority} members would be connected to each other",
+        *(f"{one} and {other} are not connected" for one, other in cut),
     ]
 
 

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
 from falconq_cluster.config.shards import FIRST_SHARD
+from falconq_cluster.node import member_report
 from falconq_cluster.node.gossip import REPORT_MS, Bulletins
 from falconq_cluster.node.history import History
 from falconq_cluster.node.member_report import Vitals
@@ -37,6 +38,7 @@ class Members:
         vitals = Vitals(node, Metrics(CollectorRegistry(), shard=FIRST_SHARD), clock, None)
         mailbox, workers = node.driver.core.mailbox, Workers(dict, clock)
         bulletins = Bulletins(history, mailbox, send=node.raft.send, report=vitals.report, workers=workers, clock=clock)
+        history.watch(node.raft)
         bulletins.start()
         self.status[host.name] = NodeReport(node, {}, history, bulletins, sampler=None)
 
@@ -128,3 +130,19 @@ def test_healthy_members_count_all_the_time_under_load(members):
         members.cluster.publish_many(1)
         members.cluster.run(100)
         assert [members.needed(host) for host in members.cluster.hosts.values()] == [""] * 3
+
+
+@pytest.mark.parametrize("names_peers", [True, False], ids=["this release", "release 0.3.0"])
+def test_the_leader_is_needed_while_its_followers_do_not_reach_each_other(members, monkeypatch, names_peers):
+    cluster, one, other = members.cluster, *sorted((members.healthy.name, members.patient.name))
+    if not names_peers:
+        report_answer = member_report.ReportAnswer
+        monkeypatch.setattr(member_report, "ReportAnswer", lambda **fields: report_answer(**fields | {"peers": None}))
+    cluster.network.block(one, other)
+    cluster.network.block(other, one)
+    cluster.network.cut(one, other)
+    cluster.run(2 * REPORT_MS)
+    assert all(status.ready()[0] for status in members.status.values())
+    assert f"{one} and {other} are not connected" in members.needed(members.leader)
+    cluster.heal()
+    cluster.until(lambda: not members.needed(members.leader), within_ms=20_000)

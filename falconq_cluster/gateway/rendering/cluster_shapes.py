@@ -38,6 +38,7 @@ class ReportAnswer(msgspec.Struct, frozen=True, rename="camel"):
     disk: Annotated[DiskAnswer, describe("File system of its data.")]
     admin_address: Annotated[str | None, describe("Its address for operators; null if it has none.")] = None
     host_name: Annotated[str | None, describe("The machine that it runs on; null unless `host_name` is set.")] = None
+    peers: Annotated[list[str] | None, describe("Members that it is connected to; null before release 0.4.0.")] = None
 
 
 class EventAnswer(msgspec.Struct, frozen=True):

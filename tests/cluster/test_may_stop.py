@@ -1,0 +1,38 @@
+"""A node may stop only if the others are connected to each other, also beside members of release 0.3.0."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.cluster.releases import earlier_release
+from tests.cluster.waiting import until
+from tests.history import RELEASE_0_3_0
+
+
+@pytest.mark.parametrize("old_names", [(), ("n2", "n3")], ids=["this release", "followers of 0.3.0"])
+async def test_the_leader_is_needed_while_the_link_between_its_followers_is_cut(
+    make_cluster, http, tmp_path, old_names
+):
+    cluster = make_cluster(is_proxied=True)
+    leader = cluster["n1"]
+    for name, node in cluster.nodes.items():
+        node.start(**(earlier_release(RELEASE_0_3_0, tmp_path / name).environment if name in old_names else {}))
+    await cluster.wait_ready()
+
+    async def leads():
+        return (await http.call("POST", f"{leader.url}/v1/cluster/leader", json={"to": "n1"})).status == 200
+
+    async def may_stop():
+        return (await http.get(leader, "/v1/health/quorum-critical")).status == 200
+
+    async def names_the_link():
+        return "n2 and n3 are not connected" in (await http.get(leader, "/v1/health/quorum-critical")).body["reasons"]
+
+    await until("n1 leads", leads)
+    await until("n1 may stop", may_stop)
+    cluster.proxies.cut("n2", "n3")
+    await until("n1 names the missing link", names_the_link)
+    await cluster.wait_ready()
+    assert not await may_stop()
+    cluster.proxies.heal()
+    await until("n1 may stop again", may_stop)
