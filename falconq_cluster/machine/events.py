@@ -155,6 +155,12 @@ class MembersChanged(msgspec.Struct, frozen=True, gc=False):
     """The cluster formed, or a member's disk was replaced."""
 
 
+class ClockSetBack(msgspec.Struct, frozen=True, gc=False):
+    """Log time has stepped back."""
+
+    step_ms: int
+
+
 class DirectoryChanged(msgspec.Struct, frozen=True, gc=False):
     """The directory of shards, this group's copy of it, or the families that are to move here have changed."""
 
@@ -181,5 +187,6 @@ Event = (
     | SchedulesRan
     | OriginOpened
     | MembersChanged
+    | ClockSetBack
     | DirectoryChanged
 )

@@ -4,7 +4,7 @@ Rules:
 - The same entries produce the same bytes on every node; the order of a dict in memory decides nothing.
 - `apply` writes nothing. The caller writes the changes of an entry, with its index, in one batch before the next one.
 - A refusal is a result. An exception is a bug, and the process must stop.
-- Log time never goes back (P11).
+- Log time goes back only by a SetClockBack (P11).
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from falconq_cluster.machine.commands.cluster import (
     OpenOrigin,
     RaiseVersion,
     RemoveMember,
+    SetClockBack,
     SetDisk,
     Tick,
 )
@@ -67,6 +68,7 @@ from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.operations.access import manage_token
 from falconq_cluster.machine.operations.append import append, append_keyed, append_many
 from falconq_cluster.machine.operations.cleanup import expire
+from falconq_cluster.machine.operations.clock import note_jump, set_clock_back
 from falconq_cluster.machine.operations.consumers import manage_consumer
 from falconq_cluster.machine.operations.dead_letters.redrive import redrive, redrive_message
 from falconq_cluster.machine.operations.dedupe import DROPPED_PER_COMMAND_MAX, drop_over
@@ -92,7 +94,12 @@ from falconq_cluster.machine.rolling_hash import DIGEST_BYTES, hash_of_entry, ha
 from falconq_cluster.machine.state.loading import read_state
 from falconq_cluster.machine.state.state import OriginState, State
 from falconq_cluster.machine.transaction import Transaction
-from falconq_cluster.machine.versions import FIRST_VERSION, KEY_QUEUES_VERSION, SORTED_CHANGES_VERSION
+from falconq_cluster.machine.versions import (
+    CLOCK_STEPS_VERSION,
+    FIRST_VERSION,
+    KEY_QUEUES_VERSION,
+    SORTED_CHANGES_VERSION,
+)
 from falconq_cluster.storage.store import Change, Reader
 
 NO_OP = b"\x01"
@@ -170,8 +177,13 @@ class Machine:
 
     @property
     def log_time_ms(self) -> int:
-        """The highest stamp so far (P11)."""
+        """The log time of the last entry (P11)."""
         return self._meta.log_time_ms
+
+    @property
+    def stamp_ms(self) -> int:
+        """The highest stamp so far. It is above log time by all steps back (P11)."""
+        return self._meta.log_time_ms + self._state.clock.offset_ms
 
     @property
     def elapsed_ms(self) -> int:
@@ -243,9 +255,12 @@ class Machine:
         command = read_command(data)
         tx = self._tx(index, stamp_ms, elapsed_ms)
         header = Header(command.origin, command.epoch, command.sequence)
+        note_jump(tx, self._meta)
         if not self._is_next(tx, command):
             return self._finish(tx, term, header, None)
         results = [_apply_operation(tx, operation) for operation in command.operations]
+        if self._version < CLOCK_STEPS_VERSION:
+            note_jump(tx, self._meta)  # The first entry after an outage may be the one that raises the version.
         if tx.grown:
             index_appended(tx)
         if self._state.dedupe.next_ms <= tx.elapsed_ms:
@@ -253,7 +268,8 @@ class Machine:
         return self._finish(tx, term, header, results)
 
     def _tx(self, index: int, stamp_ms: int, elapsed_ms: int) -> Transaction:
-        log_time_ms, elapsed_ms = max(stamp_ms, self.log_time_ms), max(elapsed_ms, self.elapsed_ms)
+        log_time_ms = max(stamp_ms - self._state.clock.offset_ms, self.log_time_ms)
+        elapsed_ms = max(elapsed_ms, self.elapsed_ms)
         return Transaction(self._state, self._reader, self._limits, index, log_time_ms, elapsed_ms)
 
     def _is_next(self, tx: Transaction, command: Command) -> bool:
@@ -364,6 +380,8 @@ def _apply_operation(tx: Transaction, operation: AnyOperation) -> Result:
             remove_settled(tx, operation)
         case Purge():
             return purge(tx, operation)
+        case SetClockBack():
+            return set_clock_back(tx, operation)
         case Tick():
             pass  # Its stamp has advanced log time.
         case _:

@@ -26,6 +26,8 @@ from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.machine.versions import SORTED_CHANGES_VERSION, STORED_RETRIES_VERSION
 from falconq_cluster.storage.store import Change, Reader
 
+DEADLINE_MS_MAX = 3_600_000
+"""No operation is proposed with a deadline that is further away."""
 _ORDINAL_BITS = 20
 """A number is log index and ordinal: 2^20 numbers per entry, more than an entry's size allows, and 2^44 entries."""
 _READS_PER_MESSAGE = 12
@@ -110,7 +112,7 @@ class Transaction:
         self.id_index = index + state.imports.id_shift
         """This stands for the entry in message ids and numbers. It is the log index until a family has moved here."""
         self.log_time_ms = log_time_ms
-        """For times that people compare with their clocks: timestamps, due times, ages. It may step forward."""
+        """For times that people compare with their clocks: timestamps, due times, ages. It may step either way."""
         self.elapsed_ms = elapsed_ms
         """For durations: leases, dedupe windows, retry delays. It never steps (P11)."""
         self.changes: list[Change] = []
@@ -178,6 +180,8 @@ class Transaction:
 
     def is_expired(self, not_after_ms: int) -> bool:
         """Whether the operation's deadline has passed (P10); 0 is no deadline."""
+        if self.state.clock.offset_ms and not_after_ms > self.log_time_ms + DEADLINE_MS_MAX:
+            return True  # It was set before log time stepped back.
         return 0 < not_after_ms < self.log_time_ms
 
     def put(self, key: bytes, row: rows.Row) -> None:

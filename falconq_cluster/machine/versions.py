@@ -87,6 +87,8 @@ OWNED_SCHEDULES_VERSION = 10
 """A schedule records the token that set it, and a request can name the version of the schedule that it expects."""
 SCHEDULE_HISTORY_VERSION = 10
 """A schedule follows its last message through edits, and remembers its planned times, so that it can be rewound."""
+CLOCK_STEPS_VERSION = 10
+"""Log time can step while the cluster runs, and retention leaves large jumps out of the age of messages."""
 
 
 def require_readable(version: int, reads: int = LATEST_VERSION) -> None:

@@ -29,7 +29,7 @@ from falconq_cluster.machine.commands.append import (
     ReleaseScheduled,
 )
 from falconq_cluster.machine.commands.base import Refused
-from falconq_cluster.machine.commands.cluster import AddMember, Form, OpenOrigin, RaiseVersion
+from falconq_cluster.machine.commands.cluster import AddMember, Form, OpenOrigin, RaiseVersion, SetClockBack, Tick
 from falconq_cluster.machine.commands.codec import AnyOperation, Command, encode_command, encode_entry
 from falconq_cluster.machine.commands.consumers import (
     ConsumerSettings,
@@ -110,6 +110,7 @@ from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.format.rows import ConsumerRow, TopicRow, encode_row
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.machine import NO_OP, Machine
+from falconq_cluster.machine.operations.clock import JUMP_MS_MIN
 from falconq_cluster.machine.operations.dedupe import digest_of
 from falconq_cluster.machine.operations.sqs.fifo_delays import FIFO_KEY_PREFIX
 from falconq_cluster.machine.stored_settings import (
@@ -267,6 +268,8 @@ def commands(disk_id: str) -> list[list[AnyOperation]]:
         [AckRanges(0, "straggler", "c", [LeaseRange(0, 1, 3, NONCE)])],
         [RaiseVersion(10)],
         [SetOwnedSchedule(0, "rated", "nightly", *NIGHTLY, ScheduleOwner("limited"), 5)],
+        [SetClockBack(0, 1)],
+        [ReleaseScheduled()],
     ]
 
 
@@ -325,6 +328,7 @@ def _erasure(machine: Machine) -> Iterator[bytes]:
     for scan in (partial(trim_now, machine, ["gaps"]), partial(remove_settled_now, machine, "straggler")):
         command = Command("", 0, 0, [scan(machine.log_time_ms)])
         yield encode_entry(encode_command(command), machine.log_time_ms, machine.elapsed_ms)
+    yield encode_entry(encode_command(Command("", 0, 0, [Tick()])), machine.stamp_ms + JUMP_MS_MIN, machine.elapsed_ms)
 
 
 def write(directory: Path) -> None:

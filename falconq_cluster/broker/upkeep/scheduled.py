@@ -59,12 +59,12 @@ class ScheduledRelease:
         self.consider()
 
     def _is_due(self) -> bool:
-        next_ms = self._state().delays.next_ms
+        next_ms = self._state().next_release_ms
         return next_ms is not None and next_ms <= self._raft.log_time_ms()
 
     def consider(self) -> None:
         """Proposes or sets the timer, if this node is the leader: the next due time may have changed."""
-        next_ms = self._state().delays.next_ms
+        next_ms = self._state().next_release_ms
         if next_ms is None or not self._raft.is_leader:
             return
         wait_ms = min(next_ms - self._raft.log_time_ms(), WAIT_MS_MAX)

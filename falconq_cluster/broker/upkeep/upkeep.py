@@ -15,6 +15,7 @@ from falconq_cluster.broker.upkeep.schedules import ScheduleRunner
 from falconq_cluster.clock import Clock
 from falconq_cluster.machine.commands.schedules import RunOutcome
 from falconq_cluster.machine.events import (
+    ClockSetBack,
     ConsumerExpired,
     ConsumerUnlinked,
     DeadLettered,
@@ -86,6 +87,8 @@ class Upkeep:
                     self.noticed(event)
                 case ConsumerUnlinked() | KeysExpired():
                     self._retention.consider()
+                case ClockSetBack():
+                    self.consider()
                 case Scheduled():
                     self._scheduled.consider()
                 case ScheduledReleased():

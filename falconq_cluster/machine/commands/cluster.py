@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import ClassVar
 
 from falconq_cluster.machine.commands.base import KeysWritten, Operation
+from falconq_cluster.machine.versions import CLOCK_STEPS_VERSION
 
 MEMBERS_CHANGE_SINCE = 3
 """The first cluster version in which members come and go while the cluster serves."""
@@ -23,7 +24,24 @@ class OpenOrigin(Operation, frozen=True, tag=3):
 
 
 class Tick(Operation, frozen=True, tag=4):
-    """Carries only the stamp of its entry, so that log time advances."""
+    """Carries only the stamp of its entry, so that log time and elapsed time are stored."""
+
+
+class SetClockBack(Operation, frozen=True, tag=150):
+    """From this entry on, log time is `offset_ms` below the entries' stamps. An offset never falls (P11)."""
+
+    since: ClassVar[int] = CLOCK_STEPS_VERSION
+    travels_alone: ClassVar[bool] = True
+    topic: ClassVar[str] = ""
+    not_after_ms: int
+    offset_ms: int
+
+    def size_bytes(self) -> int:
+        return 64
+
+    def keys_written(self, partitions: int) -> KeysWritten:
+        del partitions
+        return KeysWritten(1)
 
 
 class Form(Operation, frozen=True, tag=5):

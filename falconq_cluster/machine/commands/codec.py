@@ -36,6 +36,7 @@ from falconq_cluster.machine.commands.cluster import (
     MemberOperation,
     OpenOrigin,
     RaiseVersion,
+    SetClockBack,
     SetDisk,
     Tick,
 )
@@ -100,6 +101,7 @@ ClientOperation = (
     | QueueOperation
     | TokenOperation
     | MemberOperation
+    | SetClockBack
     | DirectoryOperation
     | ImportOperation
     | ScheduleOperation

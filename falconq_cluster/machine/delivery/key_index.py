@@ -210,14 +210,14 @@ class _Indexing:
     def run(self) -> int:
         """Indexes at least one message; returns how many."""
         tx, topic, consumer = self._tx, self._topic, self._consumer
-        heads: list[tuple[int, int, RecordBatch, Cursor, Iterator[RecordBatch]]] = []
+        heads: list[tuple[tuple[int, int], int, RecordBatch, Cursor, Iterator[RecordBatch]]] = []
         for partition in topic.partitions:
             level, cursor = partition.levels[self._number], consumer.cursors[partition.number][self._number]
             if cursor.unindexed_count(level):
                 position = cursor.index_position(level)
                 batches = position.batches(tx.reader, level)
                 batch = next(batches)
-                heads.append((batch.stamp_ms, partition.number, batch, position, batches))
+                heads.append((self._rank(partition.number, batch), partition.number, batch, position, batches))
         heapify(heads)
         count = 0
         while heads and not (count and self._is_full):
@@ -227,9 +227,16 @@ class _Indexing:
                 heappop(heads)
             elif position.next_offset == batch.end:
                 batch = next(batches)
-                heapreplace(heads, (batch.stamp_ms, number, batch, position, batches))
+                heapreplace(heads, (self._rank(number, batch), number, batch, position, batches))
         self._store()
         return count
+
+    def _rank(self, partition: int, batch: RecordBatch) -> tuple[int, int]:
+        """Sorts by log time. If that was set back, the number of earlier additions of partitions goes first."""
+        if not self._tx.state.clock.set_back_ms:
+            return 0, batch.stamp_ms
+        all_ends = (self._topic.additions[first] for first in self._topic.additions)
+        return sum(partition >= len(ends) or batch.base >= ends[partition] for ends in all_ends), batch.stamp_ms
 
     def _read(self, partition: PartitionState, batch: RecordBatch, position: Cursor) -> int:
         """Sorts the batch's messages from the position on, until the step is full; returns how many."""

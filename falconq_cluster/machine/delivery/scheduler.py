@@ -439,7 +439,8 @@ class _Line(msgspec.Struct, frozen=True, gc=False):
     def due_ms(self) -> int | None:
         """Log time from which the first message is overdue; None without one."""
         since_ms = self._since_ms()
-        return None if since_ms is None else since_ms + self.limit_ms
+        tx = self.choice.tx
+        return None if since_ms is None else tx.state.clock.published_ms(since_ms, tx.log_time_ms) + self.limit_ms
 
     def take(self) -> bool:
         """Take the messages as old as the first one; False if none fits, which leaves the line unchanged.

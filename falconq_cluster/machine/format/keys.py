@@ -4,6 +4,7 @@
     02                                                           cluster: id, members and their disks
     03 node                                                      origin
     04 token name                                                access token: digest, roles
+    05                                                           clock: the steps of log time
     0a key of the entry                                          entry of the shards' directory
     0b                                                           state of this group's copy of that directory
     0c family                                                    family that is to move to this shard
@@ -56,6 +57,7 @@ META = b"\x01"
 CLUSTER = b"\x02"
 ORIGIN = b"\x03"
 TOKEN = b"\x04"
+CLOCK = b"\x05"
 DIRECTORY = b"\x0a"
 DIRECTORY_COPY = b"\x0b"
 ARRIVAL = b"\x0c"
@@ -172,7 +174,7 @@ class RecordBatch(NamedTuple):
     size: int
     """Bytes of its packed records."""
     stamp_ms: int
-    """Log time at which it was appended; never falls from one batch of a level to the next."""
+    """Log time at which it was appended; along a level it falls only where the clock was set back."""
     expires_ms: int = 0
     """Log time from which it is no longer delivered; 0 for never."""
     log_index: int = 0

@@ -23,6 +23,7 @@ KINDS: dict[bytes, tuple[str, type[rows.Row] | None]] = {
     keys.CLUSTER: ("cluster", rows.ClusterRow),
     keys.ORIGIN: ("origin", rows.OriginRow),
     keys.TOKEN: ("access token", rows.TokenRow),
+    keys.CLOCK: ("steps of log time", rows.ClockRow),
     keys.DIRECTORY: ("entry of the directory", rows.DirectoryRow),
     keys.DIRECTORY_COPY: ("state of the directory's copy", rows.CopyRow),
     keys.ARRIVAL: ("expected family", rows.ArrivalRow),

@@ -103,6 +103,39 @@ class TokenRow(Row, frozen=True):
     quotas: Quotas = NO_QUOTAS
 
 
+class DueShift(msgspec.Struct, frozen=True, array_like=True):
+    """The unfinished move of due times after a step back."""
+
+    step_ms: int
+    id_index: int
+    """Messages with a lower index in their id were delayed before the step."""
+    next_key: bytes
+
+
+class ClockRow(Row, frozen=True):
+    """The steps that log time has made (machine/operations/clock.py)."""
+
+    offset_ms: int = 0
+    """An entry's stamp minus its log time, which is the sum of all steps back."""
+    set_back_ms: int = 0
+    """The log time after the last step back, or 0 without one."""
+    jumps: tuple[tuple[int, int], ...] = ()
+    """The log times before and after each of the last large jumps forward."""
+    shift: DueShift | None = None
+
+    def published_ms(self, stamp_ms: int, now_ms: int) -> int:
+        """Returns a message's stamp, or for one in the future the latest time at which it can have been published."""
+        return self.set_back_ms if stamp_ms > now_ms and self.set_back_ms else stamp_ms
+
+    def age_ms(self, stamp_ms: int, now_ms: int) -> int:
+        """Returns the age of a message for retention, which leaves out large jumps."""
+        since_ms = self.published_ms(stamp_ms, now_ms)
+        age_ms = now_ms - since_ms
+        for start_ms, end_ms in self.jumps:
+            age_ms -= max(end_ms - max(start_ms, since_ms), 0)
+        return age_ms
+
+
 class DirectoryRow(Row, frozen=True):
     """An entry of the shards' directory."""
 

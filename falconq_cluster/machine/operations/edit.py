@@ -26,6 +26,7 @@ from falconq_cluster.machine.format.records import (
 )
 from falconq_cluster.machine.format.rows import DelayedRow, PlacedRow, decode_row
 from falconq_cluster.machine.operations.append import store
+from falconq_cluster.machine.operations.clock import SHIFTING
 from falconq_cluster.machine.operations.delayed.scheduled import (
     DELAY_MS_MAX,
     LastKey,
@@ -117,8 +118,9 @@ def take_from_level(
             )
         store_piece(tx, topic, place, pieces[index])
     level.replace([batch], [piece.batch for piece in pieces])
-    if topic.edited_ms < tx.log_time_ms and any(each.key_index is not None for each in topic.consumers.values()):
-        topic.edited_ms = tx.log_time_ms
+    edited_ms = max(tx.log_time_ms, batch.stamp_ms)  # The stamp is later only if the clock was set back.
+    if topic.edited_ms < edited_ms and any(each.key_index is not None for each in topic.consumers.values()):
+        topic.edited_ms = edited_ms
         tx.put(keys.topic_key(topic.name), topic.row())
     if topic.is_dead_letters and tx.state.cluster.version >= SINGLE_REDRIVE_VERSION:
         topic.tombstone_count += 1
@@ -168,6 +170,8 @@ def refusal_of_edit(tx: Transaction, operation: EditOperation) -> Refused | None
 
 
 def _refusal_of_change(tx: Transaction, operation: ChangeMessage) -> Refused | None:
+    if tx.state.clock.shift is not None:
+        return SHIFTING
     levels = tx.state.topics[operation.topic].config.levels
     if not -1 <= operation.level < len(levels):
         text = (

@@ -93,6 +93,8 @@ def _still_waiting(tx: Transaction, key: bytes) -> keys.Waiting | None:
     if not key.startswith(keys.DELAYED) or tx.state.cluster.version < DELAY_ACCOUNTING_VERSION:
         return None
     waiting = keys.read_delayed_key(key)
+    if tx.state.clock.offset_ms and tx.reader.get(keys.due_key(waiting)) is None:
+        return None  # It was reached before log time stepped back, or dropped by that step.
     return waiting if waiting.due_ms > tx.log_time_ms else None
 
 

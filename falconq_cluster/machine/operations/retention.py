@@ -65,11 +65,11 @@ _Place = tuple[int, int]
 
 def refusal_of_full(tx: Transaction, topic: TopicState, parts: Sequence[Append | Part]) -> Refused | None:
     """Why the topic is too full for these messages."""
-    retention, overflow, now_ms = topic.config.retention, topic.config.overflow, tx.log_time_ms
+    retention, overflow = topic.config.retention, topic.config.overflow
     count, size = sum(part.count for part in parts), sum(len(part.records) for part in parts)
     refusal = refusal_of_stored(topic, size)
     if refusal is not None:
-        return replace(refusal, details=dict(refusal.details) | _until_room(topic, now_ms))
+        return replace(refusal, details=dict(refusal.details) | _until_room(tx, topic))
     if not retention.bytes and not retention.messages:
         return None
     if retention.bytes and size > retention.bytes:
@@ -85,17 +85,17 @@ def refusal_of_full(tx: Transaction, topic: TopicState, parts: Sequence[Append |
     text = f"topic {topic.name!r} holds {counted} messages of {topic.retained_bytes} bytes"
     why = "is its retention limit" if overflow == REJECT else "can't be dropped for less urgent ones"
     advice = "settle some" if retention.acked else "settling frees no room unless its retention has 'acked'; add it"
-    return Refused("topic_full", f"{text}, which {why}; {advice}, or raise the limit", _until_room(topic, now_ms))
+    return Refused("topic_full", f"{text}, which {why}; {advice}, or raise the limit", _until_room(tx, topic))
 
 
-def _until_room(topic: TopicState, now_ms: int) -> dict[str, int]:
+def _until_room(tx: Transaction, topic: TopicState) -> dict[str, int]:
     """`retryAfterMs`: when the oldest message is removed by its age; empty if that is not known."""
     retention = topic.config.retention
     # Where settled messages go at once, there may be room at any moment.
     if not retention.ms or not topic.retained_count or retention.acked:
         return {}
     oldest_ms = min(level.first_ms for _, level in _levels(topic) if level.retained_count)
-    return {"retryAfterMs": max(0, oldest_ms + retention.ms - now_ms)}
+    return {"retryAfterMs": max(0, retention.ms - tx.state.clock.age_ms(oldest_ms, tx.log_time_ms))}
 
 
 def _settled_count(state: State, topic: TopicState, coming_count: int = 0) -> int:
@@ -226,7 +226,7 @@ def is_over(state: State, topic: TopicState, now_ms: int) -> bool:
         return True
     retention = topic.config.retention
     return retention.ms > 0 and any(
-        _is_over_age(level, retention, now_ms) for _, level in _levels(topic) if level.retained_count
+        _is_over_age(state, level, retention, now_ms) for _, level in _levels(topic) if level.retained_count
     )
 
 
@@ -235,9 +235,9 @@ def is_over_size(state: State, topic: TopicState) -> bool:
     return topic.config.overflow != REJECT and any(_over_size(topic, _settled_count(state, topic)))
 
 
-def _is_over_age(level: LevelState, retention: Retention, now_ms: int) -> bool:
+def _is_over_age(state: State, level: LevelState, retention: Retention, now_ms: int) -> bool:
     """Whether the level's oldest message has reached the maximum age. The level must retain one."""
-    return 0 < retention.ms <= now_ms - level.first_ms
+    return 0 < retention.ms <= state.clock.age_ms(level.first_ms, now_ms)
 
 
 def needed_by(rows: BufferedRows, topic: TopicState, consumer: ConsumerState, place: _Place, offset: int) -> int:
@@ -382,15 +382,17 @@ class Trimming:
 
     def run(self) -> None:
         """Trim by age, then by size."""
-        retention, now_ms = self._topic.config.retention, self._tx.log_time_ms
+        state, retention, now_ms = self._tx.state, self._topic.config.retention, self._tx.log_time_ms
         aged = [
-            each for each in _levels(self._topic) if each[1].retained_count and _is_over_age(each[1], retention, now_ms)
+            each
+            for each in _levels(self._topic)
+            if each[1].retained_count and _is_over_age(state, each[1], retention, now_ms)
         ]
         if self._tx.state.cluster.version >= SEEK_BUDGET_VERSION:
             # One command can't visit all levels, and the first ones would always have more to trim.
             aged.sort(key=lambda each: each[1].first_ms)
         for place, level in aged:
-            while level.retained_count and _is_over_age(level, retention, now_ms) and self._may_drop(place):
+            while level.retained_count and _is_over_age(state, level, retention, now_ms) and self._may_drop(place):
                 self.drop(place, level, level.appended_count)
         if is_over_size(self._tx.state, self._topic):
             self._trim_to_size()
@@ -436,9 +438,8 @@ class Trimming:
 
         `drop-oldest` trims the oldest messages of all levels first, `drop-lowest` those of the least urgent level.
         """
-        if self._topic.config.overflow == DROP_LOWEST:
-            return place[1], level.first_ms
-        return level.first_ms, place[1]
+        first_ms = self._tx.state.clock.published_ms(level.first_ms, self._tx.log_time_ms)
+        return (place[1], first_ms) if self._topic.config.overflow == DROP_LOWEST else (first_ms, place[1])
 
     def _count_of(self, place: _Place, level: LevelState, size: int) -> int:
         """Number of the oldest messages that have `size` bytes together, at most the rest of their batch."""

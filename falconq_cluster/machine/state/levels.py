@@ -302,7 +302,8 @@ def offset_at(reader: Reader, partition: PartitionState, time_ms: int, *, least:
     """The lowest retained offset from `least` on that was published at this time or later; else `next_offset`.
 
     Bisects each level by the append times in its batch keys. That is the published time of the messages, including
-    scheduled and moved ones. Log time never goes back (P11), so all messages before the offset were published earlier.
+    scheduled and moved ones. All messages before the offset were published earlier; after a step back of log time
+    (P11), the offset may be that of an earlier message whose stamp lies in the future.
     """
     lowest = max(least, partition.next_offset)
     for level in partition.levels:

@@ -11,6 +11,7 @@ from falconq_cluster.machine.format.rows import (
     AdditionRow,
     ArrivalRow,
     AttemptRow,
+    ClockRow,
     ClusterRow,
     ConsumerRow,
     CopyRow,
@@ -54,6 +55,8 @@ def read_state(reader: Reader) -> State:
     cluster = reader.get(keys.CLUSTER)
     if cluster is not None:
         state.cluster = decode_row(cluster, ClusterRow)
+    if (clock := reader.get(keys.CLOCK)) is not None:
+        state.clock = decode_row(clock, ClockRow)
     for key, value in reader.scan(keys.ORIGIN, keys.prefix_end(keys.ORIGIN)):
         origin = decode_row(value, OriginRow)
         state.origins[key[1:].decode()] = OriginState(origin.epoch, origin.last_sequence, origin.nonce)

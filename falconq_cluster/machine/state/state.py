@@ -16,6 +16,7 @@ from falconq_cluster.machine.commands.deliver import SQS_CONSUMER
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import (
     ArrivalRow,
+    ClockRow,
     ClusterRow,
     ConsumerRow,
     DeletionRow,
@@ -318,6 +319,7 @@ class State:
     """Everything that commands change, except the messages."""
 
     cluster: ClusterRow = field(default_factory=lambda: ClusterRow("", {}, 0))
+    clock: ClockRow = field(default_factory=ClockRow)
     origins: dict[str, OriginState] = field(default_factory=dict)
     tokens: dict[str, TokenRow] = field(default_factory=dict)
     """Access tokens by name: another mapping after each change."""
@@ -343,6 +345,11 @@ class State:
     sqs_queues: SqsQueues = field(default_factory=SqsQueues)
     is_hash_ambiguous: bool = field(default=False, compare=False)
     """Whether a member with release 0.2.0 may have another rolling hash for the same data (machine/rolling_hash.py)."""
+
+    @property
+    def next_release_ms(self) -> int | None:
+        """The log time from which a ReleaseScheduled may have work, or None if it has none."""
+        return self.delays.next_ms if self.clock.shift is None else 0
 
     def set_queue(self, topic: TopicState, row: QueueRow | None) -> None:
         """Replaces or removes the topic's queue row."""

@@ -39,6 +39,7 @@ EVERYTHING = Command(
     ],
 )
 ROWS = [
+    (rows.ClockRow(1, 2, ((3, 4),), rows.DueShift(5, 6, b"k")), "0194010291920304930506c4016b"),
     (rows.KeyRow([rows.KeyQueue(1, 2, b"h", b"t", 3, 4, b"n")]), "019191970102c40168c401740304c4016e"),
     (
         rows.CursorRow(

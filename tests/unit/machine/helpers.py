@@ -59,7 +59,10 @@ class Node:
 
     def command(self, *operations: AnyOperation, origin: str = "", epoch: int = 0, sequence: int = 0) -> Applied:
         command = Command(origin, epoch, sequence, list(operations))
-        return self.apply(encode_entry(encode_command(command), self.now_ms, self.elapsed_ms))
+        offset_ms = self.machine.state.clock.offset_ms
+        applied = self.apply(encode_entry(encode_command(command), self.now_ms + offset_ms, self.elapsed_ms))
+        self.step(offset_ms - self.machine.state.clock.offset_ms)
+        return applied
 
     def result(self, operation: AnyOperation) -> Result:
         (result,) = self.command(operation).results

@@ -155,7 +155,7 @@ def _move_oldest(tx: Transaction, dead_topic: TopicState, count_max: int) -> tup
         moved_to = _legacy_cursor(tx, dead_topic, *place).next_offset
         while level.retained_count:
             batch = trimming.first_batch(place, level)
-            if batch.stamp_ms > dead_topic.redrive.until_ms:
+            if tx.state.clock.published_ms(batch.stamp_ms, tx.log_time_ms) > dead_topic.redrive.until_ms:
                 break
             offset = max(level.trimmed_to, batch.base)
             is_gone = offset < moved_to or batch.is_cancelled or batch.is_expired(tx.log_time_ms)

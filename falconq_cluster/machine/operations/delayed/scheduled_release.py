@@ -16,6 +16,7 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import Waiting
 from falconq_cluster.machine.format.rows import DelayedRow, decode_row
 from falconq_cluster.machine.operations.append import store
+from falconq_cluster.machine.operations.clock import shift_due_times
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
 
@@ -27,6 +28,9 @@ def release_scheduled(tx: Transaction) -> None:
     """Moves messages that are due by log time into their levels, as many as one command may."""
     tx.events.append(ScheduledReleased())
     if tx.changes:
+        return
+    if tx.state.clock.shift is not None:
+        shift_due_times(tx, tx.state.clock.shift)  # Until all are moved, the due keys are not in their final order.
         return
     keys_left, bytes_left = tx.limits.release_keys_max, tx.limits.release_bytes_max
     staged = frozenset(tx.state.staged_numbers)

@@ -32,6 +32,7 @@ from falconq_cluster.machine.events import DirectoryChanged, KeysExpired, Schedu
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import Waiting
 from falconq_cluster.machine.format.rows import ArrivalRow, DeletionRow, Staging, TopicRow, decode_row
+from falconq_cluster.machine.operations.clock import SHIFTING, note_future_stamp
 from falconq_cluster.machine.operations.homes import topics_of
 from falconq_cluster.machine.operations.imports.pauses import follow_fence, pause
 from falconq_cluster.machine.operations.imports.translation import translated_pair, translated_topic
@@ -51,6 +52,8 @@ def manage_import(tx: Transaction, operation: ImportOperation) -> Done | Refused
         return Refused("bad_request", f"1 to {EXPECTED_MAX} families can move together, not {len(operation.families)}")
     if isinstance(operation, ExpectFamilies):
         return _expect(tx, operation.families) if operation.is_expected else _forget(tx, operation.families)
+    if tx.state.clock.shift is not None:
+        return SHIFTING
     staging = tx.state.imports.staging
     if any(family not in tx.state.arrivals for family in operation.families):
         return _SUPERSEDED
@@ -133,6 +136,8 @@ def _stage(tx: Transaction, staging: Staging, operation: ImportRows) -> Done:
         of_source = keys.read_topic_number(key) if waiting is None else waiting.topic
         if of_source not in numbers:
             numbers[of_source] = tx.next_number()
+        if key.startswith(keys.BATCH) and keys.read_batch_key(key).stamp_ms > tx.log_time_ms:
+            note_future_stamp(tx)
         if waiting is None:
             tx.changes.append(translated_pair(key, value, numbers[of_source], staging.shift_ms))
         else:

@@ -29,6 +29,7 @@ from falconq_cluster.machine.commands.append import (
     ReleaseScheduled,
 )
 from falconq_cluster.machine.commands.base import Refused
+from falconq_cluster.machine.commands.cluster import SetClockBack
 from falconq_cluster.machine.commands.consumers import DeleteConsumer, Expire, Ordering, Redrive, Seek, Start, StartKind
 from falconq_cluster.machine.commands.deliver import (
     SQS_CONSUMER,
@@ -52,11 +53,13 @@ from falconq_cluster.machine.delivery.retries import unsettled
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import batch_records, iter_records, read_batch_header
 from falconq_cluster.machine.format.rows import Rates
+from falconq_cluster.machine.operations.clock import JUMP_MS_MIN
 from falconq_cluster.machine.operations.sqs.fifo_delays import FIFO_KEY_PREFIX
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.stored_settings import REJECT, dead_letter_topic
 from falconq_cluster.machine.versions import (
     CHECKED_MOVES_VERSION,
+    CLOCK_STEPS_VERSION,
     FAILURE_DETAILS_VERSION,
     FIFO_DELAYS_VERSION,
     KEY_QUEUES_VERSION,
@@ -88,6 +91,8 @@ class Message:
     is_cancelled: bool = False
     is_trimmed: bool = False
     is_in_gap: bool = False
+    has_expired: bool = False
+    """Whether it had expired before log time stepped back."""
     is_moved: bool = False
     """Whether it came from another topic, and not from a publisher."""
 
@@ -96,7 +101,7 @@ class Message:
         return self.partition, self.offset
 
     def is_expired(self, now_ms):
-        return 0 < self.expires_ms <= now_ms
+        return self.has_expired or 0 < self.expires_ms <= now_ms
 
 
 @dataclass
@@ -181,6 +186,7 @@ class Model:
         self.delivery_count = 0
         self._tx = None
         self._seen_count = 0
+        self._had_clock_steps = False
         self._moving = Counter()
         """By body, the copies that have left a topic in this operation, less those that have arrived in another."""
 
@@ -239,6 +245,7 @@ class Model:
 
     def _follow_names(self, tx, operation):
         if tx is not self._tx:
+            self._follow_jump(tx)
             self._tx, self._seen_count = tx, 0
         for name, topic in list(self.topics.items()):
             if tx.state.topics.get(name) is not topic.state:
@@ -248,6 +255,14 @@ class Model:
         for name in tx.state.topics.sorted_names:
             topic = self.topics.get(name) or self.topics.setdefault(name, Topic(tx.state.topics[name]))
             self._follow_consumers(topic, operation)
+
+    def _follow_jump(self, tx):
+        """A large jump of log time makes no message older."""
+        jump_ms = 0 if self._tx is None else tx.ahead_ms - self._tx.ahead_ms
+        if jump_ms >= JUMP_MS_MIN and self._had_clock_steps:
+            for message in (each for topic in self.topics.values() for each in topic.messages.values()):
+                message.stamp_ms += jump_ms
+        self._had_clock_steps = tx.state.cluster.version >= CLOCK_STEPS_VERSION
 
     def _follow_consumers(self, topic, operation):
         was_queue, topic.is_queue = topic.is_queue, topic.state.sqs is not None
@@ -290,6 +305,8 @@ class Model:
                 self._settle(Settle(0, operation.topic, operation.consumer, items), {})
             case RunSchedule():
                 self._accept(AppendMany(0, operation.topic, [operation.part], may_create=False), result)
+            case SetClockBack() if self._tx.events:
+                self._set_back(self._tx.events[-1].step_ms)
             case RunDueSchedules():
                 self._run_schedules(operation)
             case Settle() | AckRanges():
@@ -309,6 +326,16 @@ class Model:
                 self.topics[operation.topic].scheduled.clear()
                 self.topics[operation.topic].fifo_sends.clear()
 
+    def _set_back(self, step_ms):
+        """Delays keep their remaining wait. What had expired is delivered only where no consumer has skipped it."""
+        now_ms = self._tx.log_time_ms
+        for topic in self.topics.values():
+            for message in topic.scheduled.values():
+                message.due_ms -= step_ms
+            for message in topic.messages.values():
+                message.has_expired = message.is_expired(now_ms + step_ms)
+                message.stamp_ms -= step_ms
+
     def _follow_refusal(self, operation, refusal):
         if isinstance(operation, RedriveFromQueue):
             if refusal.code == "already_delivered":
@@ -321,7 +348,7 @@ class Model:
                 topic = self.topics[dead_letter_topic(operation.topic, topic.state.config)]
             message = topic.with_id((operation.log_index, operation.number))
             is_passed = any(message not in consumer.waiting for consumer in topic.consumers.values())
-            assert is_passed, f"no consumer has passed {message}, but it can't be edited"
+            assert is_passed or message.has_expired, f"no consumer has passed {message}, but it can't be edited"
 
     def _accept(self, operation, result):
         """Notes the messages that a publish confirms."""
@@ -604,7 +631,7 @@ class Model:
             consumer.rates[0].note(None, self._tx.elapsed_ms)
             consumer.rates[1].note(consumer.group(message), self._tx.elapsed_ms)
             assert not message.is_trimmed, f"{message} was delivered after its removal"
-            assert not message.is_expired(self._tx.log_time_ms), f"{message} was delivered after its expiry"
+            assert not 0 < message.expires_ms <= self._tx.log_time_ms, f"{message} was delivered after its expiry"
             holders, held = consumer.holders(message), consumer.in_flight.get(message)
             if held is None:
                 self._check_first_delivery(consumer, message, is_consume=isinstance(pull, Pull))

@@ -86,6 +86,9 @@ def _rows_of_topics(node, shift_ms):
 
 
 class MovedRun(Run):
+    STEPS_MS = 0, 0, 500
+    """Each shard remembers its own large jumps, so after one the twins would differ."""
+
     def __init__(self, seed):
         super().__init__(seed)
         # Limits that all topics of a shard share would be reached at different times.

@@ -31,6 +31,7 @@ from falconq_cluster.machine.commands.consumers import Ordering, Rate, Start, St
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, SettleKind, StreamKind
 from falconq_cluster.machine.commands.directory import FIRST, NOWHERE, Home, Layout, Shard, ShardState
 from falconq_cluster.machine.format.rows import encode_row
+from falconq_cluster.machine.operations.clock import JUMP_MS_MIN
 from falconq_cluster.machine.operations.dedupe import digest_of
 from falconq_cluster.machine.operations.sqs.fifo_delays import FIFO_KEY_PREFIX
 from falconq_cluster.machine.operations.stream import LINE_BYTES
@@ -526,6 +527,11 @@ def open_origin(w, kind):
 def limit_capacity(w, kind):
     limits = {name: w.pick(2, 10) for name in w.some(Capacity.__struct_fields__, 3)}
     return kind(Capacity(**limits), w.pick(0, 1000))
+
+
+@generates(cluster.SetClockBack, weight=0.5, is_alone=True)
+def set_clock_back(w, kind):
+    return kind(0, w.state.clock.offset_ms + w.pick(0, 5, 300, 10_000, 2 * JUMP_MS_MIN))
 
 
 @generates(cluster.Tick, Unsupported, weight=0.3)

@@ -16,7 +16,7 @@ from unittest.mock import patch
 from msgspec.structs import replace
 
 from falconq_cluster.machine.commands.append import Append, AppendMany, ReleaseScheduled
-from falconq_cluster.machine.commands.cluster import Form, RaiseVersion
+from falconq_cluster.machine.commands.cluster import Form, RaiseVersion, Tick
 from falconq_cluster.machine.commands.codec import AnyOperation, ClientOperation
 from falconq_cluster.machine.commands.consumers import (
     DeleteConsumer,
@@ -55,6 +55,7 @@ from falconq_cluster.machine.format.rows import RUN
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.operations import append
 from falconq_cluster.machine.operations.cleanup import is_due
+from falconq_cluster.machine.operations.clock import JUMP_MS_MIN
 from falconq_cluster.machine.operations.retention import removes_settled
 from falconq_cluster.machine.state import leases_in_flight, levels, timeline
 from falconq_cluster.machine.state.invariants import broken
@@ -110,6 +111,8 @@ SMALL_CONSTANTS = [
 
 
 class Run:
+    STEPS_MS = 0, 0, 0, 500, 500, 2 * JUMP_MS_MIN
+
     def __init__(self, seed):
         self.seed = seed
         self.workload = w = Workload(seed)
@@ -197,7 +200,8 @@ class Run:
             self.node.now_ms += w.pick(*[300] * 10, 3000, 700_000)
         if w.seldom("changes of leader"):
             self.replicas.apply_no_op()
-            self.node.step(w.pick(0, 0, 500))
+            self.node.step(w.pick(*self.STEPS_MS))
+            self._apply(Tick())  # The generated scans derive elapsed time from the last entry.
         if w.often("reads"):
             self._read()
         self._apply(*self._operations(), **self._header())
@@ -274,7 +278,7 @@ class Run:
             ]
             if due:
                 self._apply(Expire(due, []))
-            elif state.delays.next_ms is not None and state.delays.next_ms <= self.node.now_ms:
+            elif state.next_release_ms is not None and state.next_release_ms <= self.node.now_ms:
                 self._apply(ReleaseScheduled())
             else:
                 return
@@ -313,6 +317,7 @@ class Run:
             own = directory.copy.number
             self._apply(write_directory(w, own, [Home(0, family, own) for family in families]))
         self._apply(*(PauseConsumer(0, topic, name, is_paused=False) for topic, name, _ in self._consumers()))
+        self.node.now_ms += state.clock.offset_ms  # A late operation can name a due time from before a step back.
         idle_count, acks = 0, []
         while self._owed():
             if not acks:
